@@ -43,12 +43,15 @@
 //! | let one process at a time do something | [`Client::lock`] |
 //! | elect a primary, and find it | [`Client::campaign`], [`Client::observe`] |
 //!
+//! A program with its own event loop can use the [`nonblocking`] client instead.
+//!
 //! The repository's `examples` directory has complete programs: `lock`, `watch` and `transfer`.
 
 // The modules are layered: `blocking` imports `driver` and `core`, and `driver` imports only `core`.
 mod blocking;
 mod core;
 mod driver;
+pub mod nonblocking;
 
 pub use self::blocking::{
     BackupChunk, Client, Comparison, Lease, Lock, NodeView, Observer, Options, Scan, Watcher,
@@ -78,10 +81,9 @@ pub use crate::{
     wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES},
 };
 
-// These hidden exports are for programs that run clients in their own event loops: `kv_client bench` embeds
-// drivers, and the simulator drives sessions directly.
+// These hidden exports are for `kv_client bench` and the simulator, which use sessions directly.
 #[doc(hidden)]
 pub use self::{
-    core::session::{self, Action, CallId, Completion, LinkId, Session, WatchId, WatchStatus},
-    driver::{Driver, Registration, TOKENS_PER_DRIVER, connection},
+    core::session::{self, Session},
+    driver::connection,
 };

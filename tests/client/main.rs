@@ -3,6 +3,7 @@
 mod arguments;
 mod backups;
 mod command_line;
+mod compaction;
 mod deadlines;
 mod failover;
 mod fake_node;

@@ -348,6 +348,19 @@ fn waiter_whose_lease_has_ended_does_not_get_the_lock_and_its_successor_still_wa
 }
 
 #[test]
+fn waiter_learns_that_its_lease_has_ended_while_the_lock_is_still_held() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let holder = client.lock("job", LONG_TTL)?;
+    let waiting = client.clone();
+    let waiter = thread::spawn(move || waiting.lock("job", LONG_TTL));
+    client.revoke_lease(queue_of(&client, 2)?[1].lease)?;
+    eventually("the waiter gives up", || waiter.is_finished().then_some(()))?;
+    assert_eq!((waiter.join().unwrap().err(), holder.is_lost()), (Some(Error::LockLost), false));
+    Ok(())
+}
+
+#[test]
 fn holder_learns_that_its_key_was_deleted_or_that_it_cannot_renew() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;

@@ -170,16 +170,36 @@ fn watchdog_ends_the_command_if_kv_client_is_stopped() -> Result<()> {
     holder.expect_exit(3).map(drop)
 }
 
-#[test]
-fn command_is_ended_if_its_watchdog_is_killed() -> Result<()> {
-    let cluster = bootstrapped(1)?;
-    let mut holder = Background::start(locked(&cluster, 0, "1h", "echo $$; sleep 100"))?;
-    let arguments = format!("lock-watchdog\0{}\0", holder.line()?);
+/// Returns the watchdog of the command whose process id is `command`.
+fn watchdog_of(command: &str) -> Result<Pid> {
+    let arguments = format!("lock-watchdog\0{command}\0");
     let is_watchdog = |process: &fs::DirEntry| {
         fs::read(process.path().join("cmdline")).is_ok_and(|line| line == arguments.as_bytes())
     };
     let watchdog = eventually("a watchdog", || fs::read_dir("/proc").ok()?.flatten().find(is_watchdog))?;
-    kill_process(pid_from(&watchdog.file_name().to_string_lossy())?, Signal::KILL)?;
+    pid_from(&watchdog.file_name().to_string_lossy())
+}
+
+#[test]
+fn command_is_terminated_if_kv_client_and_its_watchdog_are_both_killed() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let holder = Background::start(locked(&cluster, 0, "1h", "echo $$; exec sleep 1000"))?;
+    let command = holder.line()?;
+    let watchdog = watchdog_of(&command)?;
+    // Stop `kv_client` first, so that neither process can react to the death of the other.
+    holder.signal(Signal::STOP)?;
+    kill_process(watchdog, Signal::KILL)?;
+    ensure!(has_ended(watchdog, TIMEOUT)?);
+    holder.signal(Signal::KILL)?;
+    ensure!(has_ended(pid_from(&command)?, TIMEOUT)?, "the command runs on without supervision");
+    Ok(())
+}
+
+#[test]
+fn command_is_ended_if_its_watchdog_is_killed() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let mut holder = Background::start(locked(&cluster, 0, "1h", "echo $$; sleep 100"))?;
+    kill_process(watchdog_of(&holder.line()?)?, Signal::KILL)?;
     ensure!(holder.expect_exit(3)?.contains("watchdog"));
     Ok(())
 }

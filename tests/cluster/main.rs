@@ -31,6 +31,7 @@ mod lock_command;
 mod lost_output;
 mod members;
 mod names;
+mod nonblocking;
 mod permissions;
 mod power_cuts;
 mod quest;

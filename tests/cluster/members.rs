@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::client::{KeyRange, WatchOptions};
 use kvstore::local_cluster::{Cluster, free_ports, list_of_others};
 use kvstore::wire::client::RoleName;
 use rustix::process::Signal;
@@ -139,6 +140,27 @@ fn replacement_with_a_new_id_votes_and_the_old_member_cannot_restart() -> Result
     cluster.start(1)?;
     change(&cluster, 0, "add 2 --wait")?;
     ensure!(voters(&cluster, 1)? == [1, 2, 3, 4]);
+    Ok(())
+}
+
+#[test]
+fn idle_and_watching_clients_follow_a_cluster_whose_members_were_all_replaced() -> Result<()> {
+    let mut cluster = bootstrapped_of(1, 2)?;
+    let (idle, watching) = (cluster.client_of(0)?, cluster.client_of(0)?);
+    idle.put("key", "old")?;
+    let mut watcher = watching.watch(KeyRange::key("key"), WatchOptions::default())?;
+    cluster.start(1)?;
+    change(&cluster, 0, "add 2 --wait")?;
+    for client in [&idle, &watching] {
+        client.set_member_refresh(Duration::from_millis(20));
+        let knows_it = || client.known_nodes().iter().any(|node| node.address == cluster.endpoint(1));
+        eventually("the client learns the new member", || knows_it().then_some(()))?;
+    }
+    change(&cluster, 1, "remove 1 --force --wait")?;
+    cluster.wait_for_exit(0)?;
+    let revision = idle.put("key", "new")?.revision;
+    let changes = watcher.next_timeout(kvstore::local_cluster::TIMEOUT)?;
+    assert_eq!(changes.map(|changes| changes.revision), Some(revision));
     Ok(())
 }
 

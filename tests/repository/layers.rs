@@ -35,8 +35,11 @@ const IO: &[(&str, &str)] = &[
     ("std::fs", "local_cluster/ storage/disk/ tls/credential.rs server/startup/ server/metrics/process.rs"),
     ("std::net", "local_cluster/ net/ server/ client/driver/ wire/address.rs"),
     ("std::thread", "local_cluster/ worker.rs storage/disk/ client/driver/ client/blocking/ terminal/"),
-    ("crate::time::Clock", "server/mod.rs server/startup/ client/driver/ client/blocking/"),
-    ("mio", "net/tcp.rs server/mod.rs client/driver/ client/blocking/shared.rs"),
+    (
+        "crate::time::Clock",
+        "server/mod.rs server/startup/ client/driver/ client/blocking/ client/nonblocking.rs",
+    ),
+    ("mio", "net/tcp.rs server/mod.rs client/driver/ client/blocking/shared.rs client/nonblocking.rs"),
     ("socket2", "local_cluster/ net/tcp.rs"),
     ("rustls", "tls/"),
 ];

@@ -4,7 +4,8 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 
 use anyhow::Result;
-use kvstore::client::{CallId, Completion, Driver, Error, Registration, Session, TOKENS_PER_DRIVER};
+use kvstore::client::nonblocking::{CallId, Completion, Driver, Registration, TOKENS_PER_DRIVER};
+use kvstore::client::{Error, Session};
 use kvstore::time::{Clock, Instant};
 use mio::{Events, Poll, Registry, Token};
 

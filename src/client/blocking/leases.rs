@@ -1,22 +1,13 @@
 //! Leases: the single requests, and a [`Lease`] that renews itself.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use super::{Client, copy, now};
+use super::shared::State;
+use super::{Client, copy};
+use crate::client::core::session::CallId;
 use crate::client::core::{Error, Reply};
 use crate::types::LeaseId;
-use crate::wire::client::{LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, StoreError, Txn};
-
-/// A [`Lease`] is renewed this many times per TTL, so that one renewal can fail or be late without harm.
-const RENEWALS_PER_TTL: u32 = 3;
-/// [`Lease::deadline`] is early by the TTL divided by this number, in case the local clock runs slower than
-/// the leader's.
-const CLOCK_MARGIN_DIVISOR: u32 = 20;
-/// The pause before a lease or a lock repeats a call that failed. It only matters for errors that are
-/// returned immediately, since a call retries by itself until its timeout.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+use crate::wire::client::{LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, Txn};
 
 /// Leases.
 impl Client {
@@ -50,7 +41,7 @@ impl Client {
     /// the start of this call.
     ///
     /// # Errors
-    /// [`StoreError::LeaseNotFound`] if the lease has expired or was revoked.
+    /// [`LeaseNotFound`](crate::client::StoreError::LeaseNotFound) if the lease has expired or was revoked.
     pub fn renew_lease(&self, id: LeaseId) -> Result<Reply<Duration>, Error> {
         let take = part!(ResponseBody::LeaseRenewed { ttl_ms } => Duration::from_millis(ttl_ms));
         self.call(RequestBody::RenewLease { id }, take)
@@ -59,7 +50,7 @@ impl Client {
     /// Ends a lease, and deletes its keys at one revision.
     ///
     /// # Errors
-    /// [`StoreError::LeaseNotFound`] if the lease has already expired or was revoked.
+    /// [`LeaseNotFound`](crate::client::StoreError::LeaseNotFound) if the lease has already expired or was revoked.
     pub fn revoke_lease(&self, id: LeaseId) -> Result<Reply<()>, Error> {
         Ok(self.write(Operation::RevokeLease { id })?.map(|_| ()))
     }
@@ -90,64 +81,42 @@ impl Client {
     /// # Errors
     /// The same as [`Client::grant_lease`].
     pub fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
-        let sent = now();
-        Lease::start(self, self.grant_lease(ttl)?.value, ttl, sent)
+        let sent = self.now();
+        let id = self.grant_lease(ttl)?.value;
+        let renewal = self.shared().update(|driver, _| driver.session_mut().keep_lease(id, ttl, sent));
+        Ok(Lease { client: self.clone(), id, ttl, renewal, is_ended: false })
     }
 }
 
-/// A lease that a background thread renews, from [`Client::lease`]. Dropping it revokes the lease.
+/// A lease that renews itself, from [`Client::lease`]. Dropping it revokes the lease.
 ///
-/// Renewals continue through an outage of any length, because the cluster's clock stands still while it has
-/// no leader and the lease may well survive.
+/// One background thread renews all leases of a client, three times per TTL. Renewals continue through an
+/// outage of any length, because the cluster's clock stands still while it has no leader and the lease may
+/// well survive.
 #[derive(Debug)]
 #[must_use = "dropping a lease revokes it"]
 pub struct Lease {
-    renewal: Arc<Renewal>,
-    /// `None` once the lease has been revoked.
-    thread: Option<JoinHandle<()>>,
-}
-
-/// The part of a [`Lease`] that it shares with its thread.
-#[derive(Debug)]
-struct Renewal {
     client: Client,
     id: LeaseId,
     ttl: Duration,
-    state: Mutex<RenewalState>,
-    stopped: Condvar,
-}
-
-#[derive(Debug)]
-struct RenewalState {
-    /// When the last successful renewal, or else the grant, was first sent. The time of the response would be
-    /// unsafe: the cluster starts counting at some point between the two.
-    sent: Instant,
-    /// Whether renewals have stopped, because the lease is gone or is no longer wanted.
-    is_stopped: bool,
+    /// Identifies the lease to the session, until `is_ended`.
+    renewal: CallId,
+    is_ended: bool,
 }
 
 impl Lease {
-    fn start(client: &Client, id: LeaseId, ttl: Duration, sent: Instant) -> Result<Self, Error> {
-        let state = Mutex::new(RenewalState { sent, is_stopped: false });
-        let renewal = Arc::new(Renewal { client: client.clone(), id, ttl, state, stopped: Condvar::new() });
-        let shared = Arc::clone(&renewal);
-        let thread = thread::Builder::new().name("kvstore-lease".into()).spawn(move || shared.run());
-        let thread = thread.map_err(|error| Error::Busy(format!("cannot start a thread: {error}")))?;
-        Ok(Self { renewal, thread: Some(thread) })
-    }
-
     /// Returns the id with which keys are attached to this lease.
     #[must_use]
     pub fn id(&self) -> LeaseId {
-        self.renewal.id
+        self.id
     }
 
     /// Returns the time before which the lease cannot expire. Each successful renewal moves it to 95% of the
     /// TTL after that renewal was sent. Any client with permission can still revoke the lease earlier.
     #[must_use]
     pub fn deadline(&self) -> Instant {
-        let ttl = self.renewal.ttl;
-        self.renewal.state().sent + (ttl - ttl / CLOCK_MARGIN_DIVISOR)
+        let state = self.client.shared().lock();
+        state.to_system_clock(state.driver.session().lease_status(self.renewal).deadline)
     }
 
     /// Waits up to `timeout` for a renewal to find that the lease has expired or was revoked, and returns
@@ -155,7 +124,9 @@ impl Lease {
     /// decide whether the lease can be relied on.
     #[must_use]
     pub fn wait_ended(&self, timeout: Duration) -> bool {
-        self.renewal.wait_stopped(timeout)
+        let check =
+            |state: &mut State| state.driver.session().lease_status(self.renewal).is_stopped.then_some(());
+        self.client.shared().wait(&[self.renewal], self.client.now() + timeout, check).is_some()
     }
 
     /// Revokes the lease, which deletes its keys. Unlike dropping it, this reports a failure.
@@ -166,70 +137,41 @@ impl Lease {
         self.end()
     }
 
-    /// Renews the lease immediately if the background thread is overdue, as it is after an outage.
-    pub(super) fn catch_up(&self) -> Result<(), Error> {
-        let sent = self.renewal.state().sent;
-        if now() < sent + self.renewal.ttl / 2 { Ok(()) } else { self.renewal.renew() }
+    /// Waits until at least half of the TTL is left before the deadline. That takes time only if the renewals
+    /// are overdue, as they are after an outage.
+    ///
+    /// # Errors
+    /// [`Error::LockLost`] if the lease has ended, or the error of a renewal that retrying does not fix.
+    pub(super) fn wait_until_fresh(&self) -> Result<(), Error> {
+        let check = |state: &mut State| match state.driver.session().lease_status(self.renewal) {
+            status if status.is_stopped => Some(Err(Error::LockLost)),
+            status if state.now() + self.ttl / 2 < status.deadline => Some(Ok(())),
+            status => status.error.clone().filter(|error| !error.is_transient()).map(Err),
+        };
+        self.client
+            .shared()
+            .wait(&[self.renewal], crate::time::Instant::MAX, check)
+            .expect("the wait has no time limit")
     }
 
-    /// Stops renewing the lease, so that it expires.
-    pub(super) fn abandon(&self) {
-        self.renewal.stop();
+    /// Returns the id under which the session reports on this lease.
+    pub(super) fn renewal(&self) -> CallId {
+        self.renewal
     }
 
     fn end(&mut self) -> Result<(), Error> {
-        let Some(thread) = self.thread.take() else { return Ok(()) };
-        self.renewal.stop();
-        let revoked = self.renewal.client.revoke_lease(self.id());
-        // Wait for the thread to drop its clone of the client, since the last clone closes the session.
-        _ = thread.join();
-        revoked.map(|_| ())
+        if std::mem::replace(&mut self.is_ended, true) {
+            return Ok(());
+        }
+        self.client.shared().update(|driver, _| driver.session_mut().forget_lease(self.renewal));
+        self.client.revoke_lease(self.id).map(drop)
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        _ = self.end();
-    }
-}
-
-impl Renewal {
-    fn run(&self) {
-        let mut pause = Duration::ZERO;
-        loop {
-            let due = self.state().sent + self.ttl / RENEWALS_PER_TTL;
-            if self.wait_stopped(due.saturating_duration_since(now()).max(pause)) {
-                return;
-            }
-            pause = if self.renew().is_ok() { Duration::ZERO } else { RETRY_PAUSE };
+        if !self.client.shared().is_poisoned() {
+            _ = self.end();
         }
-    }
-
-    fn renew(&self) -> Result<(), Error> {
-        let sent = now();
-        let result = self.client.renew_lease(self.id);
-        match result {
-            Ok(_) => {
-                let mut state = self.state();
-                state.sent = state.sent.max(sent);
-            }
-            Err(Error::Store(StoreError::LeaseNotFound(_))) => self.stop(),
-            Err(_) => {}
-        }
-        result.map(|_| ())
-    }
-
-    fn stop(&self) {
-        self.state().is_stopped = true;
-        self.stopped.notify_all();
-    }
-
-    fn wait_stopped(&self, timeout: Duration) -> bool {
-        let waited = self.stopped.wait_timeout_while(self.state(), timeout, |state| !state.is_stopped);
-        waited.unwrap_or_else(PoisonError::into_inner).0.is_stopped
-    }
-
-    fn state(&self) -> MutexGuard<'_, RenewalState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

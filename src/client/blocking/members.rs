@@ -7,8 +7,8 @@ use std::time::Duration;
 use std::{slice, thread};
 
 use super::Client;
-use super::check::check_change;
 use crate::client::core::{Error, Reply, UnknownReason};
+use crate::client::driver::check::check_change;
 use crate::time::Instant;
 use crate::types::{Incarnation, NodeId};
 use crate::wire::client::{MemberChange, MemberList, RequestBody, ResponseBody};

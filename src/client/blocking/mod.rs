@@ -12,7 +12,6 @@ macro_rules! part {
 }
 
 mod backups;
-mod check;
 mod leases;
 mod locks;
 mod members;
@@ -27,19 +26,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::backups::BackupChunk;
-use self::check::{check_endpoints, check_key, check_operation};
 pub use self::leases::Lease;
 pub use self::locks::{Lock, Observer};
 pub use self::ranges::Scan;
 use self::shared::{Handle, Shared};
 pub use self::statuses::NodeView;
 pub use self::watches::Watcher;
-use super::core::session::{CallId, Completion, Session};
+use super::core::session::{CallId, Completion};
 use super::core::{Error, Reply, WriteId};
+use super::driver::Driver;
 use crate::time::{Duration, Instant};
 use crate::tls::Credential;
 use crate::types::{ClientId, NodeId};
 use crate::wire::client::{Operation, Outcome, RequestBody, ResponseBody, SessionInfo};
+use crate::wire::hello::MemberAddress;
 
 /// The settings for [`Client::connect`].
 #[derive(Clone, Debug)]
@@ -96,7 +96,8 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// Any number of threads can use a client at the same time, by reference or through clones. All clones share
 /// their connections. Calls that overlap may take effect in any order, and a slow or failed call does not
 /// affect the others. Connections are opened on demand and reused, and a long-lived client gradually connects
-/// to all members.
+/// to all members. One background thread renews its leases, serves its watches and keeps its member list
+/// current.
 ///
 /// The client opens a session with its first write, so that retried writes are applied only once. Dropping
 /// the last clone closes its sessions if that is safe.
@@ -119,12 +120,8 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`. [`Error::Unreachable`] if the
     /// process is out of file descriptors.
-    #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic session")]
     pub fn connect(options: Options) -> Result<Self, Error> {
-        check_endpoints(&options.endpoints)?;
-        let no_poll = |error| Error::Unreachable(format!("cannot open a socket: {error}"));
-        let session = Session::new(&options.endpoints, rand::random());
-        let handle = Arc::new(Handle::new(session, options.tls).map_err(no_poll)?);
+        let handle = Arc::new(Handle::new(&options.endpoints, options.tls)?);
         Ok(Self { handle, timeout: options.timeout, error_callback: None })
     }
 
@@ -144,6 +141,20 @@ impl Client {
     /// those files are overwritten with renewed ones.
     pub fn set_tls(&self, credential: Credential) {
         self.shared().lock().driver.set_tls(credential);
+    }
+
+    /// Sets how often this client and its clones ask a node for the current members, even while idle. That
+    /// lets them follow a cluster whose members are all replaced at new addresses. The default is 10 seconds,
+    /// and the minimum 10 ms. `Duration::MAX` turns this off.
+    pub fn set_member_refresh(&self, interval: Duration) {
+        self.shared().update(|driver, _| driver.set_member_refresh(interval));
+    }
+
+    /// Returns the id and address of each node that the client knows of, without sending a request. The list
+    /// can include former members.
+    #[must_use]
+    pub fn known_nodes(&self) -> Vec<MemberAddress> {
+        self.shared().lock().driver.session().members()
     }
 
     /// Sets a callback that reports why a call is slow, so that a user can act before the timeout expires. It
@@ -244,22 +255,12 @@ impl Client {
     }
 
     fn get_from(&self, key: impl AsRef<[u8]>, stale: bool) -> Result<Reply<Option<Bytes>>, Error> {
-        check_key(key.as_ref())?;
         self.call(RequestBody::Get { key: copy(key), stale }, part!(ResponseBody::Value(value) => value))
     }
 
     fn write_under(&self, identity: Option<WriteId>, operation: Operation) -> Result<Reply<Outcome>, Error> {
-        check_operation(&operation)?;
-        let response =
-            self.run(|session, now, deadline| session.begin_write(now, deadline, operation, identity))?;
-        let reply = reply(response, part!(ResponseBody::Written { outcome, .. } => outcome));
-        match reply.value {
-            Outcome::Failed(error) => Err(Error::Store(error)),
-            Outcome::ResultsLost { succeeded } => {
-                Err(Error::ResultsLost { succeeded, revision: reply.revision })
-            }
-            _ => Ok(reply),
-        }
+        let response = self.run(|driver, now, deadline| driver.write(now, deadline, operation, identity))?;
+        Ok(reply(response, part!(ResponseBody::Written { outcome, .. } => outcome)))
     }
 
     fn call<T>(
@@ -267,23 +268,30 @@ impl Client {
         body: RequestBody,
         take: impl FnOnce(ResponseBody) -> Option<T>,
     ) -> Result<Reply<T>, Error> {
-        Ok(reply(self.run(|session, now, deadline| session.begin(now, deadline, body))?, take))
+        Ok(reply(self.run(|driver, now, deadline| driver.request(now, deadline, body))?, take))
     }
 
     /// Runs the call that `begin` starts, and waits for its result. `begin` gets the current time and the
     /// call's deadline.
-    fn run(&self, begin: impl FnOnce(&mut Session, Instant, Instant) -> CallId) -> Result<Completion, Error> {
+    fn run(
+        &self,
+        begin: impl FnOnce(&mut Driver, Instant, Instant) -> Result<CallId, Error>,
+    ) -> Result<Completion, Error> {
         let shared = self.shared();
-        let (call, began) = shared.begin(|session, now| (begin(session, now, now + self.timeout), now));
+        let (call, began) = shared.begin(|driver, now| (begin(driver, now, now + self.timeout), now));
+        // Nothing waits after invalid arguments, but the turn may have started background work.
+        let call = call.inspect_err(|_| shared.update(|_, _| {}))?;
         if let Some(error_callback) = self.error_callback {
-            if let Some(result) = shared.wait(call, began + LONG_WAIT, |state| state.take_result(call)) {
+            if let Some(result) = shared.wait(&[call], began + LONG_WAIT, |state| state.take_result(call)) {
                 return result;
             }
             // Release the lock before the callback runs, because it may block or use the client.
-            let error = shared.lock().driver.session().blocking_error(call);
+            let error = shared.lock().driver.blocking_error(call);
             error.iter().for_each(error_callback);
         }
-        shared.wait(call, Instant::MAX, |state| state.take_result(call)).expect("the wait has no time limit")
+        shared
+            .wait(&[call], Instant::MAX, |state| state.take_result(call))
+            .expect("the wait has no time limit")
     }
 
     fn shared(&self) -> &Arc<Shared> {
@@ -312,12 +320,6 @@ impl Comparison {
 /// request.
 fn reply<T>(response: Completion, take: impl FnOnce(ResponseBody) -> Option<T>) -> Reply<T> {
     response.map(|body| take(body).expect("the session accepts only responses that match the request"))
-}
-
-/// Returns the time on the monotonic clock in which leases report their deadlines.
-#[expect(clippy::disallowed_methods, reason = "callers compare deadlines with the system's clock")]
-fn now() -> std::time::Instant {
-    std::time::Instant::now()
 }
 
 fn copy(bytes: impl AsRef<[u8]>) -> Bytes {

@@ -1,8 +1,8 @@
 //! Range reads, range deletes, and the history of past revisions.
 
-use super::check::{check_key, check_keys};
 use super::{Client, copy};
 use crate::client::core::{Error, Reply};
+use crate::client::driver::check::check_key;
 use crate::types::Revision;
 use crate::wire::client::{
     DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeEnd, RangeResult,
@@ -98,7 +98,6 @@ impl Client {
 
     /// Reads as much of `range` as fits in one response.
     fn page(&self, range: Range) -> Result<Reply<RangeResult>, Error> {
-        check_keys(&range.keys)?;
         self.call(RequestBody::Range { range, stale: false }, part!(ResponseBody::Range(result) => result))
     }
 

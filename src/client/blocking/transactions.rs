@@ -1,7 +1,6 @@
 //! Transactions.
 
 use super::Client;
-use super::check::check_txn;
 use crate::client::core::{Error, Reply, WriteId};
 use crate::wire::client::{Operation, Outcome, RequestBody, ResponseBody, Txn, TxnResult};
 
@@ -32,7 +31,6 @@ impl Client {
         if !txn.is_read_only() {
             return self.write(Operation::Txn(txn))?.try_map(part!(Outcome::Txn(result) => result));
         }
-        check_txn(&txn)?;
         self.call(RequestBody::Read { txn, stale: false }, part!(ResponseBody::Txn(result) => result))
     }
 

@@ -1,7 +1,6 @@
 //! The blocking side of a watch. The session resumes it, and buffers its changes.
 
 use super::Client;
-use super::check::check_keys;
 use super::shared::State;
 use crate::client::core::session::{WatchId, WatchStatus};
 use crate::client::core::{Changes, Error, WatchOptions};
@@ -31,8 +30,7 @@ impl Client {
     /// # Errors
     /// [`Error::Store`] if `options.from` has been compacted. Otherwise the same as a read.
     pub fn watch(&self, keys: KeyRange, options: WatchOptions) -> Result<Watcher, Error> {
-        check_keys(&keys)?;
-        let id = self.shared().update(|session, now| session.watch(keys, options, Some(now + self.timeout)));
+        let id = self.shared().update(|driver, now| driver.watch(keys, options, Some(now + self.timeout)))?;
         let watcher = Watcher { client: self.clone(), id, has_failed: false };
         match watcher.wait_for_status(Duration::MAX, |status| status.is_created) {
             Some(WatchStatus { is_created: false, error: Some(error), .. }) => Err(error),
@@ -42,7 +40,7 @@ impl Client {
 
     /// Starts watching the changes to `keys` after `revision`, without waiting for a node.
     pub(super) fn watch_after(&self, keys: KeyRange, revision: Revision) -> Watcher {
-        let id = self.shared().update(|session, _| session.watch(keys, after(revision), None));
+        let id = self.shared().update(|driver, _| driver.session_mut().watch(keys, after(revision), None));
         Watcher { client: self.clone(), id, has_failed: false }
     }
 }
@@ -74,7 +72,7 @@ impl Watcher {
     /// do not change, so it is the best point from which another process can continue.
     #[must_use]
     pub fn revision(&self) -> Revision {
-        let status = self.client.shared().lock().driver.session().watch_status(self.id);
+        let status = self.client.shared().lock().driver.watch_status(self.id);
         status.revision.expect("a created watch knows where it starts")
     }
 
@@ -85,31 +83,27 @@ impl Watcher {
     /// [`Error::TimedOut`] if no node responds within the client's timeout, or the error that ended the
     /// watch.
     pub fn progress(&mut self) -> Result<Revision, Error> {
-        self.client.shared().update(|session, _| session.request_watch_progress(self.id));
+        self.client.shared().update(|driver, _| driver.request_watch_progress(self.id));
         let status = self.wait_for_status(self.client.timeout, |status| !status.awaits_progress);
         status.ok_or(Error::TimedOut)?.error.map_or_else(|| Ok(self.revision()), Err)
     }
 
-    /// Makes the watcher continue after `revision`, even if it has failed.
-    pub(super) fn skip_to(&self, keys: KeyRange, revision: Revision) {
-        self.client.shared().update(|session, _| session.reopen_watch(self.id, keys, after(revision)));
-    }
-
     /// Calls `check` whenever the watch is updated, until it returns a value or `timeout` has passed. `check`
     /// runs under the client's lock.
-    pub(super) fn wait<T>(
+    fn wait<T>(
         &self,
         timeout: Duration,
         mut check: impl FnMut(&mut State, WatchId) -> Option<T>,
     ) -> Option<T> {
-        self.client.shared().wait(self.id.into(), self.client.now() + timeout, |state| check(state, self.id))
+        self.client
+            .shared()
+            .wait(&[self.id.into()], self.client.now() + timeout, |state| check(state, self.id))
     }
 
     /// Waits until the watch's status satisfies `is_wanted`, or the watch has failed.
     fn wait_for_status(&self, timeout: Duration, is_wanted: fn(&WatchStatus) -> bool) -> Option<WatchStatus> {
         self.wait(timeout, |state, id| {
-            Some(state.driver.session().watch_status(id))
-                .filter(|status| is_wanted(status) || status.error.is_some())
+            Some(state.driver.watch_status(id)).filter(|status| is_wanted(status) || status.error.is_some())
         })
     }
 }
@@ -128,11 +122,12 @@ impl Iterator for Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         if !self.client.shared().is_poisoned() {
-            self.client.shared().update(|session, _| session.cancel_watch(self.id));
+            self.client.shared().update(|driver, _| driver.cancel_watch(self.id));
         }
     }
 }
 
-fn after(revision: Revision) -> WatchOptions {
+/// Returns the options for a watch of the changes after `revision`.
+pub(super) fn after(revision: Revision) -> WatchOptions {
     WatchOptions { from: revision.next(), previous: false }
 }

@@ -214,7 +214,7 @@ pub(super) fn meaning_of(
         RequestError::Members(message) => definite(Error::Members(message.clone())),
         RequestError::MembersMoved => definite(Error::MembersMoved),
         RequestError::Forbidden(message) => definite(Error::Forbidden(message.clone())),
-        RequestError::Store(error) => definite(Error::Store(error.clone())),
+        RequestError::Store(error) => definite(Error::Store(*error)),
         RequestError::SequenceReused => RetryDecision::Fail(Error::SequenceReused),
         RequestError::SessionExpired { unused: false, .. } if doubt_of_session => {
             unknown(UnknownReason::SessionExpired)

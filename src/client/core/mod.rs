@@ -3,13 +3,14 @@
 //! [`session`] is the state machine that decides where to send each request and when to retry. It keeps its
 //! view of the cluster in `known_nodes`, takes sequence numbers from `ephemeral_sessions`, and uses
 //! `attempts` to decide whether a failed write may have been applied. `watches` tracks the position of each
-//! watch, so that it can resume on another node.
+//! watch, so that it can resume on another node. `leases` schedules the renewals of leases.
 
 mod attempts;
 mod ephemeral_sessions;
 mod error;
 mod known_nodes;
 mod last_error;
+mod leases;
 mod reply;
 pub mod session;
 mod watches;

@@ -3,6 +3,8 @@
 //! A [`Driver`] runs a [`Session`] over TCP, inside a mio poll loop that its owner provides. `link` dials one
 //! node, `lookups` resolves host names, and [`connection`] encodes requests and decodes responses.
 
+mod calls;
+pub(super) mod check;
 pub mod connection;
 mod link;
 mod lookups;
@@ -18,13 +20,18 @@ use self::link::{Dialler, Link, LinkEvent};
 use super::core::session::{Action, CallId, Completion, Session};
 use super::core::{Error, LinkId};
 use crate::net::readiness;
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 use crate::tls::Credential;
 use crate::wire::client::Request;
 
 /// The number of consecutive poll tokens that one [`Driver`] uses. Every socket gets a new token, so that a
 /// late event cannot be mistaken for one of a newer socket.
 pub const TOKENS_PER_DRIVER: usize = 1 << 32;
+
+/// How often a client asks a node for the current members, unless it is given another interval.
+pub const MEMBER_REFRESH: Duration = Duration::from_secs(10);
+/// The shortest interval between two requests for the current members.
+const MIN_MEMBER_REFRESH: Duration = Duration::from_millis(10);
 
 /// Where a [`Driver`] registers its sockets.
 #[derive(Clone, Debug)]
@@ -35,23 +42,49 @@ pub struct Registration {
     pub first_token: Token,
 }
 
-/// Runs a [`Session`] over TCP or TLS. It never blocks, and has no poll or clock of its own.
+/// A client that never blocks, and has no poll or clock of its own.
 ///
-/// The owner starts calls on [`session_mut`](Self::session_mut), and passes the poll events with this driver's
-/// tokens to [`on_event`](Self::on_event). After either, and at the time that the last turn returned, it calls
-/// [`turn`](Self::turn) and then takes the results from [`next_finished`](Self::next_finished).
-///
-/// Invariant: `links` holds exactly the links that the session has dialled and that are not closed or lost.
+/// The owner starts calls with [`write`](Self::write) and [`request`](Self::request), and passes the poll
+/// events with this driver's tokens to [`on_event`](Self::on_event). Nothing is sent or received until the next
+/// [`turn`](Self::turn). A turn is due after an event, after any change to the calls or watches, and at the
+/// time that the last turn returned. After it, take the results from [`next_finished`](Self::next_finished)
+/// and [`next_updated_watch`](Self::next_updated_watch).
 #[derive(Debug)]
 pub struct Driver {
     session: Session,
     dialler: Dialler,
+    /// Invariant: holds exactly the links that the session has dialled and that are not closed or lost.
     links: BTreeMap<LinkId, Link>,
     finished: VecDeque<(CallId, Result<Completion, Error>)>,
 }
 
 impl Driver {
+    /// Creates a driver for these `HOST:PORT` endpoints, in order of preference for reads. It uses plain TCP
+    /// if `tls` is `None`. The first call or watch opens a connection.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`.
+    #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic session")]
+    pub fn connect(
+        endpoints: &[String],
+        tls: Option<Credential>,
+        registration: Registration,
+    ) -> Result<Self, Error> {
+        check::check_endpoints(endpoints)?;
+        let mut driver = Self::new(Session::new(endpoints, rand::random()), tls, registration);
+        driver.set_member_refresh(MEMBER_REFRESH);
+        Ok(driver)
+    }
+
+    /// Sets how often the driver asks a node for the current members, so that it can follow a cluster whose
+    /// members are all replaced. The default is [`MEMBER_REFRESH`], and the minimum 10 ms. `Duration::MAX`
+    /// turns this off.
+    pub fn set_member_refresh(&mut self, interval: Duration) {
+        self.session.set_member_refresh(interval.max(MIN_MEMBER_REFRESH));
+    }
+
     /// Creates a driver for `session`. It uses plain TCP if `tls` is `None`.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(session: Session, tls: Option<Credential>, registration: Registration) -> Self {
         let dialler = Dialler::new(registration, tls);
@@ -59,12 +92,14 @@ impl Driver {
     }
 
     /// Returns the session that this driver runs.
+    #[doc(hidden)]
     #[must_use]
     pub fn session(&self) -> &Session {
         &self.session
     }
 
     /// Returns the session, to start or cancel calls. Nothing is sent until the next turn.
+    #[doc(hidden)]
     pub fn session_mut(&mut self) -> &mut Session {
         &mut self.session
     }
@@ -101,11 +136,6 @@ impl Driver {
             }
         };
         self.links.values().map(Link::next_due).fold(until, Instant::min)
-    }
-
-    /// Returns the next call that has finished, with its result.
-    pub fn next_finished(&mut self) -> Option<(CallId, Result<Completion, Error>)> {
-        self.finished.pop_front()
     }
 
     /// Asks the leader to close every ephemeral session that is safe to close. Otherwise the cluster keeps

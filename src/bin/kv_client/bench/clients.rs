@@ -9,7 +9,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kvstore::client::{CallId, Completion, Driver, Error, Options, Registration, Session, TOKENS_PER_DRIVER};
+use kvstore::client::nonblocking::{CallId, Completion, Driver, Registration, TOKENS_PER_DRIVER};
+use kvstore::client::{Error, Options, Session};
 use kvstore::time::{Clock, Duration, Instant};
 use kvstore::types::NodeId;
 use mio::{Registry, Token};

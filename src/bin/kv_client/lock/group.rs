@@ -134,11 +134,12 @@ impl Drop for Leader {
 pub(super) fn launcher_main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let parent = arguments.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
     let Some(program) = arguments.next() else { return ExitCode::FAILURE };
-    // Until it is continued, this process must die with `kv_client`. Afterwards the watchdog is responsible.
+    // Until it is continued, this process must die with `kv_client`. Afterwards the watchdog ends the group.
+    // It may be killed too, so the kernel also sends SIGTERM. SIGKILL would leave no time to clean up.
     let is_continued = set_parent_process_death_signal(Some(Signal::KILL)).is_ok()
         && getppid() == parent
         && kill_process(getpid(), Signal::STOP).is_ok()
-        && set_parent_process_death_signal(None).is_ok();
+        && set_parent_process_death_signal(Some(Signal::TERM)).is_ok();
     if !is_continued {
         return ExitCode::FAILURE;
     }

@@ -583,7 +583,7 @@ impl KnownNodes {
     /// Updates the known addresses from a node's member list. Drops addresses that are no longer listed,
     /// unless the caller gave them or they are connected or being dialled. A member with an empty address
     /// keeps its known addresses, because the reporting node may simply not know them.
-    fn learn(&mut self, members: &[MemberAddress]) {
+    pub(super) fn learn(&mut self, members: &[MemberAddress]) {
         members.iter().for_each(|member| self.add_member(member));
         if !members.is_empty() {
             let is_it = |member: &MemberAddress, node: &KnownNode| match member.address.is_empty() {

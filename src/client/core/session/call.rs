@@ -12,21 +12,27 @@ use crate::time::{Duration, Instant};
 use crate::types::Revision;
 use crate::wire::client::{Operation, RequestBody, ResponseBody};
 
-/// Identifies one call of a client. Ids ascend, and only the successive calls of one watch share an id.
+/// Identifies one call of a client. No two calls that a caller starts have the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
-/// The request that the caller made.
+/// The request of a call.
 #[derive(Clone, Debug)]
 pub(super) enum Call {
     Write(Operation),
     Other(RequestBody),
+    /// A status request that the session makes to learn the current members. Any node may serve it.
+    MemberRefresh,
 }
 
 impl Call {
     /// Returns which nodes can serve this request.
     pub(super) fn route(&self) -> Route {
-        let Call::Other(request) = self else { return Route::Leader };
+        let request = match self {
+            Call::Write(_) => return Route::Leader,
+            Call::MemberRefresh => return Route::Any,
+            Call::Other(request) => request,
+        };
         match request {
             RequestBody::Write(_)
             | RequestBody::Transfer { .. }
@@ -55,7 +61,11 @@ impl Call {
 
     /// Returns whether `body` is the type of response that this request gets if it succeeds.
     pub(super) fn is_answered_by(&self, body: &ResponseBody) -> bool {
-        let Call::Other(request) = self else { return matches!(body, ResponseBody::Written { .. }) };
+        let request = match self {
+            Call::Write(_) => return matches!(body, ResponseBody::Written { .. }),
+            Call::MemberRefresh => return matches!(body, ResponseBody::Status(_)),
+            Call::Other(request) => request,
+        };
         match request {
             RequestBody::Write(_) => matches!(body, ResponseBody::Written { .. }),
             RequestBody::Get { .. } => matches!(body, ResponseBody::Value(_)),
@@ -78,7 +88,8 @@ impl Call {
         }
     }
 
-    /// Returns whether it matters to the caller if a failed request has taken effect. It does not for a lease renewal, which is harmless to repeat.
+    /// Returns whether it matters to the caller if a failed request has taken effect. It does not for a lease
+    /// renewal, which is harmless to repeat.
     fn has_effect(&self) -> bool {
         matches!(
             self,
@@ -127,7 +138,7 @@ impl Pending {
         round: Round,
     ) -> Self {
         let named_by = match &asked {
-            Call::Other(_) => NamedBy::Unnamed,
+            Call::Other(_) | Call::MemberRefresh => NamedBy::Unnamed,
             Call::Write(_) if identity.is_some() => NamedBy::Caller,
             Call::Write(_) => NamedBy::Session,
         };

@@ -57,6 +57,7 @@
 //! `src/client/core/attempts.rs` give the rules. Once an attempt of a write may be in a log, the rejection of
 //! a later attempt generally cannot make the failure definite.
 
+mod background;
 mod call;
 mod calls;
 mod requests;
@@ -68,11 +69,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
+use self::background::MemberRefresh;
 use self::call::{Call, Pending};
 use self::calls::{Calls, Wake};
 use super::ephemeral_sessions::{EphemeralSessions, SessionKey};
 use super::error::{Error, WriteId};
 use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER};
+use super::leases::Leases;
 use super::reply::Reply;
 use super::watches::{Changes, WatchOptions, Watches};
 use crate::time::{Duration, Instant};
@@ -197,6 +200,8 @@ pub struct Session {
     ephemeral: EphemeralSessions,
     calls: Calls,
     watches: Watches,
+    leases: Leases,
+    member_refresh: MemberRefresh,
     /// The attempts without a response, by connection and request id.
     in_flight: BTreeMap<(LinkId, u64), InFlight>,
     /// The results that the driver has not pulled yet.
@@ -227,6 +232,8 @@ impl Session {
             ephemeral: EphemeralSessions::default(),
             calls: Calls::default(),
             watches: Watches::default(),
+            leases: Leases::default(),
+            member_refresh: MemberRefresh::NEVER,
             in_flight: BTreeMap::new(),
             finished: VecDeque::new(),
             link_actions: VecDeque::new(),
@@ -261,6 +268,22 @@ impl Session {
             "writes must use begin_write, which assigns their id"
         );
         self.begin_call(now, deadline, Call::Other(body), None)
+    }
+
+    /// Returns an id for [`begin_as`](Self::begin_as) that no other call has.
+    pub(in crate::client) fn reserve_call_id(&mut self) -> CallId {
+        self.calls.take_id()
+    }
+
+    /// Starts a request other than a write, under an id that no call in progress has.
+    pub(in crate::client) fn begin_as(
+        &mut self,
+        id: CallId,
+        now: Instant,
+        deadline: Instant,
+        body: RequestBody,
+    ) {
+        self.begin_call_as(id, now, deadline, Call::Other(body), None);
     }
 
     /// Dials the first endpoint once, without waiting for a call that needs it.
@@ -315,6 +338,7 @@ impl Session {
             }
         }
         self.calls.wake_link_waiters();
+        self.member_refresh.on_connected(now);
         if is_news {
             self.on_new_leader();
         }
@@ -429,25 +453,20 @@ impl Session {
                 self.give_up(now, link, why);
             }
             self.advance_watches(now);
+            self.begin_background_calls(now);
             if let Some(action) = self.link_actions.pop_front().or_else(|| self.finished.pop_front()) {
                 return action;
             }
             let Some(pending) = self.calls.take_due(now) else {
                 let until = self.calls.next_due().min(self.known.next_dial_timeout());
-                return Action::Wait { until: until.min(self.watches.next_due()) };
+                return Action::Wait {
+                    until: until.min(self.watches.next_due()).min(self.next_background_call()),
+                };
             };
             if let Some(action) = self.advance(pending, now) {
                 return action;
             }
         }
-    }
-
-    /// Returns whether the session must be driven even while no caller is waiting for a result. A node does
-    /// not wait long for the client hello, so a dial that outlasts its call must still be completed. A watch
-    /// must notice that its node has failed.
-    #[must_use]
-    pub fn has_background_work(&self) -> bool {
-        self.known.is_dialling() || !self.watches.is_empty()
     }
 
     /// Returns whether a request has no response yet, even if its call has finished.

@@ -82,6 +82,13 @@ impl Session {
         if self.known.nodes().iter().any(|node| pending.may_try(node) && node.has_recent_dial(now)) {
             return self.wait(pending, now);
         }
+        // A refresh gets a single round, so that idle clients do not flood a cluster that has no leader.
+        if matches!(pending.asked, Call::MemberRefresh) {
+            return match pending.attempts.in_flight() {
+                [] => Step::Fail(pending.error_at_deadline(&self.known)),
+                _ => self.wait(pending, now),
+            };
+        }
         let is_status_request = matches!(pending.asked, Call::Other(RequestBody::Status));
         let is_worth_a_round = |node: &KnownNode| pending.can_use(node) && !node.is_blocked(now, true);
         match self.known.lost(pending.asked.route(), is_status_request) {
@@ -202,6 +209,7 @@ impl Session {
     fn next_body(&mut self, pending: &mut Pending, now: Instant) -> RequestBody {
         let operation = match &pending.asked {
             Call::Other(body) => return body.clone(),
+            Call::MemberRefresh => return RequestBody::Status,
             Call::Write(operation) => operation.clone(),
         };
         let cluster_time = self.cluster_time_at(now).expect("a server hello has reported the cluster time");

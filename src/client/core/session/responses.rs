@@ -27,6 +27,12 @@ impl Session {
                 Some(error) => self.finish(&pending, Err(error)),
                 None => self.calls.put(pending, Wake::NOW),
             },
+            // A node without a leader may be cut off, and its member list out of date.
+            ResponseBody::Status(status)
+                if matches!(pending.asked, Call::MemberRefresh) && status.leader.is_none() =>
+            {
+                self.calls.put(pending, Wake::NOW);
+            }
             _ if settles => {
                 self.note_leader(&pending, now, index, &attempt);
                 match self.watch_of(pending.id) {
@@ -161,7 +167,8 @@ impl Session {
             RequestError::NoLeader => self.known.on_no_leader(index),
             RequestError::NoCluster(_) => self.known.on_no_cluster(index, now),
             RequestError::NotLeader { term, leader } => {
-                if self.known.on_not_leader(index, *term, leader.clone()) {
+                let is_news = self.known.on_not_leader(index, *term, leader.clone());
+                if is_news {
                     pending.on_new_leader(&self.known);
                     self.on_new_leader();
                 }
@@ -223,6 +230,12 @@ impl Session {
         self.release(pending, result.as_ref().err());
         match (self.watch_of(pending.id), result) {
             (Some(watch), Err(error)) => self.watches.on_call_failed(watch, error),
+            (_, result) if self.leases.is_renewal(pending.id) => {
+                self.leases.on_finished(pending.id, pending.began, result.map(|reply| reply.value));
+            }
+            (_, result) if matches!(pending.asked, Call::MemberRefresh) => {
+                self.on_member_refresh(result.ok().map(|reply| reply.value));
+            }
             (_, result) => self.finished.push_back(Action::Finished { call: pending.id, result }),
         }
     }

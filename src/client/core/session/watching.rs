@@ -1,6 +1,6 @@
 //! Connects the session's watches to its calls and connections.
 
-use super::call::{Call, CallId};
+use super::call::CallId;
 use super::{Action, Changes, LinkId, Session, WatchId, WatchOptions, WatchStatus};
 use crate::client::core::error::Error;
 use crate::client::core::watches::StreamId;
@@ -81,7 +81,7 @@ impl Session {
             }
         }
         while let Some((watch, body, deadline)) = self.watches.next_call(now) {
-            self.begin_call_as(watch.into(), now, deadline, Call::Other(body), None);
+            self.begin_as(watch.into(), now, deadline, body);
         }
     }
 

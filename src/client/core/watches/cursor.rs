@@ -103,6 +103,11 @@ impl Cursor {
         self.buffer.front().filter(|first| Some(first.revision) <= self.complete)
     }
 
+    /// Returns whether the buffer ends with a revision that is not known to be whole.
+    pub(super) fn has_partial_revision(&self) -> bool {
+        self.buffer.back().is_some_and(|last| Some(last.revision) > self.complete)
+    }
+
     pub(super) fn take(&mut self) -> Option<Changes> {
         self.peek()?;
         self.buffer.pop_front().inspect(|changes| self.buffered_bytes -= bytes_of(changes))

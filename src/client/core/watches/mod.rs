@@ -14,11 +14,13 @@
 //! | the new node no longer has the next revision | fail, after the consumer has taken the earlier ones |
 
 mod cursor;
+mod notices;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub use self::cursor::{Changes, WatchOptions};
 use self::cursor::{Cursor, EventsError};
+use self::notices::Notices;
 use super::error::Error;
 use super::known_nodes::LinkId;
 use crate::time::{Duration, Instant};
@@ -51,6 +53,8 @@ struct Watch {
     /// The time by which the first stream must be created. `None` once it has been, or if there is no limit.
     create_by: Option<Instant>,
     is_created: bool,
+    /// How many progress notices the stream's connection had received when the stream was created.
+    notices_before: u64,
     /// The earliest time for the next call.
     next_call: Instant,
     /// Whether the caller has asked for progress and no node has responded yet.
@@ -67,10 +71,14 @@ enum Source {
 }
 
 /// The streams of one connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct LinkStreams {
     by_request: BTreeMap<u64, WatchId>,
     heard_at: Instant,
+    notices: Notices,
+    /// The watches that hold part of a revision. A notice visits only these, since it may complete that
+    /// revision. The other watches look up the notices when they need their position.
+    partial: BTreeSet<WatchId>,
 }
 
 /// All watches of a session.
@@ -102,7 +110,15 @@ impl Watches {
         let (cursor, source, next_call) = (Cursor::new(keys, options), Source::Pending, Instant::ZERO);
         self.all.insert(
             id,
-            Watch { cursor, source, create_by, is_created: false, next_call, awaits_progress: false },
+            Watch {
+                cursor,
+                source,
+                create_by,
+                is_created: false,
+                notices_before: 0,
+                next_call,
+                awaits_progress: false,
+            },
         );
         self.due.insert((next_call, id));
     }
@@ -137,7 +153,10 @@ impl Watches {
     pub(super) fn status(&self, id: WatchId) -> WatchStatus {
         let watch = &self.all[&id];
         WatchStatus {
-            revision: watch.cursor.taken_up_to(),
+            revision: watch
+                .cursor
+                .taken_up_to()
+                .max(self.noticed(id).filter(|_| watch.cursor.peek().is_none())),
             is_created: watch.is_created,
             awaits_progress: watch.awaits_progress,
             error: if let Source::Failed(error) = &watch.source { Some(error.clone()) } else { None },
@@ -209,9 +228,8 @@ impl Watches {
 
     /// Moves all watches away from a connection that has been silent for too long, and returns it.
     pub(super) fn take_silent_link(&mut self, now: Instant) -> Option<LinkId> {
-        let (&link, streams) =
-            self.links.iter().find(|(_, streams)| streams.heard_at + SILENCE_LIMIT <= now)?;
-        for id in Vec::from_iter(streams.by_request.values().copied()) {
+        let (&link, _) = self.links.iter().find(|(_, streams)| streams.heard_at + SILENCE_LIMIT <= now)?;
+        for id in self.watches_on(link) {
             self.cancel_stream(id);
             self.resume(id);
         }
@@ -226,8 +244,11 @@ impl Watches {
         if watch.awaits_progress {
             self.request_progress(id);
         }
-        let empty = LinkStreams { by_request: BTreeMap::new(), heard_at: now };
-        self.links.entry(stream.link).or_insert(empty).by_request.insert(stream.request, id);
+        let empty = LinkStreams { heard_at: now, ..LinkStreams::default() };
+        let streams = self.links.entry(stream.link).or_insert(empty);
+        streams.by_request.insert(stream.request, id);
+        let notices_before = streams.notices.count();
+        self.get_mut(id).notices_before = notices_before;
         self.updated.insert(id);
         self.grant(id);
     }
@@ -251,9 +272,11 @@ impl Watches {
     pub(super) fn on_link_lost(&mut self, link: LinkId) {
         self.outbox.retain(|(_, to, _)| *to != link);
         self.progress_requests.retain(|(to, _), _| *to != link);
-        for id in self.links.remove(&link).into_iter().flat_map(|streams| streams.by_request.into_values()) {
+        for id in self.watches_on(link) {
+            self.apply_notices(id);
             self.resume(id);
         }
+        self.links.remove(&link);
     }
 
     /// Handles a frame that belongs to no call. Returns `true` if a stream has ended because its node cannot
@@ -264,6 +287,7 @@ impl Watches {
             return false;
         }
         let Some(id) = self.owner_of(stream) else { return false };
+        self.apply_notices(id);
         let failure = match body {
             ResponseBody::Events { events, complete } => match self.get_mut(id).cursor.on_events(events) {
                 Ok(()) => {
@@ -287,25 +311,46 @@ impl Watches {
         is_node_at_fault
     }
 
-    fn on_progress(&mut self, StreamId { link, request }: StreamId, complete: Revision) {
-        let streams = self.links.get(&link).into_iter().flat_map(|streams| streams.by_request.values());
-        let requester = self.progress_requests.remove(&(link, request));
-        for id in Vec::from_iter(streams.copied()) {
+    fn on_progress(&mut self, stream: StreamId, complete: Revision) {
+        let requester = self.progress_requests.remove(&(stream.link, stream.request));
+        let Some(streams) = self.links.get_mut(&stream.link) else { return };
+        streams.notices.push(complete);
+        for id in Vec::from_iter(streams.partial.iter().copied()) {
             self.advance(id, complete);
-            if requester == Some(id) {
-                self.get_mut(id).awaits_progress = false;
-                self.updated.insert(id);
-            }
+        }
+        if let Some(id) = requester.filter(|id| self.link_of(*id) == Some(stream.link)) {
+            self.advance(id, complete);
+            self.get_mut(id).awaits_progress = false;
+            self.updated.insert(id);
         }
     }
 
+    /// Returns the highest progress notice that applies to the watch's current stream.
+    fn noticed(&self, id: WatchId) -> Option<Revision> {
+        self.links.get(&self.link_of(id)?)?.notices.highest_after(self.all[&id].notices_before)
+    }
+
+    fn apply_notices(&mut self, id: WatchId) {
+        if let Some(complete) = self.noticed(id) {
+            self.advance(id, complete);
+        }
+    }
+
+    /// Records that the watch's stream has delivered all events up to `complete`.
     fn advance(&mut self, id: WatchId, complete: Revision) {
         let cursor = &mut self.get_mut(id).cursor;
         let was_empty = cursor.peek().is_none();
         cursor.on_complete(complete);
+        let is_partial = cursor.has_partial_revision();
         if was_empty && cursor.peek().is_some() {
             self.updated.insert(id);
         }
+        let streams = self.link_of(id).and_then(|link| self.links.get_mut(&link));
+        let partial = &mut streams.expect("every stream is listed under its link").partial;
+        match is_partial {
+            true => partial.insert(id),
+            false => partial.remove(&id),
+        };
     }
 
     fn grant(&mut self, id: WatchId) {
@@ -319,12 +364,14 @@ impl Watches {
 
     /// Forgets the watch's stream, if it has one, and asks the node to end it.
     fn cancel_stream(&mut self, id: WatchId) {
+        self.apply_notices(id);
         let Some(Watch { source: Source::Stream(StreamId { link, request }), .. }) = self.all.get(&id) else {
             return;
         };
         self.outbox.push_back((id, *link, RequestBody::CancelWatch { watch: *request }));
         let streams = self.links.get_mut(link).expect("every stream is listed under its link");
         streams.by_request.remove(request);
+        streams.partial.remove(&id);
         if streams.by_request.is_empty() {
             self.links.remove(link);
         }
@@ -340,6 +387,14 @@ impl Watches {
     fn fail(&mut self, id: WatchId, error: Error) {
         self.get_mut(id).source = Source::Failed(error);
         self.updated.insert(id);
+    }
+
+    fn link_of(&self, id: WatchId) -> Option<LinkId> {
+        if let Source::Stream(stream) = self.all.get(&id)?.source { Some(stream.link) } else { None }
+    }
+
+    fn watches_on(&self, link: LinkId) -> Vec<WatchId> {
+        self.links.get(&link).into_iter().flat_map(|streams| streams.by_request.values().copied()).collect()
     }
 
     fn owner_of(&self, stream: StreamId) -> Option<WatchId> {

@@ -197,7 +197,7 @@ fn compaction_is_reported_after_the_whole_revisions_and_without_the_partial_one(
     let mut script = Script::streaming(0);
     script.events(A, &[11, 12], 1, 11);
     let compacted = StoreError::Compacted { oldest: Revision(20) };
-    script.watches.on_frame(A, ResponseBody::Error(RequestError::Store(compacted.clone())));
+    script.watches.on_frame(A, ResponseBody::Error(RequestError::Store(compacted)));
     assert_eq!(script.take(), [(11, 1)]);
     assert_eq!(script.watches.take(WATCH), Err(Error::Store(compacted)));
     assert_eq!(script.watches.next_due(), Instant::MAX);
@@ -227,4 +227,36 @@ fn closed_watch_cancels_its_stream_and_leaves_nothing_behind() {
     script.events(A, &[11], 1, 11);
     assert_eq!((script.watches.next_due(), script.watches.next_updated()), (Instant::MAX, None));
     assert!(script.watches.is_empty());
+}
+
+#[test]
+fn progress_notice_applies_only_to_older_streams_and_a_lower_one_takes_nothing_back() {
+    let (mut script, late) = (Script::streaming(0), WatchId(2));
+    script.progress(0, 40);
+    script.watches.open(
+        late,
+        KeyRange::prefix(""),
+        WatchOptions { from: Revision(5), previous: false },
+        None,
+    );
+    script.watches.next_call(script.now).unwrap();
+    script.watches.on_created(script.now, late, StreamId { request: 9, ..A }, Revision(40));
+    let positions = |script: &Script| [WATCH, late].map(|id| script.watches.status(id).revision.unwrap().0);
+    assert_eq!(positions(&script), [40, 4]);
+    script.progress(0, 20);
+    assert_eq!(positions(&script), [40, 20]);
+    script.watches.on_link_lost(A.link);
+    assert_eq!(positions(&script), [40, 20]);
+}
+
+#[test]
+fn progress_notice_completes_a_revision_but_does_not_pass_changes_that_were_not_taken() {
+    let mut script = Script::streaming(0);
+    script.events(A, &[11], 1, 10);
+    while script.watches.next_updated().is_some() {}
+    script.progress(0, 30);
+    assert_eq!(script.watches.next_updated(), Some(WATCH));
+    assert_eq!(script.watches.status(WATCH).revision, Some(Revision(10)));
+    assert_eq!(script.take(), [(11, 1)]);
+    assert_eq!(script.watches.status(WATCH).revision, Some(Revision(30)));
 }

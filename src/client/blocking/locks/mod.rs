@@ -4,15 +4,18 @@
 //! the lowest `create_revision` holds the lock. This is etcd's layout, so etcd's clients can contend for the
 //! same lock.
 
+mod key_watch;
+
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::leases::{Lease, RETRY_PAUSE};
+use self::key_watch::{KeyWatch, QueuedKey};
+use super::leases::Lease;
+use super::shared::State;
 use super::watches::Watcher;
-use super::{Client, copy, now};
+use super::{Client, copy};
 use crate::client::core::{Changes, Error};
 use crate::types::{LeaseId, Revision};
 use crate::wire::client::{
@@ -20,9 +23,9 @@ use crate::wire::client::{
     StoreError, Txn,
 };
 
-/// The timeout for reading a holder's key after its watch has fallen behind the history. It is short because
-/// [`Lock::is_lost`] may have to wait for it.
-const RECHECK_TIMEOUT: Duration = Duration::from_millis(50);
+/// The pause before a waiter or an observer repeats a read that failed. It only matters for errors that are
+/// returned immediately, since a call retries by itself until its timeout.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Locks and elections.
 impl Client {
@@ -111,15 +114,13 @@ struct Contender {
     client: Client,
     lease: Lease,
     queue: KeyRange,
-    key: Bytes,
-    /// The `create_revision` of `key`.
-    token: Revision,
+    key: QueuedKey,
 }
 
 /// A contender's position in the queue, read at a revision at which its key existed.
 struct Position {
     /// The newest key that is older than the contender's, or `None` if the contender holds the lock.
-    predecessor: Option<Bytes>,
+    predecessor: Option<QueuedKey>,
     revision: Revision,
 }
 
@@ -140,45 +141,44 @@ impl Contender {
             )));
         }
         let position = Position::of(&reply.value.results, reply.revision)?;
-        Ok((Self { client: client.clone(), lease, queue, key, token: reply.revision }, position))
+        let key = QueuedKey { key, create_revision: reply.revision };
+        Ok((Self { client: client.clone(), lease, queue, key }, position))
     }
 
     /// Waits until no older key is left. Watching only the predecessor means that a release wakes one waiter.
     fn wait(self, mut position: Position) -> Result<Lock, Error> {
+        let watch = KeyWatch::start(&self.client, self.key.clone(), position.revision);
         while let Some(predecessor) = position.predecessor {
-            let mut watcher = self.client.watch_after(KeyRange::key(predecessor), position.revision);
-            match watcher.find(|changes| changes.as_ref().map_or(true, has_delete)) {
-                // After a compaction the delete may have been missed, so read the queue in that case too.
-                None | Some(Ok(_) | Err(Error::Store(StoreError::Compacted { .. }))) => {}
-                Some(Err(error)) => return Err(error),
-            }
-            position = self.persist(|| self.position(&self.client))?;
+            let predecessor = KeyWatch::start(&self.client, predecessor, position.revision);
+            let check = |state: &mut State| watch.poll(state).or_else(|| predecessor.poll(state));
+            let ids = [watch.ids(), predecessor.ids()];
+            let deleted = self.client.shared().wait(ids.as_flattened(), crate::time::Instant::MAX, check);
+            deleted.expect("the wait has no time limit")?;
+            position = self.wait_for_position()?;
         }
-        self.persist(|| self.lease.catch_up())?;
-        let watcher = self.client.watch_after(KeyRange::key(self.key.clone()), position.revision);
-        Ok(Lock { watcher, contender: self, is_lost: AtomicBool::new(false) })
+        self.lease.wait_until_fresh()?;
+        Ok(Lock { watch, contender: self })
     }
 
     /// Reads the contender's position. Having no predecessor is not enough to hold the lock: the contender's
     /// lease may have expired while it waited, and a later contender would then have no predecessor either.
-    fn position(&self, client: &Client) -> Result<Position, Error> {
-        let older = RevisionBounds { max: Revision(self.token.0 - 1), ..RevisionBounds::default() };
-        let reply = client.txn(Txn::default().when(self.key_exists()).then(newest(&self.queue, older)))?;
+    fn position(&self) -> Result<Position, Error> {
+        let older = RevisionBounds {
+            max: Revision(self.key.create_revision.0.saturating_sub(1)),
+            ..RevisionBounds::default()
+        };
+        let reply =
+            self.client.txn(Txn::default().when(self.key.exists()).then(newest(&self.queue, older)))?;
         if !reply.value.succeeded {
             return Err(Error::LockLost);
         }
         Position::of(&reply.value.results, reply.revision)
     }
 
-    fn key_exists(&self) -> Compare {
-        Compare::create(self.key.clone(), Relation::Equal, self.token)
-    }
-
-    /// Repeats `call` for as long as the cluster is unavailable.
-    fn persist<T>(&self, call: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
+    /// Reads the contender's position, and retries for as long as the cluster is unavailable.
+    fn wait_for_position(&self) -> Result<Position, Error> {
         loop {
-            match call() {
-                Err(Error::Store(StoreError::LeaseNotFound(_))) => return Err(Error::LockLost),
+            match self.position() {
                 Err(error) if error.is_transient() => {
                     if self.lease.wait_ended(RETRY_PAUSE) {
                         return Err(Error::LockLost);
@@ -195,7 +195,7 @@ impl Position {
     fn of(results: &[OpResult], revision: Revision) -> Result<Self, Error> {
         // A missing result must not be read as an empty queue, which would grant the lock.
         let Some(OpResult::Range(newest)) = results.first() else { return Err(Error::unexpected_result()) };
-        Ok(Self { predecessor: newest.pairs.first().map(|pair| pair.key.clone()), revision })
+        Ok(Self { predecessor: newest.pairs.first().map(QueuedKey::of), revision })
     }
 }
 
@@ -203,10 +203,6 @@ impl Position {
 fn newest(queue: &KeyRange, create: RevisionBounds) -> Range {
     let all = Range::new(queue.clone());
     Range { sort: SortTarget::Create, descending: true, limit: 1, keys_only: true, create, ..all }
-}
-
-fn has_delete(changes: &Changes) -> bool {
-    changes.events.iter().any(|event| event.kind == EventKind::Delete)
 }
 
 /// A lock that this client holds, or an election that it has won. Dropping it releases the lock.
@@ -219,9 +215,8 @@ fn has_delete(changes: &Changes) -> bool {
 #[must_use = "dropping a lock releases it"]
 pub struct Lock {
     /// Watches the holder's key. Declared first, so that it is cancelled before the key is deleted.
-    watcher: Watcher,
+    watch: KeyWatch,
     contender: Contender,
-    is_lost: AtomicBool,
 }
 
 impl Lock {
@@ -229,13 +224,13 @@ impl Lock {
     /// tokens below the highest it has seen is safe from a holder that has lost the lock without noticing.
     #[must_use]
     pub fn token(&self) -> Revision {
-        self.contender.token
+        self.contender.key.create_revision
     }
 
     /// Returns the key that represents this holder: `NAME/<lease id in hex>`.
     #[must_use]
     pub fn key(&self) -> &Bytes {
-        &self.contender.key
+        &self.contender.key.key
     }
 
     /// Returns the id of the lease that the holder's key is attached to.
@@ -247,7 +242,7 @@ impl Lock {
     /// Returns a transaction condition that is true only while this lock is held.
     #[must_use]
     pub fn is_held(&self) -> Compare {
-        self.contender.key_exists()
+        self.contender.key.exists()
     }
 
     /// Returns the time at which the lock counts as lost unless another renewal succeeds. The lease cannot
@@ -268,18 +263,18 @@ impl Lock {
     /// forever.
     #[must_use]
     pub fn wait_lost(&self, timeout: Duration) -> bool {
-        let started = now();
-        while !self.is_lost.load(Ordering::Relaxed) {
-            let time_left = timeout.saturating_sub(now() - started);
-            let wait = time_left.min(self.deadline().saturating_duration_since(now()));
-            if self.wait_deleted(wait) || self.deadline() <= now() {
-                self.is_lost.store(true, Ordering::Relaxed);
-                self.contender.lease.abandon();
-            } else if time_left.is_zero() {
+        let (client, renewal) = (&self.contender.client, self.contender.lease.renewal());
+        let ([watch, read], until) = (self.watch.ids(), client.now() + timeout);
+        loop {
+            let deadline = client.shared().lock().driver.session().lease_status(renewal).deadline;
+            let check = |state: &mut State| self.check_lost(state).then_some(());
+            if client.shared().wait(&[watch, read, renewal], until.min(deadline), check).is_some() {
+                return true;
+            }
+            if until < deadline {
                 return false;
             }
         }
-        true
     }
 
     /// Releases the lock. Unlike dropping it, this reports a failure.
@@ -288,34 +283,26 @@ impl Lock {
     /// [`Error::LockLost`] if the lease had already ended. After any other error the lock is released when
     /// its lease expires.
     pub fn release(self) -> Result<(), Error> {
-        drop(self.watcher);
+        drop(self.watch);
         self.contender.lease.revoke().map_err(|error| match error {
             Error::Store(StoreError::LeaseNotFound(_)) => Error::LockLost,
             error => error,
         })
     }
 
-    /// Waits up to `timeout` for the holder's key to be deleted. Also returns `true` if the key can no longer
-    /// be watched, since a delete would then go unnoticed.
-    fn wait_deleted(&self, timeout: Duration) -> bool {
-        let result = self.watcher.wait(timeout, |state, watch| {
-            // The flag is set under the client's lock, because only one of several waiting threads gets the
-            // event.
-            while !self.is_lost.load(Ordering::Relaxed) {
-                match state.take_changes(watch).transpose()? {
-                    Ok(changes) => _ = self.is_lost.fetch_or(has_delete(&changes), Ordering::Relaxed),
-                    Err(error) => return Some(error),
-                }
-            }
-            Some(Error::LockLost)
-        });
-        let Some(Error::Store(StoreError::Compacted { .. })) = result else { return result.is_some() };
-        // The watch has missed some revisions, so read the key instead.
-        let position = self.contender.position(&self.contender.client.with_timeout(RECHECK_TIMEOUT));
-        let key = KeyRange::key(self.key().clone());
-        position
-            .map(|position| self.watcher.skip_to(key, position.revision))
-            .is_err_and(|error| !error.is_transient())
+    /// Returns whether the lock is lost. If so, stops the renewals, which also makes the loss permanent. A key
+    /// that can no longer be watched counts as deleted, since a delete would go unnoticed.
+    fn check_lost(&self, state: &mut State) -> bool {
+        let renewal = self.contender.lease.renewal();
+        let status = state.driver.session().lease_status(renewal);
+        if status.is_stopped {
+            return true;
+        }
+        let is_lost = status.deadline <= state.now() || self.watch.poll(state).is_some();
+        if is_lost {
+            state.change(|driver, _| driver.session_mut().stop_renewing(renewal));
+        }
+        is_lost
     }
 }
 

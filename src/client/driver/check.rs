@@ -4,7 +4,7 @@
 use crate::client::core::Error;
 use crate::wire::address::parse_reachable;
 use crate::wire::client::{
-    DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd, Txn,
+    DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd, RequestBody, Txn,
 };
 use crate::wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 
@@ -42,9 +42,36 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
     }
 }
 
+/// Checks that `body` can be sent as a single call, and is within the size limits.
+pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
+    match body {
+        RequestBody::Get { key, .. } => check_key(key),
+        RequestBody::Range { range, .. } => check_keys(&range.keys),
+        RequestBody::Read { txn, .. } => check_txn(txn),
+        RequestBody::ChangeMembers { change, .. } => check_change(change),
+        RequestBody::Write(_) => Err(Error::Invalid("a write must be started with Driver::write".into())),
+        RequestBody::Watch { .. }
+        | RequestBody::WatchCredit { .. }
+        | RequestBody::CancelWatch { .. }
+        | RequestBody::WatchProgress => {
+            Err(Error::Invalid("a watch must be started with Driver::watch".into()))
+        }
+        RequestBody::Status
+        | RequestBody::Transfer { .. }
+        | RequestBody::ListSessions
+        | RequestBody::Snapshot
+        | RequestBody::Backup { .. }
+        | RequestBody::Members
+        | RequestBody::History
+        | RequestBody::RenewLease { .. }
+        | RequestBody::LeaseInfo { .. }
+        | RequestBody::ListLeases => Ok(()),
+    }
+}
+
 /// Checks that a node can decode `txn`: its depth, its number of operations, and its sizes are within the
 /// limits.
-pub(super) fn check_txn(txn: &Txn) -> Result<(), Error> {
+fn check_txn(txn: &Txn) -> Result<(), Error> {
     txn.check_limits().map_err(Error::Store)?;
     check_txn_keys(txn)?;
     check_length("transaction", txn.payload_bytes(), MAX_REQUEST_BYTES)
@@ -70,7 +97,7 @@ pub(super) fn check_keys(keys: &KeyRange) -> Result<(), Error> {
 }
 
 /// Checks that a change names no more members than a cluster can have, and no invalid address.
-pub(super) fn check_change(change: &MemberChange) -> Result<(), Error> {
+pub(in crate::client) fn check_change(change: &MemberChange) -> Result<(), Error> {
     match change {
         MemberChange::Remove { ids, .. } if ids.len() > MAX_MEMBERS => {
             let all = ids.len();
@@ -83,7 +110,7 @@ pub(super) fn check_change(change: &MemberChange) -> Result<(), Error> {
     }
 }
 
-pub(super) fn check_key(key: &[u8]) -> Result<(), Error> {
+pub(in crate::client) fn check_key(key: &[u8]) -> Result<(), Error> {
     if key.is_empty() {
         return Err(Error::Invalid(format!("the key is empty: keys have 1 to {MAX_KEY_BYTES} bytes")));
     }

@@ -1,0 +1,129 @@
+//! The driver's calls and watches.
+//!
+//! Arguments are checked here, before they reach the session. A node closes the connection if a frame is too
+//! large, which would disturb every other call on it.
+
+use super::Driver;
+use super::check::{check_keys, check_operation, check_request};
+use crate::client::core::session::{CallId, Completion, WatchId, WatchStatus};
+use crate::client::core::{Changes, Error, WatchOptions, WriteId};
+use crate::time::Instant;
+use crate::wire::client::{KeyRange, Operation, Outcome, RequestBody, ResponseBody};
+
+/// Calls. They may take effect in any order, and each finishes by its deadline.
+impl Driver {
+    /// Starts a write, which is applied at most once however often it is retried. It uses `identity` if given,
+    /// like [`Client::write_as`](crate::client::Client::write_as), and otherwise an ephemeral session. Its
+    /// response is [`ResponseBody::Written`].
+    ///
+    /// # Errors
+    /// Fails if `operation` has an empty key or exceeds a limit. Nothing is sent then.
+    pub fn write(
+        &mut self,
+        now: Instant,
+        deadline: Instant,
+        operation: Operation,
+        identity: Option<WriteId>,
+    ) -> Result<CallId, Error> {
+        check_operation(&operation)?;
+        Ok(self.session.begin_write(now, deadline, operation, identity))
+    }
+
+    /// Starts any request other than a write or a watch. Its response has the variant that belongs to `body`.
+    ///
+    /// # Errors
+    /// Fails if `body` has an empty key, exceeds a limit, or is a write or part of a watch. Nothing is sent
+    /// then.
+    pub fn request(&mut self, now: Instant, deadline: Instant, body: RequestBody) -> Result<CallId, Error> {
+        check_request(&body)?;
+        Ok(self.session.begin(now, deadline, body))
+    }
+
+    /// Abandons a call, so that it is not retried and reports no result. A write may still be applied. Does
+    /// nothing if the call has finished, in which case [`next_finished`](Self::next_finished) still reports it.
+    pub fn cancel(&mut self, call: CallId) {
+        self.session.cancel(call);
+    }
+
+    /// Returns the next call that has finished, with its result. A write that the store rejected is reported
+    /// as [`Error::Store`], and one whose results are lost as [`Error::ResultsLost`].
+    pub fn next_finished(&mut self) -> Option<(CallId, Result<Completion, Error>)> {
+        self.finished.pop_front().map(|(call, result)| (call, result.and_then(check_outcome)))
+    }
+
+    /// Returns the error that is delaying `call`, such as [`Error::NoLeader`]. Returns `None` if the cause is
+    /// unknown or the call has finished.
+    #[must_use]
+    pub fn blocking_error(&self, call: CallId) -> Option<Error> {
+        self.session.blocking_error(call)
+    }
+}
+
+/// Watches. The methods that take a [`WatchId`] panic if that watch has been cancelled.
+impl Driver {
+    /// Opens a watch, which lasts until [`cancel_watch`](Self::cancel_watch), even if it fails. It fails if no
+    /// node has created it by `create_by`. After that, or without that limit, it resumes through any outage.
+    ///
+    /// # Errors
+    /// [`Error::TooLarge`] if an end of `keys` is too long.
+    pub fn watch(
+        &mut self,
+        keys: KeyRange,
+        options: WatchOptions,
+        create_by: Option<Instant>,
+    ) -> Result<WatchId, Error> {
+        check_keys(&keys)?;
+        Ok(self.session.watch(keys, options, create_by))
+    }
+
+    /// Returns a watch that has been created, has failed, has had its progress request answered, or has
+    /// changes after having none. Changes that are left in the watch are not reported again.
+    pub fn next_updated_watch(&mut self) -> Option<WatchId> {
+        self.session.next_updated_watch()
+    }
+
+    /// Takes the watch's next revision, if one has arrived whole. A watch whose changes are not taken buffers
+    /// about 1 MiB, plus at most one revision, and delays nothing else.
+    ///
+    /// # Errors
+    /// Returns the error that ended the watch, once all earlier revisions have been taken.
+    pub fn take_changes(&mut self, watch: WatchId) -> Result<Option<Changes>, Error> {
+        self.session.take_changes(watch)
+    }
+
+    /// Returns whether a watch has a request to send, so that a [`turn`](Self::turn) is due immediately.
+    /// Taking changes can cause this, because it lets the node send more.
+    #[must_use]
+    pub fn has_watch_requests(&self) -> bool {
+        self.session.has_watch_requests()
+    }
+
+    /// Returns the position and state of a watch. The position of an idle watch rises about every 100 ms,
+    /// without the watch being reported as updated.
+    #[must_use]
+    pub fn watch_status(&self, watch: WatchId) -> WatchStatus {
+        self.session.watch_status(watch)
+    }
+
+    /// Asks the watch's node up to which revision it has sent all events. The watch is reported as updated
+    /// when the response arrives.
+    pub fn request_watch_progress(&mut self, watch: WatchId) {
+        self.session.request_watch_progress(watch);
+    }
+
+    /// Ends a watch, and discards the changes that have not been taken.
+    pub fn cancel_watch(&mut self, watch: WatchId) {
+        self.session.cancel_watch(watch);
+    }
+}
+
+/// Converts the outcomes of a write that are not a success to errors.
+fn check_outcome(reply: Completion) -> Result<Completion, Error> {
+    match reply.value {
+        ResponseBody::Written { outcome: Outcome::Failed(error), .. } => Err(Error::Store(error)),
+        ResponseBody::Written { outcome: Outcome::ResultsLost { succeeded }, .. } => {
+            Err(Error::ResultsLost { succeeded, revision: reply.revision })
+        }
+        _ => Ok(reply),
+    }
+}

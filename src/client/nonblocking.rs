@@ -1,0 +1,56 @@
+//! A client for programs that have their own [`mio`] event loop.
+//!
+//! A [`Driver`] is the client that runs inside every blocking [`Client`](super::Client), so it retries, fails
+//! over and resumes watches in the same way. It never blocks, and carries any number of calls and watches on
+//! one connection per node. The cost of a turn depends on what has happened, not on how many calls and watches
+//! are waiting.
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//! use std::time::Duration;
+//!
+//! use kvstore::client::nonblocking::mio::{Events, Poll, Token};
+//! use kvstore::client::nonblocking::{Clock, Driver, Registration};
+//! use kvstore::client::{KeyRange, Operation, WatchOptions};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let (mut poll, mut events, clock) = (Poll::new()?, Events::with_capacity(64), Clock::start());
+//! let registration = Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
+//! let mut driver = Driver::connect(&["127.0.0.1:9001".to_owned()], None, registration)?;
+//!
+//! driver.watch(KeyRange::prefix("config/"), WatchOptions::default(), None)?;
+//! let put = Operation::Put { key: "colour".into(), value: "blue".into() };
+//! driver.write(clock.now(), clock.now() + Duration::from_secs(5), put, None)?;
+//! loop {
+//!     let due = driver.turn(clock.now());
+//!     while let Some((call, result)) = driver.next_finished() {
+//!         println!("{call:?} finished at revision {}", result?.revision);
+//!     }
+//!     while let Some(watch) = driver.next_updated_watch() {
+//!         while let Some(changes) = driver.take_changes(watch)? {
+//!             println!("{changes:?}");
+//!         }
+//!     }
+//!     let timeout = if driver.has_watch_requests() { Duration::ZERO } else { due.since(clock.now()) };
+//!     poll.poll(&mut events, Some(timeout))?;
+//!     events.iter().for_each(|event| driver.on_event(event));
+//! }
+//! # }
+//! ```
+//!
+//! Every [`Instant`] that is passed to one driver must come from the same [`Clock`].
+//!
+//! A response holds at most one page of a range. To read the rest at the same revision, repeat the request
+//! from after the last key, with [`Range::revision`](super::Range::revision) set to the first response's
+//! revision.
+
+#[doc(no_inline)]
+pub use mio;
+
+pub use super::core::session::{CallId, Completion, WatchId, WatchStatus};
+pub use super::driver::{Driver, MEMBER_REFRESH, Registration, TOKENS_PER_DRIVER};
+#[doc(inline)]
+pub use crate::{
+    time::{Clock, Instant},
+    wire::client::{RequestBody, RequestError, ResponseBody},
+};

@@ -1,0 +1,95 @@
+//! Locks and elections whose watch has fallen behind the history.
+
+use std::thread;
+use std::time::Duration;
+
+use kvstore::client::{Client, KeyValue, LeaseId, Options, Revision};
+use kvstore::wire::client::{
+    OpResult, Operation, Outcome, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, TxnResult,
+};
+
+use crate::fake_node::{FakeNode, Reaction, reject, written};
+
+/// A TTL and a timeout that do not run out during a test.
+const LONG: Duration = Duration::from_secs(600);
+
+fn client_of(node: &FakeNode) -> Client {
+    Client::connect(Options::new([&node.address]).with_timeout(LONG)).unwrap()
+}
+
+fn compacted() -> Reaction {
+    reject(RequestError::Store(StoreError::Compacted { oldest: Revision(15) }))
+}
+
+fn range_of(pairs: Vec<KeyValue>) -> RangeResult {
+    RangeResult { count: pairs.len() as u64, pairs, more: false }
+}
+
+/// Grants the lease and the lock at revision 11.
+fn grant(operation: &Operation) -> Reaction {
+    let outcome = match operation {
+        Operation::GrantLease { ttl_ms, .. } => Outcome::LeaseGranted { id: LeaseId(7), ttl_ms: *ttl_ms },
+        Operation::Txn(_) => {
+            Outcome::Txn(TxnResult { succeeded: true, results: vec![OpResult::Range(range_of(Vec::new()))] })
+        }
+        _ => return written(50),
+    };
+    Reaction::Respond(11, ResponseBody::Written { outcome, cached: false })
+}
+
+#[test]
+fn holder_reads_its_key_after_each_compaction_even_from_a_slow_node() {
+    let (mut watched_from, mut reads) = (Revision(0), 0);
+    let node = FakeNode::alone(Box::new(move |request| match &request.body {
+        RequestBody::Write(write) => grant(&write.operation),
+        RequestBody::Watch { from, .. } => {
+            watched_from = *from;
+            compacted()
+        }
+        // The key exists at revision 20, and is gone when the watch after that revision has failed too.
+        RequestBody::Read { .. } => {
+            thread::sleep(Duration::from_millis(100));
+            reads += 1;
+            let succeeded = watched_from != Revision(21);
+            assert!(reads < 100, "the watch does not continue after the read");
+            Reaction::Respond(20, ResponseBody::Txn(TxnResult { succeeded, results: Vec::new() }))
+        }
+        _ => Reaction::Ignore,
+    }));
+    let lock = client_of(&node).lock("job", LONG).unwrap();
+    assert!(lock.wait_lost(LONG / 10), "the holder did not notice that its key is gone");
+    let starts = node.requests.try_iter().filter_map(|request| match request.body {
+        RequestBody::Watch { from, .. } => Some(from.0),
+        _ => None,
+    });
+    let mut starts = starts.collect::<Vec<_>>();
+    starts.dedup();
+    assert_eq!(starts, [12, 21], "the holder gave up while its key existed");
+}
+
+#[test]
+fn observer_reads_the_candidates_after_a_compaction_and_repeats_no_leader() {
+    let leader = |created: u64| KeyValue {
+        key: format!("job/{created}").into(),
+        value: "".into(),
+        create_revision: Revision(created),
+        mod_revision: Revision(created),
+        version: 1,
+        lease: LeaseId(7),
+    };
+    // Each failed watch moves the store ten revisions on. The leader changes only with the second.
+    let mut revision = 10;
+    let node = FakeNode::alone(Box::new(move |request| match &request.body {
+        RequestBody::Range { .. } => {
+            let pairs = vec![leader(if revision < 30 { 5 } else { 25 })];
+            Reaction::Respond(revision, ResponseBody::Range(range_of(pairs)))
+        }
+        RequestBody::Watch { from, .. } => {
+            revision = from.0 + 9;
+            compacted()
+        }
+        _ => Reaction::Ignore,
+    }));
+    let leaders = client_of(&node).observe("job").unwrap().take(2).collect::<Result<Vec<_>, _>>();
+    assert_eq!(leaders, Ok(vec![leader(5), leader(25)]));
+}
