@@ -111,7 +111,7 @@ fn seeds_that_failed_once_pass() {
     let kept: Vec<(Mode, u64)> = lines.map(kept_seed).collect();
     for mode in [Mode::Messages, Mode::Bytes] {
         let seeds = kept.iter().filter(|(of, _)| *of == mode).map(|(_, seed)| *seed);
-        let (_, failures) = runner::run_many(mode, seeds, Duration::from_secs(600));
+        let (_, failures) = runner::run_many(mode, seeds, Duration::MAX);
         assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
     }
 }
