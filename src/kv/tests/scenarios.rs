@@ -1,7 +1,8 @@
 //! Bugs that other implementations of etcd's data model have shipped, and edge cases of that model.
 
 use super::driver::{Driver, everything, get};
-use crate::kv::check_txn;
+use crate::kv::keyspace::Budget;
+use crate::kv::{check_txn, txn};
 use crate::types::{LeaseId, Revision};
 use crate::wire::MAX_REQUEST_BYTES;
 use crate::wire::client::{
@@ -197,4 +198,20 @@ fn invalid_transaction_is_rejected_whichever_branch_would_run() {
         check(vec![Put::new("k", vec![0; MAX_REQUEST_BYTES]).into()]),
         Err(RequestError::TooLarge(_))
     ));
+}
+
+/// A session recognizes a retry by a fingerprint that is not cryptographic, so a client can get the receipt of
+/// one transaction with another.
+#[test]
+fn forged_retry_reveals_no_pair_outside_its_own_keys() {
+    let mut driver = Driver::new();
+    driver.put("secret", "old");
+    let write = driver.next_write(Operation::Txn(Txn::default()));
+    driver.apply(&write);
+    driver.put("secret", "new");
+    let receipt = driver.state.sessions.recorded(&write).unwrap().clone();
+    let forged = Operation::Txn(Txn::default().then(Put { previous: true, ..Put::new("mine", "") }));
+    let outcome = txn::outcome(&driver.state.keyspace, &forged, receipt, &mut Budget::new());
+    let results = vec![OpResult::Put { previous: None }];
+    assert_eq!(outcome, Outcome::Txn(TxnResult { succeeded: true, results }));
 }

@@ -6,7 +6,7 @@ use crate::kv::store::{Pair, take_varint};
 use crate::types::Revision;
 use crate::wire::MAX_RESPONSE_BYTES;
 use crate::wire::client::{
-    KeyValue, Op, OpResult, Operation, Outcome, Range, RangeResult, StoreError, Txn, TxnResult,
+    KeyRange, KeyValue, Op, OpResult, Operation, Outcome, Range, RangeResult, StoreError, Txn, TxnResult,
 };
 
 /// The reason why the complete results of a transaction are not available.
@@ -89,7 +89,11 @@ impl<'a> Replay<'a> {
         Ok(match op {
             Op::Range(range) => OpResult::Range(self.range(range)?),
             Op::Put(put) => {
-                let previous = if put.previous { self.previous_pairs(1)?.pop() } else { None };
+                let previous = if put.previous {
+                    self.previous_pairs(&KeyRange::key(put.key.clone()), 1)?.pop()
+                } else {
+                    None
+                };
                 // If the history is gone, any later range fails too and does not need this pair.
                 self.puts.extend(self.changes().ok().and_then(|mut changes| changes.next()?.pair()));
                 self.done += 1;
@@ -98,8 +102,11 @@ impl<'a> Replay<'a> {
             Op::Delete(delete) => {
                 let deleted = self.next_in_trace()?;
                 let count = usize::try_from(deleted).map_err(|_| ResultError::TooLarge)?;
-                let previous =
-                    if delete.previous && count > 0 { self.previous_pairs(count)? } else { Vec::new() };
+                let previous = if delete.previous && count > 0 {
+                    self.previous_pairs(&delete.keys, count)?
+                } else {
+                    Vec::new()
+                };
                 self.done += count;
                 OpResult::Delete { deleted, previous }
             }
@@ -117,10 +124,13 @@ impl<'a> Replay<'a> {
         Ok(self.keyspace.history.since(self.next, self.done))
     }
 
-    /// Returns the pairs that the next `count` changes replaced.
-    fn previous_pairs(&mut self, count: usize) -> Result<Vec<KeyValue>, ResultError> {
-        let pairs =
-            self.changes()?.take(count).filter_map(|change| change.previous()).map(Pair::to_key_value);
+    /// Returns the pairs that the next `count` changes replaced in `keys`.
+    ///
+    /// Those changes are all in `keys`, unless a client forged a retry with the fingerprint of a different
+    /// transaction. Its permissions were checked only for `keys`, so it must see no other pair.
+    fn previous_pairs(&mut self, keys: &KeyRange, count: usize) -> Result<Vec<KeyValue>, ResultError> {
+        let changes = self.changes()?.take(count).take_while(|change| keys.contains(change.key()));
+        let pairs = changes.filter_map(|change| change.previous()).map(Pair::to_key_value);
         pairs.map(|pair| self.reserve(pair.payload_bytes()).map(|()| pair)).collect()
     }
 
