@@ -72,20 +72,30 @@ impl Model {
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<TxnResult, StoreError> {
-        let mut next = self.clone();
-        let result = next.run(txn, &self.pairs)?;
+        let (mut next, mut range_errors) = (self.clone(), Vec::new());
+        let result = next.run(txn, &self.pairs, &mut range_errors)?;
+        if let Some(error) = range_errors.first() {
+            return Err(*error);
+        }
         next.revision.0 += u64::from(next.events.len() > self.events.len());
         *self = next;
         Ok(result)
     }
 
-    fn run(&mut self, txn: &Txn, before: &Pairs) -> Result<TxnResult, StoreError> {
+    fn run(
+        &mut self,
+        txn: &Txn,
+        before: &Pairs,
+        range_errors: &mut Vec<StoreError>,
+    ) -> Result<TxnResult, StoreError> {
         let succeeded = txn.compares.iter().all(|compare| holds(compare, before));
         let results = if succeeded { &txn.then } else { &txn.otherwise }.iter().map(|op| match op {
-            Op::Range(range) => self.range(range).map(OpResult::Range),
+            Op::Range(range) => Ok(OpResult::Range(
+                self.range(range).map_err(|error| range_errors.push(error)).unwrap_or_default(),
+            )),
             Op::Put(put) => self.put(put),
             Op::Delete(delete) => Ok(self.delete(delete)),
-            Op::Txn(nested) => self.run(nested, before).map(OpResult::Txn),
+            Op::Txn(nested) => self.run(nested, before, range_errors).map(OpResult::Txn),
         });
         Ok(TxnResult { succeeded, results: results.collect::<Result<_, _>>()? })
     }
@@ -136,7 +146,7 @@ impl Model {
                 self.short(Txn::default().then(DeleteRange::new(KeyRange::key(key))))
             }
             Operation::Txn(txn) => self.txn(&txn).map_or_else(Outcome::Failed, Outcome::Txn),
-            Operation::Compact { revision } if revision <= self.compacted => {
+            Operation::Compact { revision } if revision <= self.compacted && self.compacted.0 > 0 => {
                 Outcome::Failed(StoreError::Compacted { oldest: self.oldest() })
             }
             Operation::Compact { revision } if revision > self.revision => {

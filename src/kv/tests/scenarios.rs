@@ -7,7 +7,7 @@ use crate::types::{LeaseId, Revision};
 use crate::wire::MAX_REQUEST_BYTES;
 use crate::wire::client::{
     Compare, DeleteRange, EventKind, KeyRange, Op, OpResult, Operation, Outcome, Put, Range, Relation,
-    RequestError, StoreError, Txn, TxnResult,
+    RequestError, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
 };
 
 /// Returns the values that each range of a transaction found.
@@ -214,4 +214,39 @@ fn forged_retry_reveals_no_pair_outside_its_own_keys() {
     let outcome = txn::outcome(&driver.state.keyspace, &forged, receipt, &mut Budget::new());
     let results = vec![OpResult::Put { previous: None }];
     assert_eq!(outcome, Outcome::Txn(TxnResult { succeeded: true, results }));
+}
+
+#[test]
+fn error_of_a_put_takes_precedence_over_that_of_an_earlier_range() {
+    let mut driver = Driver::new();
+    let future = Txn::default().then(Range { revision: Revision(9), ..get("k") });
+    let current = Revision::FIRST;
+    assert_eq!(driver.txn(future.clone()), Outcome::Failed(StoreError::FutureRevision { current }));
+    let both = future.then(Put::new("k", "").with_lease(LeaseId(7)));
+    assert_eq!(driver.txn(both), Outcome::Failed(StoreError::LeaseNotFound(LeaseId(7))));
+}
+
+#[test]
+fn compaction_fails_only_in_the_future_or_at_or_below_an_earlier_one() {
+    let mut driver = Driver::new();
+    let current = driver.put("k", "v");
+    [0, 1, 2].into_iter().for_each(|revision| driver.compact(Revision(revision)));
+    let compacted = StoreError::Compacted { oldest: current };
+    for (revision, error) in [(0, compacted), (2, compacted), (3, StoreError::FutureRevision { current })] {
+        assert_eq!(driver.run(Operation::Compact { revision: Revision(revision) }), Outcome::Failed(error));
+    }
+}
+
+/// The requests with which etcd's Go client finds the owner of a mutex, and the predecessor of a waiter.
+#[test]
+fn range_in_a_transaction_is_filtered_sorted_and_limited() {
+    let mut driver = Driver::new();
+    let [_, _, third] = ["lock/c", "lock/b", "lock/d"].map(|key| driver.put(key, key));
+    let owner = Range { sort: SortTarget::Create, limit: 1, ..Range::new(KeyRange::prefix("lock/")) };
+    let newest = Range { descending: true, ..owner.clone() };
+    let create = RevisionBounds { max: third, ..RevisionBounds::default() };
+    let predecessor = Range { create, ..newest.clone() };
+    let txn = Txn::default().when(Compare::create("lock/a", Relation::Equal, Revision(0)));
+    let txn = txn.then(Put::new("lock/a", "lock/a")).then(owner).then(predecessor).then(newest);
+    assert_eq!(values(driver.txn(txn)), [["lock/c"], ["lock/d"], ["lock/a"]]);
 }

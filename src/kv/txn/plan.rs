@@ -93,8 +93,9 @@ impl Plan {
         check_lease: &mut dyn FnMut(LeaseId) -> Result<(), StoreError>,
     ) -> (Self, Summary) {
         let (plan, trace, deleted) = (Self::default(), Vec::new(), Spans::default());
-        let mut planner = Planner { keyspace, check_lease, plan, trace, deleted, budget: Budget::new() };
-        let planned = planner.txn(txn);
+        let (budget, range_error) = (Budget::new(), None);
+        let mut planner = Planner { keyspace, check_lease, plan, trace, deleted, budget, range_error };
+        let planned = planner.txn(txn).and_then(|()| planner.range_error.map_or(Ok(()), Err));
         let work_bytes = planner.budget.work_bytes();
         match planned {
             Ok(()) => {
@@ -112,10 +113,11 @@ impl Plan {
         Self { steps: delete.into_iter().chain([Step::RemoveLease(id)]).collect(), work_bytes: 0 }
     }
 
-    /// Plans a compaction, which fails unless `revision` is after the last compaction and not in the future.
+    /// Plans a compaction, which fails if `revision` is in the future, or not after an earlier compaction.
     pub(crate) fn compact(keyspace: &Keyspace, revision: Revision) -> (Self, Summary) {
         let (oldest, current) = (keyspace.history.oldest(), keyspace.revision());
-        if revision <= keyspace.history.compacted() {
+        let compacted = keyspace.history.compacted();
+        if revision <= compacted && compacted != Revision(0) {
             (Self::default(), Summary::Failed(StoreError::Compacted { oldest }))
         } else if revision > current {
             (Self::default(), Summary::Failed(StoreError::FutureRevision { current }))
@@ -138,6 +140,9 @@ struct Planner<'a> {
     /// The keys that earlier operations delete.
     deleted: Spans,
     budget: Budget,
+    /// The error of the first range with an unavailable revision. As in etcd, the error of a put takes
+    /// precedence, even if the put comes later.
+    range_error: Option<StoreError>,
 }
 
 impl Planner<'_> {
@@ -149,7 +154,9 @@ impl Planner<'_> {
         self.trace.push(u8::from(succeeded));
         for op in if succeeded { &txn.then } else { &txn.otherwise } {
             match op {
-                Op::Range(range) => _ = self.keyspace.at(range.revision)?,
+                Op::Range(range) => {
+                    self.range_error = self.range_error.or(self.keyspace.at(range.revision).err())
+                }
                 Op::Put(put) => self.put(put)?,
                 Op::Delete(delete) => self.delete(Span::of(&delete.keys)),
                 Op::Txn(nested) => self.txn(nested)?,
