@@ -33,7 +33,8 @@ pub(super) struct Unfinished {
 #[derive(Clone)]
 enum Report {
     Known(Applied),
-    Written(Operation, Receipt),
+    /// A new write, with what is left of its budget for computing its results.
+    Written(Operation, Receipt, Budget),
 }
 
 /// The client that sent a write, as far as the log entry describes it.
@@ -151,6 +152,9 @@ impl StateMachine {
         caller: Caller<'_>,
         write: Write,
     ) -> Applied {
+        if let Operation::Txn(txn) = &write.operation {
+            self.other_work_bytes += txn::fixed_work_bytes(txn);
+        }
         if let Err(error) = check_write(&write).and_then(|()| self.check_lease_limit(caller.account, &write))
         {
             self.advance(index, timestamp);
@@ -158,11 +162,16 @@ impl StateMachine {
         }
         let (plan, summary) = self.plan(caller, &write);
         let revision = if plan.changes_keys() { self.revision().next() } else { self.revision() };
+        let budget = plan.budget.rest();
         self.execute(index, timestamp, plan, |state| {
             let kept = Receipt { revision, summary: summary.to_kept() };
             match state.sessions.record(caller.account, &write, &kept, timestamp) {
-                SessionCheck::New => Ok(Report::Written(write.operation, Receipt { revision, summary })),
-                SessionCheck::Recorded(receipt) => Err(state.written(&write.operation, receipt, true)),
+                SessionCheck::New => {
+                    Ok(Report::Written(write.operation, Receipt { revision, summary }, budget))
+                }
+                SessionCheck::Recorded(receipt) => {
+                    Err(state.written(&write.operation, receipt, true, budget))
+                }
                 SessionCheck::Rejected(error) => Err(Applied::Rejected(error)),
             }
         })
@@ -231,7 +240,7 @@ impl StateMachine {
         plan: Plan,
         begin: impl FnOnce(&mut Self) -> Result<Report, Applied>,
     ) -> Applied {
-        self.other_work_bytes += plan.work_bytes;
+        self.other_work_bytes += plan.budget.work_bytes();
         let is_large = plan.exceeds(&self.keyspace.store, &self.leases, MAX_IMMEDIATE_WORK_BYTES);
         let before = is_large.then(|| Box::new(self.clone()));
         self.advance(index, timestamp);
@@ -296,7 +305,7 @@ impl StateMachine {
         self.keyspace.commit();
         let applied = match report {
             Report::Known(applied) => applied,
-            Report::Written(operation, receipt) => self.written(&operation, receipt, false),
+            Report::Written(operation, receipt, budget) => self.written(&operation, receipt, false, budget),
         };
         // The results come first, because they may need the history that this drops.
         if let Some(revision) = self.keyspace.history.excess() {
@@ -305,8 +314,14 @@ impl StateMachine {
         applied
     }
 
-    fn written(&mut self, operation: &Operation, receipt: Receipt, cached: bool) -> Applied {
-        let (revision, mut budget) = (receipt.revision, Budget::new());
+    fn written(
+        &mut self,
+        operation: &Operation,
+        receipt: Receipt,
+        cached: bool,
+        mut budget: Budget,
+    ) -> Applied {
+        let revision = receipt.revision;
         let outcome = txn::outcome(&self.keyspace, operation, receipt, &mut budget);
         self.other_work_bytes += budget.work_bytes();
         Applied::Written { revision, outcome, cached }

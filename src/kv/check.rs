@@ -109,7 +109,8 @@ impl<'a> Writes<'a> {
     fn of_txn(txn: &'a Txn) -> Result<Self, RequestError> {
         txn.compares.iter().try_for_each(|compare| check_keys(&compare.keys))?;
         // Only one branch runs, so the two may write the same keys.
-        let (mut writes, otherwise) = (Self::of_branch(&txn.then)?, Self::of_branch(&txn.otherwise)?);
+        let (mut writes, otherwise) =
+            Self::of_branch(&txn.then)?.larger_first(Self::of_branch(&txn.otherwise)?);
         writes.puts.extend(otherwise.puts);
         otherwise.deletes.into_spans().for_each(|span| writes.deletes.insert(span, drop));
         Ok(writes)
@@ -129,12 +130,20 @@ impl<'a> Writes<'a> {
                     writes.add(&[], vec![Span::of(&delete.keys)])?;
                 }
                 Op::Txn(txn) => {
-                    let Self { puts, deletes } = Self::of_txn(txn)?;
+                    let (larger, Self { puts, deletes }) = writes.larger_first(Self::of_txn(txn)?);
+                    writes = larger;
                     writes.add(&Vec::from_iter(puts), deletes.into_spans().collect())?;
                 }
             }
         }
         Ok(writes)
+    }
+
+    /// Orders two sets by size. Merging the smaller into the larger avoids copying a deeply nested transaction's
+    /// keys once per level.
+    fn larger_first(self, other: Self) -> (Self, Self) {
+        let size = |writes: &Self| writes.puts.len() + writes.deletes.len();
+        if size(&self) >= size(&other) { (self, other) } else { (other, self) }
     }
 
     /// Adds the writes of one more operation. Deletes may overlap each other, but a put may overlap nothing.

@@ -18,7 +18,7 @@
 //! # Bounded work
 //!
 //! An entry that changes many keys is applied to a clone over several calls, and becomes visible all at once.
-//! A read examines at most [`MAX_EXAMINED`] keys and changes.
+//! A request examines at most [`MAX_EXAMINED`] keys and changes.
 //!
 //! # Responding without a log entry
 //!
@@ -57,8 +57,8 @@ pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
 use crate::types::{ClusterTime, LeaseId, LogIndex, Revision};
 use crate::wire::MAX_RESPONSE_BYTES;
 use crate::wire::client::{
-    HistoryInfo, Outcome, Range, RangeResult, RequestError, ResourceUsage, SessionInfo, StoreError, Txn,
-    TxnResult, Write,
+    HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage, SessionInfo,
+    StoreError, Txn, TxnResult, Write,
 };
 use apply::Unfinished;
 use keyspace::{Budget, Keyspace};
@@ -254,6 +254,7 @@ impl StateMachine {
 
     /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`.
     pub(crate) fn read_counted(&self, txn: &Txn, work_bytes: &mut u64) -> Result<TxnResult, RequestError> {
+        *work_bytes += txn::fixed_work_bytes(txn);
         check_txn(txn)?;
         if !txn.is_read_only() {
             return Err(RequestError::Malformed(
@@ -261,13 +262,13 @@ impl StateMachine {
             ));
         }
         let (plan, summary) = Plan::txn(&self.keyspace, txn, &mut |_| Ok(()));
-        *work_bytes += plan.work_bytes;
+        *work_bytes += plan.budget.work_bytes();
         let trace = match summary {
             Summary::Txn { trace, .. } => trace,
             Summary::Failed(error) => return Err(RequestError::Store(error)),
             other => unreachable!("a transaction cannot end with {other:?}"),
         };
-        let mut budget = Budget::new();
+        let mut budget = plan.budget.rest();
         let results = txn::results(&self.keyspace, txn, self.revision(), false, &trace, &mut budget);
         *work_bytes += budget.work_bytes();
         results.map_err(|error| match error {
@@ -352,6 +353,9 @@ impl StateMachine {
     pub(crate) fn recorded_counted(&self, write: &Write, work_bytes: &mut u64) -> Option<Recorded> {
         let receipt = self.sessions.recorded(write)?.clone();
         let revision = receipt.revision;
+        if let Operation::Txn(txn) = &write.operation {
+            *work_bytes += txn::fixed_work_bytes(txn);
+        }
         let mut budget = Budget::new();
         let outcome = txn::outcome(&self.keyspace, &write.operation, receipt, &mut budget);
         *work_bytes += budget.work_bytes();

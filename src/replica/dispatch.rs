@@ -188,7 +188,7 @@ impl<D: Disk> Replica<D> {
             self.requests.wait_for_entry(waiter, index, self.raft.log());
             return Ok(());
         }
-        self.space.check_write(&write.operation, &self.raft, &self.state)?;
+        self.space.check_write(&write.operation, waiter.bytes, &self.raft, &self.state)?;
         self.requests.check_log_share(waiter, &self.raft)?;
 
         let command = Command::write_from(waiter.account, pending.identity.as_deref(), write);

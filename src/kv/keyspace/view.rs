@@ -13,28 +13,53 @@ use crate::wire::client::{
     MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Range, RangeEnd, RangeResult, SortTarget, StoreError,
 };
 
-/// The maximum number of keys and changes that one read, or the compares of one transaction, may examine.
-/// That takes a few tens of milliseconds. Like the session limits, it must be the same on all nodes.
+/// The maximum number of keys and changes that one request may examine, in all of its compares and ranges. It
+/// exceeds the number of changes in a history of the default size. Like the session limits, it must be the
+/// same on all nodes.
 pub const MAX_EXAMINED: u64 = 1 << 21;
 
 /// Comparing this many bytes counts as examining one more key.
 const COMPARED_BYTES_PER_KEY: usize = 128;
+/// A stored value counts as up to this many compared bytes even if it is skipped, because large values put
+/// the keys so far apart that each is a cache miss.
+const SKIPPED_VALUE_BYTES: usize = 512;
+/// The fixed cost of ordering two pairs, in compared bytes.
+const ORDERING_BYTES: usize = 32;
+/// The approximate number of comparisons per item that `select_nth_unstable_by` makes.
+const SELECTION_PASSES: u32 = 3;
 
 /// Counts the keys and changes that a request examines, up to [`MAX_EXAMINED`]. The count depends only on
 /// replicated state, never on the shape of a tree.
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Budget {
     examined: u64,
+    /// The number that earlier phases of the same request examined.
+    examined_earlier: u64,
 }
 
 impl Budget {
     pub(crate) fn new() -> Self {
-        Self { examined: 0 }
+        Self::default()
+    }
+
+    /// Returns what is left of this budget, for the next phase of the same request.
+    pub(crate) fn rest(self) -> Self {
+        Self { examined: 0, examined_earlier: self.examined_earlier + self.examined }
     }
 
     /// Counts one key or change, of which `compared_bytes` are compared.
     pub(crate) fn examine(&mut self, compared_bytes: usize) -> Result<(), StoreError> {
         self.examined += 1 + (compared_bytes / COMPARED_BYTES_PER_KEY) as u64;
-        if self.examined > MAX_EXAMINED { Err(StoreError::TooExpensive) } else { Ok(()) }
+        if self.examined_earlier + self.examined > MAX_EXAMINED {
+            Err(StoreError::TooExpensive)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Counts one pair in the store, of whose value `compared_bytes` are compared.
+    pub(crate) fn examine_stored(&mut self, pair: Pair<'_>, compared_bytes: usize) -> Result<(), StoreError> {
+        self.examine(pair.key.len() + pair.value.len().min(compared_bytes.max(SKIPPED_VALUE_BYTES)))
     }
 
     /// Returns the work done so far, in the unit of `StateMachine::work_bytes`.
@@ -90,7 +115,7 @@ impl<'a> View<'a> {
             (false, true) => self.offer_unchanged(store.descending(ranks), &mut page, budget)?,
             (false, false) => self.offer_unchanged(store.ascending(ranks), &mut page, budget)?,
         }
-        Ok(page.finish(count))
+        page.finish(count, budget)
     }
 
     /// Offers to `page` the pairs of this view that are no longer in the store. Given the number of keys in
@@ -127,6 +152,9 @@ impl<'a> View<'a> {
             if let Some(previous) = previous.filter(|previous| is_unchanged(*previous)) {
                 page.offer(previous, budget)?;
             }
+            if range.keys.end == RangeEnd::Single {
+                return Ok(u64::from(previous.is_some()));
+            }
         }
         Ok(count.saturating_sub(created))
     }
@@ -141,7 +169,7 @@ impl<'a> View<'a> {
     ) -> Result<(), StoreError> {
         let (mut count, mut bytes) = (0, 0);
         for pair in pairs {
-            budget.examine(pair.key.len())?;
+            budget.examine_stored(pair, 0)?;
             if pair.mod_revision < self.next && page.offer(pair, budget)? {
                 (count, bytes) = (count + 1, bytes + page.trimmed(pair).len());
                 if page.range.sort == SortTarget::Key && page.is_exceeded_by(count, bytes) {
@@ -187,10 +215,20 @@ impl<'a, 'r> Page<'a, 'r> {
         }
         let kept = self.limits.pairs;
         if self.candidates.len() > 2 * kept + 64 {
+            self.count_ordering(SELECTION_PASSES, budget)?;
             self.cutoff = Some(*self.candidates.select_nth_unstable_by(kept, |a, b| order(range, a, b)).1);
             self.candidates.truncate(kept + 1);
         }
         Ok(true)
+    }
+
+    /// Counts the work of comparing each candidate `passes` times. A sort cannot be interrupted, so this comes
+    /// first and assumes the worst case: pairs that differ only in their last byte.
+    fn count_ordering(&self, passes: u32, budget: &mut Budget) -> Result<(), StoreError> {
+        let compared =
+            |pair: &Pair<'_>| if self.range.sort == SortTarget::Value { pair.len() } else { pair.key.len() };
+        let bytes: usize = self.candidates.iter().map(|pair| ORDERING_BYTES + compared(pair)).sum();
+        budget.examine(bytes.saturating_mul(passes as usize))
     }
 
     /// Returns `pair` as the response shows it.
@@ -202,17 +240,20 @@ impl<'a, 'r> Page<'a, 'r> {
         pairs > self.limits.pairs || pairs > 1 && bytes > self.limits.bytes
     }
 
-    fn finish(mut self, count: u64) -> RangeResult {
-        self.candidates.sort_unstable_by(|a, b| order(self.range, a, b));
+    fn finish(mut self, count: u64, budget: &mut Budget) -> Result<RangeResult, StoreError> {
+        if !self.candidates.is_sorted_by(|a, b| order(self.range, a, b).is_le()) {
+            self.count_ordering(self.candidates.len().ilog2(), budget)?;
+            self.candidates.sort_unstable_by(|a, b| order(self.range, a, b));
+        }
         let (mut pairs, mut bytes) = (Vec::new(), 0);
         for pair in self.candidates.iter().map(|pair| self.trimmed(*pair)) {
             bytes += pair.len();
             if self.is_exceeded_by(pairs.len() + 1, bytes) {
-                return RangeResult { pairs, more: true, count };
+                return Ok(RangeResult { pairs, more: true, count });
             }
             pairs.push(pair.to_key_value());
         }
-        RangeResult { pairs, more: false, count }
+        Ok(RangeResult { pairs, more: false, count })
     }
 }
 

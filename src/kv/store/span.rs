@@ -38,6 +38,11 @@ impl Span {
 pub(crate) struct Spans(BTreeMap<Bytes, Option<Bytes>>);
 
 impl Spans {
+    /// Returns the number of spans.
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// Returns whether a span contains `key`.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         let before = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();

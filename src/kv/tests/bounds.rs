@@ -174,3 +174,45 @@ fn largest_change_fits_a_snapshot_and_its_memory_is_retired() {
     driver.compact(revision);
     assert!(driver.state.take_retired().is_some());
 }
+
+#[test]
+fn compares_and_ranges_of_a_transaction_share_one_limit() {
+    let driver = filled();
+    let most = (MAX_EXAMINED / u64::from(KEYS)) as usize;
+    let compare =
+        Compare { keys: KeyRange::prefix(""), relation: Relation::Equal, target: CompareTarget::Version(1) };
+    let txn = Txn { compares: vec![compare; most], ..Txn::default() };
+    assert!(driver.state.read(&txn).is_ok());
+    let oldest = Range { sort: SortTarget::Create, limit: 1, ..everything() };
+    assert_eq!(driver.state.read(&txn.then(oldest)), Err(RequestError::Store(StoreError::TooExpensive)));
+}
+
+#[test]
+fn sorting_counts_every_comparison_of_long_values() {
+    let mut driver = Driver::new();
+    for number in 0..256_u32 {
+        driver.put(number.to_be_bytes().to_vec(), [&[0; 4 << 10][..], &(!number).to_be_bytes()].concat());
+    }
+    let mut work_bytes = 0;
+    driver.state.range_counted(&Range { sort: SortTarget::Value, ..everything() }, &mut work_bytes).unwrap();
+    assert!(work_bytes >= 8 * driver.state.data_bytes(), "{work_bytes}");
+}
+
+#[test]
+fn operations_that_find_no_key_count_as_work() {
+    let mut driver = Driver::new();
+    let miss = DeleteRange::new(KeyRange::key("missing"));
+    driver.txn(Txn { then: vec![miss.into(); 128], ..Txn::default() });
+    assert!(driver.state.work_bytes() >= 128 << 10, "{}", driver.state.work_bytes());
+}
+
+#[test]
+fn past_read_of_one_key_stops_at_its_next_change() {
+    let mut driver = Driver::new();
+    let revision = driver.put("k", "old");
+    (0..1000).for_each(|_| _ = driver.put("k", "new"));
+    let mut work_bytes = 0;
+    let page = driver.state.range_counted(&Range { revision, ..get("k") }, &mut work_bytes).unwrap();
+    assert_eq!((&page.pairs[0].value[..], page.count), (&b"old"[..], 1));
+    assert!(work_bytes < 1 << 10, "{work_bytes}");
+}

@@ -10,3 +10,12 @@ mod results;
 
 pub(super) use plan::{Plan, Step};
 pub(super) use results::{ResultError, outcome, results};
+
+use super::store::PAIR_WORK_BYTES;
+use crate::wire::client::Txn;
+
+/// Returns the work of validating `txn` and looking up its ranges, in the unit of `StateMachine::work_bytes`.
+/// It arises even if the transaction is rejected or finds no key.
+pub(super) fn fixed_work_bytes(txn: &Txn) -> u64 {
+    txn.item_count() as u64 * PAIR_WORK_BYTES
+}

@@ -43,14 +43,14 @@ pub(crate) enum Step {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Plan {
     pub(crate) steps: SmallVec<[Step; 1]>,
-    /// The work that planning took, in the unit of `StateMachine::work_bytes`.
-    pub(crate) work_bytes: u64,
+    /// The keys that planning examined.
+    pub(crate) budget: Budget,
 }
 
 impl Plan {
     /// Returns a plan with a single step.
     pub(crate) fn of(step: Step) -> Self {
-        Self { steps: SmallVec::from_buf([step]), work_bytes: 0 }
+        Self { steps: SmallVec::from_buf([step]), budget: Budget::new() }
     }
 
     /// Returns whether the plan changes a key, and so creates a revision.
@@ -96,21 +96,21 @@ impl Plan {
         let (budget, range_error) = (Budget::new(), None);
         let mut planner = Planner { keyspace, check_lease, plan, trace, deleted, budget, range_error };
         let planned = planner.txn(txn).and_then(|()| planner.range_error.map_or(Ok(()), Err));
-        let work_bytes = planner.budget.work_bytes();
+        let budget = planner.budget;
         match planned {
             Ok(()) => {
                 let summary =
                     Summary::Txn { changed: planner.plan.changes_keys(), trace: planner.trace.into() };
-                (Self { work_bytes, ..planner.plan }, summary)
+                (Self { budget, ..planner.plan }, summary)
             }
-            Err(error) => (Self { work_bytes, ..Self::default() }, Summary::Failed(error)),
+            Err(error) => (Self { budget, ..Self::default() }, Summary::Failed(error)),
         }
     }
 
     /// Plans the end of a lease that is revoked or has expired, which deletes its keys in key order.
     pub(crate) fn end_lease(leases: &Leases, id: LeaseId) -> Self {
         let delete = leases.keys(id).next().map(|_| Step::DeleteLeased(id));
-        Self { steps: delete.into_iter().chain([Step::RemoveLease(id)]).collect(), work_bytes: 0 }
+        Self { steps: delete.into_iter().chain([Step::RemoveLease(id)]).collect(), budget: Budget::new() }
     }
 
     /// Plans a compaction, which fails if `revision` is in the future, or not after an earlier compaction.
@@ -173,7 +173,7 @@ impl Planner<'_> {
         let most = if keys.end == RangeEnd::Single { 1 } else { usize::MAX };
         let mut is_empty = true;
         for pair in store.starting_at(&keys.start).take(most).take_while(|pair| keys.contains(pair.key)) {
-            self.budget.examine(pair.key.len() + compared_bytes.min(pair.value.len()))?;
+            self.budget.examine_stored(pair, compared_bytes)?;
             if !holds_for(compare, pair) {
                 return Ok(false);
             }

@@ -222,10 +222,12 @@ impl Space {
             && self.disk_space.free_bytes >= storage.reserve_bytes(state.snapshot_bytes(), 1)
     }
 
-    /// Rejects `operation` if this leader, or too many voters, lack the disk space for it.
+    /// Rejects `operation`, whose request has `bytes`, if this leader or too many voters lack the disk space
+    /// for it.
     pub(super) fn check_write(
         &self,
         operation: &Operation,
+        bytes: usize,
         raft: &Raft,
         state: &StateMachine,
     ) -> Result<(), RequestError> {
@@ -239,7 +241,7 @@ impl Space {
         }
         // Limit bursts of writes, so that a disk cannot fill up between two measurements. The byte count
         // resets within two measurement periods, so a rejected client can retry soon.
-        let bytes = (operation.payload_bytes() + self.taken_bytes.iter().sum::<usize>()) as u64;
+        let bytes = (bytes + self.taken_bytes.iter().sum::<usize>()) as u64;
         let overrun = self.blocking_disk(raft, |space| {
             let surplus_bytes = space.free_bytes.saturating_sub(space.reserve_bytes);
             space.level >= needed && bytes <= surplus_bytes.saturating_add(self.burst_bytes(space.level))
