@@ -260,7 +260,8 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Serves the reads whose read index has been applied, up to `MAX_ANSWERED_READS` and `MAX_READ_BYTES`.
-    pub(super) fn respond_to_reads(&mut self, now: Instant) {
+    /// Returns the work that this took, in bytes.
+    pub(super) fn respond_to_reads(&mut self, now: Instant) -> u64 {
         let applied = self.raft.log().applied();
         let (mut work_bytes, mut has_scanned) = (0, false);
         for _ in 0..MAX_ANSWERED_READS {
@@ -273,8 +274,9 @@ impl<D: Disk> Replica<D> {
         }
         // Serve one waiting scan even if the limits were reached, so that other reads cannot starve scans.
         if !has_scanned && let Some(scan) = self.requests.next_scan(applied) {
-            self.respond_to_read(now, scan);
+            work_bytes += self.respond_to_read(now, scan);
         }
+        work_bytes
     }
 
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.

@@ -126,6 +126,9 @@ const MAX_APPLY_ENTRIES: usize = 1024;
 const MAX_APPLY_BYTES: u64 = 16 << 20;
 /// The work that one call to `apply_committed` does on an entry that takes several turns: about 4,000 keys.
 const MAX_RESUME_BYTES: u64 = 4 << 20;
+/// Work beyond this means that a request examined very many keys. Such a request cannot be interrupted, so the
+/// turn then applies no more entries and serves no more reads, and heartbeats go out first.
+const LONG_TURN_BYTES: u64 = 2 * MAX_APPLY_BYTES;
 
 // Methods that feed events into the replica.
 impl<D: Disk> Replica<D> {
@@ -362,9 +365,9 @@ impl<D: Disk> Replica<D> {
         send(transport, &ready.messages);
         transport.flush();
 
-        if self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty() {
-            self.apply_committed(now, MAX_APPLY_ENTRIES);
-        }
+        let has_clients =
+            self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty();
+        let work_bytes = if has_clients { self.apply_committed(now, MAX_APPLY_ENTRIES) } else { 0 };
         self.send_to_clients(transport);
 
         if ready.hard_state.is_some() || !ready.entries.is_empty() {
@@ -392,7 +395,9 @@ impl<D: Disk> Replica<D> {
         transport.flush();
 
         self.check_leader_change(now);
-        self.apply_committed(now, MAX_APPLY_ENTRIES.max(2 * ready.entries.len()));
+        if work_bytes < LONG_TURN_BYTES {
+            self.apply_committed(now, MAX_APPLY_ENTRIES.max(2 * ready.entries.len()));
+        }
         self.send_to_clients(transport);
 
         self.membership.step(now, &mut self.raft, &self.space);
@@ -429,9 +434,10 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Applies at most `most` committed entries, responds to the clients that wait for them, and serves the
-    /// reads that are now ready.
-    fn apply_committed(&mut self, now: Instant, most: usize) {
-        let end = self.state.work_bytes() + MAX_APPLY_BYTES;
+    /// reads that are now ready. Returns the work that this took, in bytes.
+    fn apply_committed(&mut self, now: Instant, most: usize) -> u64 {
+        let start = self.state.work_bytes();
+        let end = start + MAX_APPLY_BYTES;
         for _ in 0..most {
             let Some(entry) = self.raft.log().peek_to_apply().cloned() else { break };
             self.apply(now, entry);
@@ -441,7 +447,7 @@ impl<D: Disk> Replica<D> {
         }
         self.counters.on_applied(now, self.raft.log().applied());
         self.take_read_indexes(now);
-        self.respond_to_reads(now);
+        self.state.work_bytes() - start + self.respond_to_reads(now)
     }
 
     /// Applies the next committed entry, or the next part of it if it is too large for one turn.

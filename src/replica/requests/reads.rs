@@ -1,6 +1,7 @@
 //! Pending reads, which wait for a read index and then for the state machine to reach it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
 
 use super::pending::{Backlog, PendingRequest};
 use crate::raft::ReadState;
@@ -17,7 +18,10 @@ use crate::types::LogIndex;
 /// 3. `confirmed`, until this node has applied that index. Stale reads start here. Scans are queued
 ///    separately and served last, because one scan can cost as much as thousands of gets.
 ///
-/// Invariant: `backlog` counts all three queues, and only the newest read may take it past `MAX_BYTES`.
+/// A scan then waits in `scans`, where the connections take turns. So a client that sends many expensive scans
+/// delays another client's scan by only one of them.
+///
+/// Invariant: `backlog` counts all four queues, and only the newest read may take it past `MAX_BYTES`.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     turn: Vec<PendingRequest>,
@@ -25,6 +29,10 @@ pub(super) struct Reads {
     /// The reads that have a read index, keyed by that index. Element 1 of the array holds scans, and element
     /// 0 all other reads.
     confirmed: [BTreeMap<LogIndex, VecDeque<PendingRequest>>; 2],
+    /// The scans whose read index is applied, by connection. No queue is empty.
+    scans: BTreeMap<ClientConnection, VecDeque<PendingRequest>>,
+    /// The connection whose scan was served last.
+    last_scanner: Option<ClientConnection>,
     /// The connections that closed in this turn of the event loop, whose reads still have to be dropped.
     gone: BTreeSet<ClientConnection>,
     last_batch: u64,
@@ -129,23 +137,38 @@ impl Reads {
                 !reads.is_empty()
             });
         }
+        for read in clients.iter().filter_map(|client| self.scans.remove(client)).flatten() {
+            self.backlog.remove(read.waiter());
+        }
     }
 
     /// Returns whether any pending read has a read index of at most `applied`, and so can be served.
     pub(super) fn has_answerable(&self, applied: LogIndex) -> bool {
         let mut first = self.confirmed.iter().filter_map(BTreeMap::first_key_value);
-        first.any(|(index, _)| *index <= applied)
+        !self.scans.is_empty() || first.any(|(index, _)| *index <= applied)
     }
 
     /// Removes and returns the next read whose read index is at most `applied`. Scans are returned only after
     /// all other such reads.
     pub(super) fn next_answerable(&mut self, applied: LogIndex) -> Option<PendingRequest> {
-        (0..self.confirmed.len()).find_map(|kind| self.next_of(kind, applied))
+        let read = self.next_of(0, applied).inspect(|read| self.count_out(read));
+        read.or_else(|| self.next_scan(applied))
     }
 
     /// Removes and returns the next scan whose read index is at most `applied`.
     pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
-        self.next_of(1, applied)
+        while let Some(scan) = self.next_of(1, applied) {
+            self.scans.entry(scan.client).or_default().push_back(scan);
+        }
+        let following = self.scans.range((self.last_scanner.map_or(Unbounded, Excluded), Unbounded)).next();
+        let client = *following.or(self.scans.first_key_value())?.0;
+        self.last_scanner = Some(client);
+        let queue = self.scans.get_mut(&client)?;
+        let scan = queue.pop_front();
+        if queue.is_empty() {
+            self.scans.remove(&client);
+        }
+        scan.inspect(|scan| self.count_out(scan))
     }
 
     fn next_of(&mut self, kind: usize, applied: LogIndex) -> Option<PendingRequest> {
@@ -154,17 +177,17 @@ impl Reads {
         if first.get().is_empty() {
             first.remove();
         }
-        read.iter().for_each(|read| self.count_out(read));
         read
     }
 
     /// Takes the reads from all queues.
     pub(super) fn take_all(&mut self) -> Vec<PendingRequest> {
-        let Self { turn, asked, confirmed, .. } = std::mem::take(self);
+        let Self { turn, asked, confirmed, scans, .. } = std::mem::take(self);
         let asked = asked.into_values().flatten();
         turn.into_iter()
             .chain(asked)
             .chain(confirmed.into_iter().flat_map(BTreeMap::into_values).flatten())
+            .chain(scans.into_values().flatten())
             .collect()
     }
 
