@@ -146,6 +146,21 @@ fn lease_with_a_negative_id_keeps_its_keys_and_deadline_in_a_snapshot() {
 }
 
 #[test]
+fn restored_lease_keeps_its_keys_and_its_remaining_time() {
+    let mut applier = Applier::new();
+    applier.grant(LEASE, 500);
+    applier.attach(LEASE, "key");
+    let before = *applier.machine.leases().get(LEASE).unwrap();
+    applier.machine = applier.machine.clone().into_restored(0);
+    let mut applier = applier.restored();
+    assert_eq!(applier.machine.leases().get(LEASE), Some(&before));
+    let (index, revision) = (applier.machine.index().next(), applier.machine.revision());
+    let expired = applier.machine.apply(index, ClusterTime(before.deadline.0 + 1), Command::ExpireLeases);
+    assert_eq!(expired, Applied::LeaseExpired(Some(LEASE)));
+    assert_eq!((applier.machine.key_count(), applier.machine.revision()), (0, revision.next()));
+}
+
+#[test]
 fn digest_covers_lease_deadlines() {
     let digest_after_renewing = |id| {
         let mut applier = Applier::new();
