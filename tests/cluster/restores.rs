@@ -205,6 +205,34 @@ fn restored_cluster_of_one_has_all_data() -> Result<()> {
 }
 
 #[test]
+fn restored_cluster_keeps_its_leases_and_repeats_no_revision() -> Result<()> {
+    let old = bootstrapped(1)?;
+    let lease = kv(&old, 0, "lease grant --ttl 60m")?.text().trim_end().to_owned();
+    ensure!(kv(&old, 0, &format!("put leased yes --lease {lease}"))?.status == 0);
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("leases.backup");
+    ensure!(backup(&old, 0, &file, &[])?.status == 0);
+    let mut revision = inspect(&file, &["--json"])?.json()["revision"].as_u64().context("a revision")?;
+    revision += (1 << 32) - 1;
+    for _ in 0..2 {
+        let mut cluster = prepared(1)?;
+        ensure!(restore(&cluster, 0, &file)?.status == 0);
+        cluster.start(0)?;
+        cluster.wait_until_whole()?;
+        let read = kv(&cluster, 0, "get leased --json")?.json();
+        ensure!(read["lease"] == *lease && read["revision"].as_u64() > Some(revision), "{read}");
+        let past = kv(&cluster, 0, "get leased --revision 2 --json")?.json();
+        ensure!(past["error"] == "compacted" && past["oldest_revision"] == read["revision"], "{past}");
+        ensure!(kv(&cluster, 0, &format!("lease keep-alive {lease} --once"))?.status == 0);
+        ensure!(kv(&cluster, 0, &format!("lease revoke {lease}"))?.status == 0);
+        let gone = kv(&cluster, 0, "get leased")?;
+        ensure!(gone.status == 1, "{gone:?}");
+        revision = read["revision"].as_u64().context("a revision")? + 1;
+    }
+    Ok(())
+}
+
+#[test]
 fn snapshot_out_of_a_lost_nodes_directory_is_restored_like_a_backup() -> Result<()> {
     let mut cluster = bootstrapped(1)?;
     fill(&cluster, 40, 100)?;

@@ -8,6 +8,7 @@ use kvstore::wire::client::{
     TxnResult,
 };
 
+use super::taking_snapshots::IMPATIENT;
 use super::*;
 
 /// The number of keys in the tests of large deletes.
@@ -335,4 +336,78 @@ fn small_responses_that_examine_many_keys_are_spread_over_turns() {
         world.settle();
         assert_eq!(std::mem::take(&mut world.network.responses).len(), 5);
     }
+}
+
+/// Returns a transaction whose compares examine all `MANY` keys ten times.
+fn expensive() -> Txn {
+    let compare = Compare { keys: KeyRange::prefix(""), ..Compare::version("", Relation::Greater, 0) };
+    Txn { compares: vec![compare; 10], ..Txn::default() }
+}
+
+#[test]
+fn turn_serves_one_very_expensive_read_and_connections_take_turns() {
+    let mut world = World::bootstrapped(1);
+    world.put_many();
+    (0..5).for_each(|id| world.ask(0, id, RequestBody::Read { txn: expensive(), stale: true }));
+    world.turn(0);
+    assert_eq!(world.network.responses.len(), 1);
+    let request = Request { id: 9, time_left_ms: 5_000, unresponsive_leader: None, body: count(true) };
+    let now = world.now;
+    world.node(0).on_request(now, ClientConnection(2), request);
+    world.turn(0);
+    assert_eq!(world.network.responses[1].1.id, 9);
+    world.settle();
+    assert_eq!((world.network.responses.len(), world.used(0, "waiting_reads")), (6, 0));
+}
+
+#[test]
+fn turn_applies_one_very_expensive_transaction() {
+    let mut world = World::bootstrapped(1);
+    let sequence = world.put_many();
+    (0..4).for_each(|id| world.ask(0, id, write(sequence + id, Operation::Txn(expensive()))));
+    for applied in 1..=4 {
+        world.turn(0);
+        assert_eq!(world.network.responses.len(), applied);
+    }
+}
+
+#[test]
+fn snapshot_installed_during_a_large_delete_replaces_it() {
+    let snapshots = SnapshotOptions { log_limits: IMPATIENT.log_limits, ..SnapshotOptions::default() };
+    let mut world = World::bootstrapped_with(3, snapshots);
+    world.turn_off_history();
+    let sequence = world.put_many();
+    world.pass(50);
+    world.ask(0, 1, write(sequence, delete_prefix("many/")));
+    world.run_until_busy(2);
+
+    // The follower gets no turns while the others finish the delete and compact their logs past it.
+    let busy = world.nodes[2].take();
+    for (sequence, bytes) in (sequence + 1..).zip([100_000, 0, 0]) {
+        world.call(0, put(sequence, "later", &"x".repeat(bytes)));
+    }
+    let ResponseBody::SnapshotSaved(snapshot) = world.call(0, RequestBody::Snapshot).body else { panic!() };
+    world.pass(50);
+    world.nodes[2] = busy;
+    world.link_all();
+    let mut was_busy = true;
+    for _ in 0..1_000 {
+        if world.snapshot_index(2) == snapshot.index {
+            break;
+        }
+        was_busy = world.node(2).state().is_busy();
+        world.now += Duration::from_millis(1);
+        [0, 1].into_iter().for_each(|node| world.turn(node));
+        let has_mail = world.network.queue.iter().any(|(_, to, _)| *to == NodeId(3));
+        world.deliver_all();
+        if has_mail || world.free[2].jobs() > 0 {
+            world.turn(2);
+        }
+    }
+    assert_eq!((world.snapshot_index(2), was_busy), (snapshot.index, true));
+    assert!(!world.node(2).state().is_busy());
+    world.call(0, put(sequence + 4, "last", "value"));
+    world.pass(50);
+    assert_eq!(world.node(2).state().key_count(), 2);
+    assert_eq!(world.node(2).state().digest(), world.node(0).state().digest());
 }
