@@ -5,9 +5,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use kvstore::client::{
-    CallId, Error, EventKind, KeyRange, LeaseId, Operation, Outcome, StoreError, WatchOptions,
-};
+use kvstore::client::nonblocking::CallId;
+use kvstore::client::{Error, EventKind, KeyRange, LeaseId, Operation, Outcome, StoreError, WatchOptions};
 use kvstore::local_cluster::{TIMEOUT, place_of};
 use kvstore::time::Instant;
 use kvstore::wire::client::{RequestBody, ResponseBody};
