@@ -102,7 +102,7 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// The client opens a session with its first write, so that retried writes are applied only once. Dropping
 /// the last clone closes its sessions if that is safe.
 ///
-/// A key is 1 byte to 4 KiB long, and a value at most 1.5 MiB. An empty key fails with [`Error::Invalid`],
+/// A key is 1 byte to 4 KiB long, and a value at most 1.5 MiB. An empty key fails with [`Error::Store`],
 /// and an oversized key or value with [`Error::TooLarge`]. Any write can fail with [`Error::Unknown`], which
 /// means that it may have been applied.
 #[derive(Clone, Debug)]

@@ -4,7 +4,8 @@
 use crate::client::core::Error;
 use crate::wire::address::parse_reachable;
 use crate::wire::client::{
-    DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd, RequestBody, Txn,
+    DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd, RequestBody,
+    StoreError, Txn,
 };
 use crate::wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 
@@ -112,7 +113,7 @@ pub(in crate::client) fn check_change(change: &MemberChange) -> Result<(), Error
 
 pub(in crate::client) fn check_key(key: &[u8]) -> Result<(), Error> {
     if key.is_empty() {
-        return Err(Error::Invalid(format!("the key is empty: keys have 1 to {MAX_KEY_BYTES} bytes")));
+        return Err(Error::Store(StoreError::EmptyKey));
     }
     check_size("key", key, MAX_KEY_BYTES)
 }
