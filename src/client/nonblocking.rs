@@ -40,6 +40,10 @@
 //!
 //! Every [`Instant`] that is passed to one driver must come from the same [`Clock`].
 //!
+//! A driver stays with the first cluster that it reached. If a call or watch fails with
+//! [`Error::ClusterReplaced`](super::Error::ClusterReplaced), all later ones do too. Drop the driver and create
+//! a new one, and do not resume its watches: the new cluster has a different history.
+//!
 //! A response holds at most one page of a range. To read the rest at the same revision, repeat the request
 //! from after the last key, with [`Range::revision`](super::Range::revision) set to the first response's
 //! revision.

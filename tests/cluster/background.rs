@@ -65,6 +65,24 @@ impl Background {
         Ok(())
     }
 
+    /// Waits until the process has printed `text` on stderr, and discards the output up to there.
+    pub(crate) fn expect_on_stderr(&mut self, text: &'static str) -> Result<()> {
+        let mut stderr = self.process.0.stderr.take().context("no stderr")?;
+        let (sender, receiver) = mpsc::channel();
+        thread::spawn(move || {
+            let (mut printed, mut byte) = (Vec::new(), [0]);
+            while !printed.ends_with(text.as_bytes()) && stderr.read_exact(&mut byte).is_ok() {
+                printed.extend(byte);
+            }
+            _ = sender.send((stderr, String::from_utf8_lossy(&printed).into_owned()));
+        });
+        let (stderr, printed) =
+            receiver.recv_timeout(TIMEOUT).with_context(|| format!("expected {text:?}"))?;
+        self.process.0.stderr = Some(stderr);
+        ensure!(printed.ends_with(text), "expected {text:?}, but got {printed:?}");
+        Ok(())
+    }
+
     /// Waits for the process to exit. Returns its status and what it printed on stderr.
     pub(crate) fn end(&mut self) -> Result<(ExitStatus, String)> {
         let status = eventually("the process exits", || self.process.0.try_wait().ok().flatten())?;

@@ -10,6 +10,7 @@ use kvstore::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, client_of, kv, kv_client, prepared, program, run};
 
+use crate::background::Background;
 use crate::backups::{backup, fill};
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
@@ -347,5 +348,39 @@ fn restore_on_a_full_disk_leaves_nothing_behind() -> Result<()> {
     let rejected = run(command, b"")?;
     ensure!(rejected.status == 1 && rejected.stderr.contains("free some space"), "{rejected:?}");
     ensure!(fs::read_dir(place.path())?.next().is_none());
+    Ok(())
+}
+
+#[test]
+fn watch_and_keep_alive_report_an_outage_and_fail_once_the_cluster_is_replaced() -> Result<()> {
+    let mut cluster = bootstrapped(1)?;
+    let lease = kv(&cluster, 0, "lease grant --ttl 9s")?.text().trim_end().to_owned();
+    let keeper = Background::kv(&cluster, 0, &format!("lease keep-alive {lease}"))?;
+    keeper.expect("OK ttl_ms=9000")?;
+    let watch = Background::kv(&cluster, 0, "watch k --from 2")?;
+    kv(&cluster, 0, "put k v")?;
+    watch.expect("2\tput\tk\tv")?;
+    let file = cluster.directory().join("backup");
+    ensure!(kv(&cluster, 0, &format!("backup {}", file.display()))?.status == 0);
+    let mut commands = [keeper, watch];
+
+    cluster.signal(0, Signal::KILL)?;
+    cluster.wait_for_exit(0)?;
+    commands.iter_mut().try_for_each(|command| command.expect_on_stderr("no contact with the cluster"))?;
+    cluster.start(0)?;
+    commands
+        .iter_mut()
+        .try_for_each(|command| command.expect_on_stderr("contact with the cluster is back"))?;
+
+    cluster.signal(0, Signal::KILL)?;
+    cluster.wait_for_exit(0)?;
+    fs::remove_dir_all(cluster.data(0))?;
+    let restored = restore(&cluster, 0, &file)?;
+    ensure!(restored.status == 0, "{restored:?}");
+    cluster.start(0)?;
+    for command in &mut commands {
+        let stderr = command.expect_exit(4)?;
+        ensure!(stderr.contains("the cluster was replaced"), "{stderr}");
+    }
     Ok(())
 }

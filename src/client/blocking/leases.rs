@@ -119,9 +119,9 @@ impl Lease {
         state.to_system_clock(state.driver.session().lease_status(self.renewal).deadline)
     }
 
-    /// Waits up to `timeout` for a renewal to find that the lease has expired or was revoked, and returns
-    /// whether one has. A client that cannot reach the cluster never finds out, so use [`Lease::deadline`] to
-    /// decide whether the lease can be relied on.
+    /// Waits up to `timeout` for a renewal to find that the lease has expired or was revoked, or that its
+    /// cluster was [replaced](Error::ClusterReplaced), and returns whether one has. A client that cannot reach
+    /// the cluster never finds out, so use [`Lease::deadline`] to decide whether the lease can be relied on.
     #[must_use]
     pub fn wait_ended(&self, timeout: Duration) -> bool {
         let check =
@@ -144,7 +144,10 @@ impl Lease {
     /// [`Error::LockLost`] if the lease has ended, or the error of a renewal that retrying does not fix.
     pub(super) fn wait_until_fresh(&self) -> Result<(), Error> {
         let check = |state: &mut State| match state.driver.session().lease_status(self.renewal) {
-            status if status.is_stopped => Some(Err(Error::LockLost)),
+            status if status.is_stopped => Some(Err(match &status.error {
+                Some(error @ Error::ClusterReplaced(_)) => error.clone(),
+                _ => Error::LockLost,
+            })),
             status if state.now() + self.ttl / 2 < status.deadline => Some(Ok(())),
             status => status.error.clone().filter(|error| !error.is_transient()).map(Err),
         };

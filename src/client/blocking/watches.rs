@@ -14,7 +14,7 @@ impl Client {
     ///
     /// The watcher returns every revision that changes those keys: in order, whole, and exactly once. If its
     /// node dies, freezes, is cut off or is removed, it continues on another. It waits through an outage of
-    /// any length.
+    /// any length, but fails with [`Error::ClusterReplaced`] if a restored cluster takes over the addresses.
     ///
     /// ```no_run
     /// # use kvstore::client::{Client, KeyRange, Options, WatchOptions};
@@ -74,6 +74,12 @@ impl Watcher {
     pub fn revision(&self) -> Revision {
         let status = self.client.shared().lock().driver.watch_status(self.id);
         status.revision.expect("a created watch knows where it starts")
+    }
+
+    /// Returns whether a node is serving the watch. This is false during a failover or an outage.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.client.shared().lock().driver.watch_status(self.id).is_connected
     }
 
     /// Asks the node how far the watch has come, and returns the updated [`revision`](Self::revision).

@@ -63,6 +63,16 @@ pub enum Error {
          without its data or from an old copy (see `kv_client status`)"
     )]
     DifferentClusters(String),
+    /// The cluster that this client reached first no longer responds, and another one has taken over its
+    /// addresses, as happens after `kvstore restore`. The text names both.
+    ///
+    /// All watches and later calls of this client fail in the same way, because its revisions, leases and
+    /// sessions do not carry over. Create a new client, and read the data again. A write that the old cluster
+    /// may have applied fails with [`Error::Unknown`] instead.
+    #[error(
+        "the cluster was replaced, for example by a restore: {0}. Restart this client, and read the data again"
+    )]
+    ClusterReplaced(String),
     /// No response arrived before the deadline. The request had no effect, so it is safe to retry.
     #[error("no response before the deadline: retry, or increase the timeout")]
     TimedOut,
@@ -216,6 +226,7 @@ impl Error {
             Error::LeaderUnreachable { .. } => "leader_unreachable",
             Error::NoCluster(_) => "no_cluster",
             Error::DifferentClusters(_) => "different_clusters",
+            Error::ClusterReplaced(_) => "cluster_replaced",
             Error::TimedOut => "timed_out",
             Error::Busy(_) => "busy",
             Error::NoSpace(_) => "no_space",

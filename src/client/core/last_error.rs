@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 
 use super::error::Error;
 use crate::net::tls_error;
+use crate::types::ClusterId;
 use crate::wire::hello::{Reject, RejectReason};
 
 /// The reason a node could not be reached.
@@ -16,6 +17,15 @@ pub struct LastError {
     /// Whether the connection was refused, the node is still loading its data, or the host name does not
     /// resolve. A status request fails immediately after such an error instead of retrying.
     pub(super) is_refused: bool,
+    /// The node's cluster, if the node responded but is not in the client's cluster.
+    pub(super) other_cluster: Option<ClusterId>,
+}
+
+impl LastError {
+    /// Returns the error for a node that belongs to `cluster` instead of the client's cluster.
+    pub(super) fn in_other_cluster(cluster: ClusterId) -> Self {
+        Self { other_cluster: Some(cluster), ..Self::from("belongs to another cluster") }
+    }
 }
 
 /// Builds the error for a set of addresses that all failed. An authentication failure takes priority, because
@@ -32,7 +42,7 @@ pub(in crate::client) fn none_reachable<'a>(
 
 impl From<&str> for LastError {
     fn from(why: &str) -> Self {
-        Self { why: why.to_owned(), is_unauthenticated: false, is_refused: false }
+        Self { why: why.to_owned(), is_unauthenticated: false, is_refused: false, other_cluster: None }
     }
 }
 
@@ -50,6 +60,11 @@ impl From<&io::Error> for LastError {
         let is_loading = rejection.is_some_and(|rejection| rejection.reason == RejectReason::Loading);
         let is_refused =
             is_loading || matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
-        Self { why, is_unauthenticated: is_unauthenticated || tls_error(error).is_some(), is_refused }
+        Self {
+            why,
+            is_unauthenticated: is_unauthenticated || tls_error(error).is_some(),
+            is_refused,
+            other_cluster: None,
+        }
     }
 }

@@ -27,7 +27,7 @@ const MAX_RENEWING: usize = 512;
 pub(in crate::client) struct LeaseStatus {
     /// The time before which the lease cannot expire.
     pub(in crate::client) deadline: Instant,
-    /// Whether renewals have stopped, because the lease is gone or is no longer wanted.
+    /// Whether renewals have stopped, because the lease or its cluster is gone, or it is no longer wanted.
     pub(in crate::client) is_stopped: bool,
     /// Why the latest renewal failed, if it did.
     pub(in crate::client) error: Option<Error>,
@@ -118,6 +118,10 @@ impl Leases {
             }
             Ok(_) => unreachable!("the session accepts only responses that match the request"),
             Err(Error::Store(StoreError::LeaseNotFound(_))) => return self.stop(call),
+            Err(error @ Error::ClusterReplaced(_)) => {
+                lease.status.error = Some(error);
+                return self.stop(call);
+            }
             Err(error) => {
                 lease.status.error = Some(error);
                 Duration::ZERO
@@ -163,6 +167,15 @@ mod tests {
         leases.on_finished(CALL, at(2_050), Err(Error::Store(StoreError::LeaseNotFound(LEASE))));
         assert!(leases.status(CALL).is_stopped && !leases.is_renewing());
         assert_eq!((leases.status(CALL).deadline, leases.next_due()), (at(3_900), Instant::MAX));
+    }
+
+    #[test]
+    fn replaced_cluster_stops_renewals() {
+        let mut leases = Leases::default();
+        leases.insert(CALL, LEASE, TTL, at(0));
+        leases.next_call(at(1_000)).unwrap();
+        leases.on_finished(CALL, at(1_000), Err(Error::ClusterReplaced(String::new())));
+        assert_eq!((leases.status(CALL).is_stopped, leases.next_due()), (true, Instant::MAX));
     }
 
     #[test]

@@ -125,7 +125,7 @@ impl Watcher {
                 counts.count(Counter::CompactedWatches);
             }
             // Nodes with empty directories may bootstrap a second cluster.
-            Error::DifferentClusters(_) => {}
+            Error::DifferentClusters(_) | Error::ClusterReplaced(_) => {}
             _ => violated!("only compaction ends a watch", "{self:?} ended with {error:?}"),
         }
     }

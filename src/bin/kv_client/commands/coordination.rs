@@ -10,6 +10,7 @@ use kvstore::terminal::ignore_broken_pipe;
 use kvstore::types::{LeaseId, Revision};
 use kvstore::wire::client::{KeyRange, Operation, Put, StoreError, Txn, TxnResult};
 
+use super::contact::{Contact, REPORT_AFTER};
 use super::{DONE, NO, Runner, done, ended};
 use crate::Failure;
 use crate::arguments::bytes;
@@ -22,6 +23,8 @@ use crate::lock::{self, Claim};
 const RENEWALS_PER_TTL: u32 = 3;
 /// The pause before `lease keep-alive` repeats a renewal that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How often an idle `watch` checks whether a node is serving it.
+const CONTACT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Runner<'_> {
     pub(super) fn txn(&mut self, arguments: &TxnArguments) -> Result<u8, Failure> {
@@ -94,15 +97,18 @@ impl Runner<'_> {
         let keys = if arguments.prefix { KeyRange::prefix(key) } else { KeyRange::key(key) };
         let from = Revision(arguments.from.unwrap_or(0));
         let mut remaining = arguments.count.unwrap_or(u64::MAX);
-        for changes in self.client.watch(keys, WatchOptions { from, previous: self.arguments.json })? {
-            for event in changes?.events {
+        let mut watcher = self.client.watch(keys, WatchOptions { from, previous: self.arguments.json })?;
+        let mut contact = Contact::default();
+        loop {
+            let changes = watcher.next_timeout(CONTACT_CHECK_INTERVAL)?;
+            contact.update(Instant::now(), watcher.is_connected());
+            for event in changes.into_iter().flat_map(|changes| changes.events) {
                 remaining -= 1;
                 if is_closed(self.output.event(&event))? || remaining == 0 {
                     return Ok(DONE);
                 }
             }
         }
-        Ok(DONE)
     }
 
     pub(super) fn lease(&mut self, command: &LeaseCommand) -> Result<u8, Failure> {
@@ -145,12 +151,20 @@ impl Runner<'_> {
         if once {
             return Ok(DONE);
         }
+        // A longer timeout would only delay the report, since a failed renewal is repeated.
+        self.client.set_timeout(self.arguments.options().timeout.min(REPORT_AFTER));
+        // Report an outage once, not once per renewal.
+        self.client.on_retryable_error(|_| {});
+        let mut contact = Contact::default();
         loop {
             thread::sleep((reply.value / RENEWALS_PER_TTL).saturating_sub(sent.elapsed()).max(RETRY_PAUSE));
             let now = Instant::now();
             match self.client.renew_lease(id) {
-                Ok(_) => sent = now,
-                Err(error) if error.is_transient() => {}
+                Ok(_) => {
+                    sent = now;
+                    contact.update(now, true);
+                }
+                Err(error) if error.is_transient() => contact.update(now, false),
                 Err(error) => return Err(error.into()),
             }
         }

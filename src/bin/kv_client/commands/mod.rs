@@ -1,5 +1,6 @@
 //! The commands of `kv_client`. Each sends its requests, prints the result, and returns the exit status.
 
+mod contact;
 mod coordination;
 
 use std::ffi::OsString;

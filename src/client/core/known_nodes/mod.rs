@@ -6,6 +6,7 @@
 //!
 //! All calls share this view. Each call remembers in a [`Round`] which nodes it has tried.
 
+mod replacement;
 mod round;
 
 pub(super) use self::round::Round;
@@ -122,8 +123,10 @@ pub(super) struct KnownNodes {
     /// member. Such a node may be running from an outdated data directory.
     lone_leader: Option<(NodeId, Term)>,
     /// The error that every request fails with, once the endpoints have turned out to belong to different
-    /// clusters.
+    /// clusters, or the cluster has been replaced.
     conflict: Option<Error>,
+    /// Since when another cluster has held the addresses of the client's cluster without interruption.
+    displaced_since: Option<Instant>,
     next_link: u64,
     next_key: u64,
     /// The number of dials that have failed, to any node.
@@ -140,6 +143,7 @@ impl KnownNodes {
             cluster: None,
             lone_leader: None,
             conflict: None,
+            displaced_since: None,
             next_link: 1,
             next_key: 0,
             failed_dials: 0,
@@ -297,6 +301,7 @@ impl KnownNodes {
             }
             (Some(_), Some(_)) | (None, None) => {}
         }
+        self.displaced_since = None;
         let node = &mut self.nodes[index];
         node.needs_check = false;
         node.link = LinkState::Up { link };
@@ -333,7 +338,7 @@ impl KnownNodes {
         self.nodes.iter().filter_map(since).max()
     }
 
-    /// Returns [`Error::DifferentClusters`] if the endpoints have turned out to belong to different clusters.
+    /// Returns [`Error::DifferentClusters`] or [`Error::ClusterReplaced`] if the client has become unusable.
     pub(super) fn conflict(&self) -> Option<Error> {
         self.conflict.clone()
     }
@@ -370,6 +375,7 @@ impl KnownNodes {
             node.demote(now, why);
         }
         (node.awaited, node.closing) = (0, None);
+        self.check_for_replacement(now);
     }
 
     /// Stops using the connection to node `index`, so that the next attempt on that node opens a new one.

@@ -51,6 +51,18 @@
 //! and an endpoint has another leader, in the same or a later term. Each endpoint is checked once in the life
 //! of a session.
 //!
+//! # A replaced cluster
+//!
+//! A session stays with the first cluster that it reached, and `kvstore restore` creates a new one. Every watch
+//! and call fails with [`Error::ClusterReplaced`], permanently, once both of these have held for
+//! [`REPLACEMENT_DELAY`]:
+//!
+//! - No node of the session's cluster responds at any known address.
+//! - Another cluster responds at all of the caller's endpoints, or at the addresses of a majority of the
+//!   members.
+//!
+//! Anything less counts as an outage, because a stray node may be using the address of a member that is down.
+//!
 //! # Results
 //!
 //! A request finishes with a result, a definite error, or [`Error::Unknown`]. The tables in
@@ -111,6 +123,9 @@ pub const BACKUP_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// How long a request waits for the check that endpoints missing from the member list are not in a different
 /// cluster. The wait is also limited to a quarter of the request's timeout.
 pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long another cluster must hold the addresses of the session's cluster before the session fails with
+/// [`Error::ClusterReplaced`]. It lets the session outlast a restart of its cluster next to a stray node.
+pub const REPLACEMENT_DELAY: Duration = Duration::from_secs(5);
 /// How long a connection with an overdue response may go without sending or receiving any bytes before the
 /// session closes it.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
@@ -324,11 +339,8 @@ impl Session {
     pub fn on_connected(&mut self, now: Instant, link: LinkId, server_hello: &ServerHello) {
         let Some(index) = self.known.by_link(link) else { return };
         let Some(is_news) = self.known.on_connected(link, index, server_hello) else {
-            if self.known.conflict().is_some() {
-                self.calls.wake_all(|_| {});
-            }
             return match server_hello.cluster {
-                Some(_) => self.give_up(now, link, "belongs to another cluster"),
+                Some(cluster) => self.give_up(now, link, LastError::in_other_cluster(cluster)),
                 None => self.on_empty_node(now, index),
             };
         };
@@ -382,10 +394,13 @@ impl Session {
         self.known.on_lost(index, now, why.into());
         self.watches.on_link_lost(link);
         self.calls.wake_link_waiters();
+        if self.known.conflict().is_some() {
+            self.calls.wake_all(|_| {});
+        }
     }
 
     /// Treats a connection as lost, and queues an [`Action::Close`] for it.
-    fn give_up(&mut self, now: Instant, link: LinkId, why: &str) {
+    fn give_up(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
         self.on_lost(now, link, why);
         self.link_actions.push_back(Action::Close { link });
     }

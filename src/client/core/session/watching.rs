@@ -17,7 +17,8 @@ impl From<WatchId> for CallId {
 /// Watches. The methods that take a [`WatchId`] panic if that watch has been cancelled.
 impl Session {
     /// Opens a watch, which lasts until [`cancel_watch`](Self::cancel_watch). It fails if no node has created
-    /// it by `create_by`. After that, or without that limit, it resumes through any outage.
+    /// it by `create_by`. After that, or without that limit, it resumes through any outage, unless the
+    /// cluster is [replaced](Error::ClusterReplaced).
     pub fn watch(&mut self, keys: KeyRange, options: WatchOptions, create_by: Option<Instant>) -> WatchId {
         let watch = WatchId(self.calls.take_id().0);
         self.watches.open(watch, keys, options, create_by);

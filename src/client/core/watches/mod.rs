@@ -11,6 +11,7 @@
 //! | the node sends nothing for [`SILENCE_LIMIT`] | cancel its streams, and resume on another node |
 //! | the node ends the stream because it is cut off or removed | resume on another node |
 //! | no node creates the stream | keep trying, however long the outage lasts |
+//! | another cluster has replaced the session's cluster | fail |
 //! | the new node no longer has the next revision | fail, after the consumer has taken the earlier ones |
 
 mod cursor;
@@ -158,6 +159,7 @@ impl Watches {
                 .taken_up_to()
                 .max(self.noticed(id).filter(|_| watch.cursor.peek().is_none())),
             is_created: watch.is_created,
+            is_connected: matches!(watch.source, Source::Stream(_)),
             awaits_progress: watch.awaits_progress,
             error: if let Source::Failed(error) = &watch.source { Some(error.clone()) } else { None },
         }
@@ -180,6 +182,8 @@ pub struct WatchStatus {
     pub revision: Option<Revision>,
     /// Whether a node has created the watch. This stays true while the watch moves to another node.
     pub is_created: bool,
+    /// Whether a node is serving the watch. This is false during a failover or an outage.
+    pub is_connected: bool,
     /// Whether a progress request is still unanswered.
     pub awaits_progress: bool,
     /// The error that ended the watch. Earlier changes may still be waiting to be taken.

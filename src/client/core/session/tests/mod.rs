@@ -14,6 +14,7 @@ mod leader;
 mod many_calls;
 mod nodes;
 mod outcomes;
+mod replacement;
 
 /// Drives a session step by step and renders its actions as text. Times are in milliseconds since the start.
 struct Script {
