@@ -260,12 +260,12 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Serves the reads whose read index has been applied, up to `MAX_ANSWERED_READS` and `MAX_READ_BYTES`.
-    /// Returns the work that this took, in bytes.
-    pub(super) fn respond_to_reads(&mut self, now: Instant) -> u64 {
+    /// Scans come last, and only if `may_scan` is set. Returns the work that this took, in bytes.
+    pub(super) fn respond_to_reads(&mut self, now: Instant, may_scan: bool) -> u64 {
         let applied = self.raft.log().applied();
         let (mut work_bytes, mut has_scanned) = (0, false);
         for _ in 0..MAX_ANSWERED_READS {
-            let Some(read) = self.requests.next_read(applied) else { break };
+            let Some(read) = self.requests.next_read(applied, may_scan) else { break };
             has_scanned |= read.is_scan();
             work_bytes += self.respond_to_read(now, read);
             if work_bytes >= MAX_READ_BYTES {
@@ -273,10 +273,16 @@ impl<D: Disk> Replica<D> {
             }
         }
         // Serve one waiting scan even if the limits were reached, so that other reads cannot starve scans.
-        if !has_scanned && let Some(scan) = self.requests.next_scan(applied) {
-            work_bytes += self.respond_to_read(now, scan);
+        if may_scan && !has_scanned {
+            work_bytes += self.respond_to_scan(now);
         }
         work_bytes
+    }
+
+    /// Serves the next scan whose read index has been applied, if any. Returns the work that it took, in bytes.
+    pub(super) fn respond_to_scan(&mut self, now: Instant) -> u64 {
+        let scan = self.requests.next_scan(self.raft.log().applied());
+        scan.map_or(0, |scan| self.respond_to_read(now, scan))
     }
 
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.

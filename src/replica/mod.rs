@@ -113,6 +113,10 @@ pub struct Replica<D: Disk> {
     session_expiry: SessionExpiry,
     leases: LeaseKeeper,
 
+    /// Whether applying entries used up the last turn. A waiting scan then runs first in this turn, so that
+    /// expensive writes cannot starve scans.
+    is_scan_due: bool,
+
     counters: Counters,
     event_log: EventLog,
 }
@@ -126,8 +130,8 @@ const MAX_APPLY_ENTRIES: usize = 1024;
 const MAX_APPLY_BYTES: u64 = 16 << 20;
 /// The work that one call to `apply_committed` does on an entry that takes several turns: about 4,000 keys.
 const MAX_RESUME_BYTES: u64 = 4 << 20;
-/// Work beyond this means that a request examined very many keys. Such a request cannot be interrupted, so the
-/// turn then applies no more entries and serves no more reads, and heartbeats go out first.
+/// After this much work on entries and reads together, a turn starts no further entry or scan, so heartbeats
+/// go out first. A request cannot be interrupted, so the last one may add up to `kv::MAX_EXAMINED` keys.
 const LONG_TURN_BYTES: u64 = 2 * MAX_APPLY_BYTES;
 
 // Methods that feed events into the replica.
@@ -179,6 +183,7 @@ impl<D: Disk> Replica<D> {
             clock: ClusterClock::default(),
             session_expiry: SessionExpiry::new(now),
             leases: LeaseKeeper::default(),
+            is_scan_due: false,
             counters: Counters::default(),
             event_log: EventLog::new(now),
         })
@@ -367,7 +372,11 @@ impl<D: Disk> Replica<D> {
 
         let has_clients =
             self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty();
-        let work_bytes = if has_clients { self.apply_committed(now, MAX_APPLY_ENTRIES) } else { 0 };
+        let mut turn_bytes =
+            if std::mem::take(&mut self.is_scan_due) { self.respond_to_scan(now) } else { 0 };
+        if has_clients {
+            self.apply_committed(now, MAX_APPLY_ENTRIES, &mut turn_bytes);
+        }
         self.send_to_clients(transport);
 
         if ready.hard_state.is_some() || !ready.entries.is_empty() {
@@ -395,8 +404,8 @@ impl<D: Disk> Replica<D> {
         transport.flush();
 
         self.check_leader_change(now);
-        if work_bytes < LONG_TURN_BYTES {
-            self.apply_committed(now, MAX_APPLY_ENTRIES.max(2 * ready.entries.len()));
+        if turn_bytes < LONG_TURN_BYTES {
+            self.apply_committed(now, MAX_APPLY_ENTRIES.max(2 * ready.entries.len()), &mut turn_bytes);
         }
         self.send_to_clients(transport);
 
@@ -434,20 +443,27 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Applies at most `most` committed entries, responds to the clients that wait for them, and serves the
-    /// reads that are now ready. Returns the work that this took, in bytes.
-    fn apply_committed(&mut self, now: Instant, most: usize) -> u64 {
+    /// reads that are now ready. Adds the work that this takes to `turn_bytes`, the work of the turn so far.
+    fn apply_committed(&mut self, now: Instant, most: usize, turn_bytes: &mut u64) {
         let start = self.state.work_bytes();
-        let end = start + MAX_APPLY_BYTES;
+        let end = start + MAX_APPLY_BYTES.min(LONG_TURN_BYTES.saturating_sub(*turn_bytes));
         for _ in 0..most {
+            if self.state.work_bytes() >= end {
+                break;
+            }
             let Some(entry) = self.raft.log().peek_to_apply().cloned() else { break };
             self.apply(now, entry);
-            if self.state.is_busy() || self.state.work_bytes() >= end {
+            if self.state.is_busy() {
                 break;
             }
         }
+        let applied_bytes = self.state.work_bytes() - start;
+        *turn_bytes += applied_bytes;
+        let may_scan = *turn_bytes < LONG_TURN_BYTES;
+        self.is_scan_due = !may_scan && applied_bytes > 0;
         self.counters.on_applied(now, self.raft.log().applied());
         self.take_read_indexes(now);
-        self.state.work_bytes() - start + self.respond_to_reads(now)
+        *turn_bytes += self.respond_to_reads(now, may_scan);
     }
 
     /// Applies the next committed entry, or the next part of it if it is too large for one turn.

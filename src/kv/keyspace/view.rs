@@ -14,10 +14,12 @@ use crate::wire::client::{
 };
 
 /// The maximum number of keys and changes that one request may examine, in all of its compares and ranges. It
-/// exceeds the number of changes in a history of the default size. Like the session limits, it must be the
-/// same on all nodes.
-pub const MAX_EXAMINED: u64 = 1 << 21;
+/// keeps a request well below an election timeout. Like the session limits, it must be the same on all nodes.
+pub const MAX_EXAMINED: u64 = 1 << 19;
 
+/// Skipping this many changes outside the range counts as examining one, because only their keys are read. So
+/// a read of a few keys can look through a whole history of the default size.
+const SKIPPED_CHANGES_PER_KEY: u64 = 3;
 /// Comparing this many bytes counts as examining one more key.
 const COMPARED_BYTES_PER_KEY: usize = 128;
 /// A stored value counts as up to this many compared bytes even if it is skipped, because large values put
@@ -32,9 +34,10 @@ const SELECTION_PASSES: u32 = 3;
 /// replicated state, never on the shape of a tree.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Budget {
-    examined: u64,
-    /// The number that earlier phases of the same request examined.
-    examined_earlier: u64,
+    /// The work so far, in which one key counts as `COMPARED_BYTES_PER_KEY`.
+    work_bytes: u64,
+    /// The work of earlier phases of the same request.
+    earlier_bytes: u64,
 }
 
 impl Budget {
@@ -44,13 +47,22 @@ impl Budget {
 
     /// Returns what is left of this budget, for the next phase of the same request.
     pub(crate) fn rest(self) -> Self {
-        Self { examined: 0, examined_earlier: self.examined_earlier + self.examined }
+        Self { work_bytes: 0, earlier_bytes: self.earlier_bytes + self.work_bytes }
     }
 
     /// Counts one key or change, of which `compared_bytes` are compared.
     pub(crate) fn examine(&mut self, compared_bytes: usize) -> Result<(), StoreError> {
-        self.examined += 1 + (compared_bytes / COMPARED_BYTES_PER_KEY) as u64;
-        if self.examined_earlier + self.examined > MAX_EXAMINED {
+        self.spend(work_of_examining(compared_bytes))
+    }
+
+    /// Counts one change whose `key` is outside the range.
+    fn skip(&mut self, key: &[u8]) -> Result<(), StoreError> {
+        self.spend(work_of_examining(key.len()) / SKIPPED_CHANGES_PER_KEY)
+    }
+
+    fn spend(&mut self, work_bytes: u64) -> Result<(), StoreError> {
+        self.work_bytes += work_bytes;
+        if self.earlier_bytes + self.work_bytes > MAX_EXAMINED * COMPARED_BYTES_PER_KEY as u64 {
             Err(StoreError::TooExpensive)
         } else {
             Ok(())
@@ -64,8 +76,13 @@ impl Budget {
 
     /// Returns the work done so far, in the unit of `StateMachine::work_bytes`.
     pub(crate) fn work_bytes(&self) -> u64 {
-        self.examined * COMPARED_BYTES_PER_KEY as u64
+        self.work_bytes
     }
+}
+
+/// Returns the work of examining one key or change, of which `compared_bytes` are compared.
+fn work_of_examining(compared_bytes: usize) -> u64 {
+    (1 + compared_bytes / COMPARED_BYTES_PER_KEY) as u64 * COMPARED_BYTES_PER_KEY as u64
 }
 
 /// The size of a page. A page holds at least one pair, even if that pair exceeds `bytes`.
@@ -142,10 +159,12 @@ impl<'a> View<'a> {
         }
         let mut created = 0;
         for change in history.since(self.next, self.done) {
-            budget.examine(change.key().len())?;
-            if !range.keys.contains(change.key()) {
+            let key = change.key();
+            if !range.keys.contains(key) {
+                budget.skip(key)?;
                 continue;
             }
+            budget.examine(key.len())?;
             let previous = change.previous();
             created += u64::from(previous.is_none());
             count += u64::from(change.pair().is_none());

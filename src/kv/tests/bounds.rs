@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::driver::{Driver, everything, get};
-use crate::kv::{Applied, MAX_EXAMINED};
+use crate::kv::{Applied, DEFAULT_HISTORY_BYTES, MAX_EXAMINED};
 use crate::types::Revision;
 use crate::wire::client::{
     Compare, CompareTarget, DeleteRange, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, OpResult, Operation,
@@ -215,4 +215,36 @@ fn past_read_of_one_key_stops_at_its_next_change() {
     let page = driver.state.range_counted(&Range { revision, ..get("k") }, &mut work_bytes).unwrap();
     assert_eq!((&page.pairs[0].value[..], page.count), (&b"old"[..], 1));
     assert!(work_bytes < 1 << 10, "{work_bytes}");
+}
+
+#[test]
+fn past_read_of_few_keys_can_look_through_a_whole_default_history() {
+    let mut driver = Driver::new();
+    let revision = driver.put("k", "old");
+    let before = driver.state.history().bytes;
+    (0..1000).for_each(|_| _ = driver.put("x", ""));
+    driver.put("k", "new");
+    let history_bytes = driver.state.history().bytes - before;
+    for keys in [KeyRange::key("k"), KeyRange::prefix("k")] {
+        let mut work_bytes = 0;
+        let page = driver.state.range_counted(&Range { revision, ..Range::new(keys) }, &mut work_bytes);
+        assert_eq!(&page.unwrap().pairs[0].value[..], b"old");
+        let examined_in_default_history = work_bytes / 128 * DEFAULT_HISTORY_BYTES / history_bytes;
+        assert!(examined_in_default_history <= MAX_EXAMINED, "{examined_in_default_history}");
+    }
+}
+
+#[test]
+fn counts_deletes_and_pinned_pages_do_not_examine_the_whole_range() {
+    let mut driver = filled();
+    let (pinned, revision) = (driver.state.pin(), driver.state.revision());
+    let mut work_bytes = 0;
+    driver.state.range_counted(&Range { count_only: true, ..everything() }, &mut work_bytes).unwrap();
+    let write = driver.next_write(delete_all());
+    let before = driver.state.work_bytes();
+    assert_eq!(driver.begin(&write), Applied::InProgress);
+    work_bytes += driver.state.work_bytes() - before;
+    driver.state.resume(u64::MAX).unwrap();
+    pinned.range(&Range { revision, limit: 10, ..everything() }, &mut work_bytes).unwrap();
+    assert!(work_bytes < u64::from(KEYS), "{work_bytes}");
 }

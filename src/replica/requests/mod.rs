@@ -208,9 +208,9 @@ impl Requests {
     }
 
     /// Removes and returns the next read whose read index is at most `applied`. Scans are returned only after
-    /// all other such reads.
-    pub(super) fn next_read(&mut self, applied: LogIndex) -> Option<PendingRequest> {
-        self.reads.next_answerable(applied)
+    /// all other such reads, and only if `may_scan` is set.
+    pub(super) fn next_read(&mut self, applied: LogIndex, may_scan: bool) -> Option<PendingRequest> {
+        self.reads.next_answerable(applied, may_scan)
     }
 
     /// Removes and returns the next scan whose read index is at most `applied`.

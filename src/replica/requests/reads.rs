@@ -149,10 +149,10 @@ impl Reads {
     }
 
     /// Removes and returns the next read whose read index is at most `applied`. Scans are returned only after
-    /// all other such reads.
-    pub(super) fn next_answerable(&mut self, applied: LogIndex) -> Option<PendingRequest> {
+    /// all other such reads, and only if `may_scan` is set.
+    pub(super) fn next_answerable(&mut self, applied: LogIndex, may_scan: bool) -> Option<PendingRequest> {
         let read = self.next_of(0, applied).inspect(|read| self.count_out(read));
-        read.or_else(|| self.next_scan(applied))
+        if read.is_none() && may_scan { self.next_scan(applied) } else { read }
     }
 
     /// Removes and returns the next scan whose read index is at most `applied`.

@@ -372,6 +372,47 @@ fn turn_applies_one_very_expensive_transaction() {
 }
 
 #[test]
+fn expensive_reads_and_writes_alternate_and_delay_no_get() {
+    let mut world = World::bootstrapped(1);
+    let sequence = world.put_many();
+    (0..3).for_each(|id| world.ask(0, id, write(sequence + id, Operation::Txn(expensive()))));
+    world.turn(0);
+    assert!(world.response(0).is_some());
+    (10..13).for_each(|id| world.ask(0, id, RequestBody::Read { txn: expensive(), stale: true }));
+    for expected in [10, 1, 11, 2, 12] {
+        world.ask(0, 99, RequestBody::Get { key: "key".into(), stale: true });
+        world.turn(0);
+        let mut ids: Vec<_> = world.network.responses.drain(..).map(|(_, response)| response.id).collect();
+        ids.sort_unstable();
+        assert_eq!(ids, [expected, 99]);
+    }
+}
+
+#[test]
+fn leader_sends_heartbeats_between_expensive_writes_that_commit_together() {
+    let mut world = World::bootstrapped(3);
+    let sequence = world.put_many();
+    let first = world.node(0).state().index().0;
+    (0..4).for_each(|id| world.ask(0, id, write(sequence + id, Operation::Txn(expensive()))));
+    for node in [0, 1] {
+        world.turn(node);
+        world.deliver_all();
+    }
+    for applied in 1..=4 {
+        world.now += Duration::from_millis(60);
+        world.turn(0);
+        assert_eq!(world.node(0).state().index().0, first + applied);
+        assert!(world.sent_by(0).iter().any(|message| matches!(message, Message::Heartbeat(_))));
+        world.deliver_all();
+        for follower in [1, 2] {
+            world.turn(follower);
+            assert!(world.node(follower).state().index().0 <= first + applied);
+        }
+        world.deliver_all();
+    }
+}
+
+#[test]
 fn snapshot_installed_during_a_large_delete_replaces_it() {
     let snapshots = SnapshotOptions { log_limits: IMPATIENT.log_limits, ..SnapshotOptions::default() };
     let mut world = World::bootstrapped_with(3, snapshots);
@@ -379,6 +420,9 @@ fn snapshot_installed_during_a_large_delete_replaces_it() {
     let sequence = world.put_many();
     world.pass(50);
     world.ask(0, 1, write(sequence, delete_prefix("many/")));
+    world.run_until_busy(0);
+    // The next heartbeat carries the commit index to the follower.
+    world.now += Duration::from_millis(50);
     world.run_until_busy(2);
 
     // The follower gets no turns while the others finish the delete and compact their logs past it.
