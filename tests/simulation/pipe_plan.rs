@@ -32,8 +32,8 @@ impl Mode {
     /// second.
     pub(crate) fn least_speed(self) -> f64 {
         match self {
-            Mode::Messages => 300.0,
-            Mode::Bytes => 50.0,
+            Mode::Messages => 25.0,
+            Mode::Bytes => 10.0,
         }
     }
 }
