@@ -99,9 +99,9 @@ impl JoinState {
         self.joined = Some((join_record, configuration, by));
     }
 
-    /// Handles a member's confirmation that this node belongs to its cluster. If the local log does not
-    /// contain the confirmation's configuration yet, keeps that configuration to learn the current members
-    /// and their addresses.
+    /// Handles a member's confirmation that this node belongs to its cluster. If the local log is not
+    /// committed up to the confirmation's index yet, keeps its configuration to learn the current members and
+    /// their addresses.
     pub(super) fn on_join_accept(
         &mut self,
         from: Member,
@@ -121,7 +121,8 @@ impl JoinState {
         };
         let is_old =
             known.as_ref().is_some_and(|(known, ..)| known.cluster == cluster && known.index >= index);
-        let has_it = raft.log().last_index() >= index;
+        // An uncommitted entry at `index` proves nothing: it may be left over from a deposed leader.
+        let has_it = raft.log().committed() >= index;
         if has_it || is_of_another || is_old || !is_in(raft.member()) || !is_in(from) {
             return;
         }
@@ -156,10 +157,19 @@ impl JoinState {
     /// later ones. The configuration received when joining is included until the log catches up with it.
     pub(super) fn configurations(&self, raft: &Raft) -> Vec<Configuration> {
         let log = raft.log();
-        let joined = self.joined.as_ref();
-        let later =
-            joined.filter(|(join_record, ..)| log.configured_at().max(log.committed()) < join_record.index);
-        log.configurations().chain(later.map(|(_, configuration, _)| configuration)).cloned().collect()
+        let mut all: Vec<Configuration> = log.configurations().cloned().collect();
+        if let Some((JoinRecord { index, .. }, received, _)) = &self.joined
+            && log.committed() < *index
+        {
+            if log.configured_at() < *index {
+                all.push(received.clone());
+            } else if !all.contains(received) {
+                // The log reaches `index` with other configurations, so a deposed leader appended them. Its
+                // last one stays the latest until the current leader overwrites it.
+                all.insert(all.len().saturating_sub(1), received.clone());
+            }
+        }
+        all
     }
 
     /// Returns the members whose removal this process has applied, each with the index of that removal.

@@ -308,9 +308,11 @@ impl LinkTable {
 
 // Sending the configuration to members that lack it.
 impl LinkTable {
-    /// Sends the current configuration to connected members that have no cluster yet or whose log is behind.
-    /// A lagging member needs it because the leader may have moved to an address that the member does not
-    /// know.
+    /// Sends the current configuration once to each connected member that may lack it. A lagging member needs
+    /// it because the leader may have moved to an address that the member does not know.
+    ///
+    /// A long log does not prove that a member has the configuration, because the log may end in entries from
+    /// a deposed leader. Only entry 1 is the same in every log of a cluster.
     pub(super) fn send_join_accepts(&mut self, membership: &MembershipView, effects: &mut Vec<Effect>) {
         let MembershipView { join_record: Some(_), configurations, committed, since, .. } = membership else {
             return;
@@ -318,7 +320,8 @@ impl LinkTable {
         let Some(configuration) = configurations.first() else { return };
         for connection in self.links.values() {
             let link = self.handshaken.get_mut(connection).expect("every link is in the connection table");
-            if (link.hello.cluster.is_none() || link.hello.last_index < *since) && !link.is_notified {
+            let has_it = link.hello.cluster.is_some() && *since <= link.hello.last_index.min(LogIndex(1));
+            if !has_it && !link.is_notified {
                 link.is_notified = true;
                 let index = (*committed).max(LogIndex(1));
                 let join_accept = JoinAccept { index, configuration: configuration.clone() };

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use kvstore::wire::client::MemberChange;
 use kvstore::wire::entry::HighWaterMark;
 use kvstore::wire::peer::{DiskSpace, PeerStatus};
 
@@ -237,4 +238,30 @@ fn lagging_node_links_by_a_peers_configuration_until_it_catches_up() {
     assert_eq!(world.node(0).configuration(), Some(&cluster_of(3)), "only the log determines the quorum");
     world.put_key(1);
     assert_eq!(world.node(0).configurations(), [cluster_of(3)]);
+}
+
+#[test]
+fn uncommitted_entries_do_not_hide_a_peers_configuration() {
+    let with_node_2_at = |address: &str| {
+        let place = |id| if id == 2 { address.to_owned() } else { format!("127.0.0.1:{}", 9000 + id) };
+        Configuration::bootstrap(ClusterId(77), 1, (1..=3).map(|id| (member(id), place(id)))).unwrap()
+    };
+    let moved = with_node_2_at("10.0.0.2:9001");
+    let address = "10.0.9.2:9001".to_owned();
+    let seen = World::bootstrapped(3).node(0).seen_members();
+    let change = RequestBody::ChangeMembers { seen, change: MemberChange::Move { id: NodeId(2), address } };
+    for uncommitted in [put(1, "key", "value"), change] {
+        let mut world = World::bootstrapped(3);
+        world.kill(1);
+        world.cut_off.insert(0);
+        world.ask(0, 1, uncommitted);
+        world.settle();
+        let (now, log) = (world.now, world.node(0).raft().log());
+        let (index, committed) = (log.last_index(), log.committed());
+        assert!(committed < index, "the leader has appended an entry that it cannot commit");
+        let join_accept = JoinAccept { index, configuration: moved.clone() };
+        world.node(0).on_message(now, member(3), Message::JoinAccept(join_accept));
+        let known = world.node(0).configurations();
+        assert!(known[0] == cluster_of(3) && known.contains(&moved), "{known:?}");
+    }
 }

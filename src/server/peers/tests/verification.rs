@@ -411,12 +411,13 @@ fn node_advertising_another_nodes_address_is_rejected_with_a_hint() {
 }
 
 #[test]
-fn lagging_member_receives_each_configuration_once() {
+fn member_receives_each_configuration_once_however_long_its_log_is() {
     let reported = |peers: &mut Peers| {
         let effects = peers.take_effects().into_iter();
         effects.filter(|effect| matches!(effect, Effect::SendJoinAccept(..))).count()
     };
-    for (last_index, is_reported) in [(4, 1), (5, 0)] {
+    // Entries 5 and later may come from a deposed leader.
+    for last_index in [4, 5, 9] {
         let mut peers = bootstrapped(1);
         let moved = |since| MembershipView {
             committed: LogIndex(since),
@@ -426,7 +427,7 @@ fn lagging_member_receives_each_configuration_once() {
         peers.set_membership(at(0), moved(5));
         let comes = PeerHello { last_index: LogIndex(last_index), ..hello(2, 1) };
         peers.on_hello(at(0), connection(1000), Some(0), comes).unwrap();
-        assert_eq!(reported(&mut peers), is_reported);
+        assert_eq!(reported(&mut peers), 1);
         peers.set_membership(at(1), moved(5));
         peers.resend_join_accepts();
         assert_eq!(reported(&mut peers), 0);
