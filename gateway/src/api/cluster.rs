@@ -1,0 +1,139 @@
+//! The messages of the Cluster and Maintenance services.
+
+use super::{ResponseHeader, json};
+
+enumeration! {
+    /// What an alarm request does.
+    pub enum AlarmAction {
+        /// Lists the alarms.
+        Get = 0 as "GET",
+        /// Raises an alarm.
+        Activate = 1 as "ACTIVATE",
+        /// Clears an alarm.
+        Deactivate = 2 as "DEACTIVATE",
+    }
+}
+
+messages! {
+    /// One node of the cluster.
+    pub struct Member {
+        /// The node id.
+        #[prost(uint64, tag = 1)]
+        #[serde(rename = "ID")]
+        pub id: u64,
+        /// The name of the node.
+        #[prost(string, tag = 2)]
+        pub name: String,
+        /// The address at which the other nodes reach it.
+        #[prost(string, repeated, tag = 3)]
+        #[serde(rename = "peerURLs")]
+        pub peer_urls: Vec<String>,
+        /// The URLs at which clients reach the cluster.
+        #[prost(string, repeated, tag = 4)]
+        #[serde(rename = "clientURLs")]
+        pub client_urls: Vec<String>,
+        /// Whether the node has no vote.
+        #[prost(bool, tag = 5)]
+        #[serde(rename = "isLearner")]
+        pub is_learner: bool,
+    }
+
+    /// Requests the members.
+    pub struct MemberListRequest {
+        /// Whether the list must be current.
+        #[prost(bool, tag = 1)]
+        pub linearizable: bool,
+    }
+
+    /// The members.
+    pub struct MemberListResponse {
+        /// The state of the cluster when it responded.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+        /// The members, in order of id.
+        #[prost(message, repeated, tag = 2)]
+        pub members: Vec<Member>,
+    }
+
+    /// Requests the status of the endpoint.
+    pub struct StatusRequest {}
+
+    /// The status of an endpoint.
+    pub struct StatusResponse {
+        /// The state of the cluster when it responded.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+        /// The version of the API.
+        #[prost(string, tag = 2)]
+        pub version: String,
+        /// The size of the data, in bytes. It is never 0, because etcdctl divides by it.
+        #[prost(int64, tag = 3)]
+        #[serde(rename = "dbSize")]
+        pub db_size: i64,
+        /// The id of the leader, or 0 if there is none.
+        #[prost(uint64, tag = 4)]
+        pub leader: u64,
+        /// The commit index.
+        #[prost(uint64, tag = 5)]
+        #[serde(rename = "raftIndex")]
+        pub raft_index: u64,
+        /// The term.
+        #[prost(uint64, tag = 6)]
+        #[serde(rename = "raftTerm")]
+        pub raft_term: u64,
+        /// The applied index.
+        #[prost(uint64, tag = 7)]
+        #[serde(rename = "raftAppliedIndex")]
+        pub raft_applied_index: u64,
+        /// The problems of the endpoint.
+        #[prost(string, repeated, tag = 8)]
+        pub errors: Vec<String>,
+        /// The part of `db_size` that is in use, in bytes.
+        #[prost(int64, tag = 9)]
+        #[serde(rename = "dbSizeInUse")]
+        pub db_size_in_use: i64,
+        /// Whether the member has no vote.
+        #[prost(bool, tag = 10)]
+        #[serde(rename = "isLearner")]
+        pub is_learner: bool,
+    }
+
+    /// Lists or changes the alarms.
+    pub struct AlarmRequest {
+        /// An [`AlarmAction`].
+        #[prost(int32, tag = 1)]
+        pub action: i32 as "json::Names::<AlarmAction>",
+    }
+
+    /// The alarms, of which kvstore never has any.
+    pub struct AlarmResponse {
+        /// The state of the cluster when it responded.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+    }
+
+    /// Transfers leadership.
+    pub struct MoveLeaderRequest {
+        /// The id of the new leader.
+        #[prost(uint64, tag = 1)]
+        #[serde(rename = "targetID")]
+        pub target_id: u64,
+    }
+
+    /// The result of a leadership transfer.
+    pub struct MoveLeaderResponse {
+        /// The state of the cluster when it responded.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+    }
+
+    /// Requests that free space be returned to the file system.
+    pub struct DefragmentRequest {}
+
+    /// The result of a defragmentation.
+    pub struct DefragmentResponse {
+        /// The state of the cluster when it responded.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+    }
+}

@@ -1,0 +1,252 @@
+//! The JSON form of protobuf fields, as etcd reads and writes it.
+//!
+//! Output has bytes in padded base64, 64-bit numbers as strings and enums by name, and omits every default. Input
+//! also accepts plain numbers, enums by number, either base64 alphabet, and `null` for the default.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use serde::de::{self, DeserializeOwned, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Declares messages, with the derives and attributes that they all share. A field's type selects its JSON form,
+/// unless the field names one after `as`.
+macro_rules! messages {
+    ($($(#[$meta:meta])* pub struct $name:ident { $($fields:tt)* })*) => {
+        $(messages!(@fields [$(#[$meta])*] $name [] $($fields)*);)*
+    };
+    (@fields [$($meta:tt)*] $name:ident [$($done:tt)*]) => {
+        $($meta)*
+        #[derive(Clone, PartialEq, Eq, prost::Message, serde::Serialize, serde::Deserialize)]
+        #[serde(default)]
+        pub struct $name { $($done)* }
+
+        impl json::Plain for $name {}
+    };
+    (@fields $meta:tt $name:ident [$($done:tt)*]
+        $(#[$($attribute:tt)*])* pub $field:ident: $type:ty as $with:tt, $($rest:tt)*
+    ) => {
+        messages!(@fields $meta $name [
+            $($done)*
+            $(#[$($attribute)*])*
+            #[serde(with = $with, skip_serializing_if = "json::is_default")]
+            pub $field: $type,
+        ] $($rest)*);
+    };
+    (@fields $meta:tt $name:ident $done:tt $(#[$($attribute:tt)*])* pub $field:ident: $type:ty, $($rest:tt)*) => {
+        messages!(@fields $meta $name $done $(#[$($attribute)*])* pub $field: $type as "json", $($rest)*);
+    };
+}
+
+/// Declares an enum, with the number and the JSON name of each value.
+macro_rules! enumeration {
+    ($(#[$meta:meta])* pub enum $name:ident {
+        $($(#[$value_meta:meta])* $value:ident = $number:literal as $text:literal,)*
+    }) => {
+        $(#[$meta])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum $name { $($(#[$value_meta])* $value = $number,)* }
+
+        impl $name {
+            /// Returns the value with this number, or `None` if there is none.
+            #[must_use]
+            pub fn from_number(number: i32) -> Option<Self> {
+                [$(Self::$value),*].into_iter().find(|value| *value as i32 == number)
+            }
+        }
+
+        impl json::Enumeration for $name {
+            const NAMES: &[(i32, &str)] = &[$(($number, $text)),*];
+        }
+    };
+}
+
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+pub(super) fn serialize<T: Field, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    value.write(serializer)
+}
+
+pub(super) fn deserialize<'de, T: Field + Default, D: Deserializer<'de>>(input: D) -> Result<T, D::Error> {
+    Ok(Option::<Owned<T>>::deserialize(input)?.map(|field| field.0).unwrap_or_default())
+}
+
+/// The type of a field, or of an element of a repeated field.
+pub(super) trait Field: Sized {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error>;
+    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error>;
+}
+
+/// A type whose ordinary serde form is also its form in etcd's JSON.
+pub(super) trait Plain: Serialize + DeserializeOwned {}
+
+impl Plain for bool {}
+impl Plain for String {}
+impl<T: Plain> Plain for Box<T> {}
+
+impl<T: Plain> Field for T {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.serialize(serializer)
+    }
+
+    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        T::deserialize(input)
+    }
+}
+
+impl Field for i64 {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+
+    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        input.deserialize_any(Scalar { expected: "a 64-bit integer", parse: |text| text.parse().ok() })
+    }
+}
+
+impl Field for u64 {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+
+    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        input.deserialize_any(Scalar {
+            expected: "an unsigned 64-bit integer",
+            parse: |text| text.parse().ok(),
+        })
+    }
+}
+
+impl Field for Bytes {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(self))
+    }
+
+    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let parse = |text: &str| {
+            let text = text.trim_end_matches('=');
+            STANDARD_NO_PAD.decode(text).or_else(|_| URL_SAFE_NO_PAD.decode(text)).ok().map(Bytes::from)
+        };
+        input.deserialize_str(Scalar { expected: "base64", parse })
+    }
+}
+
+impl<T: Field> Field for Option<T> {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.as_ref().map(Borrowed).serialize(serializer)
+    }
+
+    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        T::read(input).map(Some)
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.iter().map(Borrowed))
+    }
+
+    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        Ok(Vec::<Owned<T>>::deserialize(input)?.into_iter().map(|element| element.0).collect())
+    }
+}
+
+struct Borrowed<'a, T>(&'a T);
+
+impl<T: Field> Serialize for Borrowed<'_, T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.write(serializer)
+    }
+}
+
+struct Owned<T>(T);
+
+impl<'de, T: Field> Deserialize<'de> for Owned<T> {
+    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        T::read(input).map(Self)
+    }
+}
+
+/// Reads a string, or an integer as if it were in quotes.
+struct Scalar<T> {
+    expected: &'static str,
+    parse: fn(&str) -> Option<T>,
+}
+
+impl<T> Visitor<'_> for Scalar<T> {
+    type Value = T;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.expected)
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
+        // The message does not repeat the text, which may be megabytes long.
+        (self.parse)(text).ok_or_else(|| E::custom(format_args!("expected {}", self.expected)))
+    }
+
+    fn visit_i64<E: de::Error>(self, number: i64) -> Result<T, E> {
+        self.visit_str(&number.to_string())
+    }
+
+    fn visit_u64<E: de::Error>(self, number: u64) -> Result<T, E> {
+        self.visit_str(&number.to_string())
+    }
+}
+
+/// A protobuf enum.
+pub(super) trait Enumeration {
+    /// The number and name of each value.
+    const NAMES: &[(i32, &str)];
+}
+
+/// The number of a value of `E`, which JSON shows by name if it has one.
+struct Named<E>(i32, PhantomData<E>);
+
+impl<E: Enumeration> Field for Named<E> {
+    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match E::NAMES.iter().find(|(number, _)| *number == self.0) {
+            Some((_, name)) => serializer.serialize_str(name),
+            None => serializer.serialize_i32(self.0),
+        }
+    }
+
+    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+        let parse = |text: &str| {
+            let known = E::NAMES.iter().find(|(_, name)| *name == text).map(|(number, _)| *number);
+            known.or_else(|| text.parse().ok()).map(|number| Self(number, PhantomData))
+        };
+        input.deserialize_any(Scalar { expected: "the name or number of an enum value", parse })
+    }
+}
+
+/// The JSON form of a field that holds a value of `E`.
+pub(super) struct Names<E>(PhantomData<E>);
+
+impl<E: Enumeration> Names<E> {
+    pub(super) fn serialize<S: Serializer>(number: &i32, serializer: S) -> Result<S::Ok, S::Error> {
+        Named::<E>(*number, PhantomData).write(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<i32, D::Error> {
+        Ok(deserialize::<Option<Named<E>>, D>(input)?.map_or(0, |named| named.0))
+    }
+}
+
+/// The JSON form of a repeated field that holds values of `E`.
+pub(super) struct NameLists<E>(PhantomData<E>);
+
+impl<E: Enumeration> NameLists<E> {
+    pub(super) fn serialize<S: Serializer>(numbers: &[i32], serializer: S) -> Result<S::Ok, S::Error> {
+        numbers.iter().map(|number| Named::<E>(*number, PhantomData)).collect::<Vec<_>>().write(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<i32>, D::Error> {
+        Ok(deserialize::<Vec<Named<E>>, D>(input)?.into_iter().map(|named| named.0).collect())
+    }
+}

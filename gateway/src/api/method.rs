@@ -1,0 +1,152 @@
+//! The table of the methods that the gateway serves, with their paths and message types.
+
+use bytes::{BufMut, Bytes};
+use prost::Message;
+use thiserror::Error;
+
+use super::cluster::*;
+use super::kv::*;
+use super::lease::*;
+use super::watch::*;
+
+/// A request message, which determines its method and the type of its response.
+pub trait Rpc: Message + Default + Into<Request> {
+    /// The method that takes this request.
+    const METHOD: Method;
+    /// The message that the method returns.
+    type Response: Message + Default;
+}
+
+/// The reason why bytes are not a request.
+#[derive(Debug, Error)]
+pub enum DecodeError {
+    /// The bytes are not the protobuf form of the request.
+    #[error(transparent)]
+    Protobuf(#[from] prost::DecodeError),
+    /// The bytes are not the JSON form of the request.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+/// Declares [`Method`], [`Request`] and [`Response`], with one variant for each method.
+macro_rules! methods {
+    ($($name:ident($request:ident) -> $response:ident, $grpc:literal, [$($json:literal),*];)*) => {
+        /// A method that the gateway serves.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Method {$(
+            #[doc = concat!("`", $grpc, "`")]
+            $name,
+        )*}
+
+        /// A request to any method.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub enum Request {$(
+            #[doc = concat!("A request to `", $grpc, "`.")]
+            $name($request),
+        )*}
+
+        /// A response from any method.
+        #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+        #[serde(untagged)]
+        pub enum Response {$(
+            #[doc = concat!("A response from `", $grpc, "`.")]
+            $name($response),
+        )*}
+
+        impl Method {
+            /// All methods.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+
+            /// Returns the method's gRPC path, such as `/etcdserverpb.KV/Range`.
+            #[must_use]
+            pub fn grpc_path(self) -> &'static str {
+                match self { $(Self::$name => concat!("/etcdserverpb.", $grpc),)* }
+            }
+
+            /// Returns the method's JSON paths without the version prefix, such as `kv/range`.
+            #[must_use]
+            pub fn json_paths(self) -> &'static [&'static str] {
+                match self { $(Self::$name => &[$($json),*],)* }
+            }
+
+            /// Decodes a request to this method from protobuf.
+            ///
+            /// # Errors
+            /// Fails if `message` is malformed.
+            pub fn decode_protobuf(self, message: Bytes) -> Result<Request, DecodeError> {
+                Ok(match self { $(Self::$name => Request::$name(Message::decode(message)?),)* })
+            }
+
+            /// Decodes a request to this method from one JSON object. Unknown fields are ignored.
+            ///
+            /// # Errors
+            /// Fails if `message` is malformed.
+            pub fn decode_json(self, message: &[u8]) -> Result<Request, DecodeError> {
+                Ok(match self { $(Self::$name => Request::$name(serde_json::from_slice(message)?),)* })
+            }
+        }
+
+        impl Response {
+            /// Returns the length of the protobuf form, in bytes.
+            #[must_use]
+            pub fn protobuf_len(&self) -> usize {
+                match self { $(Self::$name(message) => message.encoded_len(),)* }
+            }
+
+            /// Appends the protobuf form to `buffer`.
+            pub fn encode_protobuf(&self, buffer: &mut impl BufMut) {
+                match self { $(Self::$name(message) => message.encode_raw(buffer),)* }
+            }
+        }
+
+        $(
+            impl Rpc for $request {
+                const METHOD: Method = Method::$name;
+                type Response = $response;
+            }
+
+            impl From<$request> for Request {
+                fn from(message: $request) -> Self {
+                    Self::$name(message)
+                }
+            }
+
+            impl From<$response> for Response {
+                fn from(message: $response) -> Self {
+                    Self::$name(message)
+                }
+            }
+        )*
+    };
+}
+
+methods! {
+    Range(RangeRequest) -> RangeResponse, "KV/Range", ["kv/range"];
+    Put(PutRequest) -> PutResponse, "KV/Put", ["kv/put"];
+    DeleteRange(DeleteRangeRequest) -> DeleteRangeResponse, "KV/DeleteRange", ["kv/deleterange"];
+    Txn(TxnRequest) -> TxnResponse, "KV/Txn", ["kv/txn"];
+    Compact(CompactionRequest) -> CompactionResponse, "KV/Compact", ["kv/compaction"];
+    Watch(WatchRequest) -> WatchResponse, "Watch/Watch", ["watch"];
+    LeaseGrant(LeaseGrantRequest) -> LeaseGrantResponse, "Lease/LeaseGrant", ["lease/grant"];
+    LeaseRevoke(LeaseRevokeRequest) -> LeaseRevokeResponse, "Lease/LeaseRevoke",
+        ["lease/revoke", "kv/lease/revoke"];
+    LeaseKeepAlive(LeaseKeepAliveRequest) -> LeaseKeepAliveResponse, "Lease/LeaseKeepAlive", ["lease/keepalive"];
+    LeaseTimeToLive(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse, "Lease/LeaseTimeToLive",
+        ["lease/timetolive", "kv/lease/timetolive"];
+    LeaseLeases(LeaseLeasesRequest) -> LeaseLeasesResponse, "Lease/LeaseLeases",
+        ["lease/leases", "kv/lease/leases"];
+    MemberList(MemberListRequest) -> MemberListResponse, "Cluster/MemberList", ["cluster/member/list"];
+    Status(StatusRequest) -> StatusResponse, "Maintenance/Status", ["maintenance/status"];
+    Alarm(AlarmRequest) -> AlarmResponse, "Maintenance/Alarm", ["maintenance/alarm"];
+    MoveLeader(MoveLeaderRequest) -> MoveLeaderResponse, "Maintenance/MoveLeader",
+        ["maintenance/transfer-leadership"];
+    Defragment(DefragmentRequest) -> DefragmentResponse, "Maintenance/Defragment", ["maintenance/defragment"];
+}
+
+impl Method {
+    /// Returns whether a call of this method carries any number of requests and responses, rather than one of each.
+    #[must_use]
+    pub fn is_streaming(self) -> bool {
+        matches!(self, Self::Watch | Self::LeaseKeepAlive)
+    }
+}

@@ -1,0 +1,27 @@
+//! The part of etcd's v3 API that the gateway serves: its methods, messages and errors.
+//!
+//! Each message is one struct that derives both its protobuf and its JSON form. A protobuf `oneof` is declared as
+//! several optional fields, which have the same encoding. Enum fields hold their number, because a caller may send
+//! a number that has no name.
+
+#[macro_use]
+mod json;
+
+mod cluster;
+mod kv;
+mod lease;
+mod method;
+mod status;
+mod watch;
+
+pub use cluster::*;
+pub use kv::*;
+pub use lease::*;
+pub use method::{DecodeError, Method, Request, Response, Rpc};
+pub use status::{Code, Status};
+pub use watch::*;
+
+/// The version of etcd's API that the gateway reports. Clients enable features by it, so it has no suffix.
+pub const API_VERSION: &str = "3.6.4";
+/// The cluster version that belongs to [`API_VERSION`].
+pub const CLUSTER_VERSION: &str = "3.6.0";

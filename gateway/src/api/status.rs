@@ -1,0 +1,105 @@
+//! The errors of etcd's API.
+//!
+//! The Go client and Patroni recognise an error by its whole text, so the constants here must match etcd exactly.
+
+use std::borrow::Cow;
+
+use thiserror::Error;
+
+/// A gRPC status code other than OK.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Code(pub u32);
+
+impl Code {
+    /// An error without a better code. Patroni may demote its primary after one.
+    pub const UNKNOWN: Self = Self(2);
+    /// The request is wrong in any state of the store.
+    pub const INVALID_ARGUMENT: Self = Self(3);
+    /// The caller's deadline has passed.
+    pub const DEADLINE_EXCEEDED: Self = Self(4);
+    /// The request names something that does not exist.
+    pub const NOT_FOUND: Self = Self(5);
+    /// The caller lacks a permission.
+    pub const PERMISSION_DENIED: Self = Self(7);
+    /// A limit was reached.
+    pub const RESOURCE_EXHAUSTED: Self = Self(8);
+    /// The request is wrong in the current state of the store.
+    pub const FAILED_PRECONDITION: Self = Self(9);
+    /// A revision or TTL is outside its valid range.
+    pub const OUT_OF_RANGE: Self = Self(11);
+    /// The gateway does not serve this method.
+    pub const UNIMPLEMENTED: Self = Self(12);
+    /// A message is malformed, or an invariant is broken.
+    pub const INTERNAL: Self = Self(13);
+    /// A temporary failure. Clients retry reads and resume watches after it.
+    pub const UNAVAILABLE: Self = Self(14);
+    /// The caller has not shown a certificate.
+    pub const UNAUTHENTICATED: Self = Self(16);
+
+    /// Returns the HTTP status that a JSON call reports for this code.
+    #[must_use]
+    pub fn http_status(self) -> http::StatusCode {
+        use http::StatusCode;
+        match self {
+            Self::INVALID_ARGUMENT | Self::OUT_OF_RANGE => StatusCode::BAD_REQUEST,
+            Self::DEADLINE_EXCEEDED => StatusCode::REQUEST_TIMEOUT,
+            Self::NOT_FOUND => StatusCode::NOT_FOUND,
+            Self::PERMISSION_DENIED => StatusCode::FORBIDDEN,
+            Self::RESOURCE_EXHAUSTED => StatusCode::TOO_MANY_REQUESTS,
+            Self::FAILED_PRECONDITION => StatusCode::PRECONDITION_FAILED,
+            Self::UNIMPLEMENTED => StatusCode::NOT_IMPLEMENTED,
+            Self::UNAVAILABLE => StatusCode::SERVICE_UNAVAILABLE,
+            Self::UNAUTHENTICATED => StatusCode::UNAUTHORIZED,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+}
+
+/// The error with which a call ends.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("{message} (gRPC status {})", code.0)]
+pub struct Status {
+    /// The class of the error.
+    pub code: Code,
+    /// The text of the error.
+    pub message: Cow<'static, str>,
+}
+
+/// Declares one constant for each of etcd's errors.
+macro_rules! etcd_errors {
+    ($($name:ident = $code:ident, $text:literal;)*) => {$(
+        #[doc = concat!("`etcdserver: ", $text, "`")]
+        pub const $name: Self = Self { code: Code::$code, message: Cow::Borrowed(concat!("etcdserver: ", $text)) };
+    )*};
+}
+
+impl Status {
+    etcd_errors! {
+        COMPACTED = OUT_OF_RANGE, "mvcc: required revision has been compacted";
+        FUTURE_REVISION = OUT_OF_RANGE, "mvcc: required revision is a future revision";
+        LEASE_TTL_TOO_LARGE = OUT_OF_RANGE, "too large lease TTL";
+        LEASE_NOT_FOUND = NOT_FOUND, "requested lease not found";
+        LEASE_EXISTS = FAILED_PRECONDITION, "lease already exists";
+        AUTH_NOT_ENABLED = FAILED_PRECONDITION, "authentication is not enabled";
+        BAD_LEADER_TRANSFEREE = FAILED_PRECONDITION, "bad leader transferee";
+        EMPTY_KEY = INVALID_ARGUMENT, "key is not provided";
+        KEY_NOT_FOUND = INVALID_ARGUMENT, "key not found";
+        VALUE_PROVIDED = INVALID_ARGUMENT, "value is provided";
+        LEASE_PROVIDED = INVALID_ARGUMENT, "lease is provided";
+        DUPLICATE_KEY = INVALID_ARGUMENT, "duplicate key given in txn request";
+        TOO_MANY_OPERATIONS = INVALID_ARGUMENT, "too many operations in txn request";
+        INVALID_SORT_OPTION = INVALID_ARGUMENT, "invalid sort option";
+        REQUEST_TOO_LARGE = INVALID_ARGUMENT, "request is too large";
+        NO_LEADER = UNAVAILABLE, "no leader";
+        TIMED_OUT = UNAVAILABLE, "request timed out";
+        STOPPED = UNAVAILABLE, "server stopped";
+        NO_SPACE = RESOURCE_EXHAUSTED, "mvcc: database space exceeded";
+        TOO_MANY_REQUESTS = RESOURCE_EXHAUSTED, "too many requests";
+        PERMISSION_DENIED = PERMISSION_DENIED, "permission denied";
+    }
+
+    /// Creates an error that etcd does not have.
+    pub fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Self {
+        Self { code, message: message.into() }
+    }
+}

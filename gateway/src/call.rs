@@ -1,0 +1,77 @@
+//! The interface between the transports, which speak gRPC and JSON, and the service, which handles calls.
+//!
+//! A *call* is one gRPC stream or one HTTP request. A unary call has one request and one response. A streaming
+//! call (a watch or keep-alive stream) has any number of each.
+
+use std::sync::Arc;
+
+use kvstore::client::nonblocking::Instant;
+use kvstore::types::identity::Identity;
+
+use crate::api::{Method, Request, Response, Status};
+
+/// Identifies a call. A key is never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CallKey {
+    /// The connection that the call arrived on.
+    pub connection: u64,
+    /// The number of calls that arrived on that connection before this one.
+    pub number: u64,
+}
+
+/// The protocol of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// Protobuf messages over HTTP/2.
+    Grpc,
+    /// JSON messages over HTTP/1.1.
+    Json,
+}
+
+/// What a call's headers and connection say about it.
+#[derive(Clone, Debug)]
+pub struct CallHead {
+    /// The method that is called.
+    pub method: Method,
+    /// The protocol of the call.
+    pub encoding: Encoding,
+    /// The identity in the caller's certificate, or `None` on a plain-text listener.
+    pub identity: Option<Arc<Identity>>,
+    /// The time at which the caller gives up, from the `grpc-timeout` header.
+    pub deadline: Option<Instant>,
+    /// Whether the caller sent the `hasleader` metadata, and so wants an error if the cluster has no leader.
+    pub requires_leader: bool,
+}
+
+/// What a transport reports to the service. The first input of every call is [`Input::Opened`].
+#[derive(Debug)]
+pub enum Input {
+    /// A call began.
+    Opened(CallHead),
+    /// A request arrived. A unary call gets exactly one, unless it is cancelled first.
+    Request(Request),
+    /// The caller of a streaming call will send no more requests. It still reads responses.
+    RequestsEnded,
+    /// The call has capacity again, after [`Output::has_capacity`] returned `false`.
+    Writable,
+    /// The transport has ended the call, for example because the caller reset it or disconnected.
+    Cancelled,
+}
+
+/// How the service responds. All methods ignore a call that has ended.
+pub trait Output {
+    /// Queues a response. It is never rejected, so a handler that sends many must check
+    /// [`has_capacity`](Self::has_capacity) before each.
+    fn send(&mut self, call: CallKey, response: Response);
+
+    /// Ends the call after its queued responses. A unary call that succeeds must have had one response.
+    fn finish(&mut self, call: CallKey, result: Result<(), Status>);
+
+    /// Returns whether the call, its connection and the gateway are all below their limits for unsent bytes. If
+    /// not, [`Input::Writable`] follows once they are.
+    fn has_capacity(&mut self, call: CallKey) -> bool;
+
+    /// Stops or resumes the delivery of a streaming call's requests. A handler uses it to limit the requests that
+    /// it holds.
+    fn pause_requests(&mut self, call: CallKey, is_paused: bool);
+}

@@ -1,0 +1,3 @@
+//! The `kv_gateway` binary.
+
+fn main() {}

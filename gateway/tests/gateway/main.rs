@@ -1,0 +1,1 @@
+//! Tests the `kv_gateway` binary in front of real nodes, with etcd's own clients as the judges.
