@@ -11,3 +11,4 @@
 
 pub mod api;
 pub mod call;
+pub mod grpc_client;

@@ -1,1 +1,4 @@
 //! Tests the `kv_gateway` binary in front of real nodes, with etcd's own clients as the judges.
+
+mod grpc_client;
+mod harness;

@@ -1,0 +1,197 @@
+//! Starts gateways and etcd clusters for the tests, and injects failures into a cluster.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc;
+use std::thread;
+
+use anyhow::{Context, Result, ensure};
+use kv_gateway::api::RangeRequest;
+use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
+use kvstore::local_cluster::{Cluster, Port, TIMEOUT, free_ports, has_ended};
+use kvstore::wire::client::RoleName;
+use rustix::process::{Pid, Signal};
+use tempfile::TempDir;
+use testkit::setup::{self, ChildGuard, eventually};
+
+/// The path of the `kv_gateway` binary.
+pub(crate) const GATEWAY: &str = env!("CARGO_BIN_EXE_kv_gateway");
+
+/// A `kv_gateway` process, which is killed on drop.
+pub(crate) struct Gateway {
+    process: ChildGuard,
+    port: Port,
+}
+
+impl Gateway {
+    /// Starts a gateway for all nodes of `cluster`, and waits until it listens.
+    pub(crate) fn start(cluster: &Cluster) -> Result<Self> {
+        Self::start_with(cluster, &[])
+    }
+
+    /// Like [`start`](Self::start), but with more command-line options.
+    pub(crate) fn start_with(cluster: &Cluster, options: &[&str]) -> Result<Self> {
+        let port = free_ports(1)?.remove(0);
+        let nodes: Vec<String> = nodes(cluster).map(|node| cluster.port(node).to_string()).collect();
+        let address = format!("127.0.0.1:{}", port.number());
+        let mut command = Command::new(GATEWAY);
+        command.args(["--port", &nodes.join(","), "--listen", &address]).args(options);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut process = ChildGuard(command.spawn().context("cannot start the gateway")?);
+
+        // The test harness captures `eprintln!`, and shows the gateway's log only if the test fails.
+        let log = BufReader::new(process.0.stderr.take().context("no stderr")?);
+        thread::spawn(move || {
+            log.lines().map_while(Result::ok).for_each(|line| eprintln!("gateway: {line}"))
+        });
+        let output = BufReader::new(process.0.stdout.take().context("no stdout")?);
+        let (sender, lines) = mpsc::channel();
+        thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        let line = lines.recv_timeout(TIMEOUT).context("the gateway did not print its ready line")?;
+        ensure!(line == format!("kv_gateway: listening on {address}"), "unexpected ready line: {line}");
+        Ok(Self { process, port })
+    }
+
+    pub(crate) fn port(&self) -> u16 {
+        self.port.number()
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.port())
+    }
+
+    /// Opens a new connection.
+    pub(crate) fn client(&self) -> Result<GrpcClient> {
+        GrpcClient::connect(&self.url(), None)
+    }
+
+    pub(crate) fn pid(&self) -> Pid {
+        Pid::from_child(&self.process.0)
+    }
+
+    /// Waits for the process to exit, and returns its exit status.
+    pub(crate) fn wait_for_exit(&mut self) -> Result<ExitStatus> {
+        ensure!(has_ended(self.pid(), TIMEOUT)?, "the gateway is still running after {TIMEOUT:?}");
+        Ok(self.process.0.wait()?)
+    }
+}
+
+/// Returns the indexes of the nodes that have been started at least once.
+fn nodes(cluster: &Cluster) -> impl Iterator<Item = usize> {
+    (0..).take_while(|node| cluster.data(*node).exists())
+}
+
+/// An etcd cluster, which is killed on drop. Check `testkit::is_installed("etcd")` before starting one.
+pub(crate) struct Etcd {
+    members: Vec<ChildGuard>,
+    /// The client ports of all members, followed by their peer ports.
+    ports: Vec<Port>,
+    /// How to connect, if the members serve their clients over TLS.
+    tls: Option<TlsFiles>,
+    directory: TempDir,
+}
+
+impl Etcd {
+    /// Starts `members` members, and waits until each serves linearizable reads.
+    pub(crate) fn start(members: usize) -> Result<Self> {
+        Self::start_with(members, &[], None)
+    }
+
+    /// Like [`start`](Self::start), but with more command-line options. If they enable TLS, `tls` must have a
+    /// client's files.
+    pub(crate) fn start_with(members: usize, options: &[&str], tls: Option<TlsFiles>) -> Result<Self> {
+        // etcd 3.4 cannot turn off fsync, but it costs nothing in memory.
+        let prefix = "kvstore-etcd-";
+        let directory =
+            TempDir::with_prefix_in(prefix, "/dev/shm").or_else(|_| TempDir::with_prefix(prefix))?;
+        let mut etcd = Self { members: Vec::new(), ports: free_ports(2 * members)?, tls, directory };
+        let peer_url = |member: usize| format!("http://127.0.0.1:{}", etcd.ports[members + member].number());
+        let peers: Vec<String> =
+            (0..members).map(|member| format!("m{member}={}", peer_url(member))).collect();
+        for member in 0..members {
+            let (client, peer) = (etcd.url(member), peer_url(member));
+            let mut command = Command::new("etcd");
+            command.args(["--name", &format!("m{member}"), "--initial-cluster", &peers.join(",")]);
+            command.arg("--data-dir").arg(etcd.directory.path().join(member.to_string()));
+            command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+            command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+            command.args(options).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+            etcd.members.push(ChildGuard(command.spawn().context("cannot start etcd")?));
+        }
+        let read = RangeRequest { key: "ready".into(), ..RangeRequest::default() };
+        for member in 0..members {
+            let connect = || GrpcClient::connect(&etcd.url(member), etcd.tls.as_ref());
+            eventually("an etcd member that serves reads", || connect().ok()?.call(&read).ok())?;
+        }
+        Ok(etcd)
+    }
+
+    /// Returns the client port of the member with this index.
+    pub(crate) fn port(&self, member: usize) -> u16 {
+        self.ports[member].number()
+    }
+
+    /// Returns the client URL of the member with this index.
+    pub(crate) fn url(&self, member: usize) -> String {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        format!("{scheme}://127.0.0.1:{}", self.port(member))
+    }
+
+    /// Opens a new connection to the first member.
+    pub(crate) fn client(&self) -> Result<GrpcClient> {
+        GrpcClient::connect(&self.url(0), self.tls.as_ref())
+    }
+}
+
+/// Kills the leader, and restarts it once another node leads. Returns when it has caught up.
+pub(crate) fn kill_leader(cluster: &mut Cluster) -> Result<()> {
+    let leader = find_leader(cluster, None)?;
+    cluster.signal(leader, Signal::KILL)?;
+    cluster.wait_for_exit(leader)?;
+    if nodes(cluster).count() > 1 {
+        find_leader(cluster, Some(leader))?;
+    }
+    cluster.start(leader)?;
+    wait_until_caught_up(cluster, leader)
+}
+
+/// Suspends the leader, and resumes it once another node leads. Returns when it has caught up.
+pub(crate) fn freeze_leader(cluster: &mut Cluster) -> Result<()> {
+    let leader = find_leader(cluster, None)?;
+    setup::stop(cluster, leader)?;
+    find_leader(cluster, Some(leader))?;
+    cluster.signal(leader, Signal::CONT)?;
+    wait_until_caught_up(cluster, leader)
+}
+
+/// Waits until a node other than `except` leads, and returns the one with the newest term.
+fn find_leader(cluster: &Cluster, except: Option<usize>) -> Result<usize> {
+    eventually("a leader", || {
+        let running = nodes(cluster).filter(|node| Some(*node) != except && cluster.pid(*node).is_ok());
+        let statuses = running.filter_map(|node| Some((node, cluster.status(node).ok()?)));
+        let leaders = statuses.filter(|(_, status)| status.role == RoleName::Leader);
+        leaders.max_by_key(|(_, status)| status.term).map(|(node, _)| node)
+    })
+}
+
+/// Waits until `node` has applied what is committed now. Unlike [`Cluster::wait_until_whole`], this also returns
+/// while clients keep writing.
+fn wait_until_caught_up(cluster: &Cluster, node: usize) -> Result<()> {
+    let target = cluster.status(find_leader(cluster, None)?)?;
+    eventually("a node that has caught up", || {
+        let status = cluster.status(node).ok()?;
+        (status.leader.is_some() && status.term >= target.term && status.applied >= target.commit)
+            .then_some(())
+    })
+}
+
+#[test]
+fn the_node_binary_has_been_built() {
+    let path = setup::program();
+    assert!(
+        path.is_file(),
+        "{} is missing, because cargo builds it only for the root package's tests. Run `cargo build` first, or run \
+         `cargo test` without `-p`.",
+        path.display()
+    );
+}
