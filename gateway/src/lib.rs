@@ -12,3 +12,4 @@
 pub mod api;
 pub mod call;
 pub mod grpc_client;
+pub mod service;

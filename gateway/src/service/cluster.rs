@@ -1,0 +1,222 @@
+//! The gateway's client of the cluster, and what it has learned about the cluster.
+
+use std::time::Duration;
+
+use kvstore::client::nonblocking::{CallId, Completion, Driver, Instant, RequestBody, ResponseBody};
+use kvstore::client::{ClusterId, Error, NodeId, Operation, Revision, Term};
+
+use super::convert;
+use crate::api::ResponseHeader;
+
+/// The pause between the end of one probe and the start of the next.
+const PROBE_PAUSE: Duration = Duration::from_millis(250);
+/// The pause between probes until the cluster id is known. It is short because all calls are waiting.
+const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
+/// How long a probe waits for its response.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long no leader must be reachable before callers are told. Kubernetes lists everything again after that
+/// error, so an ordinary election must not cause it.
+const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
+
+/// A request in the nodes' own protocol.
+pub(super) enum NodeRequest {
+    /// A write, which the driver applies at most once.
+    Write(Operation),
+    /// Any other request.
+    Other(RequestBody),
+}
+
+impl NodeRequest {
+    /// Returns whether the request can succeed only if the cluster has a leader.
+    fn needs_leader(&self) -> bool {
+        !matches!(
+            self,
+            Self::Other(
+                RequestBody::Status
+                    | RequestBody::Range { stale: true, .. }
+                    | RequestBody::Read { stale: true, .. }
+            )
+        )
+    }
+}
+
+/// A request that the driver is working on.
+#[derive(Clone, Copy)]
+pub(super) struct Started {
+    pub(super) id: CallId,
+    /// Whether a success shows that the cluster has a leader.
+    needs_leader: bool,
+}
+
+/// The state of the periodic request that shows whether the cluster is available.
+enum Probe {
+    Due(Instant),
+    Running(Started),
+}
+
+/// One cluster, as seen through one driver. After a restore, the service creates a new `Cluster`.
+///
+/// Invariants: `id` is set once, and `term` and `revision` never fall. Patroni abandons an endpoint that reports
+/// a lower term under the same cluster id.
+pub(super) struct Cluster {
+    pub(super) driver: Driver,
+    id: Option<u64>,
+    /// The member that the gateway claims to be: the last known leader. `etcdctl move-leader` needs an endpoint
+    /// that is the leader.
+    member: NodeId,
+    term: Term,
+    revision: Revision,
+    history_bytes: u64,
+    probe: Probe,
+    /// When a request that needs a leader last succeeded.
+    last_success: Option<Instant>,
+    /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
+    /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
+    failing_since: Option<Instant>,
+}
+
+impl Cluster {
+    pub(super) fn new(driver: Driver, now: Instant) -> Self {
+        Self {
+            driver,
+            id: None,
+            member: NodeId::MIN,
+            term: Term::ZERO,
+            revision: Revision::FIRST,
+            history_bytes: 0,
+            probe: Probe::Due(now),
+            last_success: None,
+            failing_since: None,
+        }
+    }
+
+    /// Returns the header of a response at `revision`. It is always `Some`, which is the type of the field.
+    pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        Some(ResponseHeader {
+            cluster_id: self.id.unwrap_or_default(),
+            member_id: self.member.0,
+            revision: convert::signed(revision.0),
+            raft_term: self.term.0,
+        })
+    }
+
+    /// Returns the highest revision that any response has reported.
+    pub(super) fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Returns the size of the history at the last successful probe, in bytes.
+    pub(super) fn history_bytes(&self) -> u64 {
+        self.history_bytes
+    }
+
+    /// Returns whether the cluster id is known. No call starts before that, because every header contains it.
+    pub(super) fn is_identified(&self) -> bool {
+        self.id.is_some()
+    }
+
+    /// Returns whether a request that needs a leader has succeeded within [`LEADERLESS_AFTER`].
+    pub(super) fn is_ready(&self, now: Instant) -> bool {
+        self.last_success.is_some_and(|success| now.since(success) < LEADERLESS_AFTER)
+    }
+
+    /// Returns whether no leader has been reachable for about [`LEADERLESS_AFTER`].
+    pub(super) fn is_leaderless(&self, now: Instant) -> bool {
+        self.failing_since.is_some_and(|failure| now.since(failure) + PROBE_TIMEOUT >= LEADERLESS_AFTER)
+    }
+
+    /// Starts a request. Pass its response to [`on_success`](Self::on_success).
+    ///
+    /// # Errors
+    /// Fails if the request exceeds a limit. Nothing is sent then.
+    pub(super) fn start(
+        &mut self,
+        now: Instant,
+        deadline: Instant,
+        request: NodeRequest,
+    ) -> Result<Started, Error> {
+        let needs_leader = request.needs_leader();
+        let id = match request {
+            NodeRequest::Write(operation) => self.driver.write(now, deadline, operation, None),
+            NodeRequest::Other(body) => self.driver.request(now, deadline, body),
+        }?;
+        Ok(Started { id, needs_leader })
+    }
+
+    /// Records what the response to a request says about the cluster.
+    pub(super) fn on_success(&mut self, now: Instant, request: Started, reply: &Completion) {
+        self.term = self.term.max(reply.term);
+        self.revision = self.revision.max(reply.revision);
+        match &reply.value {
+            ResponseBody::Written { .. } | ResponseBody::Members(_) => self.member = reply.node,
+            ResponseBody::History(history) => self.history_bytes = history.bytes,
+            ResponseBody::Status(status) => {
+                self.id = self.id.or(status.cluster.as_ref().ok().copied().map(short_id));
+                self.member = status.leader.unwrap_or(status.id);
+            }
+            _ => {}
+        }
+        if request.needs_leader {
+            self.last_success = Some(now);
+            if self.failing_since.take().is_some() {
+                log::info!("the cluster is available");
+            }
+        }
+    }
+
+    /// Starts a probe if one is due. It asks for the cluster id until that is known, and after that makes the
+    /// cheapest linearizable read that every certificate permits.
+    pub(super) fn start_probe(&mut self, now: Instant) {
+        if self.next_probe() <= now {
+            let body = if self.is_identified() { RequestBody::History } else { RequestBody::Status };
+            let started = self.start(now, now + PROBE_TIMEOUT, NodeRequest::Other(body));
+            self.probe = Probe::Running(started.expect("a probe has no arguments that could be invalid"));
+        }
+    }
+
+    /// Returns when the next probe is due.
+    pub(super) fn next_probe(&self) -> Instant {
+        match self.probe {
+            Probe::Due(at) => at,
+            Probe::Running(_) => Instant::MAX,
+        }
+    }
+
+    /// Returns the running probe, if `id` identifies it.
+    pub(super) fn probe(&self, id: CallId) -> Option<Started> {
+        match self.probe {
+            Probe::Running(probe) if probe.id == id => Some(probe),
+            _ => None,
+        }
+    }
+
+    /// Records the result of the probe, and schedules the next one.
+    pub(super) fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
+        let was_identified = self.is_identified();
+        match result {
+            Ok(reply) => self.on_success(now, probe, reply),
+            Err(error) => self.on_probe_failed(now, error),
+        }
+        let pause = match (was_identified, self.is_identified()) {
+            (true, _) => PROBE_PAUSE,
+            (false, true) => Duration::ZERO,
+            (false, false) => {
+                self.on_probe_failed(now, &Error::NoCluster("the node has not joined one".into()));
+                FIRST_PROBE_PAUSE
+            }
+        };
+        self.probe = Probe::Due(now + pause);
+    }
+
+    fn on_probe_failed(&mut self, now: Instant, error: &Error) {
+        if self.failing_since.is_none() {
+            log::warn!("the cluster is unavailable: {error}");
+            self.failing_since = Some(now);
+        }
+    }
+}
+
+/// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that there is none.
+fn short_id(id: ClusterId) -> u64 {
+    ((id.0 >> 64) as u64 ^ id.0 as u64).max(1)
+}

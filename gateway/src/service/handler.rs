@@ -1,0 +1,247 @@
+//! What each unary method asks of the nodes, and how it turns their response into its own.
+
+use kvstore::client::nonblocking::{Completion, RequestBody, ResponseBody};
+use kvstore::client::{Error, LeaseId, NodeId, Op, OpResult, Operation, Outcome, Revision, Txn, TxnResult};
+
+use super::cluster::{Cluster, NodeRequest};
+use super::range::RangeRead;
+use super::{convert, kv, lease, members};
+use crate::api::{
+    AlarmAction, AlarmResponse, Code, CompactionResponse, DefragmentResponse, LeaseGrantResponse,
+    LeaseLeasesResponse, LeaseRevokeResponse, LeaseStatus, MemberListResponse, MoveLeaderResponse, Request,
+    Response, ResponseHeader, Status,
+};
+
+/// The state of a unary call whose request has passed all checks. It does no I/O.
+///
+/// Only [`on_result`](Self::on_result) changes it, so a read whose response was discarded can be repeated.
+pub(super) enum Handler {
+    Range {
+        read: RangeRead,
+        is_serializable: bool,
+    },
+    ReadOnlyTxn {
+        txn: Txn,
+        is_serializable: bool,
+    },
+    Write {
+        method: WriteMethod,
+        operation: Operation,
+    },
+    LeaseTimeToLive {
+        id: LeaseId,
+        keys: bool,
+    },
+    LeaseLeases,
+    MemberList {
+        is_serializable: bool,
+    },
+    Status,
+    /// kvstore has no alarms. The call makes a read, so that it fails if the cluster is unavailable.
+    Alarm,
+    /// kvstore has nothing to defragment. The call makes a read, like `Alarm`.
+    Defragment,
+    /// The first step of a leadership transfer, which tells a wrong target from a transfer that fails.
+    CheckTransferee(NodeId),
+    Transfer(NodeId),
+}
+
+/// A method that is served by one write.
+#[derive(Clone, Copy)]
+pub(super) enum WriteMethod {
+    Put,
+    DeleteRange,
+    Txn,
+    Compact,
+    LeaseGrant,
+    LeaseRevoke,
+}
+
+impl Handler {
+    /// Checks and translates a request.
+    pub(super) fn new(request: Request) -> Result<Self, Status> {
+        let write = |method, operation| Self::Write { method, operation };
+        Ok(match request {
+            Request::Range(request) => {
+                let is_serializable = request.serializable;
+                Self::Range { read: RangeRead::new(kv::range(request)?), is_serializable }
+            }
+            Request::Put(request) => write(WriteMethod::Put, kv::put_operation(kv::put(&request)?)),
+            Request::DeleteRange(request) => write(
+                WriteMethod::DeleteRange,
+                Operation::Txn(Txn::default().then(kv::delete_range(request)?)),
+            ),
+            Request::Txn(request) => {
+                let is_serializable = kv::is_serializable(&request);
+                match kv::txn(request)? {
+                    txn if txn.is_read_only() => Self::ReadOnlyTxn { txn, is_serializable },
+                    txn => write(WriteMethod::Txn, Operation::Txn(txn)),
+                }
+            }
+            Request::Compact(request) => {
+                let revision = Revision(u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?);
+                write(WriteMethod::Compact, Operation::Compact { revision })
+            }
+            Request::LeaseGrant(request) => write(WriteMethod::LeaseGrant, lease::grant(&request)?),
+            Request::LeaseRevoke(request) => {
+                write(WriteMethod::LeaseRevoke, Operation::RevokeLease { id: LeaseId(request.id) })
+            }
+            Request::LeaseTimeToLive(request) => {
+                Self::LeaseTimeToLive { id: LeaseId(request.id), keys: request.keys }
+            }
+            Request::LeaseLeases(_) => Self::LeaseLeases,
+            Request::MemberList(request) => Self::MemberList { is_serializable: !request.linearizable },
+            Request::Status(_) => Self::Status,
+            Request::Alarm(request) => match AlarmAction::from_number(request.action) {
+                Some(AlarmAction::Get | AlarmAction::Deactivate) => Self::Alarm,
+                Some(AlarmAction::Activate) | None => {
+                    return Err(Status::new(Code::UNIMPLEMENTED, "kvstore: alarms cannot be raised"));
+                }
+            },
+            Request::Defragment(_) => Self::Defragment,
+            Request::MoveLeader(request) => Self::CheckTransferee(NodeId(request.target_id)),
+            Request::Watch(_) | Request::LeaseKeepAlive(_) => unreachable!("a stream is not a unary call"),
+        })
+    }
+
+    /// Returns the next request to the nodes. If `stale` is set, which requires
+    /// [`is_serializable`](Self::is_serializable), it is one that a node can serve without a leader.
+    pub(super) fn request(&self, stale: bool) -> NodeRequest {
+        NodeRequest::Other(match self {
+            Self::Write { operation, .. } => return NodeRequest::Write(operation.clone()),
+            Self::Range { read, .. } => RequestBody::Range { range: read.next_page().clone(), stale },
+            Self::ReadOnlyTxn { txn, .. } => RequestBody::Read { txn: txn.clone(), stale },
+            &Self::LeaseTimeToLive { id, keys } => RequestBody::LeaseInfo { id, keys },
+            Self::LeaseLeases => RequestBody::ListLeases,
+            Self::MemberList { .. } | Self::Status if stale => RequestBody::Status,
+            Self::MemberList { .. } | Self::Status | Self::CheckTransferee(_) => RequestBody::Members,
+            Self::Alarm | Self::Defragment => RequestBody::History,
+            &Self::Transfer(to) => RequestBody::Transfer { to },
+        })
+    }
+
+    /// Returns whether the caller accepts a response from a node that may be out of date.
+    pub(super) fn is_serializable(&self) -> bool {
+        match self {
+            Self::Range { is_serializable, .. }
+            | Self::ReadOnlyTxn { is_serializable, .. }
+            | Self::MemberList { is_serializable } => *is_serializable,
+            Self::Status => true,
+            _ => false,
+        }
+    }
+
+    /// Returns whether the next request changes the cluster, and so must not be repeated.
+    pub(super) fn has_effect(&self) -> bool {
+        matches!(self, Self::Write { .. } | Self::Transfer(_))
+    }
+
+    /// Returns whether this is a write whose response can be large.
+    pub(super) fn is_write_with_pairs(&self) -> bool {
+        matches!(self, Self::Write { operation: Operation::Txn(txn), .. } if kv::returns_pairs(txn))
+    }
+
+    /// Estimates the memory that the request takes, in bytes.
+    pub(super) fn request_bytes(&self) -> usize {
+        match self {
+            Self::Range { read, .. } => read.next_page().keys.payload_bytes(),
+            Self::ReadOnlyTxn { txn, .. } | Self::Write { operation: Operation::Txn(txn), .. } => {
+                txn.payload_bytes() + txn.item_count() * size_of::<Op>()
+            }
+            Self::Write { operation, .. } => operation.payload_bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Returns the size of the part of the response that has been read so far, in bytes.
+    pub(super) fn assembled_bytes(&self) -> usize {
+        if let Self::Range { read, .. } = self { read.assembled_bytes() } else { 0 }
+    }
+
+    /// Handles the result of [`request`](Self::request). Returns the response, or `None` if the call needs
+    /// another request. `gateways` are the advertised URLs.
+    pub(super) fn on_result(
+        &mut self,
+        result: Result<Completion, Error>,
+        cluster: &Cluster,
+        gateways: &[String],
+    ) -> Result<Option<Response>, Status> {
+        let Completion { value, revision, index, node, .. } = match (result, &mut *self) {
+            (Ok(reply), _) => reply,
+            (Err(error), Self::Range { read, .. }) => return read.on_error(&error).map(|()| None),
+            (Err(error), _) => return Err(convert::status(&error)),
+        };
+        let header = cluster.header(revision);
+        Ok(Some(match (&mut *self, value) {
+            (Self::Range { read, .. }, ResponseBody::Range(page)) => {
+                let Some((revision, result)) = read.on_page(revision, page)? else { return Ok(None) };
+                kv::range_response(cluster.header(revision), result).into()
+            }
+            (Self::ReadOnlyTxn { .. }, ResponseBody::Txn(result)) => {
+                kv::txn_response(header, revision, result).into()
+            }
+            (Self::Write { method, .. }, ResponseBody::Written { outcome, .. }) => {
+                method.response(header, revision, outcome).ok_or_else(convert::unexpected_response)?
+            }
+            (Self::LeaseTimeToLive { id, .. }, ResponseBody::Lease(info)) => {
+                lease::time_to_live_response(header, *id, info).into()
+            }
+            (Self::LeaseLeases, ResponseBody::Leases(ids)) => {
+                let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
+                LeaseLeasesResponse { header, leases }.into()
+            }
+            (Self::MemberList { .. }, ResponseBody::Members(list)) => {
+                MemberListResponse { header, members: members::from_leader(&list, gateways) }.into()
+            }
+            (Self::MemberList { .. }, ResponseBody::Status(status)) => {
+                MemberListResponse { header, members: members::from_status(&status, gateways) }.into()
+            }
+            (Self::Status, ResponseBody::Members(_)) => {
+                members::status_response(cluster, Some(node), revision, index).into()
+            }
+            (Self::Status, ResponseBody::Status(status)) => {
+                members::status_response(cluster, status.leader, revision, index).into()
+            }
+            (Self::Alarm, ResponseBody::History(_)) => AlarmResponse { header }.into(),
+            (Self::Defragment, ResponseBody::History(_)) => DefragmentResponse { header }.into(),
+            (&mut Self::CheckTransferee(to), ResponseBody::Members(list)) => {
+                *self = Self::Transfer(to);
+                return if members::is_voter(&list, to) {
+                    Ok(None)
+                } else {
+                    Err(Status::BAD_LEADER_TRANSFEREE)
+                };
+            }
+            (Self::Transfer(_), ResponseBody::Transferred) => MoveLeaderResponse { header }.into(),
+            _ => return Err(convert::unexpected_response()),
+        }))
+    }
+}
+
+impl WriteMethod {
+    /// Translates the outcome of this method's write, or returns `None` if it belongs to another kind of write.
+    fn response(
+        self,
+        header: Option<ResponseHeader>,
+        revision: Revision,
+        outcome: Outcome,
+    ) -> Option<Response> {
+        Some(match (self, outcome) {
+            (Self::Put, Outcome::Done) => kv::put_response(header, None).into(),
+            (Self::Txn, Outcome::Txn(result)) => kv::txn_response(header, revision, result).into(),
+            (_, Outcome::Txn(TxnResult { mut results, .. })) => match (self, results.pop()?) {
+                (Self::Put, OpResult::Put { previous }) => kv::put_response(header, previous).into(),
+                (Self::DeleteRange, OpResult::Delete { deleted, previous }) => {
+                    kv::delete_range_response(header, deleted, previous).into()
+                }
+                _ => return None,
+            },
+            (Self::Compact, Outcome::Done) => CompactionResponse { header }.into(),
+            (Self::LeaseGrant, Outcome::LeaseGranted { id, ttl_ms }) => {
+                LeaseGrantResponse { header, id: id.0, ttl: lease::ttl_seconds(ttl_ms) }.into()
+            }
+            (Self::LeaseRevoke, Outcome::Done) => LeaseRevokeResponse { header }.into(),
+            _ => return None,
+        })
+    }
+}

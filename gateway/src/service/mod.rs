@@ -1,0 +1,239 @@
+//! Handles the calls of etcd's API, whichever transport they arrive on.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `handler`, with `kv`, `range`, `lease`, `members` and `convert` | translates unary calls, without I/O |
+//! | `unary` | decides when a unary call runs, and limits what the calls hold |
+//! | `keep_alive`, `watch` | the two kinds of stream |
+//! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
+//!
+//! Nothing here deals with a failover. The driver retries every request until its deadline, and applies a write
+//! at most once.
+
+mod cluster;
+mod convert;
+mod handler;
+mod keep_alive;
+mod kv;
+mod lease;
+mod members;
+mod queue;
+mod range;
+mod unary;
+mod watch;
+
+use std::time::Duration;
+
+use kvstore::client::nonblocking::{Driver, Instant, Registration, TOKENS_PER_DRIVER};
+use kvstore::client::{Credential, Error};
+use mio::Token;
+use mio::event::Event;
+
+use self::cluster::Cluster;
+use self::keep_alive::KeepAlives;
+use self::unary::UnaryCalls;
+use self::watch::Watches;
+use crate::api::{Method, Request, Status};
+use crate::call::{CallKey, Input, Output};
+
+/// How long a request waits for the cluster if its caller gave no deadline. It is the same as in etcd.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(7);
+/// How often the open calls are checked for a deadline that has passed while they were waiting in the gateway.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of successive drivers that get different poll tokens, so that none sees a late event of another.
+const DRIVER_GENERATIONS: usize = 1024;
+
+/// How the service reaches the cluster, and how callers reach the gateways.
+#[derive(Clone, Debug)]
+pub struct ServiceConfig {
+    /// The `HOST:PORT` of one or more nodes.
+    pub endpoints: Vec<String>,
+    /// The gateway's key and certificate for the nodes, or `None` for plain text.
+    pub tls: Option<Credential>,
+    /// The URLs of all gateways, which the member list reports.
+    pub advertise: Vec<String>,
+}
+
+/// The state of the service, for the metrics page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServiceMetrics {
+    /// The number of watches.
+    pub watches: usize,
+    /// The number of streams that carry them.
+    pub watch_streams: usize,
+    /// The number of open unary calls.
+    pub calls_in_flight: usize,
+    /// Whether a leader has responded in the last 3 seconds.
+    pub has_leader: bool,
+}
+
+/// The handlers of all methods, and the client on which they run.
+///
+/// In each iteration of its loop, the owner passes poll events to [`on_event`](Self::on_event) and the inputs of
+/// calls to [`on_input`](Self::on_input), and then calls [`turn`](Self::turn).
+pub struct Service {
+    config: ServiceConfig,
+    registration: Registration,
+    /// The number of drivers before the current one, modulo [`DRIVER_GENERATIONS`].
+    generation: usize,
+    cluster: Cluster,
+    unary: UnaryCalls,
+    keep_alives: KeepAlives,
+    watches: Watches,
+    next_expiry: Instant,
+    is_shutting_down: bool,
+}
+
+impl Service {
+    /// Creates the service, which connects in its first turn. It uses 1,024 times [`TOKENS_PER_DRIVER`] poll
+    /// tokens, starting at `registration.first_token`.
+    ///
+    /// # Errors
+    /// Fails if there is no endpoint, or one is not `HOST:PORT`.
+    pub fn new(config: ServiceConfig, registration: Registration, now: Instant) -> Result<Self, Error> {
+        let driver = Driver::connect(&config.endpoints, config.tls.clone(), registration.clone())?;
+        Ok(Self {
+            cluster: Cluster::new(driver, now),
+            unary: UnaryCalls::new(config.advertise.clone()),
+            keep_alives: KeepAlives::default(),
+            watches: Watches::new(now),
+            config,
+            registration,
+            generation: 0,
+            next_expiry: now,
+            is_shutting_down: false,
+        })
+    }
+
+    /// Records a poll event with one of the service's tokens, for the next turn.
+    pub fn on_event(&mut self, event: &Event) {
+        self.cluster.driver.on_event(event);
+    }
+
+    /// Handles one input of a call. Ignores the inputs of a call that has ended.
+    pub fn on_input(&mut self, now: Instant, call: CallKey, input: Input, out: &mut dyn Output) {
+        let (is_unary, is_keep_alive) = match &input {
+            Input::Opened(head) if head.method.is_streaming() && self.is_shutting_down => {
+                return out.finish(call, Err(Status::STOPPED));
+            }
+            Input::Opened(head) => (!head.method.is_streaming(), head.method == Method::LeaseKeepAlive),
+            Input::Request(request) => {
+                let is_keep_alive = matches!(request, Request::LeaseKeepAlive(_));
+                (!is_keep_alive && !matches!(request, Request::Watch(_)), is_keep_alive)
+            }
+            _ => (self.unary.contains(call), self.keep_alives.contains(call)),
+        };
+        if is_unary {
+            self.unary.on_input(now, call, input, &mut self.cluster, out);
+        } else if is_keep_alive {
+            self.keep_alives.on_input(now, call, input, &mut self.cluster, out);
+        } else {
+            self.watches.on_input(call, input, &mut self.cluster, out);
+        }
+    }
+
+    /// Sends the new requests to the nodes, and handles their responses. Returns when the next turn is due, even
+    /// without an event or input.
+    pub fn turn(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
+        if self.next_expiry <= now {
+            self.unary.expire(now, &mut self.cluster, out);
+            self.keep_alives.expire(now, &mut self.cluster, out);
+            self.next_expiry = now + EXPIRY_INTERVAL;
+        }
+        self.cluster.start_probe(now);
+        if self.cluster.is_identified() {
+            self.keep_alives.start_queued(now, &mut self.cluster);
+            self.unary.start_queued(now, &mut self.cluster, out);
+        }
+        let mut due = self.cluster.driver.turn(now);
+        self.dispatch_results(now, out);
+        // Until the cluster id is known, the watches can only report that there is no leader.
+        if self.cluster.is_identified() || self.cluster.is_leaderless(now) {
+            due = due.min(self.watches.turn(now, &mut self.cluster, out));
+        }
+        let can_start = self.unary.can_start() || self.keep_alives.can_start();
+        if self.cluster.is_identified() && can_start || self.cluster.driver.has_watch_requests() {
+            return now;
+        }
+        if self.unary.len() + self.keep_alives.len() > 0 {
+            due = due.min(self.next_expiry);
+        }
+        due.min(self.cluster.next_probe())
+    }
+
+    /// Passes each of the driver's results to the owner of its request.
+    fn dispatch_results(&mut self, now: Instant, out: &mut dyn Output) {
+        while let Some((id, result)) = self.cluster.driver.next_finished() {
+            if self.unary.has_started(id) {
+                self.unary.on_finished(now, id, result, &mut self.cluster, out);
+            } else if let Some(probe) = self.cluster.probe(id) {
+                match result {
+                    Err(Error::ClusterReplaced(both)) => self.follow_new_cluster(now, &both, out),
+                    result => self.cluster.on_probed(now, probe, &result),
+                }
+            } else {
+                self.keep_alives.on_finished(now, id, result, &mut self.cluster, out);
+            }
+        }
+    }
+
+    /// Starts again with a new driver, because another cluster has taken the place of the old one. Its history
+    /// differs, so all calls end, and callers see a new cluster id when they retry.
+    fn follow_new_cluster(&mut self, now: Instant, both: &str, out: &mut dyn Output) {
+        log::warn!("the cluster was replaced ({both}); ending all calls and connecting to the new one");
+        self.unary.end_all(&convert::CLUSTER_REPLACED, &mut self.cluster, out);
+        self.end_streams(convert::CLUSTER_REPLACED, out);
+        self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
+        let first_token = Token(self.registration.first_token.0 + self.generation * TOKENS_PER_DRIVER);
+        let registration = Registration { first_token, ..self.registration.clone() };
+        let driver =
+            Driver::connect(&self.config.endpoints, self.cluster.driver.tls().cloned(), registration);
+        self.cluster = Cluster::new(driver.expect("the first driver accepted these endpoints"), now);
+        self.watches = Watches::new(now);
+    }
+
+    fn end_streams(&mut self, status: Status, out: &mut dyn Output) {
+        self.keep_alives.end_all(&status, &mut self.cluster, out);
+        self.watches.end_all(status, &mut self.cluster, out);
+    }
+
+    /// Ends all streams and rejects new ones, so that their callers resume at another gateway. Unary calls go on.
+    pub fn shut_down(&mut self, out: &mut dyn Output) {
+        self.is_shutting_down = true;
+        self.end_streams(Status::STOPPED, out);
+    }
+
+    /// Returns whether no call is open.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.unary.len() + self.keep_alives.len() + self.watches.stream_count() == 0
+    }
+
+    /// Closes the client's sessions, which the cluster would otherwise keep for ten minutes. Call it last.
+    pub fn close(&mut self, now: Instant) {
+        self.cluster.driver.close_sessions(now);
+    }
+
+    /// Returns whether a linearizable request has succeeded in the last 3 seconds. The service makes one itself
+    /// several times per second.
+    #[must_use]
+    pub fn is_ready(&self, now: Instant) -> bool {
+        self.cluster.is_ready(now)
+    }
+
+    /// Returns the current values for the metrics page.
+    #[must_use]
+    pub fn metrics(&self, now: Instant) -> ServiceMetrics {
+        ServiceMetrics {
+            watches: self.watches.watch_count(),
+            watch_streams: self.watches.stream_count(),
+            calls_in_flight: self.unary.len(),
+            has_leader: self.cluster.is_ready(now),
+        }
+    }
+}
+
+/// Returns the status of a call that was still waiting in the gateway at its deadline.
+fn timeout_status(is_leaderless: bool) -> Status {
+    if is_leaderless { Status::NO_LEADER } else { Status::TIMED_OUT }
+}

@@ -1,0 +1,352 @@
+//! Schedules the unary calls: their deadlines, their turn at the nodes, and the memory that they hold.
+//!
+//! # Callers that do not read
+//!
+//! The size of a result is unknown until it arrives. If a large one arrives for a caller that has no capacity, it
+//! is discarded, and read again once the caller has. A write cannot be repeated, so one that can return pairs
+//! does not start until its caller has capacity.
+//!
+//! # Serializable reads
+//!
+//! They are served linearizably while the cluster has a leader. Otherwise a caller would miss its own writes,
+//! which it does not at a single etcd member, because reads and writes go to different nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvstore::client::Error;
+use kvstore::client::nonblocking::{CallId, Completion, Instant};
+
+use super::cluster::{Cluster, Started};
+use super::handler::Handler;
+use super::queue::{Queue, Ticket};
+use super::{DEFAULT_TIMEOUT, convert, timeout_status};
+use crate::api::{Response, Status};
+use crate::call::{CallHead, CallKey, Input, Output};
+
+/// The maximum number of open unary calls.
+const MAX_CALLS: usize = 16_384;
+/// The maximum total size of their requests, in bytes.
+const MAX_REQUEST_BYTES: usize = 128 << 20;
+/// The maximum total size of the ranges that are being assembled, in bytes.
+const MAX_ASSEMBLED_BYTES: usize = 3 << 29;
+/// The maximum number of requests at the nodes, for each [`Lane`]. A node stops reading from a connection that
+/// has 1,024 unanswered requests, so these limits leave space for lease renewals and watches.
+const MAX_STARTED: [usize; 2] = [512, 8];
+/// No request starts while those at the nodes exceed this many bytes, which a renewal may have to wait behind.
+const MAX_STARTED_BYTES: usize = 8 << 20;
+/// A result of up to this many bytes is sent even to a caller that has no capacity. The transport's limit on
+/// calls also limits these.
+const SMALL_RESULT_BYTES: usize = 16 << 10;
+/// How long a serializable read waits for a linearizable response before it tries a stale one, and vice versa.
+const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
+
+/// A class of calls with its own queue, so that large reads do not delay other calls.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lane {
+    Ordinary,
+    /// The call has had a large result, or the first of several pages.
+    Large,
+}
+
+/// What a call that has its request is waiting for.
+#[derive(Clone, Copy)]
+enum Stage {
+    Queued(Ticket),
+    /// The call waits for [`Input::Writable`].
+    Blocked,
+    Started(Started),
+}
+
+/// A call whose request has arrived.
+struct Call {
+    head: CallHead,
+    handler: Handler,
+    stage: Stage,
+    lane: Lane,
+    /// When the call fails. If the caller gave no deadline, each page of a range moves it.
+    deadline: Instant,
+    /// Whether the next request is served from one node's local state.
+    is_stale: bool,
+    request_bytes: usize,
+}
+
+/// What the calls in [`UnaryCalls::calls`] hold in total.
+#[derive(Default)]
+struct Usage {
+    request_bytes: usize,
+    assembled_bytes: usize,
+    started: [usize; 2],
+    started_bytes: usize,
+}
+
+/// All open unary calls. To change a call, [`take`](Self::take) it out and [`put`](Self::put) it back.
+///
+/// Invariant: `queues`, `started` and `usage` describe exactly the calls in `calls`.
+pub(super) struct UnaryCalls {
+    /// The calls whose request has not arrived yet, with their deadlines.
+    opened: BTreeMap<CallKey, (CallHead, Instant)>,
+    calls: BTreeMap<CallKey, Box<Call>>,
+    queues: [Queue; 2],
+    started: BTreeMap<CallId, CallKey>,
+    usage: Usage,
+    /// The URLs of all gateways.
+    advertise: Vec<String>,
+}
+
+impl UnaryCalls {
+    pub(super) fn new(advertise: Vec<String>) -> Self {
+        Self {
+            opened: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            queues: Default::default(),
+            started: BTreeMap::new(),
+            usage: Usage::default(),
+            advertise,
+        }
+    }
+
+    /// Returns the number of open calls.
+    pub(super) fn len(&self) -> usize {
+        self.opened.len() + self.calls.len()
+    }
+
+    pub(super) fn contains(&self, key: CallKey) -> bool {
+        self.opened.contains_key(&key) || self.calls.contains_key(&key)
+    }
+
+    /// Handles an input of a unary call.
+    pub(super) fn on_input(
+        &mut self,
+        now: Instant,
+        key: CallKey,
+        input: Input,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        match input {
+            // Calls without a request are limited by the transport. If they counted here, a caller could fill
+            // the limit without sending anything.
+            Input::Opened(head) => {
+                let deadline = deadline(&head, now);
+                self.opened.insert(key, (head, deadline));
+            }
+            Input::Request(request) => {
+                let Some((head, _)) = self.opened.remove(&key) else { return };
+                let is_leaderless = cluster.is_leaderless(now);
+                if let Err(status) = Handler::new(request)
+                    .and_then(|handler| self.accept(now, key, head, handler, is_leaderless))
+                {
+                    out.finish(key, Err(status));
+                }
+            }
+            Input::Writable => {
+                if self.calls.get(&key).is_some_and(|call| matches!(call.stage, Stage::Blocked)) {
+                    let call = self.take(key);
+                    self.enqueue(key, call);
+                }
+            }
+            Input::RequestsEnded => {}
+            Input::Cancelled => self.remove(key, cluster),
+        }
+    }
+
+    fn accept(
+        &mut self,
+        now: Instant,
+        key: CallKey,
+        head: CallHead,
+        handler: Handler,
+        is_leaderless: bool,
+    ) -> Result<(), Status> {
+        let request_bytes = handler.request_bytes();
+        if head.requires_leader && is_leaderless {
+            return Err(Status::NO_LEADER);
+        }
+        if self.calls.len() >= MAX_CALLS || self.usage.request_bytes + request_bytes > MAX_REQUEST_BYTES {
+            return Err(Status::TOO_MANY_REQUESTS);
+        }
+        let (deadline, is_stale) = (deadline(&head, now), is_leaderless && handler.is_serializable());
+        let (stage, lane) = (Stage::Blocked, Lane::Ordinary);
+        self.enqueue(key, Box::new(Call { head, handler, stage, lane, deadline, is_stale, request_bytes }));
+        Ok(())
+    }
+
+    /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
+    pub(super) fn can_start(&self) -> bool {
+        self.next_lane().is_some()
+    }
+
+    fn next_lane(&self) -> Option<usize> {
+        let is_open =
+            |lane: &usize| !self.queues[*lane].is_empty() && self.usage.started[*lane] < MAX_STARTED[*lane];
+        [Lane::Large as usize, Lane::Ordinary as usize]
+            .into_iter()
+            .find(is_open)
+            .filter(|_| self.usage.started_bytes < MAX_STARTED_BYTES)
+    }
+
+    /// Starts the requests of queued calls, as far as the limits allow.
+    pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
+        while let Some(key) = self.next_lane().and_then(|lane| self.queues[lane].pop()) {
+            let mut call = self.take(key);
+            let needs_capacity = call.lane == Lane::Large || call.handler.is_write_with_pairs();
+            if needs_capacity && !out.has_capacity(key) {
+                self.block(key, call);
+                continue;
+            }
+            let deadline = match call.may_fall_back() {
+                true => call.deadline.min(now + SERIALIZABLE_ATTEMPT),
+                false => call.deadline,
+            };
+            match cluster.start(now, deadline, call.handler.request(call.is_stale)) {
+                Ok(started) => {
+                    call.stage = Stage::Started(started);
+                    self.put(key, call);
+                }
+                Err(error) => out.finish(key, Err(convert::start_status(&error))),
+            }
+        }
+    }
+
+    /// Returns whether the driver's call `id` belongs to a unary call.
+    pub(super) fn has_started(&self, id: CallId) -> bool {
+        self.started.contains_key(&id)
+    }
+
+    /// Handles the result of the driver's call `id`, for which [`has_started`](Self::has_started) must hold.
+    pub(super) fn on_finished(
+        &mut self,
+        now: Instant,
+        id: CallId,
+        result: Result<Completion, Error>,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        let key = self.started[&id];
+        let mut call = self.take(key);
+        let Stage::Started(started) = call.stage else { unreachable!("`started` lists only started calls") };
+        match &result {
+            Ok(reply) => {
+                cluster.on_success(now, started, reply);
+                if call.handler.assembled_bytes() + reply.value.payload_bytes() > SMALL_RESULT_BYTES
+                    && !call.handler.has_effect()
+                {
+                    call.lane = Lane::Large;
+                    if !out.has_capacity(key) {
+                        return self.block(key, call);
+                    }
+                }
+            }
+            Err(error) if error.is_transient() && call.may_fall_back() && now < call.deadline => {
+                call.is_stale = !call.is_stale;
+                return self.enqueue(key, call);
+            }
+            Err(_) => {}
+        }
+        match call.handler.on_result(result, cluster, &self.advertise) {
+            Ok(Some(response)) => respond(key, response, out),
+            Ok(None) if self.usage.assembled_bytes + call.handler.assembled_bytes() > MAX_ASSEMBLED_BYTES => {
+                out.finish(key, Err(Status::TOO_MANY_REQUESTS));
+            }
+            Ok(None) => {
+                call.deadline = deadline(&call.head, now);
+                self.enqueue(key, call);
+            }
+            Err(status) => out.finish(key, Err(status)),
+        }
+    }
+
+    /// Fails the calls whose deadline has passed, and those that require a leader if there is none.
+    pub(super) fn expire(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
+        for (key, _) in self.opened.extract_if(.., |_, (_, deadline)| *deadline <= now) {
+            out.finish(key, Err(Status::TIMED_OUT));
+        }
+        let is_leaderless = cluster.is_leaderless(now);
+        let failure = |call: &Call| match (call.stage, call.head.requires_leader && is_leaderless) {
+            // A caller may take "no leader" to mean that its write was not applied.
+            (Stage::Started(_), true) if call.handler.has_effect() => Some(Status::TIMED_OUT),
+            (_, true) => Some(Status::NO_LEADER),
+            // The driver ends a started request by its deadline, and knows what delayed it.
+            (Stage::Started(_), false) => None,
+            (_, false) => (call.deadline <= now).then(|| timeout_status(is_leaderless)),
+        };
+        let failed: Vec<_> =
+            self.calls.iter().filter_map(|(key, call)| Some((*key, failure(call)?))).collect();
+        for (key, status) in failed {
+            self.remove(key, cluster);
+            out.finish(key, Err(status));
+        }
+    }
+
+    /// Ends every call with `status`.
+    pub(super) fn end_all(&mut self, status: &Status, cluster: &mut Cluster, out: &mut dyn Output) {
+        for key in self.opened.keys().chain(self.calls.keys()).copied().collect::<Vec<_>>() {
+            self.remove(key, cluster);
+            out.finish(key, Err(status.clone()));
+        }
+    }
+
+    /// Forgets a call, and stops retrying its request.
+    fn remove(&mut self, key: CallKey, cluster: &mut Cluster) {
+        if self.opened.remove(&key).is_none()
+            && let Stage::Started(started) = self.take(key).stage
+        {
+            cluster.driver.cancel(started.id);
+        }
+    }
+
+    fn enqueue(&mut self, key: CallKey, mut call: Box<Call>) {
+        call.stage = Stage::Queued(self.queues[call.lane as usize].push(key));
+        self.put(key, call);
+    }
+
+    fn block(&mut self, key: CallKey, mut call: Box<Call>) {
+        call.stage = Stage::Blocked;
+        self.put(key, call);
+    }
+
+    fn put(&mut self, key: CallKey, call: Box<Call>) {
+        self.usage.request_bytes += call.request_bytes;
+        self.usage.assembled_bytes += call.handler.assembled_bytes();
+        if let Stage::Started(started) = call.stage {
+            self.started.insert(started.id, key);
+            self.usage.started[call.lane as usize] += 1;
+            self.usage.started_bytes += call.request_bytes;
+        }
+        self.calls.insert(key, call);
+    }
+
+    fn take(&mut self, key: CallKey) -> Box<Call> {
+        let call = self.calls.remove(&key).expect("the call is open and has its request");
+        self.usage.request_bytes -= call.request_bytes;
+        self.usage.assembled_bytes -= call.handler.assembled_bytes();
+        match call.stage {
+            Stage::Queued(ticket) => self.queues[call.lane as usize].remove(ticket),
+            Stage::Blocked => {}
+            Stage::Started(started) => {
+                self.started.remove(&started.id);
+                self.usage.started[call.lane as usize] -= 1;
+                self.usage.started_bytes -= call.request_bytes;
+            }
+        }
+        call
+    }
+}
+
+impl Call {
+    /// Returns whether the call alternates between linearizable and stale requests until one succeeds. A stale
+    /// request is not always better, because only the configured endpoints serve it.
+    fn may_fall_back(&self) -> bool {
+        self.handler.is_serializable() && !self.head.requires_leader
+    }
+}
+
+fn deadline(head: &CallHead, now: Instant) -> Instant {
+    head.deadline.unwrap_or(now + DEFAULT_TIMEOUT)
+}
+
+fn respond(key: CallKey, response: Response, out: &mut dyn Output) {
+    out.send(key, response);
+    out.finish(key, Ok(()));
+}

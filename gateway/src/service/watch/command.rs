@@ -1,0 +1,76 @@
+//! The requests of a watch stream, validated and reduced to what must be kept while they wait.
+
+use bytes::Bytes;
+use kvstore::client::{EventKind, KeyRange, Revision};
+use kvstore::wire::client::MAX_BOUND_BYTES;
+
+use crate::api::{FilterType, Status, WatchCreateRequest, WatchRequest};
+use crate::service::convert;
+
+/// A valid request, or the reason why a create request is not.
+pub(super) enum Command {
+    /// Creates a watch with this id, or with the next free one.
+    Create(Option<i64>, Selection),
+    Reject(String),
+    Cancel(i64),
+    Progress,
+}
+
+/// The events that a watch receives, and their form.
+pub(super) struct Selection {
+    pub(super) keys: KeyRange,
+    /// The first revision to report, or 0 for the one after the current revision.
+    pub(super) start: Revision,
+    pub(super) with_previous: bool,
+    pub(super) with_progress: bool,
+    pub(super) may_fragment: bool,
+    omits_puts: bool,
+    omits_deletes: bool,
+}
+
+impl Command {
+    /// Returns `None` for a request of an unknown kind, which etcd also ignores.
+    pub(super) fn new(request: WatchRequest) -> Option<Self> {
+        match request {
+            WatchRequest { create_request: Some(create), .. } => Some(match Selection::new(&create) {
+                Ok(selection) => Self::Create(Some(create.watch_id).filter(|id| *id != 0), selection),
+                Err(reason) => Self::Reject(reason),
+            }),
+            WatchRequest { cancel_request: Some(cancel), .. } => Some(Self::Cancel(cancel.watch_id)),
+            WatchRequest { progress_request, .. } => progress_request.map(|_| Self::Progress),
+        }
+    }
+}
+
+impl Selection {
+    fn new(request: &WatchCreateRequest) -> Result<Self, String> {
+        let longest = request.key.len().max(request.range_end.len());
+        if longest > MAX_BOUND_BYTES {
+            return Err(format!("the watched key has {longest} bytes, but the limit is {MAX_BOUND_BYTES}"));
+        }
+        // The keys are copied because a slice would keep the transport's whole buffer for the life of the watch.
+        let key = Bytes::copy_from_slice(if request.key.is_empty() { b"\0" } else { &request.key });
+        let keys = convert::key_range(key, Bytes::copy_from_slice(&request.range_end));
+        if keys.is_empty() {
+            return Err("mvcc: watcher range is empty".to_owned());
+        }
+        let start = u64::try_from(request.start_revision).map_err(|_| Status::COMPACTED.message)?;
+        Ok(Self {
+            keys,
+            start: Revision(start),
+            with_previous: request.prev_kv,
+            with_progress: request.progress_notify,
+            may_fragment: request.fragment,
+            omits_puts: request.filters.contains(&(FilterType::Noput as i32)),
+            omits_deletes: request.filters.contains(&(FilterType::Nodelete as i32)),
+        })
+    }
+
+    /// Returns whether events of this kind pass the filters.
+    pub(super) fn includes(&self, kind: EventKind) -> bool {
+        match kind {
+            EventKind::Put => !self.omits_puts,
+            EventKind::Delete => !self.omits_deletes,
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The Watch service.
+//!
+//! A *stream* is one call, and carries any number of watches. Each of them is a watch of the driver, which resumes
+//! it on another node after a failure, so a failover is invisible here.
+//!
+//! # Revisions in headers
+//!
+//! A client that reconnects resumes after the last revision that it saw in an event or a header. A header that is
+//! too high therefore loses events, and one that is too low repeats them. [`stream`] describes how the response to a
+//! progress request, which applies to all watches of its stream, avoids both.
+//!
+//! # Slow readers
+//!
+//! Changes are taken from the driver as soon as they arrive. If they were left there, every watch could buffer
+//! 1 MiB, and a watch without credit would delay the progress of all others on its connection. They wait in the
+//! stream's [`outbox`] instead, which has a limit per stream and in total. A watch whose changes do not fit is
+//! *suspended*: the driver's watch is cancelled, and is opened again from the same position once the caller has read
+//! everything. Meanwhile the store's history holds the changes, at no cost to the gateway.
+
+mod command;
+mod events;
+mod outbox;
+mod stream;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kvstore::client::nonblocking::{Instant, WatchId};
+
+use self::stream::Stream;
+use super::cluster::Cluster;
+use crate::api::{Request, Status};
+use crate::call::{CallKey, Input, Output};
+
+/// How often an idle watch with `progress_notify` is sent its progress.
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
+/// How often to check the two conditions that the driver does not report: that there is no leader, and that an idle
+/// watch has reached a revision.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// All watch streams. A turn visits only the streams for which something has happened.
+///
+/// Invariant: every call in `requiring_leader` and `shared` is in `streams`.
+pub(super) struct Watches {
+    streams: BTreeMap<CallKey, Stream>,
+    /// The streams that end if the cluster has no leader.
+    requiring_leader: BTreeSet<CallKey>,
+    shared: Shared,
+    next_check: Instant,
+    next_notify: Instant,
+}
+
+/// The indexes and totals that all streams update.
+#[derive(Default)]
+struct Shared {
+    /// The stream of each of the driver's watches, and its id on that stream. A probe has no id.
+    owners: BTreeMap<WatchId, (CallKey, Option<i64>)>,
+    /// The streams whose progress response is waiting for a watch to catch up.
+    awaiting_progress: BTreeSet<CallKey>,
+    /// The number of watches, including those that are being created or are suspended.
+    watches: usize,
+    /// The size of the keys that delimit their ranges.
+    key_bytes: usize,
+    /// The size of the responses in all outboxes.
+    queued_bytes: usize,
+}
+
+/// What a stream needs besides its own state.
+struct Context<'a> {
+    cluster: &'a mut Cluster,
+    out: &'a mut dyn Output,
+    shared: &'a mut Shared,
+}
+
+impl Watches {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            streams: BTreeMap::new(),
+            requiring_leader: BTreeSet::new(),
+            shared: Shared::default(),
+            next_check: now,
+            next_notify: now + NOTIFY_INTERVAL,
+        }
+    }
+
+    /// Handles an input of a watch stream.
+    pub(super) fn on_input(
+        &mut self,
+        call: CallKey,
+        input: Input,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        match input {
+            Input::Opened(head) => {
+                if head.requires_leader {
+                    self.requiring_leader.insert(call);
+                }
+                self.streams.insert(call, Stream::new(call, head));
+            }
+            Input::Request(Request::Watch(request)) => {
+                self.serve(call, cluster, out, |stream, _| stream.on_request(request));
+            }
+            Input::Request(_) => unreachable!("the transport decodes a request by the method of its call"),
+            // The watches continue. A JSON caller always ends its requests before it reads.
+            Input::RequestsEnded => {}
+            Input::Writable => self.serve(call, cluster, out, |_, _| {}),
+            Input::Cancelled => self.remove(call, cluster, out),
+        }
+    }
+
+    /// Sends what the driver's last turn has received, and does the periodic work. Returns when the next turn is due.
+    pub(super) fn turn(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) -> Instant {
+        while let Some(source) = cluster.driver.next_updated_watch() {
+            let (call, id) = self.shared.owners[&source];
+            self.serve(call, cluster, out, |stream, context| stream.on_updated(id, context));
+        }
+        if self.next_check <= now {
+            self.next_check = now + CHECK_INTERVAL;
+            for call in self.shared.awaiting_progress.clone() {
+                self.serve(call, cluster, out, |_, _| {});
+            }
+            if cluster.is_leaderless(now) {
+                while let Some(&call) = self.requiring_leader.first() {
+                    self.end(call, Err(Status::NO_LEADER), cluster, out);
+                }
+            }
+        }
+        if self.next_notify <= now {
+            self.next_notify = now + NOTIFY_INTERVAL;
+            let context = &mut Context { cluster, out, shared: &mut self.shared };
+            self.streams.values_mut().for_each(|stream| stream.notify_idle_watches(context));
+        }
+        if self.requiring_leader.is_empty() && self.shared.awaiting_progress.is_empty() {
+            self.next_notify
+        } else {
+            self.next_notify.min(self.next_check)
+        }
+    }
+
+    /// Ends all streams with `status`.
+    pub(super) fn end_all(&mut self, status: Status, cluster: &mut Cluster, out: &mut dyn Output) {
+        while let Some((&call, _)) = self.streams.first_key_value() {
+            self.end(call, Err(status.clone()), cluster, out);
+        }
+        let Shared { owners, watches, key_bytes, queued_bytes, .. } = &self.shared;
+        debug_assert_eq!([owners.len(), *watches, *key_bytes, *queued_bytes], [0; 4]);
+    }
+
+    pub(super) fn watch_count(&self) -> usize {
+        self.shared.watches
+    }
+
+    pub(super) fn stream_count(&self) -> usize {
+        self.streams.len()
+    }
+
+    /// Applies `change` to a stream, unless it has ended, and then lets the stream do all that it can.
+    fn serve(
+        &mut self,
+        call: CallKey,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+        change: impl FnOnce(&mut Stream, &mut Context),
+    ) {
+        let Some(stream) = self.streams.get_mut(&call) else { return };
+        let context = &mut Context { cluster, out, shared: &mut self.shared };
+        change(stream, context);
+        if let Some(result) = stream.advance(context) {
+            self.end(call, result, cluster, out);
+        }
+    }
+
+    fn end(
+        &mut self,
+        call: CallKey,
+        result: Result<(), Status>,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        self.remove(call, cluster, out);
+        out.finish(call, result);
+    }
+
+    fn remove(&mut self, call: CallKey, cluster: &mut Cluster, out: &mut dyn Output) {
+        self.requiring_leader.remove(&call);
+        if let Some(stream) = self.streams.remove(&call) {
+            stream.close(&mut Context { cluster, out, shared: &mut self.shared });
+        }
+    }
+}

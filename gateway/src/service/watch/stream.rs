@@ -1,0 +1,495 @@
+//! One watch stream: its requests, which it handles one at a time, and its watches.
+//!
+//! # Creating a watch
+//!
+//! The driver's watch first starts at the current revision, because the `created` response must report that
+//! revision. If the caller asked for an earlier start, the driver's watch is then replaced. If it asked for a later
+//! one, the events before it are skipped.
+//!
+//! # Progress requests
+//!
+//! The response names one revision for all watches. It must follow their events up to that revision, and precede
+//! all later ones.
+//!
+//! 1. A *probe*, which is a watch on no keys, reads the store's revision. Creating a watch is a linearizable read.
+//! 2. That revision becomes the outbox's barrier, so later events are deferred. Without the barrier, a busy watch
+//!    could stay ahead of an idle one indefinitely.
+//! 3. Once every watch has reached the barrier, the response is sent, followed by the deferred events.
+//!
+//! If a watch is suspended or fails meanwhile, the request starts again later.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use kvstore::client::nonblocking::WatchId;
+use kvstore::client::{Error, KeyRange, Revision, StoreError, WatchOptions};
+
+use super::Context;
+use super::command::{Command, Selection};
+use super::events::Batch;
+use super::outbox::Outbox;
+use crate::api::{Code, Status, WatchRequest, WatchResponse};
+use crate::call::{CallHead, CallKey, Encoding};
+use crate::service::convert;
+
+/// The most watches on one stream.
+const MAX_WATCHES: usize = 1 << 14;
+/// The most watches on all streams. This is half of a node's limit.
+const MAX_TOTAL_WATCHES: usize = 1 << 15;
+/// The limit on the total size of the keys that delimit the watched ranges.
+const MAX_TOTAL_KEY_BYTES: usize = 8 << 20;
+/// The most unanswered progress requests on one stream. Further ones are ignored, as etcd ignores all while a watch
+/// is behind.
+const MAX_PROGRESS_REQUESTS: usize = 16;
+/// How many suspended watches of a stream are reopened at a time. If thousands were, their node would send far more
+/// than the outbox can take.
+const MAX_REOPENING: usize = 16;
+/// The id in a response that belongs to no single watch.
+const NO_WATCH: i64 = -1;
+
+/// Invariants:
+/// - `watches` holds the watches whose `created` response has been pushed, and whose `canceled` response has not.
+/// - `suspended` lists exactly the watches whose source is [`Source::Suspended`].
+/// - The outbox has a barrier exactly while the task is [`Task::Progress`]. No watch is suspended then.
+pub(super) struct Stream {
+    call: CallKey,
+    head: CallHead,
+    /// The requests that wait for the task or for capacity. The transport is paused while there are any.
+    commands: VecDeque<Command>,
+    is_paused: bool,
+    task: Option<Task>,
+    /// The number of unanswered progress requests, including the one that the task is for.
+    progress_requests: usize,
+    watches: BTreeMap<i64, Watch>,
+    next_id: i64,
+    /// The suspended watches, longest suspended first.
+    suspended: VecDeque<i64>,
+    /// The watches that were suspended, and that no node has created again yet.
+    reopening: BTreeSet<i64>,
+    outbox: Outbox,
+    /// The result with which the stream ends: immediately if it is an error, and otherwise once the outbox is empty.
+    ending: Option<Result<(), Status>>,
+}
+
+struct Watch {
+    selection: Selection,
+    source: Source,
+    /// Whether nothing has been sent since the last round of progress notifications.
+    is_idle: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Source {
+    Open(WatchId),
+    /// The events from this revision on have not been pushed.
+    Suspended(Revision),
+}
+
+/// A request that is waiting for the cluster.
+enum Task {
+    /// A node has yet to create `source`. `current` is the store's revision, if `source` is already the replacement
+    /// that starts in the past.
+    Create { id: i64, selection: Selection, source: WatchId, current: Option<Revision> },
+    /// A node has yet to create this probe.
+    Probe(WatchId),
+    /// Not all watches have reached `revision`. Those with an id below `lagging` have, and the node of `lagging` has
+    /// been asked for its progress.
+    Progress { revision: Revision, lagging: Option<i64> },
+}
+
+/// The interface to the set of streams.
+impl Stream {
+    pub(super) fn new(call: CallKey, head: CallHead) -> Self {
+        Self {
+            call,
+            head,
+            commands: VecDeque::new(),
+            is_paused: false,
+            task: None,
+            progress_requests: 0,
+            watches: BTreeMap::new(),
+            next_id: 0,
+            suspended: VecDeque::new(),
+            reopening: BTreeSet::new(),
+            outbox: Outbox::new(call),
+            ending: None,
+        }
+    }
+
+    pub(super) fn on_request(&mut self, request: WatchRequest) {
+        self.commands.extend(Command::new(request));
+    }
+
+    /// Handles the driver's report that the watch with this id, or a probe, has something new.
+    pub(super) fn on_updated(&mut self, id: Option<i64>, context: &mut Context) {
+        if let Some(id) = id {
+            self.reopening.remove(&id);
+            self.forward_changes(id, context);
+        }
+    }
+
+    /// Does all that is possible without waiting. Returns the stream's result if it must end now.
+    pub(super) fn advance(&mut self, context: &mut Context) -> Option<Result<(), Status>> {
+        self.outbox.flush(context);
+        loop {
+            match self.task.take() {
+                Some(Task::Create { id, selection, source, current }) => {
+                    self.continue_create(id, selection, source, current, context);
+                }
+                Some(Task::Probe(probe)) => self.continue_probe(probe, context),
+                Some(Task::Progress { revision, lagging }) => {
+                    self.continue_progress(revision, lagging, context)
+                }
+                None => {}
+            }
+            if self.task.is_some() || self.ending.is_some() || !self.start_next_request(context) {
+                break;
+            }
+        }
+        self.reopen_suspended(context);
+        if self.is_paused == self.commands.is_empty() {
+            self.is_paused = !self.is_paused;
+            context.out.pause_requests(self.call, self.is_paused);
+        }
+        self.ending.take_if(|result| result.is_err() || self.outbox.is_empty())
+    }
+
+    /// Sends their progress to the watches that asked for it and have had no response since the last call.
+    pub(super) fn notify_idle_watches(&mut self, context: &mut Context) {
+        for (&watch_id, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.selection.with_progress) {
+            let position = watch.position(context);
+            // A client would resume from a revision below the start, and get events that it did not ask for.
+            if watch.is_idle && position >= watch.selection.start && self.outbox.has_capacity(context) {
+                self.outbox.push(position, WatchResponse { watch_id, ..WatchResponse::default() }, context);
+            }
+            watch.is_idle = true;
+        }
+    }
+
+    /// Releases all that the stream holds in the driver and in the totals.
+    pub(super) fn close(self, context: &mut Context) {
+        match self.task {
+            Some(Task::Create { selection, source, .. }) => {
+                release(&selection, Source::Open(source), context)
+            }
+            Some(Task::Probe(probe)) => close_source(probe, context),
+            Some(Task::Progress { .. }) => _ = context.shared.awaiting_progress.remove(&self.call),
+            None => {}
+        }
+        self.watches.values().for_each(|watch| release(&watch.selection, watch.source, context));
+        self.outbox.close(context);
+    }
+}
+
+/// Creating and ending watches.
+impl Stream {
+    /// Starts or completes one request. Returns `false` if there is none that can start.
+    fn start_next_request(&mut self, context: &mut Context) -> bool {
+        if !self.outbox.has_capacity(context) {
+            return false;
+        }
+        if self.progress_requests > 0 && self.suspended.is_empty() {
+            self.start_probe(context);
+            return true;
+        }
+        match self.commands.pop_front() {
+            None => return false,
+            Some(Command::Create(id, selection)) => self.start_create(id, selection, context),
+            Some(Command::Reject(reason)) => self.reject(reason, context),
+            Some(Command::Cancel(id)) => self.cancel(id, WatchResponse::default(), context),
+            Some(Command::Progress) => {
+                self.progress_requests = MAX_PROGRESS_REQUESTS.min(self.progress_requests + 1);
+            }
+        }
+        true
+    }
+
+    fn start_create(&mut self, id: Option<i64>, selection: Selection, context: &mut Context) {
+        if id.is_some_and(|id| self.watches.contains_key(&id)) {
+            return self.reject("mvcc: duplicate watch ID provided on the WatchStream".to_owned(), context);
+        }
+        if self.watches.len() >= MAX_WATCHES {
+            return self
+                .reject(format!("this stream has reached its limit of {MAX_WATCHES} watches"), context);
+        }
+        let key_bytes = context.shared.key_bytes + selection.keys.payload_bytes();
+        if context.shared.watches >= MAX_TOTAL_WATCHES || key_bytes > MAX_TOTAL_KEY_BYTES {
+            let limit = format!("{MAX_TOTAL_WATCHES} watches or {MAX_TOTAL_KEY_BYTES} bytes of watched keys");
+            return self.reject(format!("this gateway has reached its limit of {limit}"), context);
+        }
+        context.shared.watches += 1;
+        context.shared.key_bytes = key_bytes;
+        let id = id.unwrap_or_else(|| self.take_free_id());
+        let source = self.open_watch(id, &selection, Revision(0), context);
+        self.task = Some(Task::Create { id, selection, source, current: None });
+    }
+
+    fn take_free_id(&mut self) -> i64 {
+        while self.watches.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        self.next_id - 1
+    }
+
+    fn continue_create(
+        &mut self,
+        id: i64,
+        selection: Selection,
+        source: WatchId,
+        current: Option<Revision>,
+        context: &mut Context,
+    ) {
+        let status = context.cluster.driver.watch_status(source);
+        let revision = match (current, status.revision, status.error) {
+            // If the start is compacted, `forward_changes` says so in a second response, as etcd does.
+            (Some(current), _, error) if status.is_created || error.is_some() => current,
+            (None, Some(current), _) if (Revision(1)..=current).contains(&selection.start) => {
+                close_source(source, context);
+                let source = self.open_watch(id, &selection, selection.start, context);
+                self.task = Some(Task::Create { id, selection, source, current: Some(current) });
+                return;
+            }
+            (None, Some(current), _) => current,
+            (None, None, Some(error)) => {
+                release(&selection, Source::Open(source), context);
+                return match convert::status(&error) {
+                    status if status.code == Code::UNAVAILABLE => self.ending = Some(Err(status)),
+                    status => self.reject(status.message.into_owned(), context),
+                };
+            }
+            _ => {
+                self.task = Some(Task::Create { id, selection, source, current });
+                return;
+            }
+        };
+        self.outbox.push(
+            revision,
+            WatchResponse { watch_id: id, created: true, ..Default::default() },
+            context,
+        );
+        self.watches.insert(id, Watch { selection, source: Source::Open(source), is_idle: false });
+        self.forward_changes(id, context);
+    }
+
+    /// Responds to a create request that has created no watch.
+    fn reject(&mut self, cancel_reason: String, context: &mut Context) {
+        let response = WatchResponse {
+            watch_id: NO_WATCH,
+            created: true,
+            canceled: true,
+            cancel_reason,
+            ..Default::default()
+        };
+        self.outbox.push(self.outbox.highest_revision(), response, context);
+        self.end_if_json();
+    }
+
+    /// Ends a watch that the driver cannot continue.
+    fn fail(&mut self, id: i64, error: &Error, context: &mut Context) {
+        self.postpone_progress(context);
+        let response = match (error, convert::status(error)) {
+            (Error::Store(StoreError::Compacted { oldest }), _) => {
+                WatchResponse { compact_revision: oldest.0.cast_signed(), ..WatchResponse::default() }
+            }
+            // Clients resume their watches if the stream ends with this code, but not after a `canceled` response.
+            (_, status) if status.code == Code::UNAVAILABLE => {
+                self.ending = Some(Err(status));
+                return;
+            }
+            (_, status) => WatchResponse { cancel_reason: status.message.into_owned(), ..Default::default() },
+        };
+        self.cancel(id, response, context);
+        self.end_if_json();
+    }
+
+    /// Removes a watch if it exists, and sends a `canceled` response with the reason in `response`.
+    fn cancel(&mut self, id: i64, response: WatchResponse, context: &mut Context) {
+        let Some(watch) = self.watches.remove(&id) else { return };
+        let revision = watch.position(context).max(self.outbox.highest_revision());
+        self.outbox.push(revision, WatchResponse { watch_id: id, canceled: true, ..response }, context);
+        release(&watch.selection, watch.source, context);
+        self.reopening.remove(&id);
+        if matches!(watch.source, Source::Suspended(_)) {
+            self.suspended.retain(|other| *other != id);
+        }
+    }
+
+    /// Ends a JSON stream after a cancellation that its caller did not ask for. Patroni 3.0.2 and etcd3gw ignore
+    /// `canceled`, and would otherwise wait forever.
+    fn end_if_json(&mut self) {
+        if self.head.encoding == Encoding::Json {
+            self.ending.get_or_insert(Ok(()));
+        }
+    }
+
+    fn open_watch(&self, id: i64, selection: &Selection, from: Revision, context: &mut Context) -> WatchId {
+        let options = WatchOptions { from, previous: selection.with_previous };
+        self.open_source(Some(id), selection.keys.clone(), options, context)
+    }
+
+    /// Opens a watch of the driver, which waits through any outage.
+    fn open_source(
+        &self,
+        id: Option<i64>,
+        keys: KeyRange,
+        options: WatchOptions,
+        context: &mut Context,
+    ) -> WatchId {
+        let source = context.cluster.driver.watch(keys, options, None).expect("`Selection` limits the keys");
+        context.shared.owners.insert(source, (self.call, id));
+        source
+    }
+}
+
+/// Events.
+impl Stream {
+    /// Moves all changes of a watch from the driver to the outbox, or suspends the watch if they do not fit.
+    fn forward_changes(&mut self, id: i64, context: &mut Context) {
+        let Some(&Watch { source: Source::Open(source), .. }) = self.watches.get(&id) else { return };
+        let mut batch = Batch::default();
+        let end = loop {
+            let mut changes = match context.cluster.driver.take_changes(source) {
+                Ok(Some(changes)) => changes,
+                end => break end,
+            };
+            let selection = &self.watches[&id].selection;
+            changes.events.retain(|event| selection.includes(event.kind));
+            if changes.events.is_empty() || changes.revision < selection.start {
+                continue;
+            }
+            let barrier = self.outbox.barrier();
+            if !batch.has_capacity_for(&changes) || batch.last <= barrier && barrier < Some(changes.revision)
+            {
+                self.push_batch(id, std::mem::take(&mut batch), context);
+            }
+            if batch.last.is_none() && !self.outbox.has_capacity(context) {
+                return self.suspend(id, source, changes.revision, context);
+            }
+            batch.push(changes);
+        };
+        self.push_batch(id, batch, context);
+        if let Err(error) = end {
+            self.fail(id, &error, context);
+        }
+    }
+
+    fn push_batch(&mut self, id: i64, batch: Batch, context: &mut Context) {
+        let Some(revision) = batch.last else { return };
+        let watch = self.watch_mut(id);
+        watch.is_idle = false;
+        for response in batch.into_responses(id, watch.selection.may_fragment) {
+            self.outbox.push(revision, response, context);
+        }
+    }
+
+    fn suspend(&mut self, id: i64, source: WatchId, next: Revision, context: &mut Context) {
+        self.postpone_progress(context);
+        close_source(source, context);
+        self.watch_mut(id).source = Source::Suspended(next);
+        self.suspended.push_back(id);
+    }
+
+    fn reopen_suspended(&mut self, context: &mut Context) {
+        while self.reopening.len() < MAX_REOPENING
+            && let Some(id) = self.suspended.pop_front_if(|_| self.outbox.is_drained(context))
+        {
+            let watch = &self.watches[&id];
+            let source = self.open_watch(id, &watch.selection, watch.position(context).next(), context);
+            self.watch_mut(id).source = Source::Open(source);
+            self.reopening.insert(id);
+        }
+    }
+
+    fn watch_mut(&mut self, id: i64) -> &mut Watch {
+        self.watches.get_mut(&id).expect("the caller has found the watch")
+    }
+}
+
+/// Progress requests.
+impl Stream {
+    fn start_probe(&mut self, context: &mut Context) {
+        // Even an empty range must be within the caller's permissions, as the start of any of its watches is.
+        let key =
+            self.watches.values().next().map(|watch| watch.selection.keys.start.clone()).unwrap_or_default();
+        let probe =
+            self.open_source(None, KeyRange::between(key.clone(), key), WatchOptions::default(), context);
+        self.task = Some(Task::Probe(probe));
+    }
+
+    fn continue_probe(&mut self, probe: WatchId, context: &mut Context) {
+        let status = context.cluster.driver.watch_status(probe);
+        if status.revision.is_none() && status.error.is_none() {
+            self.task = Some(Task::Probe(probe));
+            return;
+        }
+        close_source(probe, context);
+        let revision = status.revision.map(|current| current.max(self.outbox.highest_revision()));
+        // A client would resume a watch that starts in the future from this lower revision. etcd also does not
+        // respond then.
+        match revision
+            .filter(|revision| self.watches.values().all(|watch| watch.selection.start <= *revision))
+        {
+            None => self.progress_requests -= 1,
+            Some(_) if !self.suspended.is_empty() => {}
+            Some(revision) => {
+                self.outbox.set_barrier(revision);
+                context.shared.awaiting_progress.insert(self.call);
+                self.continue_progress(revision, None, context);
+            }
+        }
+    }
+
+    fn continue_progress(&mut self, revision: Revision, asked: Option<i64>, context: &mut Context) {
+        let mut unchecked = self.watches.range(asked.unwrap_or(i64::MIN)..);
+        let Some((&id, watch)) = unchecked.find(|(_, watch)| watch.position(context) < revision) else {
+            self.outbox.push(revision, WatchResponse { watch_id: NO_WATCH, ..Default::default() }, context);
+            self.progress_requests -= 1;
+            return self.remove_barrier(context);
+        };
+        // The node's response advances all watches on its connection. If it is too low, the periodic notices follow.
+        if let Source::Open(source) = watch.source
+            && asked != Some(id)
+        {
+            context.cluster.driver.request_watch_progress(source);
+        }
+        self.task = Some(Task::Progress { revision, lagging: Some(id) });
+    }
+
+    /// Stops waiting for the watches to reach the barrier. The request stays unanswered, so it starts again.
+    fn postpone_progress(&mut self, context: &mut Context) {
+        if self.task.take_if(|task| matches!(task, Task::Progress { .. })).is_some() {
+            self.remove_barrier(context);
+        }
+    }
+
+    fn remove_barrier(&mut self, context: &mut Context) {
+        context.shared.awaiting_progress.remove(&self.call);
+        self.outbox.remove_barrier(context);
+    }
+}
+
+impl Watch {
+    /// Returns the revision up to which all events of this watch have been pushed to the outbox.
+    fn position(&self, context: &Context) -> Revision {
+        match self.source {
+            Source::Open(source) => {
+                context.cluster.driver.watch_status(source).revision.expect("a created watch knows its start")
+            }
+            Source::Suspended(next) => Revision(next.0 - 1),
+        }
+    }
+}
+
+/// Removes a watch from the driver and from the totals.
+fn release(selection: &Selection, source: Source, context: &mut Context) {
+    context.shared.watches -= 1;
+    context.shared.key_bytes -= selection.keys.payload_bytes();
+    if let Source::Open(source) = source {
+        close_source(source, context);
+    }
+}
+
+fn close_source(source: WatchId, context: &mut Context) {
+    context.shared.owners.remove(&source);
+    context.cluster.driver.cancel_watch(source);
+}
