@@ -10,6 +10,8 @@ mod failover;
 mod figures;
 mod floor;
 mod growth;
+mod rounds;
+mod table;
 mod tls;
 
 use anyhow::{Result, bail};

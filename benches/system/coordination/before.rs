@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
+use super::Plan;
 use super::deployment::{Deployment, checked_figure, current_build};
-use super::table::{Row, Target};
-use super::{Plan, alternate, mean, quantile};
+use crate::rounds::{alternate, mean, quantile};
+use crate::table::{Row, Target};
 
 const SIDES: [&str; 2] = ["before", "now"];
 const NO_BEFORE: &str = "needs --before DIR";

@@ -16,10 +16,10 @@ use testkit::setup::raise_descriptor_limit;
 
 use super::deployment::Deployment;
 use super::drivers::Drivers;
-use super::table::Row;
 use super::{Plan, VALUE, against_etcd};
 use crate::compare::etcd::Etcd;
 use crate::compare::etcd_client::EtcdClient;
+use crate::table::Row;
 
 const KEY: &str = "key";
 

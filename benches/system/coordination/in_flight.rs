@@ -10,8 +10,9 @@ use rustix::process::Signal;
 
 use super::deployment::Deployment;
 use super::drivers::Drivers;
-use super::table::{Row, Target};
-use super::{Plan, VALUE, millis, quantile};
+use super::{Plan, VALUE};
+use crate::rounds::{millis, quantile};
+use crate::table::{Row, Target};
 
 const IN_FLIGHT: usize = 1_000;
 /// The number of puts that begin before each kill, and again after it.

@@ -10,8 +10,9 @@ use kvstore::client::{
 use kvstore::local_cluster::TIMEOUT;
 
 use super::deployment::Deployment;
-use super::table::{Row, Target};
-use super::{Plan, VALUE, millis, quantile};
+use super::{Plan, VALUE};
+use crate::rounds::{millis, quantile};
+use crate::table::{Row, Target};
 
 /// The number of keys that one transaction attaches to the lease.
 const KEYS_PER_TXN: u64 = 100;

@@ -13,8 +13,9 @@ use kvstore::wire::client::{RequestBody, ResponseBody};
 
 use super::deployment::Deployment;
 use super::drivers::Drivers;
-use super::table::{Row, Target};
-use super::{Plan, VALUE, millis, quantile};
+use super::{Plan, VALUE};
+use crate::rounds::{millis, quantile};
+use crate::table::{Row, Target};
 
 const TTL: Duration = Duration::from_secs(10);
 const IN_FLIGHT: usize = 1_000;

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 
 use super::deployment::Deployment;
-use super::table::Row;
 use super::{Plan, against_etcd};
 use crate::compare::etcd::Etcd;
 use crate::compare::etcd_client::EtcdClient;
+use crate::table::Row;
 
 const CONTENDERS: usize = 10;
 const NAME: &str = "lock";

@@ -12,19 +12,16 @@ mod in_flight;
 mod large;
 mod leases;
 mod locks;
-mod table;
 mod watches;
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::{Parser, ValueEnum};
-use testkit::load::machine;
-use testkit::percentile::percentile;
 
-use self::table::{Row, Target};
 use crate::compare::etcd;
+use crate::rounds::{alternate, mean};
+use crate::table::{self, Row, Target};
 
 /// The value of every put. It is as long as the default of `kv_client bench`.
 const VALUE: &[u8] = &[b'v'; 64];
@@ -92,10 +89,6 @@ impl Plan {
 }
 
 impl Part {
-    fn name(self) -> String {
-        self.to_possible_value().expect("no part is hidden").get_name().to_owned()
-    }
-
     fn measure(self, plan: &Plan) -> Result<Vec<Row>> {
         match self {
             Part::Put => before::put(plan),
@@ -115,50 +108,9 @@ impl Part {
 }
 
 /// Runs the chosen parts, and prints a table for each.
-///
-/// # Errors
-/// Fails if any part fails, but only after running the others.
 pub(crate) fn run(words: &[String]) -> Result<()> {
     let plan = Plan::parse_from(["coordination".to_owned()].iter().chain(words));
-    let parts = if plan.parts.is_empty() { Part::value_variants() } else { &plan.parts };
-    println!("{}. The nodes and the load share this machine.", machine());
-    if plan.is_quick() {
-        println!("This is a quick run. Its sizes are too small to say whether a target is met.");
-    }
-    let mut failed = Vec::new();
-    for part in parts {
-        println!("\n{}", part.name());
-        let began = Instant::now();
-        match part.measure(&plan) {
-            Ok(rows) => table::print(&rows),
-            Err(error) => {
-                println!("  FAILED: {error:#}");
-                failed.push(part.name());
-            }
-        }
-        println!("  ({:.1} s)", began.elapsed().as_secs_f64());
-    }
-    ensure!(failed.is_empty(), "these parts failed: {}", failed.join(", "));
-    Ok(())
-}
-
-/// Calls `measure` with side 0 and side 1 in each of `rounds` rounds, and returns the results of each side.
-/// The sides take turns at going first, so that a drift in the machine's speed affects both equally.
-fn alternate(
-    rounds: usize,
-    names: [&str; 2],
-    unit: &str,
-    mut measure: impl FnMut(usize) -> Result<f64>,
-) -> Result<[Vec<f64>; 2]> {
-    let mut results = [Vec::new(), Vec::new()];
-    for round in 0..rounds {
-        for side in [round % 2, 1 - round % 2] {
-            results[side].push(measure(side)?);
-        }
-        let [first, second] = [0, 1].map(|side| format!("{} {:.1}", names[side], results[side][round]));
-        println!("  round {} of {rounds}: {first}, {second} {unit}", round + 1);
-    }
-    Ok(results)
+    table::print_parts(&plan.parts, plan.is_quick(), |part| part.measure(&plan))
 }
 
 /// Alternates between the rates that `on_kvstore` and `on_etcd` measure. Their ratio should reach `target`.
@@ -188,20 +140,4 @@ fn against_etcd(
         Row::new("etcd", etcd, 0, unit),
         Row::judged("kvstore / etcd", ours / etcd, 2, "times", Target::AtLeast(target)),
     ])
-}
-
-/// Returns the nearest-rank percentile of `values`, which must not be empty. `share` is between 0 and 1.
-fn quantile(values: &[f64], share: f64) -> f64 {
-    let mut ascending = values.to_vec();
-    ascending.sort_by(f64::total_cmp);
-    percentile(&ascending, share)
-}
-
-/// Returns the mean. Rates use it because a median would hide the rounds in which a node takes a snapshot.
-fn mean(values: &[f64]) -> f64 {
-    values.iter().sum::<f64>() / values.len() as f64
-}
-
-fn millis(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1e3
 }

@@ -9,8 +9,9 @@ use rustix::process::Signal;
 use testkit::load::figure;
 
 use super::deployment::{Deployment, checked_figure};
-use super::table::{Row, Target};
-use super::{Plan, VALUE, alternate, mean, millis, quantile};
+use super::{Plan, VALUE};
+use crate::rounds::{alternate, mean, millis, quantile};
+use crate::table::{Row, Target};
 
 /// The roles of a watcher's node, with the distance of such a node's index from the leader's.
 const ROLES: [(&str, usize); 2] = [("leader", 0), ("follower", 1)];

@@ -1,15 +1,21 @@
 //! The table of results that each part prints.
 
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use clap::ValueEnum;
+use testkit::load::machine;
+
 /// The limit that a measurement should keep.
 #[derive(Clone, Copy)]
-pub(super) enum Target {
+pub(crate) enum Target {
     AtLeast(f64),
     AtMost(f64),
     Under(f64),
 }
 
 /// One line of the table.
-pub(super) struct Row {
+pub(crate) struct Row {
     what: String,
     measured: String,
     target: String,
@@ -18,13 +24,13 @@ pub(super) struct Row {
 
 impl Row {
     /// Creates a row without a target, with `decimals` digits after the point.
-    pub(super) fn new(what: impl Into<String>, value: f64, decimals: usize, unit: &str) -> Self {
+    pub(crate) fn new(what: impl Into<String>, value: f64, decimals: usize, unit: &str) -> Self {
         let measured = format!("{value:.decimals$} {unit}");
         Self { what: what.into(), measured, target: String::new(), result: String::new() }
     }
 
     /// Creates a row that says whether `value` meets `target`.
-    pub(super) fn judged(
+    pub(crate) fn judged(
         what: impl Into<String>,
         value: f64,
         decimals: usize,
@@ -44,19 +50,50 @@ impl Row {
     }
 
     /// Creates a row for something that should never happen, and happened `count` times.
-    pub(super) fn none(what: impl Into<String>, count: usize, unit: &str) -> Self {
+    pub(crate) fn none(what: impl Into<String>, count: usize, unit: &str) -> Self {
         Self { target: "none".to_owned(), ..Self::judged(what, count as f64, 0, unit, Target::AtMost(0.0)) }
     }
 
     /// Creates a row for a measurement that was not made.
-    pub(super) fn skipped(what: impl Into<String>, reason: &str) -> Self {
+    pub(crate) fn skipped(what: impl Into<String>, reason: &str) -> Self {
         let result = format!("skipped: {reason}");
         Self { what: what.into(), measured: String::new(), target: String::new(), result }
     }
 }
 
+/// Measures the `chosen` parts, or all parts if none is chosen, and prints a table for each.
+///
+/// # Errors
+/// Fails if any part fails, but only after running the others.
+pub(crate) fn print_parts<P: ValueEnum>(
+    chosen: &[P],
+    is_quick: bool,
+    measure: impl Fn(&P) -> Result<Vec<Row>>,
+) -> Result<()> {
+    println!("{}. The nodes and the load share this machine.", machine());
+    if is_quick {
+        println!("This is a quick run. Its sizes are too small to say whether a target is met.");
+    }
+    let mut failed = Vec::new();
+    for part in if chosen.is_empty() { P::value_variants() } else { chosen } {
+        let name = part.to_possible_value().expect("no part is hidden").get_name().to_owned();
+        println!("\n{name}");
+        let began = Instant::now();
+        match measure(part) {
+            Ok(rows) => print(&rows),
+            Err(error) => {
+                println!("  FAILED: {error:#}");
+                failed.push(name);
+            }
+        }
+        println!("  ({:.1} s)", began.elapsed().as_secs_f64());
+    }
+    ensure!(failed.is_empty(), "these parts failed: {}", failed.join(", "));
+    Ok(())
+}
+
 /// Prints `rows` in aligned columns, below a heading.
-pub(super) fn print(rows: &[Row]) {
+fn print(rows: &[Row]) {
     let cells =
         rows.iter().map(|row| [&row.what, &row.measured, &row.target, &row.result].map(String::as_str));
     let lines: Vec<[&str; 4]> = [["", "measured", "target", "result"]].into_iter().chain(cells).collect();

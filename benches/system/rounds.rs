@@ -1,0 +1,41 @@
+//! Repeats a measurement on two sides, and summarises the results.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use testkit::percentile::percentile;
+
+/// Calls `measure` with side 0 and side 1 in each of `rounds` rounds, and returns the results of each side.
+/// The sides take turns at going first, so that a drift in the machine's speed affects both equally.
+pub(crate) fn alternate(
+    rounds: usize,
+    names: [&str; 2],
+    unit: &str,
+    mut measure: impl FnMut(usize) -> Result<f64>,
+) -> Result<[Vec<f64>; 2]> {
+    let mut results = [Vec::new(), Vec::new()];
+    for round in 0..rounds {
+        for side in [round % 2, 1 - round % 2] {
+            results[side].push(measure(side)?);
+        }
+        let [first, second] = [0, 1].map(|side| format!("{} {:.1}", names[side], results[side][round]));
+        println!("  round {} of {rounds}: {first}, {second} {unit}", round + 1);
+    }
+    Ok(results)
+}
+
+/// Returns the nearest-rank percentile of `values`, which must not be empty. `share` is between 0 and 1.
+pub(crate) fn quantile(values: &[f64], share: f64) -> f64 {
+    let mut ascending = values.to_vec();
+    ascending.sort_by(f64::total_cmp);
+    percentile(&ascending, share)
+}
+
+/// Returns the mean. Rates use it because a median would hide the rounds in which a node takes a snapshot.
+pub(crate) fn mean(values: &[f64]) -> f64 {
+    values.iter().sum::<f64>() / values.len() as f64
+}
+
+pub(crate) fn millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1e3
+}
