@@ -37,11 +37,15 @@ fuzz:
 # Measures and draws the plots in docs/performance.md. Takes about four minutes on two cores, and needs matplotlib.
 figures:
 	cargo bench --bench system -- figures
-	python3 benches/system/plot.py docs/plots
+	python3 benches/system/plot.py docs/plots/*.jsonl
 
-# Runs the same workload on kvstore, etcd and Redis. Takes about two and a half minutes.
+# Runs etcd's Go client against etcd and against kvstore behind kv_gateway, and plots a leader kill. Needs the Debian
+# packages etcd-server, etcd-client, golang-go, golang-etcd-server-dev and python3-matplotlib. Naming the bench in the
+# first command gives both commands the same features, so that nothing is compiled twice.
 compare:
-	cargo bench --bench system -- compare
+	cargo build --release --bin kv_gateway --bench system
+	cargo bench --bench system -- gateway --client go --etcd-kills 10
+	python3 benches/system/plot.py docs/plots/leader-kill.jsonl
 
 # Measures scaling with clients, value size, nodes, keys and idle connections. Takes about six minutes.
 growth:

@@ -5,10 +5,10 @@
 //! the command works.
 //!
 //! The first line of each file has the plot's title, axes and conditions. Every following line is a series or
-//! a mark.
+//! a mark. A series is drawn as a line, or as separate points if it has a `marker`.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
@@ -17,32 +17,25 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use testkit::load::{Nodes, figure, machine};
 
-/// The size of the run, and its output directory.
+/// The size of the run.
 struct Extent {
     seconds: u64,
     trials: u32,
     clients: &'static [u32],
-    directory: PathBuf,
+    is_quick: bool,
 }
 
 pub(crate) fn run(words: &[String]) -> Result<()> {
     let has = |name: &str| words.iter().any(|word| word == name);
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let quick = has("--quick") || has("--test");
     let extent = match quick {
-        true => Extent { seconds: 1, trials: 5, clients: &[1, 64], directory: root.join("target/plots") },
-        false => Extent {
-            seconds: 5,
-            trials: 100,
-            clients: &[1, 4, 16, 64, 256, 1_024],
-            directory: root.join("docs/plots"),
-        },
+        true => Extent { seconds: 1, trials: 5, clients: &[1, 64], is_quick: true },
+        false => Extent { seconds: 5, trials: 100, clients: &[1, 4, 16, 64, 256, 1_024], is_quick: false },
     };
-    fs::create_dir_all(&extent.directory)?;
     latency(&extent)?;
     throughput(&extent)?;
     fail_over(&extent)?;
-    timeline(&extent, quick)
+    timeline(&extent)
 }
 
 /// Measures the cumulative distribution of request latency.
@@ -65,7 +58,7 @@ fn latency(extent: &Extent) -> Result<()> {
             lines.push(json!({ "series": name, "points": points }));
         }
     }
-    write_lines(extent, "latency", &lines)
+    write_lines(extent.is_quick, "latency", &lines)
 }
 
 /// Measures closed-loop throughput for increasing numbers of clients.
@@ -86,7 +79,7 @@ fn throughput(extent: &Extent) -> Result<()> {
         }
         lines.push(json!({ "series": op, "points": points }));
     }
-    write_lines(extent, "throughput", &lines)
+    write_lines(extent.is_quick, "throughput", &lines)
 }
 
 /// Measures how long a connected client waits after each kind of leader failure.
@@ -117,14 +110,14 @@ fn fail_over(extent: &Extent) -> Result<()> {
         let points = waits.iter().enumerate().map(|(place, wait)| json!([wait, (place + 1) as f64 / count]));
         lines.push(json!({ "series": kind, "points": points.collect::<Vec<Value>>() }));
     }
-    write_lines(extent, "fail-over", &lines)
+    write_lines(extent.is_quick, "fail-over", &lines)
 }
 
 /// Measures latency over time for puts at a constant rate, across a snapshot and a leader kill.
-fn timeline(extent: &Extent, quick: bool) -> Result<()> {
+fn timeline(extent: &Extent) -> Result<()> {
     let mut nodes = Nodes::start(3)?;
     // A snapshot is triggered at 64 MiB of log, which this rate reaches about halfway through the full run.
-    let (seconds, rate, bytes) = if quick { (4, 1_000, 1_024) } else { (20, 3_000, 2_048) };
+    let (seconds, rate, bytes) = if extent.is_quick { (4, 1_000, 1_024) } else { (20, 3_000, 2_048) };
     eprintln!("timeline: {seconds} s");
     let words =
         format!("--rate {rate} --clients 16 --value-bytes {bytes} --seconds {seconds} --interval-ms 20");
@@ -150,14 +143,19 @@ fn timeline(extent: &Extent, quick: bool) -> Result<()> {
     for (node, at) in nodes.snapshots_since(began) {
         lines.push(json!({ "mark": format!("snapshot, node {node}"), "at": at.as_secs_f64() }));
     }
-    write_lines(extent, "timeline", &lines)
+    write_lines(extent.is_quick, "timeline", &lines)
 }
 
-fn conditions(what: &str) -> String {
+/// Returns the caption of a plot: `what`, followed by the machine and the version.
+pub(crate) fn conditions(what: &str) -> String {
     format!("{what}; {}; nodes and load share the machine; kvstore {}", machine(), env!("CARGO_PKG_VERSION"))
 }
 
-fn write_lines(extent: &Extent, name: &str, lines: &[Value]) -> Result<()> {
+/// Writes the data of the plot `name` to `docs/plots`, or to `target/plots` in a quick run.
+pub(crate) fn write_lines(is_quick: bool, name: &str, lines: &[Value]) -> Result<()> {
+    let directory =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(if is_quick { "target/plots" } else { "docs/plots" });
+    fs::create_dir_all(&directory)?;
     let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
-    Ok(fs::write(extent.directory.join(format!("{name}.jsonl")), text)?)
+    Ok(fs::write(directory.join(format!("{name}.jsonl")), text)?)
 }

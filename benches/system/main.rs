@@ -9,6 +9,7 @@ mod coordination;
 mod failover;
 mod figures;
 mod floor;
+mod gateway;
 mod growth;
 mod rounds;
 mod table;
@@ -19,7 +20,7 @@ use anyhow::{Result, bail};
 /// Runs one benchmark with the arguments that follow its name.
 type Bench = fn(&[String]) -> Result<()>;
 
-const BENCHES: [(&str, Bench); 8] = [
+const BENCHES: [(&str, Bench); 9] = [
     ("floor", floor::run),
     ("failover", failover::run),
     ("growth", growth::run),
@@ -28,6 +29,7 @@ const BENCHES: [(&str, Bench); 8] = [
     ("figures", figures::run),
     ("compare", compare::run),
     ("coordination", coordination::run),
+    ("gateway", gateway::run),
 ];
 
 fn main() -> Result<()> {

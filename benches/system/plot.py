@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Draws each NAME.jsonl in a directory as NAME.svg. figures.rs writes these files and describes their format.
+"""Draws each given NAME.jsonl as NAME.svg. figures.rs writes these files and describes their format.
 
-    python3 benches/system/plot.py docs/plots
+    python3 benches/system/plot.py docs/plots/*.jsonl
 """
 
 import json
@@ -21,7 +21,8 @@ def draw(source):
     axes.set(title=header["title"], xlabel=header["x"]["label"], ylabel=header["y"]["label"])
     axes.set(xscale="log" if header["x"]["log"] else "linear", yscale="log" if header["y"]["log"] else "linear")
     for series in (line for line in lines if "series" in line):
-        axes.plot(*zip(*series["points"]), label=series["series"], linewidth=1.5)
+        style = {"marker": series["marker"], "linestyle": "", "color": "black"} if "marker" in series else {}
+        axes.plot(*zip(*series["points"]), label=series["series"], linewidth=1.5, **style)
     for row, mark in enumerate(line for line in lines if "mark" in line):
         axes.axvline(mark["at"], color="gray", linewidth=0.8)
         axes.text(mark["at"], 0.96 - 0.04 * row, f" {mark['mark']}", transform=axes.get_xaxis_transform())
@@ -36,8 +37,8 @@ def draw(source):
 
 
 if __name__ == "__main__":
-    sources = sorted(Path(sys.argv[1]).glob("*.jsonl")) if len(sys.argv) == 2 else []
+    sources = [Path(name) for name in sys.argv[1:]]
     if not sources:
-        sys.exit("usage: plot.py DIRECTORY (a directory with .jsonl files from `make figures`)")
+        sys.exit("usage: plot.py FILE... (.jsonl files from `make figures` or `make compare`)")
     for source in sources:
         draw(source)

@@ -54,6 +54,16 @@ impl Row {
         Self { target: "none".to_owned(), ..Self::judged(what, count as f64, 0, unit, Target::AtMost(0.0)) }
     }
 
+    /// Creates a row that names the rows below it.
+    pub(crate) fn heading(what: &str) -> Self {
+        Self {
+            what: format!("[{what}]"),
+            measured: String::new(),
+            target: String::new(),
+            result: String::new(),
+        }
+    }
+
     /// Creates a row for a measurement that was not made.
     pub(crate) fn skipped(what: impl Into<String>, reason: &str) -> Self {
         let result = format!("skipped: {reason}");

@@ -8,13 +8,13 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rustix::process::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
 use testkit::load::Ports;
 
-use super::driver::{Measured, Protocol, fill, run};
-use super::grpc::{Channel, Received};
-use super::protobuf::Message;
+use super::driver::{Measured, fill, run};
+use super::etcd_load::Unary;
 use super::version_of;
 use super::work::{Op, Work};
 
@@ -31,28 +31,36 @@ pub(crate) struct Etcd {
     ports: Ports,
     /// The index of the leader.
     leader: usize,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl Etcd {
     pub(crate) fn start() -> Result<Self> {
         let (ports, directory) = (Ports::claim(6)?, TempDir::with_prefix("kvstore-compare-etcd-")?);
-        let mut etcd = Self { processes: Vec::new(), ports, leader: 0, _directory: directory };
-        let url = |place: usize| format!("http://127.0.0.1:{}", etcd.ports.number(place));
-        let cluster = [0, 1, 2].map(|node| format!("n{node}={}", url(3 + node))).join(",");
+        let mut etcd = Self { processes: Vec::new(), ports, leader: 0, directory };
         for node in 0..3 {
-            let (client, peer) = (url(node), url(3 + node));
-            let mut command = Command::new(PROGRAM);
-            command.args(["--name", &format!("n{node}"), "--log-level", "error"]);
-            command.arg("--data-dir").arg(etcd._directory.path().join(node.to_string()));
-            command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-            command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-            command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]);
-            let command = command.stdout(Stdio::null()).stderr(Stdio::null());
-            etcd.processes.push(command.spawn().context(PROGRAM)?);
+            etcd.processes.push(etcd.spawn(node)?);
         }
-        etcd.leader = etcd.wait_for_leader()?;
+        etcd.settle()?;
         Ok(etcd)
+    }
+
+    /// Waits until all nodes agree on a leader and on the commit index. Returns the leader's index.
+    pub(crate) fn settle(&mut self) -> Result<usize> {
+        self.leader = self.wait_for_leader()?;
+        Ok(self.leader)
+    }
+
+    /// Waits until `node`, which has been killed, exits. Then starts it again with its data.
+    pub(crate) fn restart(&mut self, node: usize) -> Result<()> {
+        self.processes[node].wait()?;
+        self.processes[node] = self.spawn(node)?;
+        Ok(())
+    }
+
+    /// Returns the nodes' process ids, by index.
+    pub(crate) fn pids(&self) -> Vec<Pid> {
+        self.processes.iter().map(Pid::from_child).collect()
     }
 
     /// Returns the nodes' client ports, with the leader first.
@@ -68,6 +76,19 @@ impl Etcd {
         }
         let asked = if work.op == Op::Put { leader } else { &ports[..] };
         run(asked, work, time, Unary::default)
+    }
+
+    fn spawn(&self, node: usize) -> Result<Child> {
+        let url = |place: usize| format!("http://127.0.0.1:{}", self.ports.number(place));
+        let cluster = [0, 1, 2].map(|node| format!("n{node}={}", url(3 + node))).join(",");
+        let (client, peer) = (url(node), url(3 + node));
+        let mut command = Command::new(PROGRAM);
+        command.args(["--name", &format!("n{node}"), "--log-level", "error"]);
+        command.arg("--data-dir").arg(self.directory.path().join(node.to_string()));
+        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]);
+        command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().context(PROGRAM)
     }
 
     fn wait_for_leader(&self) -> Result<usize> {
@@ -89,10 +110,11 @@ impl Etcd {
         let output = command.args(["endpoint", "status", "-w", "json"]).output().context("etcdctl")?;
         let views: Vec<Value> = serde_json::from_slice(&output.stdout)?;
         let leads = |view: &Value| view["Status"]["leader"] == view["Status"]["header"]["member_id"];
-        let agree = views.len() == 3
-            && views.iter().all(|view| {
-                view["Status"]["leader"].is_u64() && view["Status"]["leader"] == views[0]["Status"]["leader"]
-            });
+        let is_shared = |field: &str| {
+            let first = &views[0]["Status"][field];
+            first.is_u64() && views.iter().all(|view| view["Status"][field] == *first)
+        };
+        let agree = views.len() == 3 && is_shared("leader") && is_shared("raftIndex");
         let leader = views.iter().find(|view| leads(view)).filter(|_| agree);
         Ok(leader.and_then(|view| endpoints.iter().position(|endpoint| view["Endpoint"] == **endpoint)))
     }
@@ -104,36 +126,5 @@ impl Drop for Etcd {
             let _ = process.kill();
             let _ = process.wait();
         }
-    }
-}
-
-/// Puts and gets as unary gRPC calls.
-#[derive(Default)]
-struct Unary {
-    channel: Channel,
-}
-
-impl Protocol for Unary {
-    fn greet(&mut self, out: &mut Vec<u8>) {
-        self.channel.greet(out);
-    }
-
-    fn ask(&mut self, number: u64, op: Op, key: &[u8], value: &[u8], out: &mut Vec<u8>) {
-        let request = Message::default().bytes(1, key);
-        let (path, request) = match op {
-            Op::Put => ("/etcdserverpb.KV/Put", request.bytes(2, value)),
-            // Field 7, `serializable`, reads from the node's local state.
-            Op::StaleGet => ("/etcdserverpb.KV/Range", request.number(7, 1)),
-            Op::Get => ("/etcdserverpb.KV/Range", request),
-        };
-        self.channel.call(number, path, request.as_ref(), out);
-    }
-
-    fn take(&mut self, input: &[u8], out: &mut Vec<u8>, done: &mut Vec<u64>) -> Result<usize> {
-        self.channel.take(input, out, |call, received| {
-            if matches!(received, Received::End) {
-                done.push(call);
-            }
-        })
     }
 }

@@ -1,4 +1,4 @@
-//! A blocking etcd client with the watch, transaction and lease calls that the `coordination` bench needs.
+//! A blocking etcd client with the watch, transaction and lease calls that the benches need.
 //!
 //! The field numbers are those of etcd's `rpc.proto` and `kv.proto`.
 
@@ -14,7 +14,8 @@ use super::driver::TIMEOUT;
 use super::grpc::{Channel, Received};
 use super::protobuf::{self, Message};
 
-/// One connection to one etcd node. It runs one call or one watch at a time.
+/// One connection to one etcd node. It waits for one call at a time, and makes no call while a watch is open.
+/// Each watch has its own stream.
 pub(crate) struct EtcdClient {
     stream: TcpStream,
     channel: Channel,
@@ -42,6 +43,12 @@ impl EtcdClient {
         let (mut channel, mut out) = (Channel::default(), Vec::new());
         channel.greet(&mut out);
         Ok(Self { stream, channel, call: 0, out, input: Vec::new(), responses: VecDeque::new() })
+    }
+
+    /// Makes a call fail when the node sends nothing for `timeout`.
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Result<Self> {
+        self.stream.set_read_timeout(Some(timeout))?;
+        Ok(self)
     }
 
     pub(crate) fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
@@ -92,7 +99,7 @@ impl EtcdClient {
         events.sum()
     }
 
-    /// Ends the watch. The cancellation is sent together with the next request.
+    /// Ends the newest watch. The cancellation is sent together with the next request.
     pub(crate) fn cancel_watch(&mut self) {
         self.channel.cancel(self.call, &mut self.out);
         self.responses.clear();

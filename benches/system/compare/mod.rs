@@ -10,14 +10,15 @@
 //! included for puts.
 
 mod bare;
-mod driver;
+pub(crate) mod driver;
 pub(crate) mod etcd;
 pub(crate) mod etcd_client;
+pub(crate) mod etcd_load;
 mod grpc;
 mod kvstore_cluster;
 mod protobuf;
 mod redis;
-mod work;
+pub(crate) mod work;
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,0 +1,144 @@
+//! What a client notices when a server is killed or frozen under load.
+//!
+//! Each trial starts with a healthy system and a new client, so that no trial inherits a reconnection delay.
+
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use anyhow::Result;
+use rustix::process::{Signal, kill_process};
+
+use super::Plan;
+use super::client::{CALLERS, Call, Client, DEADLINE, PAUSE};
+use super::servers::{FIRST_GATEWAY, Kvstore, Servers};
+use crate::rounds::{millis, quantile};
+use crate::table::{Row, Target};
+
+/// How long the load runs before a fault, and at least how long it runs afterwards.
+const MARGINS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(50)];
+/// A frozen leader continues after this time, or earlier if all callers have recovered. Without the limit,
+/// etcd's client would keep sending every third call to it.
+const LONGEST_FREEZE: Duration = Duration::from_secs(3);
+
+/// What happens in a trial.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    LeaderKill,
+    LeaderFreeze,
+    /// One of the client's two gateways is killed.
+    GatewayKill,
+}
+
+/// The calls around one fault.
+pub(super) struct Trial {
+    pub(super) fault_time: SystemTime,
+    pub(super) calls: Vec<Call>,
+}
+
+impl Trial {
+    /// Injects `fault` under load, and repairs the system afterwards. The load runs for `before` the fault, and
+    /// for at least `after` it.
+    pub(super) fn run(
+        client: &dyn Client,
+        servers: &mut dyn Servers,
+        fault: Fault,
+        [before, after]: [Duration; 2],
+    ) -> Result<Self> {
+        let leader = servers.leader()?;
+        let victim = if fault == Fault::GatewayKill { FIRST_GATEWAY } else { leader };
+        let (process, mut fault_time) = (servers.processes()?[victim], SystemTime::now());
+        let calls = thread::scope(|scope| {
+            // Dropping the senders, once the load has ended, ends the freeze.
+            let mut freezes = Vec::new();
+            client.trace(&servers.endpoints(), &mut || {
+                thread::sleep(before);
+                fault_time = SystemTime::now();
+                if fault == Fault::LeaderFreeze {
+                    kill_process(process, Signal::STOP)?;
+                    let (freeze, ended) = mpsc::channel::<()>();
+                    freezes.push(freeze);
+                    scope.spawn(move || {
+                        let _ = ended.recv_timeout(LONGEST_FREEZE);
+                        kill_process(process, Signal::CONT).expect("a child exists until it is waited for");
+                    });
+                } else {
+                    kill_process(process, Signal::KILL)?;
+                }
+                thread::sleep(after);
+                Ok(())
+            })
+        })?;
+        if fault != Fault::LeaderFreeze {
+            servers.revive(victim)?;
+        }
+        Ok(Self { fault_time, calls })
+    }
+
+    pub(super) fn failed_calls(&self) -> usize {
+        self.calls.iter().filter(|call| call.is_failed).count()
+    }
+
+    pub(super) fn longest_ms(&self) -> f64 {
+        millis(self.calls.iter().map(|call| call.latency).max().unwrap_or_default())
+    }
+}
+
+/// Describes the load of a trial.
+pub(super) fn load_description() -> String {
+    format!(
+        "{CALLERS} callers put, pause {PAUSE:?} between calls, and wait up to {DEADLINE:?} for a response"
+    )
+}
+
+/// Repeats `fault`. etcd gets fewer trials, because each takes seconds. They are spread among kvstore's.
+pub(super) fn measure(plan: &Plan, client: &dyn Client, fault: Fault) -> Result<Vec<Row>> {
+    println!("  {}", load_description());
+    let (mut sides, counts): (Vec<Box<dyn Servers>>, [usize; 2]) = match fault {
+        Fault::LeaderKill => (plan.start_sides()?, [100, plan.options.etcd_kills.into()]),
+        Fault::LeaderFreeze => (plan.start_sides()?, [10, 1]),
+        Fault::GatewayKill => (vec![Box::new(Kvstore::start(2)?)], [10, 0]),
+    };
+    let counts = plan.size(counts, [2, 1]);
+    let mut trials = [Vec::new(), Vec::new()];
+    for round in 1..=counts[0] {
+        for ((servers, trials), count) in sides.iter_mut().zip(&mut trials).zip(counts) {
+            if trials.len() < round * count / counts[0] {
+                trials.push(Trial::run(client, servers.as_mut(), fault, MARGINS)?);
+            }
+        }
+    }
+    let mut rows = Vec::new();
+    for (servers, trials) in sides.iter().zip(&trials) {
+        rows.extend(summarise(servers.name(), trials));
+    }
+    rows.extend(judge(fault, &trials[0]));
+    Ok(rows)
+}
+
+fn summarise(name: &str, trials: &[Trial]) -> [Row; 3] {
+    let failed = trials.iter().map(Trial::failed_calls).sum::<usize>() as f64;
+    let calls = trials.iter().map(|trial| trial.calls.len()).sum::<usize>();
+    let longest: Vec<f64> = trials.iter().map(Trial::longest_ms).collect();
+    let worst = format!("ms in the median trial, {:.1} ms in the worst", quantile(&longest, 1.0));
+    [
+        Row::new(format!("{name}: trials"), trials.len() as f64, 0, &format!("with {calls} calls in total")),
+        Row::new(format!("{name}: failed calls"), failed / trials.len() as f64, 1, "per trial"),
+        Row::new(format!("{name}: longest call"), quantile(&longest, 0.5), 1, &worst),
+    ]
+}
+
+/// Compares kvstore's trials with the targets. A killed gateway has none: its calls in flight fail.
+fn judge(fault: Fault, trials: &[Trial]) -> Vec<Row> {
+    let (which, share, limit_ms) = match fault {
+        Fault::LeaderKill => ("95% of trials", 0.95, 50.0),
+        Fault::LeaderFreeze => ("all trials", 1.0, 500.0),
+        Fault::GatewayKill => return Vec::new(),
+    };
+    let longest: Vec<f64> = trials.iter().map(Trial::longest_ms).collect();
+    let longest = quantile(&longest, share);
+    vec![
+        Row::none("kvstore: failed calls, all trials", trials.iter().map(Trial::failed_calls).sum(), "calls"),
+        Row::judged(format!("kvstore: longest call, {which}"), longest, 1, "ms", Target::Under(limit_ms)),
+    ]
+}

@@ -1,0 +1,110 @@
+//! The loads, sent by etcd's Go client. `load.go` is the program, and describes its input and output.
+
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context, Result, ensure};
+use hdrhistogram::Histogram;
+
+use super::client::{CALLERS, Call, Client, DEADLINE, Meanwhile, Operation, PAUSE};
+use crate::compare::driver::{Measured, TIMEOUT};
+use crate::compare::work::{KEYS, VALUE_BYTES};
+
+/// The directory in which Debian installs Go libraries. Building from it needs no network.
+const GOPATH: &str = "/usr/share/gocode";
+
+/// Returns whether Go and the sources of etcd's client are installed.
+pub(super) fn is_installed() -> bool {
+    Path::new(GOPATH).join("src/go.etcd.io/etcd/clientv3").is_dir()
+        && Command::new("go").arg("version").output().is_ok()
+}
+
+/// The compiled load program.
+pub(super) struct GoClient {
+    program: PathBuf,
+}
+
+impl GoClient {
+    pub(super) fn build() -> Result<Self> {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/system/gateway/load.go");
+        let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("etcd-load");
+        let mut command = Command::new("go");
+        command.envs([("GO111MODULE", "off"), ("GOPATH", GOPATH), ("CGO_ENABLED", "0")]);
+        let status = command.args(["build", "-o"]).arg(&program).arg(&source).status()?;
+        ensure!(status.success(), "cannot build {}", source.display());
+        Ok(Self { program })
+    }
+
+    /// Runs the program with the options in `words` during `meanwhile`, and returns the calls that it reports.
+    fn run(&self, ports: &[u16], words: &str, meanwhile: Meanwhile<'_>) -> Result<Vec<Call>> {
+        let mut command = Command::new(&self.program);
+        command.args([format!("-keys={KEYS}"), format!("-value-bytes={VALUE_BYTES}")]);
+        command.args(words.split_whitespace()).args(ports.iter().map(|port| format!("127.0.0.1:{port}")));
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut lines = BufReader::new(process.stdout.take().expect("stdout is piped")).lines();
+        // The program prints nothing if it fails to start. Its exit status then reports that.
+        let result = lines.next().map_or(Ok(()), |_ready| meanwhile());
+        drop(process.stdin.take());
+        let calls: Result<Vec<Call>> = lines.map(|line| parse_call(&line?)).collect();
+        let status = process.wait()?;
+        ensure!(status.success(), "the Go client failed with {status}");
+        result.and(calls)
+    }
+}
+
+impl Client for GoClient {
+    fn name(&self) -> &'static str {
+        "etcd's Go client"
+    }
+
+    fn target_ratio(&self) -> f64 {
+        2.0
+    }
+
+    fn saturate(
+        &self,
+        ports: &[u16],
+        operation: Operation,
+        callers: usize,
+        time: Duration,
+    ) -> Result<Measured> {
+        let words = format!("-op={} -count={callers} -deadline={TIMEOUT:?}", operation.name());
+        let calls = self.run(ports, &words, &mut || {
+            thread::sleep(time);
+            Ok(())
+        })?;
+        let mut latencies = Histogram::new(3)?;
+        for call in &calls {
+            ensure!(!call.is_failed, "a {} failed after {:?}", operation.name(), call.latency);
+            latencies.record(u64::try_from(call.latency.as_nanos())?)?;
+        }
+        let first = calls.iter().map(|call| call.began).min();
+        let last = calls.iter().map(|call| call.began + call.latency).max();
+        let (first, last) = first.zip(last).context("the Go client made no call")?;
+        Ok(Measured { latencies, duration: last.duration_since(first)? })
+    }
+
+    fn trace(&self, ports: &[u16], meanwhile: Meanwhile<'_>) -> Result<Vec<Call>> {
+        self.run(
+            ports,
+            &format!("-op=put -count={CALLERS} -pause={PAUSE:?} -deadline={DEADLINE:?}"),
+            meanwhile,
+        )
+    }
+
+    fn watch(&self, ports: &[u16], count: usize, meanwhile: Meanwhile<'_>) -> Result<()> {
+        self.run(ports, &format!("-op=watch -count={count}"), meanwhile).map(drop)
+    }
+}
+
+fn parse_call(line: &str) -> Result<Call> {
+    let (began, latency, is_failed) = serde_json::from_str(line).with_context(|| line.to_owned())?;
+    Ok(Call {
+        began: UNIX_EPOCH + Duration::from_nanos(began),
+        latency: Duration::from_nanos(latency),
+        is_failed,
+    })
+}

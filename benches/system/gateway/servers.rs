@@ -1,0 +1,155 @@
+//! The server processes of the two systems.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Cluster, list_of_others};
+use rustix::process::Pid;
+use testkit::load::Ports;
+
+use crate::compare::etcd::Etcd;
+
+const NODES: usize = 3;
+/// The index of kvstore's first gateway in [`Servers::processes`].
+pub(super) const FIRST_GATEWAY: usize = NODES;
+/// The unit of CPU time in `/proc`, which Linux fixes at a hundredth of a second.
+const SECONDS_PER_TICK: f64 = 0.01;
+
+/// A running system with its default settings. Its processes are killed on drop.
+pub(super) trait Servers {
+    fn name(&self) -> &'static str;
+
+    /// Returns the ports that serve etcd's API.
+    fn endpoints(&self) -> Vec<u16>;
+
+    /// Returns the three nodes, followed by any gateways.
+    fn processes(&self) -> Result<Vec<Pid>>;
+
+    /// Waits until all nodes have caught up with one leader, and returns the leader's index.
+    fn leader(&mut self) -> Result<usize>;
+
+    /// Starts the process with the index `process` again after it has been killed.
+    fn revive(&mut self, process: usize) -> Result<()>;
+
+    /// Returns the user and system time that all processes have used, in seconds.
+    fn cpu_seconds(&self) -> Result<f64> {
+        let mut ticks = 0;
+        for process in self.processes()? {
+            let stat = fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()))?;
+            // `utime` and `stime` are the 12th and 13th fields after the name, which may contain spaces.
+            let (_, fields) = stat.rsplit_once(") ").context("no name in a process' stat")?;
+            ticks += fields.split(' ').skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
+        }
+        Ok(ticks as f64 * SECONDS_PER_TICK)
+    }
+
+    /// Returns the resident memory of each process, in MiB.
+    fn resident_mib(&self) -> Result<Vec<f64>> {
+        let resident = |process: Pid| {
+            let status = fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero()))?;
+            let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+            let kib: f64 =
+                line.context("no VmRSS in a process' status")?.trim_end_matches("kB").trim().parse()?;
+            Ok(kib / 1024.0)
+        };
+        self.processes()?.into_iter().map(resident).collect()
+    }
+}
+
+impl Servers for Etcd {
+    fn name(&self) -> &'static str {
+        "etcd"
+    }
+
+    fn endpoints(&self) -> Vec<u16> {
+        self.ports().to_vec()
+    }
+
+    fn processes(&self) -> Result<Vec<Pid>> {
+        Ok(self.pids())
+    }
+
+    fn leader(&mut self) -> Result<usize> {
+        self.settle()
+    }
+
+    fn revive(&mut self, process: usize) -> Result<()> {
+        self.restart(process)
+    }
+}
+
+/// Three nodes and their gateways.
+pub(super) struct Kvstore {
+    gateways: Vec<Gateway>,
+    ports: Ports,
+    cluster: Cluster,
+}
+
+impl Kvstore {
+    pub(super) fn start(gateways: usize) -> Result<Self> {
+        let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_kvstore").into(), NODES, list_of_others)?;
+        (0..NODES).try_for_each(|node| cluster.start(node))?;
+        cluster.wait_until_whole()?;
+        let ports = Ports::claim(gateways)?;
+        let gateways = (0..gateways).map(|place| Gateway::start(&cluster, ports.number(place)));
+        Ok(Self { gateways: gateways.collect::<Result<_>>()?, ports, cluster })
+    }
+}
+
+impl Servers for Kvstore {
+    fn name(&self) -> &'static str {
+        "kvstore"
+    }
+
+    fn endpoints(&self) -> Vec<u16> {
+        (0..self.gateways.len()).map(|place| self.ports.number(place)).collect()
+    }
+
+    fn processes(&self) -> Result<Vec<Pid>> {
+        let gateways = self.gateways.iter().map(|gateway| Ok(Pid::from_child(&gateway.0)));
+        (0..NODES).map(|node| self.cluster.pid(node)).chain(gateways).collect()
+    }
+
+    fn leader(&mut self) -> Result<usize> {
+        self.cluster.wait_until_whole()
+    }
+
+    fn revive(&mut self, process: usize) -> Result<()> {
+        if let Some(place) = process.checked_sub(FIRST_GATEWAY) {
+            self.gateways[place].0.wait()?;
+            self.gateways[place] = Gateway::start(&self.cluster, self.ports.number(place))?;
+            return Ok(());
+        }
+        self.cluster.wait_for_exit(process)?;
+        self.cluster.start(process)
+    }
+}
+
+/// A `kv_gateway` process, which is killed on drop.
+struct Gateway(Child);
+
+impl Gateway {
+    /// Starts a gateway on `port`, and waits until it listens.
+    fn start(cluster: &Cluster, port: u16) -> Result<Self> {
+        let program = Path::new(env!("CARGO_BIN_EXE_kvstore")).with_file_name("kv_gateway");
+        ensure!(program.is_file(), "{} is missing; run `cargo build --release` first", program.display());
+        let nodes: Vec<String> = (0..NODES).map(|node| cluster.port(node).to_string()).collect();
+        let mut command = Command::new(&program);
+        command.args(["--port", &nodes.join(","), "--listen", &format!("127.0.0.1:{port}")]);
+        let mut gateway = Self(command.env("RUST_LOG", "error").stdout(Stdio::piped()).spawn()?);
+        let mut line = String::new();
+        BufReader::new(gateway.0.stdout.as_mut().expect("stdout is piped")).read_line(&mut line)?;
+        ensure!(line.contains("listening on"), "kv_gateway did not start; it printed {line:?}");
+        Ok(gateway)
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}

@@ -1,0 +1,104 @@
+//! Throughput, latency, and the servers' CPU time per call.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use hdrhistogram::Histogram;
+
+use super::Plan;
+use super::client::{Client, Operation};
+use super::servers::Servers;
+use crate::compare::driver;
+use crate::compare::etcd_load::Unary;
+use crate::rounds::alternate;
+use crate::table::{Row, Target};
+
+/// Each operation, with its number of callers.
+const LOADS: [(Operation, usize); 7] = [
+    (Operation::Put, 1),
+    (Operation::Put, 64),
+    (Operation::Put, 256),
+    (Operation::Txn, 64),
+    (Operation::Txn, 256),
+    (Operation::Get, 64),
+    (Operation::Get, 256),
+];
+
+/// The sum of one system's rounds of one load.
+struct Total {
+    /// The latency of each call, in nanoseconds.
+    latencies: Histogram<u64>,
+    seconds: f64,
+    cpu_seconds: f64,
+}
+
+impl Total {
+    fn new() -> Result<Self> {
+        Ok(Self { latencies: Histogram::new(3)?, seconds: 0.0, cpu_seconds: 0.0 })
+    }
+
+    fn rate(&self) -> f64 {
+        self.latencies.len() as f64 / self.seconds
+    }
+
+    fn cpu_us_per_call(&self) -> f64 {
+        self.cpu_seconds * 1e6 / self.latencies.len() as f64
+    }
+
+    fn row(&self, what: String) -> Row {
+        let [p50, p99] = [0.5, 0.99].map(|share| self.latencies.value_at_quantile(share) as f64 / 1e6);
+        let rest =
+            format!("calls/s, p50 {p50:.2} ms, p99 {p99:.2} ms, CPU {:.0} us/call", self.cpu_us_per_call());
+        Row::new(what, self.rate(), 0, &rest)
+    }
+}
+
+/// Runs every load on both systems. The CPU time is that of all nodes and the gateway, without the client's.
+pub(super) fn measure(plan: &Plan, client: &dyn Client) -> Result<Vec<Row>> {
+    let sides = plan.start_sides()?;
+    for side in &sides {
+        driver::fill(&side.endpoints(), Unary::default)?;
+    }
+    let mut rows = Vec::new();
+    for (operation, callers) in LOADS {
+        let load = format!("{}, {callers} client{}", operation.name(), if callers == 1 { "" } else { "s" });
+        println!("  {load}");
+        let totals = run_rounds(plan, client, &sides, operation, callers)?;
+        rows.extend(
+            sides.iter().zip(&totals).map(|(side, total)| total.row(format!("{load}: {}", side.name()))),
+        );
+        if let [ours, etcd] = &totals[..] {
+            let target = Target::AtLeast(if callers == 1 { 1.2 } else { client.target_ratio() });
+            let (rate, cpu) = (ours.rate() / etcd.rate(), ours.cpu_us_per_call() / etcd.cpu_us_per_call());
+            rows.push(Row::judged("  rate, kvstore / etcd", rate, 2, "times", target));
+            rows.push(Row::judged("  CPU per call, kvstore / etcd", cpu, 2, "times", Target::AtMost(0.5)));
+        }
+    }
+    Ok(rows)
+}
+
+fn run_rounds(
+    plan: &Plan,
+    client: &dyn Client,
+    sides: &[Box<dyn Servers>],
+    operation: Operation,
+    callers: usize,
+) -> Result<Vec<Total>> {
+    let (rounds, time) = plan.size((plan.options.rounds.into(), 1_250), (1, 100));
+    let mut totals = sides.iter().map(|_| Total::new()).collect::<Result<Vec<_>>>()?;
+    let mut run_round = |side: usize| {
+        let (servers, total) = (&sides[side], &mut totals[side]);
+        let cpu_before = servers.cpu_seconds()?;
+        let round = client.saturate(&servers.endpoints(), operation, callers, Duration::from_millis(time))?;
+        total.cpu_seconds += servers.cpu_seconds()? - cpu_before;
+        total.seconds += round.duration.as_secs_f64();
+        total.latencies.add(&round.latencies)?;
+        Ok(round.latencies.len() as f64 / round.duration.as_secs_f64())
+    };
+    if let [ours, etcd] = sides {
+        alternate(rounds, [ours.name(), etcd.name()], "calls/s", run_round)?;
+    } else {
+        (0..rounds).try_for_each(|_| run_round(0).map(drop))?;
+    }
+    Ok(totals)
+}

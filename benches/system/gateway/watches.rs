@@ -1,0 +1,28 @@
+//! The memory that idle watches take. The Go client puts all of them on one stream, and the light client opens
+//! one stream for each.
+
+use anyhow::Result;
+
+use super::Plan;
+use super::client::Client;
+use super::servers::FIRST_GATEWAY;
+use crate::table::{Row, Target};
+
+/// Measures the resident memory of new servers, before and while they hold the watches.
+pub(super) fn measure(plan: &Plan, client: &dyn Client) -> Result<Vec<Row>> {
+    let (count, mut rows) = (plan.size(10_000, 200), Vec::new());
+    for servers in plan.start_sides()? {
+        let (without, mut with) = (servers.resident_mib()?, Vec::new());
+        client.watch(&servers.endpoints(), count, &mut || {
+            with = servers.resident_mib()?;
+            Ok(())
+        })?;
+        let what = format!("{}, {count} watches", servers.name());
+        if let Some(&gateway) = with.get(FIRST_GATEWAY) {
+            rows.push(Row::judged(format!("{what}: the gateway"), gateway, 1, "MiB", Target::Under(50.0)));
+        }
+        let unit = format!("MiB, from {:.1} MiB without watches", without.iter().sum::<f64>());
+        rows.push(Row::new(format!("{what}: all processes"), with.iter().sum(), 1, &unit));
+    }
+    Ok(rows)
+}
