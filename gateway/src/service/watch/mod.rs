@@ -63,6 +63,8 @@ struct Shared {
     key_bytes: usize,
     /// The size of the responses in all outboxes.
     queued_bytes: usize,
+    /// Whether a watch of the driver has been opened since the driver's last turn, so that its request is unsent.
+    has_opened: bool,
 }
 
 /// What a stream needs besides its own state.
@@ -111,6 +113,7 @@ impl Watches {
 
     /// Sends what the driver's last turn has received, and does the periodic work. Returns when the next turn is due.
     pub(super) fn turn(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) -> Instant {
+        self.shared.has_opened = false;
         while let Some(source) = cluster.driver.next_updated_watch() {
             let (call, id) = self.shared.owners[&source];
             self.serve(call, cluster, out, |stream, context| stream.on_updated(id, context));
@@ -131,7 +134,9 @@ impl Watches {
             let context = &mut Context { cluster, out, shared: &mut self.shared };
             self.streams.values_mut().for_each(|stream| stream.notify_idle_watches(context));
         }
-        if self.requiring_leader.is_empty() && self.shared.awaiting_progress.is_empty() {
+        if self.shared.has_opened {
+            now
+        } else if self.requiring_leader.is_empty() && self.shared.awaiting_progress.is_empty() {
             self.next_notify
         } else {
             self.next_notify.min(self.next_check)

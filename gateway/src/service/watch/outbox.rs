@@ -116,6 +116,7 @@ fn bytes_of(response: &WatchResponse) -> usize {
 
 /// Copies the keys and values. As slices they would keep the driver's read buffers, which no limit accounts for.
 fn detach(response: &mut WatchResponse) {
+    response.events.shrink_to_fit();
     for pair in response.events.iter_mut().flat_map(|event| [&mut event.kv, &mut event.prev_kv]).flatten() {
         pair.key = Bytes::copy_from_slice(&pair.key);
         pair.value = Bytes::copy_from_slice(&pair.value);

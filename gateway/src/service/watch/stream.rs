@@ -280,7 +280,7 @@ impl Stream {
             cancel_reason,
             ..Default::default()
         };
-        self.outbox.push(self.outbox.highest_revision(), response, context);
+        self.outbox.push(context.cluster.revision(), response, context);
         self.end_if_json();
     }
 
@@ -289,7 +289,7 @@ impl Stream {
         self.postpone_progress(context);
         let response = match (error, convert::status(error)) {
             (Error::Store(StoreError::Compacted { oldest }), _) => {
-                WatchResponse { compact_revision: oldest.0.cast_signed(), ..WatchResponse::default() }
+                WatchResponse { compact_revision: convert::signed(oldest.0), ..WatchResponse::default() }
             }
             // Clients resume their watches if the stream ends with this code, but not after a `canceled` response.
             (_, status) if status.code == Code::UNAVAILABLE => {
@@ -305,7 +305,7 @@ impl Stream {
     /// Removes a watch if it exists, and sends a `canceled` response with the reason in `response`.
     fn cancel(&mut self, id: i64, response: WatchResponse, context: &mut Context) {
         let Some(watch) = self.watches.remove(&id) else { return };
-        let revision = watch.position(context).max(self.outbox.highest_revision());
+        let revision = watch.position(context).max(context.cluster.revision());
         self.outbox.push(revision, WatchResponse { watch_id: id, canceled: true, ..response }, context);
         release(&watch.selection, watch.source, context);
         self.reopening.remove(&id);
@@ -337,6 +337,7 @@ impl Stream {
     ) -> WatchId {
         let source = context.cluster.driver.watch(keys, options, None).expect("`Selection` limits the keys");
         context.shared.owners.insert(source, (self.call, id));
+        context.shared.has_opened = true;
         source
     }
 }
