@@ -11,5 +11,7 @@
 
 pub mod api;
 pub mod call;
+pub mod config;
 pub mod grpc_client;
+pub mod server;
 pub mod service;

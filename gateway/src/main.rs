@@ -1,3 +1,63 @@
-//! The `kv_gateway` binary.
+//! `kv_gateway`: serves etcd's v3 API from a kvstore cluster.
 
-fn main() {}
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
+use std::fmt::Display;
+use std::io::Write;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::Parser;
+use clap::error::ErrorKind;
+use kv_gateway::config::{Config, Flags};
+use kv_gateway::server::Server;
+use kvstore::terminal::{
+    ignore_broken_pipe, ignore_file_size_signal, one_line, print_error, print_help, stdout,
+};
+
+/// The exit status for a usage error.
+const WRONG_USAGE: u8 = 2;
+
+/// Serves etcd's v3 API, as gRPC and JSON, from a kvstore cluster.
+#[derive(Debug, Parser)]
+#[command(name = "kv_gateway", version, args_conflicts_with_subcommands = true)]
+struct Cli {
+    #[command(flatten)]
+    serve: Flags,
+}
+
+fn main() -> ExitCode {
+    ignore_file_size_signal();
+    let result = match Cli::try_parse() {
+        Ok(Cli { serve: flags }) => match flags.into_config() {
+            Ok(config) => serve(config),
+            Err(error) => return wrong_usage(format_args!("{error:#}")),
+        },
+        Err(error) if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
+            print_help(&error).context("cannot write to standard output")
+        }
+        Err(error) => return wrong_usage(one_line(&error)),
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            print_error(format_args!("kv_gateway: {error:#}"));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn serve(config: Config) -> anyhow::Result<()> {
+    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("info")).init();
+    let server = Server::start(config)?;
+    let line = format!("kv_gateway: listening on {}\n", server.address());
+    let printed = stdout().write_all(line.as_bytes()).and_then(|()| stdout().flush());
+    ignore_broken_pipe(printed).context("cannot write to standard output")?;
+    server.run().context("the event loop failed")
+}
+
+fn wrong_usage(message: impl Display) -> ExitCode {
+    print_error(format_args!("kv_gateway: {message}; see kv_gateway --help"));
+    ExitCode::from(WRONG_USAGE)
+}

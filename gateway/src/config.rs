@@ -1,0 +1,156 @@
+//! The gateway's command-line options, and the configuration that they describe.
+
+use std::env;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use http::Uri;
+use kvstore::net;
+use kvstore::tls::Credential;
+use kvstore::wire::address;
+
+use crate::service::ServiceConfig;
+
+/// The environment variable that lists the nodes if no option does. `kv_client` reads it too.
+const ENDPOINTS_VARIABLE: &str = "KVSTORE_ENDPOINTS";
+/// The environment variable that names the credential if `--tls` does not. `kv_client` reads it too.
+const TLS_VARIABLE: &str = "KVSTORE_TLS";
+const LOCAL_HOST: &str = "127.0.0.1";
+
+/// The options of a gateway that serves.
+#[derive(Debug, Args)]
+pub struct Flags {
+    /// Ports of nodes on --host. One live node is enough; list more to tolerate failures
+    #[arg(long, value_name = "P[,P...]")]
+    port: Vec<String>,
+    /// The host that --port refers to [default: 127.0.0.1]
+    #[arg(long)]
+    host: Option<String>,
+    /// Node addresses, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
+    #[arg(long, value_name = "HOST:PORT[,...]")]
+    endpoints: Vec<String>,
+    /// The gateway's key and certificate, for a cluster that uses TLS [default: $KVSTORE_TLS]
+    #[arg(long, value_name = "FILE|DIR")]
+    tls: Option<PathBuf>,
+    /// The address on which to serve etcd's clients
+    #[arg(long, value_name = "[HOST:]PORT", default_value = "127.0.0.1:2379")]
+    listen: String,
+    /// The URLs of all gateways, which some clients use instead of their configured endpoints [default: the
+    /// URL of --listen]
+    #[arg(long, value_name = "URL[,...]")]
+    advertise: Vec<String>,
+    /// Serve plain text on an address other than loopback. Anyone who can connect can then read and write keys
+    #[arg(long)]
+    insecure: bool,
+}
+
+/// Everything that a gateway needs to start.
+pub struct Config {
+    /// The address to listen on.
+    pub listen: SocketAddr,
+    /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
+    pub hosts: Option<Vec<String>>,
+    /// How to reach the cluster.
+    pub service: ServiceConfig,
+}
+
+impl Flags {
+    /// Checks the options, completes them from the environment, and reads the credential.
+    ///
+    /// # Errors
+    /// Returns a one-line description of the first option that is wrong.
+    pub fn into_config(self) -> anyhow::Result<Config> {
+        let endpoints = self.find_nodes()?;
+        let listen = self.listen_address()?;
+        let is_loopback = listen.ip().to_canonical().is_loopback();
+        ensure!(
+            is_loopback || self.insecure,
+            "--listen {listen} is not a loopback address, so anyone who can connect could read and write keys: \
+             add --insecure to allow that"
+        );
+        let advertise = self.advertised_urls(listen)?;
+        let hosts = advertise.iter().map(|url| host_of(url)).collect::<anyhow::Result<_>>()?;
+        let service = ServiceConfig { endpoints, tls: self.credential()?, advertise };
+        Ok(Config { listen, hosts: is_loopback.then_some(hosts), service })
+    }
+
+    /// Returns the nodes' addresses, by the same rules as `kv_client`.
+    fn find_nodes(&self) -> anyhow::Result<Vec<String>> {
+        let host = self.host.as_deref().unwrap_or(LOCAL_HOST);
+        ensure!(
+            address::join(host, 1).is_some(),
+            "--host {host:?} is not a valid host: give a name or an IP address, and use --port for the port"
+        );
+        let from_environment = env::var_os(ENDPOINTS_VARIABLE).unwrap_or_default();
+        let from_environment = [from_environment.to_string_lossy().into_owned()];
+        let sources = match self.port.is_empty() && self.endpoints.is_empty() && self.host.is_none() {
+            true => vec![(ENDPOINTS_VARIABLE, &from_environment[..])],
+            false => vec![("--port", &self.port[..]), ("--endpoints", &self.endpoints[..])],
+        };
+        let (mut nodes, mut uses_host) = (Vec::new(), false);
+        for (source, lists) in sources {
+            for part in lists.iter().flat_map(|list| address::split_list(list)) {
+                let node = address::parse(part, host);
+                let node =
+                    node.with_context(|| format!("{source}: {part:?} is neither PORT nor HOST:PORT"))?;
+                uses_host |= !part.contains(':');
+                if !nodes.contains(&node) {
+                    nodes.push(node);
+                }
+            }
+        }
+        ensure!(uses_host || self.host.is_none(), "--host {host} has no port: add --port");
+        ensure!(!nodes.is_empty(), "no node given: use --port, or set {ENDPOINTS_VARIABLE}");
+        Ok(nodes)
+    }
+
+    fn credential(&self) -> anyhow::Result<Option<Credential>> {
+        let (source, path) = match (&self.tls, env::var_os(TLS_VARIABLE)) {
+            (Some(path), _) => ("--tls", path.clone()),
+            (None, Some(path)) if !path.is_empty() => (TLS_VARIABLE, path.into()),
+            (None, _) => return Ok(None),
+        };
+        match Credential::read(&path) {
+            Ok(credential) => Ok(Some(credential)),
+            Err(error) => bail!("{source} {}: {error}", path.display()),
+        }
+    }
+
+    fn listen_address(&self) -> anyhow::Result<SocketAddr> {
+        let text = &self.listen;
+        let name = address::parse(text, LOCAL_HOST);
+        let name = name.with_context(|| format!("--listen: {text:?} is neither PORT nor HOST:PORT"))?;
+        let addresses = net::resolve(&name).with_context(|| format!("--listen: cannot resolve {name}"))?;
+        // `localhost` has both kinds of address, and clients try IPv4 first or only.
+        addresses
+            .into_iter()
+            .min_by_key(SocketAddr::is_ipv6)
+            .with_context(|| format!("{name} has no address"))
+    }
+
+    fn advertised_urls(&self, listen: SocketAddr) -> anyhow::Result<Vec<String>> {
+        let urls = self.advertise.iter().flat_map(|list| address::split_list(list));
+        let urls: Vec<String> = urls.map(|url| url.trim_end_matches('/').to_owned()).collect();
+        if !urls.is_empty() {
+            return Ok(urls);
+        }
+        ensure!(
+            !listen.ip().is_unspecified(),
+            "clients cannot connect to the wildcard address {listen}: list the gateways' URLs with --advertise"
+        );
+        Ok(vec![format!("http://{listen}")])
+    }
+}
+
+/// Checks an advertised URL, and returns its host.
+fn host_of(url: &str) -> anyhow::Result<String> {
+    let is_valid = |uri: &Uri| {
+        matches!(uri.scheme_str(), Some("http" | "https"))
+            && uri.port_u16().is_some()
+            && uri.path_and_query().is_none_or(|path| path == "/")
+    };
+    let host = url.parse().ok().filter(is_valid).and_then(|uri| uri.host().map(str::to_owned));
+    host.with_context(|| format!("--advertise: {url:?} is neither http://HOST:PORT nor https://HOST:PORT"))
+}

@@ -1,0 +1,167 @@
+//! One caller's connection: moves bytes between its socket and its protocol.
+
+use std::io;
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::AsFd;
+use std::rc::Rc;
+
+use kvstore::net::{Readiness, Stream, TcpSocket};
+use kvstore::time::{Duration, Instant};
+
+use super::limits::{FIRST_BYTES_TIMEOUT, REQUEST_TIMEOUT};
+use super::protocol::{self, Protocol, Shared};
+
+/// The bytes after which a connection stops writing until the next turn.
+const WRITE_BYTES_PER_TURN: usize = 512 << 10;
+/// The time without input after which a connection that has sent everything is closed.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+enum Phase {
+    /// Too few bytes have arrived to tell the protocol.
+    Detecting {
+        until: Instant,
+    },
+    Open(Box<dyn Protocol>),
+    /// The protocol has ended. The rest of the output is sent, and input is discarded until the caller closes.
+    /// Closing with unread input would reset the connection, and the caller could lose the last response.
+    Closing {
+        until: Instant,
+        /// The time of the last input after the output ended, or `None` while there is output.
+        quiet_since: Option<Instant>,
+    },
+}
+
+/// A connection from a caller. Every error means that it must be dropped.
+pub(super) struct Connection {
+    stream: Stream<TcpSocket>,
+    phase: Phase,
+    /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
+    has_more_output: bool,
+}
+
+impl Connection {
+    pub(super) fn new(now: Instant, socket: TcpSocket) -> Self {
+        let phase = Phase::Detecting { until: now + FIRST_BYTES_TIMEOUT };
+        Self { stream: Stream::connected(socket), phase, has_more_output: false }
+    }
+
+    pub(super) fn on_event(&mut self, readiness: Readiness) {
+        self.stream.on_event(readiness);
+    }
+
+    pub(super) fn protocol(&mut self) -> Option<&mut (dyn Protocol + 'static)> {
+        match &mut self.phase {
+            Phase::Open(protocol) => Some(&mut **protocol),
+            _ => None,
+        }
+    }
+
+    /// Reads from the socket at most once, so that no caller can occupy a turn.
+    pub(super) fn read(&mut self, now: Instant, buffer: &mut [u8], shared: &Rc<Shared>) -> io::Result<()> {
+        if !self.wants_input() && (self.stream.is_read_closed() || self.stream.is_write_closed()) {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if !self.wants_input() || !self.stream.is_readable() || self.stream.read(buffer)? == 0 {
+            return Ok(());
+        }
+        if let Phase::Detecting { .. } = self.phase {
+            // The listener is plain text, so callers have no identity.
+            let Some(protocol) = protocol::detect(&self.stream.input, shared, None) else { return Ok(()) };
+            self.phase = Phase::Open(protocol);
+        }
+        let bytes = std::mem::take(&mut self.stream.input);
+        match &mut self.phase {
+            Phase::Open(protocol) => protocol.receive(now, bytes),
+            Phase::Closing { quiet_since: Some(since), .. } => *since = now,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn wants_input(&self) -> bool {
+        !matches!(&self.phase, Phase::Open(protocol) if !protocol.wants_input())
+    }
+
+    /// Writes output until the socket blocks or the turn's share is used. If the protocol has ended, adds the
+    /// numbers of the calls that this cancels to `cancelled`.
+    pub(super) fn write(&mut self, now: Instant, cancelled: &mut Vec<u64>) -> io::Result<()> {
+        self.stream.flush()?;
+        self.has_more_output = false;
+        let mut written = 0;
+        while let Phase::Open(protocol) = &mut self.phase
+            && (self.stream.unsent() == 0 || protocol.is_closed())
+        {
+            if written >= WRITE_BYTES_PER_TURN {
+                self.has_more_output = true;
+                break;
+            }
+            let output = protocol.take_output(now);
+            if output.is_empty() {
+                if protocol.is_closed() {
+                    cancelled.extend(self.abort(now));
+                }
+                break;
+            }
+            written += output.len();
+            self.stream.output().put(&output);
+            self.stream.flush()?;
+        }
+        if let Phase::Closing { quiet_since: quiet_since @ None, .. } = &mut self.phase
+            && !self.stream.has_output()
+        {
+            *quiet_since = Some(now);
+            TcpStream::from(self.stream.socket().as_fd().try_clone_to_owned()?).shutdown(Shutdown::Write)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the protocol, and returns the numbers of the calls that this cancels.
+    pub(super) fn abort(&mut self, now: Instant) -> Vec<u64> {
+        let closing = Phase::Closing { until: now + REQUEST_TIMEOUT, quiet_since: None };
+        match std::mem::replace(&mut self.phase, closing) {
+            Phase::Open(protocol) => protocol.abort(),
+            _ => Vec::new(),
+        }
+    }
+
+    pub(super) fn shut_down(&mut self, now: Instant) {
+        match &mut self.phase {
+            Phase::Detecting { until } => *until = (*until).min(now + LINGER_TIMEOUT),
+            Phase::Open(protocol) => protocol.shut_down(now),
+            Phase::Closing { .. } => {}
+        }
+    }
+
+    /// Returns the time at which `on_deadline` is due.
+    pub(super) fn deadline(&self) -> Instant {
+        match &self.phase {
+            Phase::Open(protocol) => protocol.deadline(),
+            Phase::Detecting { until } | Phase::Closing { until, quiet_since: None } => *until,
+            Phase::Closing { until, quiet_since: Some(since) } => (*until).min(*since + LINGER_TIMEOUT),
+        }
+    }
+
+    pub(super) fn on_deadline(&mut self, now: Instant) -> io::Result<()> {
+        if now >= self.deadline() {
+            self.protocol().ok_or(io::ErrorKind::TimedOut)?.on_deadline(now);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the connection needs another turn even if no event arrives.
+    pub(super) fn has_work(&self) -> bool {
+        self.has_more_output
+            || self.stream.is_readable() && self.wants_input()
+            || matches!(&self.phase, Phase::Open(protocol) if protocol.has_work())
+    }
+
+    /// Returns whether closing the connection would interrupt no call.
+    pub(super) fn is_idle(&self) -> bool {
+        self.stream.unsent() == 0 && !matches!(&self.phase, Phase::Open(protocol) if !protocol.is_idle())
+    }
+
+    pub(super) fn held_bytes(&self) -> usize {
+        let protocol = if let Phase::Open(protocol) = &self.phase { protocol.held_bytes() } else { 0 };
+        protocol + self.stream.arriving() + self.stream.unsent()
+    }
+}

@@ -1,0 +1,302 @@
+//! The table of connections: which ones need a turn, their timers, and the limits that they share.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::rc::Rc;
+
+use kvstore::net::{Readiness, TcpSocket};
+use kvstore::time::Instant;
+use kvstore::timer_wheel::{TimerKey, TimerWheel};
+
+use super::connection::Connection;
+use super::limits::{MEMORY_BUDGET, MEMORY_LIMIT, OVER_BUDGET_GRACE};
+use super::metrics::ConnectionMetrics;
+use super::protocol::{Protocol, Shared};
+use crate::api::{Method, Response, Status};
+use crate::call::{CallKey, Input, Output};
+
+/// The most bytes that one connection reads in a turn.
+const READ_BYTES: usize = 64 << 10;
+
+struct Entry {
+    connection: Connection,
+    /// Whether the connection is in `scheduled`.
+    is_scheduled: bool,
+    /// The connection's share of the table's `held_bytes`.
+    held_bytes: usize,
+    /// The time under which the connection is in `idle`.
+    idle_since: Option<Instant>,
+    /// A timer that fires at or before the connection's deadline.
+    timer: Option<(Instant, TimerKey)>,
+}
+
+/// All connections, by an id that is never reused. The id is also the connection's poll token.
+///
+/// Invariants: `held_bytes` is the sum of the entries' shares. A connection with anything to do is in `scheduled`,
+/// so a turn costs nothing for the others.
+pub(super) struct Connections {
+    shared: Rc<Shared>,
+    entries: BTreeMap<u64, Box<Entry>>,
+    max_connections: usize,
+    /// The connections that read and write in the next step. It may name closed ones.
+    scheduled: Vec<u64>,
+    /// The connections without calls, longest idle first.
+    idle: BTreeSet<(Instant, u64)>,
+    timers: TimerWheel<u64>,
+    held_bytes: usize,
+    over_budget_since: Option<Instant>,
+    /// The watch streams that wait for `held_bytes` to fall below the budget.
+    starved: BTreeSet<CallKey>,
+    /// The calls of closed connections, which the service has not been told of yet.
+    cancelled: VecDeque<CallKey>,
+    evicted: u64,
+    read_buffer: Vec<u8>,
+}
+
+impl Connections {
+    pub(super) fn new(now: Instant, shared: Rc<Shared>, max_connections: usize) -> Self {
+        Self {
+            shared,
+            entries: BTreeMap::new(),
+            max_connections,
+            scheduled: Vec::new(),
+            idle: BTreeSet::new(),
+            timers: TimerWheel::new(now),
+            held_bytes: 0,
+            over_budget_since: None,
+            starved: BTreeSet::new(),
+            cancelled: VecDeque::new(),
+            evicted: 0,
+            read_buffer: vec![0; READ_BYTES],
+        }
+    }
+
+    /// Adds a connection. At the limit, closes the one that has been idle longest, or else the new one.
+    pub(super) fn add(&mut self, now: Instant, id: u64, socket: TcpSocket) {
+        if self.entries.len() >= self.max_connections {
+            self.evicted += 1;
+            let Some(&(_, oldest)) = self.idle.first() else { return };
+            self.close(now, oldest);
+        }
+        let connection = Connection::new(now, socket);
+        let entry = Entry { connection, is_scheduled: false, held_bytes: 0, idle_since: None, timer: None };
+        self.entries.insert(id, Box::new(entry));
+        self.schedule(id);
+    }
+
+    pub(super) fn on_event(&mut self, id: u64, readiness: Readiness) {
+        if let Some(entry) = self.schedule(id) {
+            entry.connection.on_event(readiness);
+        }
+    }
+
+    fn schedule(&mut self, id: u64) -> Option<&mut Entry> {
+        let entry = self.entries.get_mut(&id)?;
+        if !std::mem::replace(&mut entry.is_scheduled, true) {
+            self.scheduled.push(id);
+        }
+        Some(entry)
+    }
+
+    /// Handles the timers that are due, and returns the connections that may have input.
+    pub(super) fn begin_turn(&mut self, now: Instant) -> Vec<u64> {
+        let mut fired = Vec::new();
+        self.timers.advance(now, &mut fired);
+        for (_, id) in fired {
+            let Some(entry) = self.schedule(id) else { continue };
+            entry.timer = None;
+            let result = entry.connection.on_deadline(now);
+            self.close_after_error(now, id, result);
+        }
+        self.scheduled.clone()
+    }
+
+    pub(super) fn read(&mut self, now: Instant, id: u64) {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            let result = entry.connection.read(now, &mut self.read_buffer, &self.shared);
+            self.close_after_error(now, id, result);
+        }
+    }
+
+    /// Runs `action` on a connection's protocol, and schedules the write that must follow.
+    pub(super) fn with_protocol<T>(
+        &mut self,
+        id: u64,
+        action: impl FnOnce(&mut dyn Protocol) -> T,
+    ) -> Option<T> {
+        let entry = self.schedule(id)?;
+        let result = action(entry.connection.protocol()?);
+        let after = entry.connection.held_bytes();
+        let before = std::mem::replace(&mut entry.held_bytes, after);
+        self.held_bytes = self.held_bytes - before + after;
+        Some(result)
+    }
+
+    /// Returns the next input that comes from the table, rather than from a protocol.
+    pub(super) fn next_input(&mut self) -> Option<(CallKey, Input)> {
+        if let Some(call) = self.cancelled.pop_front() {
+            return Some((call, Input::Cancelled));
+        }
+        while self.held_bytes < MEMORY_BUDGET {
+            let call = self.starved.pop_first()?;
+            if self.method(call).is_some() {
+                return Some((call, Input::Writable));
+            }
+        }
+        None
+    }
+
+    fn method(&mut self, call: CallKey) -> Option<Method> {
+        self.entries.get_mut(&call.connection)?.connection.protocol()?.method(call.number)
+    }
+
+    /// Writes the output of the whole turn, and then enforces the memory budget.
+    pub(super) fn end_turn(&mut self, now: Instant) {
+        for id in std::mem::take(&mut self.scheduled) {
+            let Some(entry) = self.entries.get_mut(&id) else { continue };
+            entry.is_scheduled = false;
+            let mut cancelled = Vec::new();
+            let result = entry.connection.write(now, &mut cancelled);
+            self.cancel(id, cancelled);
+            self.close_after_error(now, id, result);
+            self.update(now, id);
+        }
+        if self.held_bytes < MEMORY_BUDGET {
+            self.over_budget_since = None;
+            return;
+        }
+        let since = *self.over_budget_since.get_or_insert(now);
+        if now >= since + OVER_BUDGET_GRACE || self.held_bytes >= MEMORY_LIMIT {
+            self.evict_largest(now);
+        }
+    }
+
+    /// Brings the table's records of a connection up to date.
+    fn update(&mut self, now: Instant, id: u64) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let held_bytes = entry.connection.held_bytes();
+        self.held_bytes = self.held_bytes - std::mem::replace(&mut entry.held_bytes, held_bytes) + held_bytes;
+
+        if let Some(since) = entry.idle_since.take() {
+            self.idle.remove(&(since, id));
+        }
+        if entry.connection.is_idle() {
+            entry.idle_since = Some(now);
+            self.idle.insert((now, id));
+        }
+
+        let deadline = entry.connection.deadline();
+        if deadline < entry.timer.map_or(Instant::MAX, |(at, _)| at)
+            && let Some((_, replaced)) = entry.timer.replace((deadline, self.timers.insert(deadline, id)))
+        {
+            self.timers.cancel(replaced);
+        }
+        if entry.connection.has_work() {
+            self.schedule(id);
+        }
+    }
+
+    /// Closes the connections that hold the most, until a quarter of the budget is free. Freeing less would let
+    /// their callers fill it again immediately.
+    fn evict_largest(&mut self, now: Instant) {
+        let mut holders: Vec<_> = self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
+        holders.sort_unstable();
+        let (before, evicted) = (self.held_bytes, self.evicted);
+        while self.held_bytes > MEMORY_BUDGET / 4 * 3
+            && let Some((_, id)) = holders.pop()
+        {
+            self.close(now, id);
+            self.evicted += 1;
+        }
+        self.over_budget_since = None;
+        let (count, mebibytes) = (self.evicted - evicted, (before - self.held_bytes) >> 20);
+        log::warn!("closed {count} connections that held {mebibytes} MiB of requests and unread responses");
+    }
+
+    fn close_after_error(&mut self, now: Instant, id: u64, result: io::Result<()>) {
+        if let Err(error) = result {
+            log::debug!("closing connection {id}: {error}");
+            self.close(now, id);
+        }
+    }
+
+    fn close(&mut self, now: Instant, id: u64) {
+        let Some(mut entry) = self.entries.remove(&id) else { return };
+        self.cancel(id, entry.connection.abort(now));
+        self.held_bytes -= entry.held_bytes;
+        if let Some(since) = entry.idle_since {
+            self.idle.remove(&(since, id));
+        }
+        if let Some((_, timer)) = entry.timer {
+            self.timers.cancel(timer);
+        }
+    }
+
+    fn cancel(&mut self, connection: u64, numbers: Vec<u64>) {
+        self.cancelled.extend(numbers.into_iter().map(|number| CallKey { connection, number }));
+    }
+
+    /// Asks every caller to leave once its calls have ended.
+    pub(super) fn shut_down(&mut self, now: Instant) {
+        for id in self.entries.keys().copied().collect::<Vec<_>>() {
+            if let Some(entry) = self.schedule(id) {
+                entry.connection.shut_down(now);
+            }
+        }
+    }
+
+    /// Returns the time at which the next turn is due if no event arrives.
+    pub(super) fn next_turn(&self) -> Instant {
+        let may_feed = !self.starved.is_empty() && self.held_bytes < MEMORY_BUDGET;
+        if may_feed || !self.scheduled.is_empty() || !self.cancelled.is_empty() {
+            return Instant::ZERO;
+        }
+        let eviction = self.over_budget_since.map_or(Instant::MAX, |since| since + OVER_BUDGET_GRACE);
+        self.timers.next_wake().unwrap_or(Instant::MAX).min(eviction)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn metrics(&self) -> ConnectionMetrics {
+        ConnectionMetrics { open: self.entries.len(), held_bytes: self.held_bytes, evicted: self.evicted }
+    }
+}
+
+/// The connections as the service sees them during the turn at `now`.
+pub(super) struct TurnOutput<'a> {
+    pub(super) connections: &'a mut Connections,
+    pub(super) now: Instant,
+}
+
+impl Output for TurnOutput<'_> {
+    fn send(&mut self, call: CallKey, response: Response) {
+        self.connections.with_protocol(call.connection, |protocol| protocol.send(call.number, &response));
+        // One turn can produce any number of responses, so the limit cannot wait for its end.
+        if self.connections.held_bytes >= MEMORY_LIMIT {
+            self.connections.evict_largest(self.now);
+        }
+    }
+
+    fn finish(&mut self, call: CallKey, result: Result<(), Status>) {
+        self.connections.with_protocol(call.connection, |protocol| protocol.finish(call.number, result));
+    }
+
+    fn has_capacity(&mut self, call: CallKey) -> bool {
+        let connections = &mut *self.connections;
+        if connections.held_bytes >= MEMORY_BUDGET && connections.method(call) == Some(Method::Watch) {
+            connections.starved.insert(call);
+            return false;
+        }
+        // This does not schedule the connection, because it creates no output.
+        let protocol =
+            connections.entries.get_mut(&call.connection).and_then(|entry| entry.connection.protocol());
+        protocol.is_some_and(|protocol| protocol.has_capacity(call.number))
+    }
+
+    fn pause_requests(&mut self, call: CallKey, is_paused: bool) {
+        self.connections
+            .with_protocol(call.connection, |protocol| protocol.pause_requests(call.number, is_paused));
+    }
+}

@@ -1,0 +1,215 @@
+//! gRPC over HTTP/2.
+//!
+//! The `h2` crate implements HTTP/2. It is written for an async runtime, but its futures are plain state
+//! machines, so this module polls them by hand over two buffers in memory.
+
+mod call;
+mod calls;
+mod pipe;
+mod wire;
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::BytesMut;
+use h2::server::{Builder, Connection, Handshake, SendResponse};
+use h2::{Reason, RecvStream};
+use http::StatusCode;
+use kvstore::time::{Duration, Instant};
+use kvstore::types::identity::Identity;
+
+use self::calls::Calls;
+use self::pipe::{Buffers, CountedBuffer, Pipe};
+use super::limits::{MAX_HEAD_BYTES, MAX_STREAMS};
+use super::pages::Reply;
+use super::protocol::{Event, Protocol, Shared};
+use crate::api::{Method, Response, Status};
+
+/// The bytes that a caller may send on one stream before the gateway asks for more.
+const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+/// The same for a connection. If it were smaller, the streams that wait could use it up, and block the streams
+/// that they wait for. `h2` also derives its allowance for small frames from it.
+const CONNECTION_WINDOW_BYTES: u32 = MAX_STREAMS * STREAM_WINDOW_BYTES;
+/// The time that an idle caller gets to acknowledge a GOAWAY frame. Calls that it sent earlier are still served.
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
+
+enum State {
+    Handshake(Box<Handshake<Pipe, CountedBuffer>>),
+    Open(Box<Connection<Pipe, CountedBuffer>>),
+    Closed,
+}
+
+/// The server side of one HTTP/2 connection.
+pub(super) struct GrpcProtocol {
+    shared: Rc<Shared>,
+    identity: Option<Arc<Identity>>,
+    buffers: Rc<RefCell<Buffers>>,
+    calls: Calls,
+    state: State,
+    /// During a shutdown, the next time at which to close the connection if it is idle.
+    close_at: Instant,
+}
+
+impl GrpcProtocol {
+    pub(super) fn new(shared: Rc<Shared>, identity: Option<Arc<Identity>>) -> Self {
+        let buffers = Rc::default();
+        let handshake = Builder::new()
+            .max_concurrent_streams(MAX_STREAMS)
+            .max_header_list_size(MAX_HEAD_BYTES as u32)
+            .initial_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            // The default of 20 closes the connection of a client that cancels many calls at once.
+            .max_pending_accept_reset_streams(MAX_STREAMS as usize)
+            .handshake(Pipe(Rc::clone(&buffers)));
+        let (calls, state) = (Calls::new(Rc::clone(&shared)), State::Handshake(Box::new(handshake)));
+        Self { shared, identity, buffers, calls, state, close_at: Instant::MAX }
+    }
+
+    /// Lets `h2` read and write as much as it can, and accepts the new calls.
+    fn drive(&mut self, now: Instant) {
+        let context = &mut Context::from_waker(Waker::noop());
+        loop {
+            match &mut self.state {
+                State::Handshake(handshake) => match Pin::new(&mut **handshake).poll(context) {
+                    Poll::Ready(Ok(connection)) => self.state = State::Open(Box::new(connection)),
+                    Poll::Ready(Err(_)) => self.state = State::Closed,
+                    Poll::Pending => return,
+                },
+                State::Open(connection) => match connection.poll_accept(context) {
+                    Poll::Ready(Some(Ok((request, responder)))) => self.accept(now, request, responder),
+                    Poll::Ready(Some(Err(error))) => {
+                        log::debug!("closing an HTTP/2 connection: {error}");
+                        self.state = State::Closed;
+                    }
+                    Poll::Ready(None) => self.state = State::Closed,
+                    Poll::Pending => return,
+                },
+                State::Closed => return,
+            }
+        }
+    }
+
+    fn accept(
+        &mut self,
+        now: Instant,
+        request: http::Request<RecvStream>,
+        mut responder: SendResponse<CountedBuffer>,
+    ) {
+        let (request, body) = request.into_parts();
+        let error = match wire::read_head(now, &request, self.identity.clone()) {
+            Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => Status::STOPPED,
+            Ok(head) => return self.calls.add(head, body, responder),
+            Err(error) => error,
+        };
+        let status =
+            if wire::is_grpc(&request) { StatusCode::OK } else { StatusCode::UNSUPPORTED_MEDIA_TYPE };
+        _ = responder.send_response(wire::response_head(status, wire::trailers(Some(&error))), true);
+        self.calls.unsent_trailers += 1;
+        self.shared.counts.record(None, Some(error.code));
+    }
+
+    /// Sends a final GOAWAY frame, and then closes.
+    fn close(&mut self, reason: Reason) {
+        match &mut self.state {
+            State::Open(connection) => connection.abrupt_shutdown(reason),
+            _ => self.state = State::Closed,
+        }
+    }
+}
+
+impl Protocol for GrpcProtocol {
+    fn wants_input(&self) -> bool {
+        self.buffers.borrow().input.is_empty()
+    }
+
+    fn receive(&mut self, now: Instant, bytes: BytesMut) {
+        self.buffers.borrow_mut().input.unsplit(bytes);
+        self.drive(now);
+    }
+
+    fn next_event(&mut self, now: Instant) -> Option<Event> {
+        let input = self.calls.next_input(now);
+        if input.is_none() && self.calls.is_flooded() {
+            self.close(Reason::ENHANCE_YOUR_CALM);
+        }
+        input.map(|(number, input)| Event::Call(number, input))
+    }
+
+    fn has_work(&self) -> bool {
+        self.calls.has_work()
+    }
+
+    fn take_output(&mut self, now: Instant) -> Vec<u8> {
+        self.drive(now);
+        let mut buffers = self.buffers.borrow_mut();
+        if !buffers.is_output_full() {
+            self.calls.unsent_trailers = 0;
+        }
+        std::mem::take(&mut buffers.output)
+    }
+
+    fn method(&self, call: u64) -> Option<Method> {
+        self.calls.method(call)
+    }
+
+    fn send(&mut self, call: u64, response: &Response) {
+        self.calls.send(call, response);
+    }
+
+    fn finish(&mut self, call: u64, result: Result<(), Status>) {
+        self.calls.finish(call, result.err().as_ref());
+    }
+
+    fn has_capacity(&mut self, call: u64) -> bool {
+        self.calls.has_capacity(call)
+    }
+
+    fn pause_requests(&mut self, call: u64, is_paused: bool) {
+        self.calls.pause_requests(call, is_paused);
+    }
+
+    fn send_page(&mut self, _: Reply) {
+        unreachable!("pages are requested only over HTTP/1.1");
+    }
+
+    fn deadline(&self) -> Instant {
+        self.calls.deadline().min(self.close_at)
+    }
+
+    fn on_deadline(&mut self, now: Instant) {
+        self.calls.on_deadline(now);
+        if now >= self.close_at {
+            self.close_at = now + GOAWAY_TIMEOUT;
+            if self.calls.is_idle() {
+                self.close(Reason::NO_ERROR);
+            }
+        }
+    }
+
+    fn shut_down(&mut self, now: Instant) {
+        self.close_at = now + GOAWAY_TIMEOUT;
+        if let State::Open(connection) = &mut self.state {
+            connection.graceful_shutdown();
+        }
+    }
+
+    fn is_closed(&self) -> bool {
+        matches!(self.state, State::Closed)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.calls.is_idle()
+    }
+
+    fn held_bytes(&self) -> usize {
+        let buffers = self.buffers.borrow();
+        self.calls.held_bytes() + buffers.input.len() + buffers.output.len()
+    }
+
+    fn abort(self: Box<Self>) -> Vec<u64> {
+        self.calls.abort()
+    }
+}

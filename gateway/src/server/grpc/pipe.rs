@@ -1,0 +1,168 @@
+//! The adapters through which the `h2` crate runs without an async runtime: a socket in memory, a waker that
+//! records which call to poll, and a buffer that counts its bytes while `h2` holds it.
+
+use std::cell::RefCell;
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Wake};
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::server::limits::CALL_UNSENT_BYTES;
+
+/// The output at which writes block, in bytes. `h2` then stops reading frames that need a reply, such as pings.
+const OUTPUT_BYTES: usize = 64 << 10;
+/// The approximate memory that `h2` uses to queue one frame, in bytes.
+const FRAME_OVERHEAD_BYTES: usize = 256;
+
+/// The bytes on their way to and from `h2`.
+#[derive(Debug, Default)]
+pub(super) struct Buffers {
+    pub(super) input: BytesMut,
+    pub(super) output: Vec<u8>,
+}
+
+impl Buffers {
+    pub(super) fn is_output_full(&self) -> bool {
+        self.output.len() >= OUTPUT_BYTES
+    }
+}
+
+/// The socket that `h2` sees. It wakes nothing: the owner polls `h2` after it has changed the buffers.
+#[derive(Debug)]
+pub(super) struct Pipe(pub(super) Rc<RefCell<Buffers>>);
+
+impl AsyncRead for Pipe {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let input = &mut self.0.borrow_mut().input;
+        if input.is_empty() {
+            *input = BytesMut::new(); // An idle connection keeps no buffer.
+            return Poll::Pending;
+        }
+        let count = input.len().min(buffer.remaining());
+        buffer.put_slice(&input[..count]);
+        input.advance(count);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Pipe {
+    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let mut buffers = self.0.borrow_mut();
+        if buffers.is_output_full() {
+            return Poll::Pending;
+        }
+        buffers.output.extend_from_slice(bytes);
+        Poll::Ready(Ok(bytes.len()))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// What `h2` reports about one connection. Only one thread uses it, but a `Waker` must be thread-safe.
+#[derive(Debug, Default)]
+pub(super) struct ConnectionSignal {
+    woken: Mutex<Vec<u64>>,
+    unsent: AtomicUsize,
+}
+
+impl ConnectionSignal {
+    /// Returns the numbers of the calls that must be polled.
+    pub(super) fn woken(&self) -> MutexGuard<'_, Vec<u64>> {
+        self.woken.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the bytes of all responses that `h2` holds, including those of calls that have ended.
+    pub(super) fn unsent(&self) -> usize {
+        self.unsent.load(Relaxed)
+    }
+}
+
+/// What `h2` reports about one call. It is also the call's waker.
+#[derive(Debug)]
+pub(super) struct CallSignal {
+    number: u64,
+    connection: Arc<ConnectionSignal>,
+    unsent: AtomicUsize,
+}
+
+impl CallSignal {
+    pub(super) fn new(number: u64, connection: &Arc<ConnectionSignal>) -> Arc<Self> {
+        Arc::new(Self { number, connection: Arc::clone(connection), unsent: AtomicUsize::new(0) })
+    }
+
+    /// Returns whether the call is below its limit for unsent bytes. It is woken when this becomes true.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.unsent.load(Relaxed) < CALL_UNSENT_BYTES
+    }
+}
+
+impl Wake for CallSignal {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.connection.woken().push(self.number);
+    }
+}
+
+/// A response that counts as unsent until `h2` drops it. `h2` itself queues any amount of data.
+#[derive(Debug)]
+pub(super) struct CountedBuffer {
+    bytes: io::Cursor<Vec<u8>>,
+    call: Arc<CallSignal>,
+}
+
+impl CountedBuffer {
+    pub(super) fn new(bytes: Vec<u8>, call: &Arc<CallSignal>) -> Self {
+        let buffer = Self { bytes: io::Cursor::new(bytes), call: Arc::clone(call) };
+        call.unsent.fetch_add(buffer.cost(), Relaxed);
+        call.connection.unsent.fetch_add(buffer.cost(), Relaxed);
+        buffer
+    }
+
+    fn cost(&self) -> usize {
+        self.bytes.get_ref().len() + FRAME_OVERHEAD_BYTES
+    }
+}
+
+impl Drop for CountedBuffer {
+    fn drop(&mut self) {
+        let had_capacity = self.call.has_capacity();
+        self.call.unsent.fetch_sub(self.cost(), Relaxed);
+        self.call.connection.unsent.fetch_sub(self.cost(), Relaxed);
+        if !had_capacity && self.call.has_capacity() {
+            self.call.wake_by_ref();
+        }
+    }
+}
+
+impl Buf for CountedBuffer {
+    fn remaining(&self) -> usize {
+        self.bytes.remaining()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.bytes.chunk()
+    }
+
+    fn advance(&mut self, count: usize) {
+        self.bytes.advance(count);
+    }
+}

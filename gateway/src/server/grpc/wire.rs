@@ -1,0 +1,187 @@
+//! gRPC's conventions on top of HTTP/2: its headers, its trailers, and the prefix of each message.
+
+use std::fmt::{Display, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes};
+use http::header::{CONTENT_TYPE, ORIGIN};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use kvstore::time::Instant;
+use kvstore::types::identity::Identity;
+
+use crate::api::{Code, Method, Request, Response, Status};
+use crate::call::{CallHead, Encoding};
+use crate::server::limits::{MAX_MESSAGE_BYTES, MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS};
+use crate::server::routes;
+
+/// The length of a message's prefix: one byte that says whether it is compressed, and four for its length.
+pub(super) const PREFIX_BYTES: usize = 5;
+/// The longest error text that is sent, in bytes before encoding. Clients limit the size of trailers.
+const MAX_ERROR_BYTES: usize = 1 << 10;
+/// The longest timeout. Longer ones are shortened, so that a deadline cannot overflow.
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The deepest nesting of transactions that is scanned. `prost` rejects deeper ones as well.
+const MAX_TXN_DEPTH: usize = 50;
+
+static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+static GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+
+/// Returns whether a request is a gRPC call at all.
+pub(super) fn is_grpc(request: &Parts) -> bool {
+    let content_type = request.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    request.method == http::Method::POST && content_type.starts_with(b"application/grpc")
+}
+
+/// Returns what a call's headers say, or the error with which the call ends.
+pub(super) fn read_head(
+    now: Instant,
+    request: &Parts,
+    identity: Option<Arc<Identity>>,
+) -> Result<CallHead, Status> {
+    let headers = &request.headers;
+    if headers.contains_key(ORIGIN) {
+        return Err(routes::from_browser());
+    }
+    if !is_grpc(request) {
+        return Err(Status::new(Code::INVALID_ARGUMENT, "HTTP/2 serves only gRPC: use HTTP/1.1 for JSON"));
+    }
+    let method = routes::grpc_method(request.uri.path())?;
+    if let Some(encoding) = headers.get(&GRPC_ENCODING).filter(|encoding| *encoding != "identity") {
+        let encoding = routes::shorten(encoding.to_str().unwrap_or_default());
+        let message = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
+        return Err(Status::new(Code::UNIMPLEMENTED, message));
+    }
+    let malformed = || Status::new(Code::INTERNAL, "malformed grpc-timeout");
+    let timeout =
+        headers.get(&GRPC_TIMEOUT).map(|value| read_timeout(value.as_bytes()).ok_or_else(malformed));
+    Ok(CallHead {
+        method,
+        encoding: Encoding::Grpc,
+        identity,
+        deadline: timeout.transpose()?.map(|timeout| now + timeout),
+        requires_leader: headers.get(&HAS_LEADER).is_some_and(|value| value == "true"),
+    })
+}
+
+/// Parses a `grpc-timeout` header, which is at most eight digits and a unit.
+fn read_timeout(value: &[u8]) -> Option<Duration> {
+    let (unit, digits) = value.split_last()?;
+    if digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    let unit = match unit {
+        b'H' => Duration::from_secs(3600),
+        b'M' => Duration::from_secs(60),
+        b'S' => Duration::from_secs(1),
+        b'm' => Duration::from_millis(1),
+        b'u' => Duration::from_micros(1),
+        b'n' => Duration::from_nanos(1),
+        _ => return None,
+    };
+    Some((unit * str::from_utf8(digits).ok()?.parse::<u32>().ok()?).min(MAX_TIMEOUT))
+}
+
+/// Returns the head of a response. A call that ends without a message has its trailers in `headers`.
+pub(super) fn response_head(status: StatusCode, mut headers: HeaderMap) -> http::Response<()> {
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    let mut response = http::Response::new(());
+    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    response
+}
+
+/// Returns the trailers of a call that ends with `error`, or successfully.
+pub(super) fn trailers(error: Option<&Status>) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(3);
+    let Some(Status { code, message }) = error else {
+        trailers.insert(&GRPC_STATUS, HeaderValue::from_static("0"));
+        return trailers;
+    };
+    let mut encoded = String::new();
+    for byte in message[..message.floor_char_boundary(MAX_ERROR_BYTES)].trim().bytes() {
+        match byte {
+            b' '..=b'~' if byte != b'%' => encoded.push(char::from(byte)),
+            _ => _ = write!(encoded, "%{byte:02X}"),
+        }
+    }
+    trailers.insert(&GRPC_STATUS, code.0.into());
+    trailers.insert(&GRPC_MESSAGE, encoded.try_into().expect("the text is printable ASCII"));
+    trailers
+}
+
+/// Returns a response with its prefix.
+pub(super) fn encode(response: &Response) -> Vec<u8> {
+    let length = response.protobuf_len();
+    let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
+    bytes.put_u8(0);
+    bytes.put_u32(length.try_into().expect("the service limits responses to far less than 4 GiB"));
+    response.encode_protobuf(&mut bytes);
+    bytes
+}
+
+/// Returns the length, with its prefix, of the message at the start of `bytes`, or `None` if the prefix is
+/// incomplete. Fails if the prefix shows that the message is not acceptable.
+pub(super) fn message_length(method: Method, bytes: &[u8]) -> Result<Option<usize>, Status> {
+    let Some(&[flag, ref length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+    let length = u32::from_be_bytes(*length);
+    let limit = if method.is_streaming() { MAX_STREAM_MESSAGE_BYTES } else { MAX_MESSAGE_BYTES };
+    match flag {
+        _ if length as usize > limit => Err(routes::too_large(length.into(), limit)),
+        0 => Ok(Some(PREFIX_BYTES + length as usize)),
+        1 => Err(Status::new(Code::INTERNAL, "grpc: compressed flag set with identity or empty encoding")),
+        _ => Err(Status::new(Code::INTERNAL, format!("grpc: received unexpected payload format {flag}"))),
+    }
+}
+
+/// Decodes a request, without its prefix.
+pub(super) fn decode(method: Method, message: Bytes) -> Result<Request, Status> {
+    if method == Method::Txn {
+        count_txn_elements(&message, 0, &mut 0)?;
+    }
+    method.decode_protobuf(message).map_err(malformed)
+}
+
+fn malformed(reason: impl Display) -> Status {
+    Status::new(Code::INTERNAL, format!("grpc: error unmarshalling request: {reason}"))
+}
+
+/// Adds a transaction's comparisons and operations to `count` without allocating, and fails once there are too
+/// many. Transactions are the only large requests with repeated fields.
+fn count_txn_elements(mut txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Status> {
+    // The field numbers in `TxnRequest` and `RequestOp`.
+    const COMPARE: usize = 1;
+    const FAILURE: usize = 3;
+    const REQUEST_TXN: usize = 4;
+
+    while !txn.is_empty() {
+        let (field @ COMPARE..=FAILURE, mut element) = next_field(&mut txn)? else { continue };
+        *count += 1;
+        if *count > MAX_TXN_ELEMENTS || depth > MAX_TXN_DEPTH {
+            return Err(Status::TOO_MANY_OPERATIONS);
+        }
+        while field != COMPARE && !element.is_empty() {
+            if let (REQUEST_TXN, nested) = next_field(&mut element)? {
+                count_txn_elements(nested, depth + 1, count)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Takes one protobuf field from `bytes`. Returns its number and its contents, which are empty for a varint.
+fn next_field<'a>(bytes: &mut &'a [u8]) -> Result<(usize, &'a [u8]), Status> {
+    let mut varint = || prost::decode_length_delimiter(&mut *bytes).map_err(malformed);
+    let key = varint()?;
+    let length = match key & 7 {
+        0 => varint().map(|_| 0)?,
+        1 => 8,
+        2 => varint()?,
+        5 => 4,
+        wire_type => return Err(malformed(format_args!("illegal wire type {wire_type}"))),
+    };
+    Ok((key >> 3, bytes.split_off(..length).ok_or_else(|| malformed("unexpected EOF"))?))
+}

@@ -1,0 +1,420 @@
+//! JSON over HTTP/1.1, and the pages. A connection handles one request at a time.
+
+mod request;
+mod response;
+mod splitter;
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use http::StatusCode;
+use http::uri::Authority;
+use kvstore::time::Instant;
+use kvstore::types::identity::Identity;
+use kvstore::wire::address;
+
+use self::request::{Body, Head};
+use self::response::Responder;
+use self::splitter::Splitter;
+use super::limits::{
+    CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, MAX_JSON_BYTES, REQUEST_TIMEOUT,
+};
+use super::metrics::CANCELLED;
+use super::pages::{Page, Reply};
+use super::protocol::{Event, Protocol, Shared};
+use super::routes;
+use crate::api::{Code, Method, Response, Status};
+use crate::call::{CallHead, Encoding, Input};
+
+/// What a request asks for.
+#[derive(Debug)]
+enum Target {
+    Call(Method),
+    Page(Page),
+    /// Nothing that exists or is allowed. The reply follows the body, so that the connection stays usable.
+    Rejected(Reply),
+}
+
+/// One request and its response.
+#[derive(Debug)]
+struct Exchange {
+    number: u64,
+    target: Target,
+    body: Body,
+    splitter: Splitter,
+    responder: Responder,
+    /// Whether everything that the caller will send has been passed on.
+    is_delivered: bool,
+    /// The size of a unary request that the service works on, in bytes.
+    in_flight_bytes: usize,
+    /// The response to a unary call, until the call is finished.
+    reply: Option<Reply>,
+    is_paused: bool,
+    awaits_capacity: bool,
+}
+
+/// The server side of one HTTP/1.1 connection.
+#[derive(Debug)]
+pub(super) struct JsonProtocol {
+    shared: Rc<Shared>,
+    identity: Option<Arc<Identity>>,
+    input: BytesMut,
+    output: Vec<u8>,
+    exchange: Option<Exchange>,
+    next_number: u64,
+    /// The time by which the request that is arriving must be complete.
+    deadline: Instant,
+    /// Whether anything has changed since `next_event` last returned `None`.
+    has_work: bool,
+    is_closed: bool,
+}
+
+impl JsonProtocol {
+    pub(super) fn new(shared: Rc<Shared>, identity: Option<Arc<Identity>>) -> Self {
+        Self {
+            shared,
+            identity,
+            input: BytesMut::new(),
+            output: Vec::new(),
+            exchange: None,
+            next_number: 0,
+            deadline: Instant::MAX,
+            has_work: false,
+            is_closed: false,
+        }
+    }
+
+    /// Starts the next exchange if its head has arrived. Returns the head of a call.
+    fn begin(&mut self, now: Instant) -> Result<Option<CallHead>, StatusCode> {
+        if self.input.is_empty() {
+            self.input = BytesMut::new(); // An idle connection keeps no buffer.
+            return Ok(None);
+        }
+        let Some(head) = Head::take(&mut self.input)? else {
+            return self.await_rest(now).map(|()| None).map_err(|_| StatusCode::REQUEST_TIMEOUT);
+        };
+        let target = self.route(&head).unwrap_or_else(|error| {
+            self.shared.counts.record(None, Some(error.code));
+            Target::Rejected(response::failure(&error))
+        });
+        let call = match target {
+            Target::Call(method) => Some(CallHead {
+                method,
+                encoding: Encoding::Json,
+                identity: self.identity.clone(),
+                deadline: None,
+                requires_leader: head.requires_leader,
+            }),
+            _ => None,
+        };
+        let is_too_large = matches!(head.body, Body::Length(length) if length > MAX_JSON_BYTES as u64);
+        if head.expects_continue && !head.is_http_1_0 && !is_too_large {
+            self.output.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
+        }
+        let (is_http_1_0, omits_body, closes) = (head.is_http_1_0, head.verb == "HEAD", head.closes);
+        self.exchange = Some(Exchange {
+            number: self.next_number,
+            target,
+            body: head.body,
+            splitter: Splitter::default(),
+            responder: Responder { is_http_1_0, omits_body, closes, is_streaming: false },
+            is_delivered: false,
+            in_flight_bytes: 0,
+            reply: None,
+            is_paused: false,
+            awaits_capacity: false,
+        });
+        self.next_number += 1;
+        Ok(call)
+    }
+
+    fn route(&self, head: &Head) -> Result<Target, Status> {
+        if head.has_origin {
+            return Err(routes::from_browser());
+        }
+        if let Some(host) = head.host.as_deref().filter(|host| !self.is_allowed_host(host)) {
+            let host = routes::shorten(host);
+            let message = format!("kv_gateway does not serve the host {host:?}: add its URL to --advertise");
+            return Err(Status::new(Code::PERMISSION_DENIED, message));
+        }
+        let rejected = |status| Ok(Target::Rejected(response::plain(status)));
+        match (head.verb.as_str(), Page::at(&head.path), routes::json_method(&head.path)) {
+            ("GET" | "HEAD", Some(page), _) => Ok(Target::Page(page)),
+            ("POST", _, Some(Ok(method))) if method.is_streaming() && self.shared.is_stopping.get() => {
+                Err(Status::STOPPED)
+            }
+            ("POST", _, Some(method)) => method.map(Target::Call),
+            (_, None, None) => rejected(StatusCode::NOT_FOUND),
+            _ => rejected(StatusCode::METHOD_NOT_ALLOWED),
+        }
+    }
+
+    /// Checks the `Host` header. A web page whose own name resolves to a loopback address sends that name.
+    fn is_allowed_host(&self, host: &str) -> bool {
+        let Some(allowed) = &self.shared.hosts else { return true };
+        host.parse::<Authority>().is_ok_and(|authority| {
+            let host = authority.host();
+            address::is_loopback(host) || allowed.iter().any(|name| name.eq_ignore_ascii_case(host))
+        })
+    }
+
+    /// Returns the next event of the current exchange. The exchange may also end without one.
+    fn advance(&mut self, now: Instant) -> Result<Option<Event>, Status> {
+        let Some(exchange) = &mut self.exchange else { return Ok(None) };
+        if exchange.is_delivered || exchange.is_paused {
+            self.deadline = Instant::MAX;
+            return Ok(None);
+        }
+        if let Target::Call(method) = exchange.target
+            && method.is_streaming()
+        {
+            let number = exchange.number;
+            let input = exchange.next_stream_input(method, &mut self.input)?;
+            match input.is_some() || exchange.splitter.content.is_empty() {
+                true => self.deadline = Instant::MAX,
+                false => self.await_rest(now)?,
+            }
+            return Ok(input.map(|input| Event::Call(number, input)));
+        }
+        if !exchange.read_whole_body(&mut self.input)? {
+            return self.await_rest(now).map(|()| None);
+        }
+        (exchange.is_delivered, self.deadline) = (true, Instant::MAX);
+        match exchange.target {
+            Target::Call(method) => Ok(Some(Event::Call(exchange.number, exchange.unary_input(method)?))),
+            Target::Page(page) => Ok(Some(Event::Page(page))),
+            Target::Rejected(_) => {
+                self.end(None);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Starts the timeout for an incomplete request. Fails if the request is overdue.
+    fn await_rest(&mut self, now: Instant) -> Result<(), Status> {
+        self.deadline = self.deadline.min(now + REQUEST_TIMEOUT);
+        if now < self.deadline { Ok(()) } else { Err(routes::incomplete()) }
+    }
+
+    /// Ends the current exchange, and writes what remains of its response.
+    fn end(&mut self, error: Option<&Status>) {
+        let Some(Exchange { target, body, mut responder, reply, .. }) = self.exchange.take() else { return };
+        responder.closes |= body != Body::Complete || self.shared.is_stopping.get();
+        if let Target::Call(method) = target {
+            self.shared.counts.record(Some(method), error.map(|error| error.code));
+        }
+        // etcd reports a malformed first request of a stream in the form of a unary error.
+        let is_stream =
+            responder.is_streaming || error.is_none_or(|error| error.code != Code::INVALID_ARGUMENT);
+        let out = &mut self.output;
+        match (target, error, reply) {
+            (Target::Call(method), ..) if method.is_streaming() && is_stream => {
+                responder.end_stream(error, out)
+            }
+            (Target::Rejected(reply), ..) | (_, None, Some(reply)) => responder.reply(&reply, out),
+            (_, Some(error), _) => responder.reply(&response::failure(error), out),
+            (_, None, None) => unreachable!("a unary call that succeeds has a response"),
+        }
+        self.is_closed = responder.closes;
+        self.deadline = Instant::MAX;
+        self.has_work = !self.input.is_empty();
+    }
+
+    /// Returns the exchange of an open call.
+    fn call(&mut self, number: u64) -> Option<&mut Exchange> {
+        self.exchange.as_mut().filter(|exchange| exchange.method_of(number).is_some())
+    }
+
+    fn is_below_unsent_limit(&self) -> bool {
+        self.output.len() < CALL_UNSENT_BYTES
+    }
+}
+
+impl Exchange {
+    /// Returns the method if the exchange is the call with this number.
+    fn method_of(&self, number: u64) -> Option<Method> {
+        match self.target {
+            Target::Call(method) if self.number == number => Some(method),
+            _ => None,
+        }
+    }
+
+    fn read_body(&mut self, input: &mut BytesMut) -> Result<(), Status> {
+        let result = self.body.decode(input, &mut self.splitter.content);
+        if input.is_empty() {
+            *input = BytesMut::new();
+        }
+        result.map_err(|_| Status::new(Code::INVALID_ARGUMENT, "malformed chunked encoding"))
+    }
+
+    /// Reads a body that is not a stream, and returns whether it is complete.
+    fn read_whole_body(&mut self, input: &mut BytesMut) -> Result<bool, Status> {
+        self.read_body(input)?;
+        let announced = if let Body::Length(left) | Body::Chunk(left) = self.body { left } else { 0 };
+        let length = announced.saturating_add(self.splitter.content.len() as u64);
+        if length > MAX_JSON_BYTES as u64 {
+            return Err(routes::too_large(length, MAX_JSON_BYTES));
+        }
+        Ok(self.body == Body::Complete)
+    }
+
+    /// Decodes a complete body. As in etcd, an empty one means `{}`, and text after the object is ignored.
+    fn unary_input(&mut self, method: Method) -> Result<Input, Status> {
+        let mut splitter = std::mem::take(&mut self.splitter);
+        self.in_flight_bytes = splitter.content.len();
+        match splitter.next_request(method)? {
+            Some(request) => Ok(Input::Request(request)),
+            None if splitter.content.is_empty() => splitter::decode(method, b"{}").map(Input::Request),
+            None => Err(truncated()),
+        }
+    }
+
+    fn next_stream_input(&mut self, method: Method, input: &mut BytesMut) -> Result<Option<Input>, Status> {
+        // The body is read only when no complete request is left, which limits the content.
+        let mut request = self.splitter.next_request(method)?;
+        if request.is_none() {
+            self.read_body(input)?;
+            request = self.splitter.next_request(method)?;
+        }
+        if request.is_some() || self.body != Body::Complete {
+            return Ok(request.map(Input::Request));
+        }
+        self.is_delivered = true;
+        if self.splitter.content.is_empty() { Ok(Some(Input::RequestsEnded)) } else { Err(truncated()) }
+    }
+}
+
+fn truncated() -> Status {
+    Status::new(Code::INVALID_ARGUMENT, "unexpected EOF")
+}
+
+impl Protocol for JsonProtocol {
+    fn wants_input(&self) -> bool {
+        self.input.len() < MAX_HEAD_BYTES
+    }
+
+    fn receive(&mut self, _: Instant, bytes: BytesMut) {
+        self.input.unsplit(bytes);
+        self.has_work = true;
+    }
+
+    fn next_event(&mut self, now: Instant) -> Option<Event> {
+        while !self.is_closed && self.is_below_unsent_limit() {
+            if self.exchange.is_none() {
+                match self.begin(now) {
+                    Ok(Some(head)) => return Some(Event::Call(self.next_number - 1, Input::Opened(head))),
+                    Ok(None) => {}
+                    Err(status) => {
+                        let responder = Responder { closes: true, ..Responder::default() };
+                        responder.reply(&response::plain(status), &mut self.output);
+                        self.is_closed = true;
+                    }
+                }
+            }
+            let Some(number) = self.exchange.as_ref().map(|exchange| exchange.number) else { break };
+            match self.advance(now) {
+                Ok(Some(event)) => return Some(event),
+                Ok(None) => {
+                    let Some(exchange) = &mut self.exchange else { continue };
+                    if std::mem::take(&mut exchange.awaits_capacity) {
+                        return Some(Event::Call(number, Input::Writable));
+                    }
+                    break;
+                }
+                Err(error) => {
+                    let is_call = self.method(number).is_some();
+                    self.end(Some(&error));
+                    if is_call {
+                        return Some(Event::Call(number, Input::Cancelled));
+                    }
+                }
+            }
+        }
+        self.has_work = false;
+        None
+    }
+
+    fn has_work(&self) -> bool {
+        self.has_work
+    }
+
+    fn take_output(&mut self, _: Instant) -> Vec<u8> {
+        self.has_work |= !self.is_below_unsent_limit();
+        std::mem::take(&mut self.output)
+    }
+
+    fn method(&self, call: u64) -> Option<Method> {
+        self.exchange.as_ref()?.method_of(call)
+    }
+
+    fn send(&mut self, call: u64, response: &Response) {
+        let Some(exchange) = &mut self.exchange else { return };
+        match exchange.method_of(call).map(Method::is_streaming) {
+            Some(true) => exchange.responder.stream_message(response, &mut self.output),
+            Some(false) => exchange.reply = Some(response::success(response)),
+            None => {}
+        }
+    }
+
+    fn finish(&mut self, call: u64, result: Result<(), Status>) {
+        if self.call(call).is_some() {
+            self.end(result.err().as_ref());
+        }
+    }
+
+    fn has_capacity(&mut self, call: u64) -> bool {
+        let has_capacity = self.is_below_unsent_limit();
+        let Some(exchange) = self.call(call) else { return false };
+        exchange.awaits_capacity |= !has_capacity;
+        has_capacity
+    }
+
+    fn pause_requests(&mut self, call: u64, is_paused: bool) {
+        if let Some(exchange) = self.call(call).filter(|exchange| exchange.is_paused != is_paused) {
+            exchange.is_paused = is_paused;
+            self.has_work = true;
+        }
+    }
+
+    fn send_page(&mut self, reply: Reply) {
+        self.exchange.as_mut().expect("a page was requested").reply = Some(reply);
+        self.end(None);
+    }
+
+    fn deadline(&self) -> Instant {
+        // While the output is full, no request is read, and so none can fail.
+        if self.is_closed || !self.is_below_unsent_limit() { Instant::MAX } else { self.deadline }
+    }
+
+    fn on_deadline(&mut self, now: Instant) {
+        self.has_work |= now >= self.deadline;
+    }
+
+    fn shut_down(&mut self, _: Instant) {
+        self.is_closed |= self.exchange.is_none() && self.input.is_empty();
+    }
+
+    fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    fn is_idle(&self) -> bool {
+        self.exchange.is_none()
+    }
+
+    fn held_bytes(&self) -> usize {
+        let held = |exchange: &Exchange| {
+            CALL_OVERHEAD_BYTES + exchange.splitter.content.len() + exchange.in_flight_bytes
+        };
+        self.input.len() + self.output.len() + self.exchange.as_ref().map_or(0, held)
+    }
+
+    fn abort(self: Box<Self>) -> Vec<u64> {
+        let Some(Exchange { number, target: Target::Call(method), .. }) = self.exchange else {
+            return Vec::new();
+        };
+        self.shared.counts.record(Some(method), Some(CANCELLED));
+        vec![number]
+    }
+}

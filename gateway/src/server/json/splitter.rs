@@ -1,0 +1,86 @@
+//! Splits a request body into JSON objects.
+
+use bytes::{Buf, BytesMut};
+
+use crate::api::{Code, Method, Request, Status};
+use crate::server::limits::{MAX_JSON_BYTES, MAX_JSON_ELEMENTS, MAX_STREAM_MESSAGE_BYTES};
+use crate::server::routes;
+
+/// Finds the end of each object in a body that arrives in pieces. It looks at each byte once, and checks an
+/// object's size before anything is allocated for its contents.
+#[derive(Debug, Default)]
+pub(super) struct Splitter {
+    /// The content of the body that has not been decoded.
+    pub(super) content: BytesMut,
+    /// The length of the prefix of `content` that the remaining fields describe.
+    scanned: usize,
+    depth: usize,
+    elements: usize,
+    is_in_string: bool,
+    is_escaped: bool,
+}
+
+impl Splitter {
+    /// Takes and decodes the next request, or returns `None` if it is incomplete. `content` is then empty unless
+    /// a request has begun.
+    pub(super) fn next_request(&mut self, method: Method) -> Result<Option<Request>, Status> {
+        if self.scanned == 0 {
+            self.content.advance(self.content.len() - self.content.trim_ascii_start().len());
+            if let Some(first) = self.content.first().filter(|first| **first != b'{') {
+                let message =
+                    format!("invalid character '{}' looking for a JSON object", first.escape_ascii());
+                return Err(Status::new(Code::INVALID_ARGUMENT, message));
+            }
+        }
+        let is_complete = self.scan();
+        let limit = if method.is_streaming() { MAX_STREAM_MESSAGE_BYTES } else { MAX_JSON_BYTES };
+        if self.scanned > limit {
+            return Err(routes::too_large(self.scanned as u64, limit));
+        }
+        if self.elements > MAX_JSON_ELEMENTS {
+            return Err(if method == Method::Txn {
+                Status::TOO_MANY_OPERATIONS
+            } else {
+                Status::REQUEST_TOO_LARGE
+            });
+        }
+        if self.content.is_empty() {
+            self.content = BytesMut::new(); // An idle watch keeps no buffer.
+        }
+        if !is_complete {
+            return Ok(None);
+        }
+        let object = self.content.split_to(self.scanned);
+        (self.scanned, self.elements) = (0, 0);
+        decode(method, &object).map(Some)
+    }
+
+    /// Scans to the end of the object or of the content, and returns whether the object is complete.
+    fn scan(&mut self) -> bool {
+        for byte in &self.content[self.scanned..] {
+            self.scanned += 1;
+            match byte {
+                _ if self.is_escaped => self.is_escaped = false,
+                b'"' => self.is_in_string = !self.is_in_string,
+                _ if self.is_in_string => self.is_escaped = *byte == b'\\',
+                b',' => self.elements += 1,
+                b'{' | b'[' => (self.depth, self.elements) = (self.depth + 1, self.elements + 1),
+                b'}' | b']' => {
+                    self.depth -= 1;
+                    if self.depth == 0 {
+                        return true;
+                    }
+                }
+                _ => {}
+            }
+        }
+        false
+    }
+}
+
+/// Decodes one JSON object.
+pub(super) fn decode(method: Method, object: &[u8]) -> Result<Request, Status> {
+    // The error can quote a string from the request, which may be megabytes long.
+    let invalid = |error: String| Status::new(Code::INVALID_ARGUMENT, routes::shorten(&error).to_owned());
+    method.decode_json(object).map_err(|error| invalid(error.to_string()))
+}

@@ -1,0 +1,56 @@
+//! The limits on everything that a caller can make grow.
+//!
+//! A caller that reaches a limit of its call or connection waits. The gateway's total, [`MEMORY_BUDGET`], is
+//! enforced by closing the connection that holds the most, so that other callers do not wait for that one.
+
+use std::time::Duration;
+
+/// The most open connections. The limit on open files can lower it.
+pub const MAX_CONNECTIONS: usize = 16_384;
+/// The most concurrent calls on one HTTP/2 connection.
+pub const MAX_STREAMS: u32 = 2_048;
+/// The most calls that a caller may cancel on one connection in a second.
+pub const MAX_RESETS_PER_SECOND: u32 = 10_000;
+
+/// The largest header section of a request, in bytes.
+pub const MAX_HEAD_BYTES: usize = 16 << 10;
+/// The largest protobuf request of a unary call, in bytes. It equals etcd's default.
+pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
+/// The largest JSON request of a unary call, in bytes. It can hold [`MAX_MESSAGE_BYTES`] in base64.
+pub const MAX_JSON_BYTES: usize = 3 << 20;
+/// The largest request on a watch or keep-alive stream, in bytes. It can hold two keys in base64.
+pub const MAX_STREAM_MESSAGE_BYTES: usize = 16 << 10;
+/// The most comparisons and operations that are decoded for one transaction, including nested ones. An empty
+/// one takes 2 bytes on the wire, and about 100 in memory.
+pub const MAX_TXN_ELEMENTS: usize = 4_096;
+/// The most fields and array elements in one JSON request, for the same reason.
+pub const MAX_JSON_ELEMENTS: usize = 8 * MAX_TXN_ELEMENTS;
+
+/// The unsent bytes at which a call stops taking requests and events.
+pub const CALL_UNSENT_BYTES: usize = 256 << 10;
+/// The unsent and expected response bytes at which a connection stops taking requests and events. Keep-alive
+/// streams are exempt.
+pub const CONNECTION_UNSENT_BYTES: usize = 8 << 20;
+/// The unsent bytes at which a connection discards the results of ranges that were already in flight.
+pub const CONNECTION_DISCARD_BYTES: usize = 64 << 20;
+/// The total size of the large requests that one connection receives at the same time, in bytes.
+pub const CONNECTION_UPLOAD_BYTES: usize = 8 << 20;
+/// The most unary calls of one connection that the service works on at the same time.
+pub const MAX_CALLS_IN_FLIGHT: usize = 1_024;
+
+/// The bytes that all connections together may hold for longer than [`OVER_BUDGET_GRACE`]. Above it, watch
+/// events wait.
+pub const MEMORY_BUDGET: usize = 256 << 20;
+/// The time for which callers may drain a burst that exceeds [`MEMORY_BUDGET`].
+pub const OVER_BUDGET_GRACE: Duration = Duration::from_secs(1);
+/// The bytes held by all connections at which the largest holder is closed immediately.
+pub const MEMORY_LIMIT: usize = 2 * MEMORY_BUDGET;
+/// The bytes that an open call counts against the budget, which also limits the total number of calls.
+pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;
+
+/// The time in which a new connection must send enough bytes to show its protocol.
+pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time in which a request that has begun must arrive completely.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time that calls in flight get to finish after SIGTERM.
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

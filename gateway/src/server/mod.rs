@@ -1,0 +1,213 @@
+//! The gateway's event loop, and the protocols that callers speak.
+//!
+//! One iteration of the loop is a *turn*. It reads once from each connection that has input, passes the requests
+//! to the [`Service`], lets the service exchange messages with the cluster, and then writes to each connection
+//! that has output. Requests and responses that are ready in the same turn therefore share their system calls.
+
+mod connection;
+mod connections;
+mod grpc;
+mod json;
+pub mod limits;
+mod metrics;
+mod pages;
+pub mod protocol;
+mod routes;
+
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use anyhow::Context;
+use kvstore::client::nonblocking::Registration;
+use kvstore::net::{self, ConnectionId, LISTENER, ListenerKind, Port, Socket, TcpDriver, TcpSocket};
+use kvstore::time::{Clock, Duration, Instant};
+use mio::{Events, Interest, Poll, Token};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook_mio::v1_0::Signals;
+
+use self::connections::{Connections, TurnOutput};
+use self::limits::{MAX_CONNECTIONS, SHUTDOWN_TIMEOUT};
+pub use self::metrics::CallCounts;
+pub use self::pages::{Page, Reply};
+use self::protocol::{Event, Shared};
+use crate::call::CallKey;
+use crate::config::Config;
+use crate::service::Service;
+
+/// The first of the service's tokens. The tokens below it are connection ids.
+const SERVICE_TOKENS: Token = Token(1 << 62);
+const SIGNALS: Token = Token(usize::MAX - 1);
+/// The most connections that are accepted in one turn.
+const ACCEPTS_PER_TURN: usize = 64;
+/// The pause after the process has run out of file descriptors or memory for a new connection.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// The file descriptors that callers may not use, so that the gateway can always reach the nodes.
+const RESERVED_DESCRIPTORS: u64 = 256;
+
+/// A gateway that is listening.
+pub struct Server {
+    poll: Poll,
+    clock: Clock,
+    signals: Signals,
+    address: SocketAddr,
+    /// The listener, until the shutdown begins.
+    listener: Option<TcpDriver>,
+    /// The time at which to accept connections even without an event.
+    accept_at: Instant,
+    next_connection: u64,
+    shared: Rc<Shared>,
+    connections: Connections,
+    service: Service,
+    /// The time at which a shutdown stops waiting for calls.
+    exit_at: Instant,
+}
+
+impl Server {
+    /// Starts to listen and to connect to the cluster. The cluster need not be running.
+    ///
+    /// # Errors
+    /// Fails if the address cannot be bound, or if the endpoints are not valid.
+    pub fn start(config: Config) -> anyhow::Result<Self> {
+        let descriptors = net::raise_descriptor_limit();
+        let for_callers = descriptors - RESERVED_DESCRIPTORS.min(descriptors / 2);
+        let (poll, clock) = (Poll::new().context("cannot create the event loop")?, Clock::start());
+        let mut signals = Signals::new([SIGTERM, SIGINT]).context("cannot handle signals")?;
+        poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
+
+        let address = config.listen;
+        let port = Port::take(address).with_context(|| format!("cannot listen on {address}"))?;
+        let listener = TcpDriver::listen(poll.registry().try_clone()?, port)?;
+
+        let shared = Rc::new(Shared { hosts: config.hosts, ..Shared::default() });
+        let max_connections = MAX_CONNECTIONS.min(for_callers as usize);
+        let registry = Arc::new(poll.registry().try_clone()?);
+        let registration = Registration { registry, first_token: SERVICE_TOKENS };
+        Ok(Self {
+            service: Service::new(config.service, registration, clock.now())?,
+            connections: Connections::new(clock.now(), Rc::clone(&shared), max_connections),
+            poll,
+            clock,
+            signals,
+            address,
+            listener: Some(listener),
+            accept_at: Instant::MAX,
+            next_connection: 0,
+            shared,
+            exit_at: Instant::MAX,
+        })
+    }
+
+    /// Returns the address that the gateway listens on.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Serves callers until SIGTERM or SIGINT, and then until the calls in flight have finished.
+    ///
+    /// # Errors
+    /// Fails if the operating system cannot poll the sockets.
+    pub fn run(mut self) -> io::Result<()> {
+        let mut events = Events::with_capacity(1024);
+        loop {
+            let due = self.turn(self.clock.now());
+            let is_drained = self.listener.is_none() && self.connections.is_empty() && self.service.is_idle();
+            let now = self.clock.now();
+            if is_drained || now >= self.exit_at {
+                self.service.close(now);
+                return Ok(());
+            }
+            match self.poll.poll(&mut events, (due < Instant::MAX).then(|| due.since(now))) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                result => result?,
+            }
+            for event in &events {
+                match event.token() {
+                    LISTENER => self.accept_at = Instant::ZERO,
+                    SIGNALS => self.on_signals(self.clock.now()),
+                    token if token >= SERVICE_TOKENS => self.service.on_event(event),
+                    Token(id) => self.connections.on_event(id as u64, net::readiness(event)),
+                }
+            }
+        }
+    }
+
+    /// Runs one turn, and returns the time at which the next one is due.
+    fn turn(&mut self, now: Instant) -> Instant {
+        if now >= self.accept_at {
+            self.accept(now);
+        }
+        for id in self.connections.begin_turn(now) {
+            self.connections.read(now, id);
+            self.deliver(now, id);
+        }
+        let out = &mut TurnOutput { connections: &mut self.connections, now };
+        while let Some((call, input)) = out.connections.next_input() {
+            self.service.on_input(now, call, input, out);
+        }
+        let service_due = self.service.turn(now, out);
+        self.connections.end_turn(now);
+        service_due.min(self.connections.next_turn()).min(self.accept_at).min(self.exit_at)
+    }
+
+    fn accept(&mut self, now: Instant) {
+        self.accept_at = Instant::MAX;
+        let Some(listener) = &mut self.listener else { return };
+        for _ in 0..ACCEPTS_PER_TURN {
+            let id = self.next_connection;
+            self.next_connection += 1;
+            match TcpSocket::accept(listener, ListenerKind::Main, ConnectionId::from_u64(id)) {
+                Ok(socket) => self.connections.add(now, id, socket),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
+                Err(error) if net::is_exhausted(&error) => {
+                    self.accept_at = now + ACCEPT_RETRY;
+                    return;
+                }
+                Err(error) => log::debug!("cannot accept a connection: {error}"),
+            }
+        }
+        self.accept_at = now;
+    }
+
+    /// Handles everything that a connection has received.
+    fn deliver(&mut self, now: Instant, connection: u64) {
+        while let Some(Some(event)) =
+            self.connections.with_protocol(connection, |protocol| protocol.next_event(now))
+        {
+            match event {
+                Event::Call(number, input) => {
+                    let out = &mut TurnOutput { connections: &mut self.connections, now };
+                    self.service.on_input(now, CallKey { connection, number }, input, out);
+                }
+                Event::Page(page) => {
+                    let reply = page.render(self.service.is_ready(now), || {
+                        metrics::render(
+                            &self.shared.counts,
+                            self.connections.metrics(),
+                            &self.service.metrics(now),
+                        )
+                    });
+                    self.connections.with_protocol(connection, |protocol| protocol.send_page(reply));
+                }
+            }
+        }
+    }
+
+    fn on_signals(&mut self, now: Instant) {
+        for signal in self.signals.pending() {
+            if self.listener.take().is_none() {
+                self.exit_at = now;
+                return;
+            }
+            let name = if signal == SIGINT { "SIGINT" } else { "SIGTERM" };
+            log::info!("received {name}, shutting down (send it again to exit immediately)");
+            self.exit_at = now + SHUTDOWN_TIMEOUT;
+            self.shared.is_stopping.set(true);
+            // GOAWAY goes first, so that a client does not reopen its streams on the same connection.
+            self.connections.shut_down(now);
+            self.service.shut_down(&mut TurnOutput { connections: &mut self.connections, now });
+        }
+    }
+}

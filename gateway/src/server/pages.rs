@@ -1,0 +1,70 @@
+//! The pages that are not part of the v3 API: the version, the probes and the metrics.
+
+use http::StatusCode;
+
+use crate::api::{API_VERSION, CLUSTER_VERSION};
+
+/// A page that is read with `GET`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Page {
+    /// `/version`: the version of etcd's API.
+    Version,
+    /// `/health`: whether the cluster serves requests, as JSON.
+    Health,
+    /// `/livez`: whether the gateway runs.
+    Live,
+    /// `/readyz`: whether the cluster serves requests.
+    Ready,
+    /// `/metrics`: the metrics, in Prometheus' text format.
+    Metrics,
+}
+
+impl Page {
+    pub(super) fn at(path: &str) -> Option<Self> {
+        match path {
+            "/version" => Some(Self::Version),
+            "/health" => Some(Self::Health),
+            "/livez" => Some(Self::Live),
+            "/readyz" => Some(Self::Ready),
+            "/metrics" => Some(Self::Metrics),
+            _ => None,
+        }
+    }
+
+    /// Returns the page. `is_ready` says whether the cluster serves requests, and `metrics` renders the metrics.
+    pub fn render(self, is_ready: bool, metrics: impl FnOnce() -> String) -> Reply {
+        let (ok, down) = (StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE);
+        match (self, is_ready) {
+            (Self::Version, _) => Reply::json(
+                ok,
+                format!(r#"{{"etcdserver":"{API_VERSION}","etcdcluster":"{CLUSTER_VERSION}"}}"#),
+            ),
+            (Self::Health, true) => Reply::json(ok, r#"{"health":"true"}"#),
+            (Self::Health, false) => Reply::json(down, r#"{"health":"false"}"#),
+            (Self::Live, _) | (Self::Ready, true) => Reply::text(ok, "ok\n"),
+            (Self::Ready, false) => Reply::text(down, "the cluster has no reachable leader\n"),
+            (Self::Metrics, _) => Reply {
+                content_type: "text/plain; version=0.0.4; charset=utf-8",
+                ..Reply::text(ok, metrics())
+            },
+        }
+    }
+}
+
+/// A complete HTTP response.
+#[derive(Debug)]
+pub struct Reply {
+    pub(super) status: StatusCode,
+    pub(super) content_type: &'static str,
+    pub(super) body: Vec<u8>,
+}
+
+impl Reply {
+    pub(super) fn json(status: StatusCode, body: impl Into<Vec<u8>>) -> Self {
+        Self { status, content_type: "application/json", body: body.into() }
+    }
+
+    pub(super) fn text(status: StatusCode, body: impl Into<Vec<u8>>) -> Self {
+        Self { status, content_type: "text/plain; charset=utf-8", body: body.into() }
+    }
+}

@@ -1,0 +1,112 @@
+//! Finds the method for a request's path, and holds the errors that both protocols share.
+
+use crate::api::{Code, Method, Status};
+
+const JSON_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
+
+/// A part of etcd's API that the gateway does not serve.
+struct Unserved {
+    /// The prefixes of its gRPC paths.
+    grpc: &'static [&'static str],
+    /// The prefixes of its JSON paths, after the version.
+    json: &'static [&'static str],
+    /// What to use instead.
+    hint: &'static str,
+}
+
+const UNSERVED: &[Unserved] = &[
+    Unserved {
+        grpc: &["/etcdserverpb.Cluster/Member"],
+        json: &["cluster/member/"],
+        hint: "change the members with `kv_client member`",
+    },
+    Unserved {
+        grpc: &["/etcdserverpb.Maintenance/Snapshot"],
+        json: &["maintenance/snapshot"],
+        hint: "take a backup with `kv_client backup`",
+    },
+    Unserved {
+        grpc: &["/etcdserverpb.Maintenance/Hash"],
+        json: &["maintenance/hash"],
+        hint: "verify a backup or a data directory with `kvstore inspect`",
+    },
+    Unserved {
+        grpc: &["/etcdserverpb.Maintenance/Downgrade"],
+        json: &["maintenance/downgrade"],
+        hint: "see docs/operations.md for how to change the version of the nodes",
+    },
+    Unserved {
+        grpc: &["/v3lockpb.Lock/"],
+        json: &["lock/"],
+        hint: "use `etcdctl lock`, `kv_client lock` or your client library's lock",
+    },
+    Unserved {
+        grpc: &["/v3electionpb.Election/"],
+        json: &["election/"],
+        hint: "use `etcdctl elect`, `kv_client elect` or your client library's election",
+    },
+    Unserved {
+        grpc: &["/etcdserverpb.Auth/AuthEnable", "/etcdserverpb.Auth/User", "/etcdserverpb.Auth/Role"],
+        json: &["auth/enable", "auth/user/", "auth/role/"],
+        hint: "issue certificates with permissions with `kvstore certs`",
+    },
+];
+
+/// Returns the method at a gRPC path, or the error for a call to that path.
+pub(super) fn grpc_method(path: &str) -> Result<Method, Status> {
+    if let Some(method) = Method::ALL.iter().find(|method| method.grpc_path() == path) {
+        return Ok(*method);
+    }
+    if let Some(status) = unserved(path, |unserved| unserved.grpc) {
+        return Err(status);
+    }
+    let name = shorten(path.trim_start_matches('/'));
+    let (service, method) = name.rsplit_once('/').unwrap_or((name, ""));
+    let is_known = |known: &Method| known.grpc_path().split('/').nth(1) == Some(service);
+    Err(match service {
+        "etcdserverpb.Auth" => Status::AUTH_NOT_ENABLED,
+        _ if Method::ALL.iter().any(is_known) => {
+            Status::new(Code::UNIMPLEMENTED, format!("unknown method {method} for service {service}"))
+        }
+        _ => Status::new(Code::UNIMPLEMENTED, format!("unknown service {service}")),
+    })
+}
+
+/// Returns the method at a JSON path or the error for a call to it, or `None` if etcd has no such path either.
+pub(super) fn json_method(path: &str) -> Option<Result<Method, Status>> {
+    let path = JSON_PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))?;
+    if let Some(method) = Method::ALL.iter().find(|method| method.json_paths().contains(&path)) {
+        return Some(Ok(*method));
+    }
+    let auth = || path.starts_with("auth/").then_some(Status::AUTH_NOT_ENABLED);
+    unserved(path, |unserved| unserved.json).or_else(auth).map(Err)
+}
+
+fn unserved(path: &str, prefixes: fn(&Unserved) -> &'static [&'static str]) -> Option<Status> {
+    let matches = |unserved: &&Unserved| prefixes(unserved).iter().any(|prefix| path.starts_with(prefix));
+    let hint = UNSERVED.iter().find(matches)?.hint;
+    Some(Status::new(Code::UNIMPLEMENTED, format!("kv_gateway does not serve {}: {hint}", shorten(path))))
+}
+
+/// Returns at most the first 200 bytes of a caller's text, for use in an error message.
+pub(super) fn shorten(text: &str) -> &str {
+    &text[..text.floor_char_boundary(200)]
+}
+
+/// Returns the error for a request with an `Origin` header. Browsers add it, and a web page must not be able to
+/// write through a gateway on the user's machine.
+pub(super) fn from_browser() -> Status {
+    Status::new(Code::PERMISSION_DENIED, "kv_gateway rejects requests that have an Origin header")
+}
+
+/// Returns etcd's error for a request of `length` bytes where `limit` are allowed.
+pub(super) fn too_large(length: u64, limit: usize) -> Status {
+    let message = format!("grpc: received message larger than max ({length} vs. {limit})");
+    Status::new(Code::RESOURCE_EXHAUSTED, message)
+}
+
+/// Returns the error for a request that began but did not arrive completely in time.
+pub(super) fn incomplete() -> Status {
+    let seconds = super::limits::REQUEST_TIMEOUT.as_secs();
+    Status::new(Code::DEADLINE_EXCEEDED, format!("the request did not arrive completely within {seconds} s"))
+}
