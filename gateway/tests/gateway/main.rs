@@ -2,3 +2,4 @@
 
 mod grpc_client;
 mod harness;
+mod watches;
