@@ -35,7 +35,7 @@ enum Renewal {
 struct Stream {
     head: CallHead,
     started: VecDeque<Renewal>,
-    /// The leases whose renewal has not started, each with its deadline.
+    /// The leases whose renewal has not started, each with the time by which it must.
     waiting: VecDeque<(LeaseId, Instant)>,
     ticket: Option<Ticket>,
     /// The number of responses sent since the stream last had capacity. They are sent regardless, because another
@@ -116,9 +116,10 @@ impl KeepAlives {
             && let Some(key) = self.queue.pop()
         {
             let stream = self.streams.get_mut(&key).expect("a queued stream is open");
-            let (id, deadline) = stream.waiting.pop_front().expect("a queued stream has a waiting renewal");
+            let (id, _) = stream.waiting.pop_front().expect("a queued stream has a waiting renewal");
             stream.ticket = (!stream.waiting.is_empty()).then(|| self.queue.push(key));
-            let started = cluster.start(now, deadline, NodeRequest::Other(RequestBody::RenewLease { id }));
+            let request = NodeRequest::Other(RequestBody::RenewLease { id });
+            let started = cluster.start(now, now + DEFAULT_TIMEOUT, request);
             let started = started.expect("the driver accepts a renewal of any lease");
             stream.started.push_back(Renewal::Running(id, started));
             self.running.insert(started.id, key);

@@ -190,6 +190,10 @@ impl UnaryCalls {
     pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
         while let Some(key) = self.next_lane().and_then(|lane| self.queues[lane].pop()) {
             let mut call = self.take(key);
+            if call.deadline <= now {
+                out.finish(key, Err(timeout_status(cluster.is_leaderless(now))));
+                continue;
+            }
             let needs_capacity = call.lane == Lane::Large || call.handler.is_write_with_pairs();
             if needs_capacity && !out.has_capacity(key) {
                 self.block(key, call);
