@@ -14,7 +14,7 @@ const PROBE_PAUSE: Duration = Duration::from_millis(250);
 const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
 /// How long a probe waits for its response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long no leader must be reachable before callers are told. Kubernetes lists everything again after that
+/// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again after that
 /// error, so an ordinary election must not cause it.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
 

@@ -2,4 +2,5 @@
 
 mod grpc_client;
 mod harness;
+mod service;
 mod watches;

@@ -1,0 +1,301 @@
+//! Tests when the service starts, holds and rejects calls. These tests take the place of the transport, so that they
+//! decide when a caller has capacity and which inputs arrive in the same turn.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use kv_gateway::api::{
+    LeaseKeepAliveRequest, PutRequest, RangeRequest, RangeResponse, Request, Response, Rpc, Status,
+};
+use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output};
+use kv_gateway::service::{Service, ServiceConfig};
+use kvstore::client::Client;
+use kvstore::client::nonblocking::{Clock, Registration};
+use kvstore::local_cluster::{Cluster, TIMEOUT};
+use mio::{Events, Poll, Token};
+use rustix::process::Signal;
+use testkit::setup::{bootstrapped, stop};
+
+use super::{get, get_all, keys, kill, put, revision};
+
+/// Records the service's output.
+#[derive(Default)]
+struct Callers {
+    responses: BTreeMap<CallKey, Vec<Response>>,
+    /// The calls that have ended, in that order.
+    ended: Vec<(CallKey, Result<(), Status>)>,
+    /// How many more times a call is said to have capacity. Other calls always have it.
+    capacity: BTreeMap<CallKey, usize>,
+    /// The calls that were said to have none.
+    blocked: BTreeSet<CallKey>,
+    paused: BTreeSet<CallKey>,
+}
+
+impl Output for Callers {
+    fn send(&mut self, call: CallKey, response: Response) {
+        self.responses.entry(call).or_default().push(response);
+    }
+
+    fn finish(&mut self, call: CallKey, result: Result<(), Status>) {
+        self.ended.push((call, result));
+    }
+
+    fn has_capacity(&mut self, call: CallKey) -> bool {
+        match self.capacity.get_mut(&call) {
+            Some(0) => _ = self.blocked.insert(call),
+            Some(left) => *left -= 1,
+            None => {}
+        }
+        !self.blocked.contains(&call)
+    }
+
+    fn pause_requests(&mut self, call: CallKey, is_paused: bool) {
+        _ = if is_paused { self.paused.insert(call) } else { self.paused.remove(&call) };
+    }
+}
+
+/// A service in front of one node.
+struct Fixture {
+    service: Service,
+    callers: Callers,
+    poll: Poll,
+    clock: Clock,
+    calls: u64,
+    /// Whether the next calls require a leader.
+    requires_leader: bool,
+    timeout: Duration,
+    /// A client that bypasses the service.
+    native: Client,
+    cluster: Cluster,
+}
+
+impl Fixture {
+    fn start() -> Result<Self> {
+        let (cluster, poll, clock) = (bootstrapped(1)?, Poll::new()?, Clock::start());
+        let registration =
+            Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
+        let config = ServiceConfig { endpoints: vec![cluster.endpoint(0)], tls: None, advertise: Vec::new() };
+        let (service, native) = (Service::new(config, registration, clock.now())?, cluster.client()?);
+        let (callers, requires_leader, timeout) = (Callers::default(), false, TIMEOUT);
+        let mut fixture =
+            Self { service, callers, poll, clock, calls: 0, requires_leader, timeout, native, cluster };
+        fixture.run_until(|fixture| fixture.service.is_ready(fixture.clock.now()))?;
+        Ok(fixture)
+    }
+
+    fn input(&mut self, call: CallKey, input: Input) {
+        self.service.on_input(self.clock.now(), call, input, &mut self.callers);
+    }
+
+    /// Opens a call and passes its first request to the service.
+    fn call<R: Rpc>(&mut self, request: R) -> CallKey {
+        self.calls += 1;
+        let call = CallKey { connection: 0, number: self.calls };
+        let (deadline, requires_leader) = (Some(self.clock.now() + self.timeout), self.requires_leader);
+        let head = CallHead {
+            method: R::METHOD,
+            encoding: Encoding::Grpc,
+            identity: None,
+            deadline,
+            requires_leader,
+        };
+        self.input(call, Input::Opened(head));
+        self.input(call, Input::Request(request.into()));
+        call
+    }
+
+    fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<()> {
+        let (deadline, mut events) = (self.clock.now() + TIMEOUT, Events::with_capacity(16));
+        loop {
+            let due = self.service.turn(self.clock.now(), &mut self.callers);
+            if is_done(self) {
+                return Ok(());
+            }
+            ensure!(self.clock.now() < deadline, "the condition does not hold after {TIMEOUT:?}");
+            self.poll.poll(&mut events, Some(due.min(deadline).since(self.clock.now())))?;
+            events.iter().for_each(|event| self.service.on_event(event));
+        }
+    }
+
+    fn result(&self, call: CallKey) -> Option<Result<(), Status>> {
+        self.callers.ended.iter().find(|(ended, _)| *ended == call).map(|(_, result)| result.clone())
+    }
+
+    fn wait_for(&mut self, call: CallKey) -> Result<Result<(), Status>> {
+        self.run_until(|fixture| fixture.result(call).is_some())?;
+        Ok(self.result(call).expect("the call has ended"))
+    }
+
+    /// Runs until the service has found that `call` has no capacity, which it has `times` times before that.
+    fn block(&mut self, call: CallKey, times: usize) -> Result<()> {
+        self.callers.capacity.insert(call, times);
+        self.run_until(|fixture| fixture.callers.blocked.contains(&call))
+    }
+
+    fn unblock(&mut self, call: CallKey) {
+        self.callers.capacity.remove(&call);
+        self.callers.blocked.remove(&call);
+        self.input(call, Input::Writable);
+    }
+
+    fn range_response(&mut self, call: CallKey) -> Result<RangeResponse> {
+        self.wait_for(call)??;
+        match self.callers.responses.remove(&call).as_deref() {
+            Some([Response::Range(response)]) => Ok(response.clone()),
+            _ => anyhow::bail!("a range has one response"),
+        }
+    }
+
+    /// Stores the keys `a` to `d` at revisions 2 to 5. Each fills a page.
+    fn fill(&self) -> Result<()> {
+        for key in ["a", "b", "c", "d"] {
+            self.native.put(key, vec![0; 600 << 10])?;
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn writes_between_the_pages_of_a_range_are_not_seen() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    fixture.fill()?;
+    let call = fixture.call(get_all());
+    fixture.block(call, 1)?;
+    fixture.native.delete("c")?;
+    fixture.native.put("d", "changed")?;
+    fixture.native.put("e", "new")?;
+    fixture.unblock(call);
+    let response = fixture.range_response(call)?;
+    assert_eq!((keys(&response.kvs).concat(), response.count), ("abcd".to_owned(), 4));
+    assert_eq!((revision(&response.header), response.kvs[3].mod_revision), (5, 5));
+    Ok(())
+}
+
+#[test]
+fn compaction_between_pages_fails_only_a_read_of_the_past() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    fixture.fill()?;
+    let current = fixture.call(get_all());
+    fixture.block(current, 1)?;
+    let past = fixture.call(RangeRequest { revision: 5, ..get_all() });
+    fixture.block(past, 1)?;
+    fixture.native.compact(fixture.native.delete("a")?.revision)?;
+    // A node keeps the state of a range that it is serving, but only until it restarts.
+    kill(&mut fixture.cluster, 0)?;
+    fixture.cluster.start(0)?;
+    fixture.unblock(current);
+    fixture.unblock(past);
+    assert_eq!(fixture.wait_for(past)?, Err(Status::COMPACTED));
+    let response = fixture.range_response(current)?;
+    assert_eq!((keys(&response.kvs).concat(), revision(&response.header)), ("bcd".to_owned(), 6));
+    Ok(())
+}
+
+#[test]
+fn caller_without_capacity_gets_only_small_results() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    fixture.fill()?;
+    let large = fixture.call(get("a"));
+    fixture.block(large, 0)?;
+    let write = fixture.call(PutRequest { prev_kv: true, ..put("b", "small") });
+    fixture.block(write, 0)?;
+    let small = fixture.call(RangeRequest { keys_only: true, ..get("b") });
+    fixture.callers.capacity.insert(small, 0);
+    assert_eq!(fixture.range_response(small)?.kvs[0].version, 1, "the write has not started");
+    assert!(fixture.callers.responses.is_empty());
+
+    fixture.unblock(large);
+    assert_eq!(fixture.range_response(large)?.kvs[0].value.len(), 600 << 10);
+    fixture.input(write, Input::Cancelled);
+    assert!(fixture.service.is_idle());
+    Ok(())
+}
+
+#[test]
+fn flood_of_calls_is_limited_and_does_not_delay_a_renewal() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let flood: Vec<CallKey> = (0..16_384).map(|_| fixture.call(get("k"))).collect();
+    let rejected = fixture.call(get("k"));
+    assert_eq!(fixture.callers.ended, [(rejected, Err(Status::TOO_MANY_REQUESTS))]);
+
+    let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
+    fixture.input(stream, Input::RequestsEnded);
+    fixture.wait_for(stream)??;
+    assert_eq!(fixture.result(flood[flood.len() - 1]), None, "the renewal overtakes the queued calls");
+    fixture.run_until(|fixture| fixture.service.is_idle())?;
+    assert!(fixture.callers.ended[1..].iter().all(|(_, result)| result.is_ok()));
+    Ok(())
+}
+
+#[test]
+fn request_bytes_are_limited_and_freed_by_cancellation() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let request = put("k", &"v".repeat((1 << 20) - 1));
+    let accepted: Vec<CallKey> = (0..128).map(|_| fixture.call(request.clone())).collect();
+    let rejected = fixture.call(request.clone());
+    assert_eq!(fixture.callers.ended, [(rejected, Err(Status::TOO_MANY_REQUESTS))]);
+    accepted.into_iter().for_each(|call| fixture.input(call, Input::Cancelled));
+    let call = fixture.call(request);
+    fixture.wait_for(call)??;
+    assert_eq!(fixture.native.get("k")?.revision.0, 2, "the cancelled calls were not sent");
+    Ok(())
+}
+
+#[test]
+fn keep_alive_stream_that_is_not_read_is_paused() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
+    fixture.callers.capacity.insert(stream, 0);
+    for sent in 1..128 {
+        fixture.run_until(|fixture| {
+            fixture.callers.responses.get(&stream).is_some_and(|all| all.len() == sent)
+        })?;
+        assert!(fixture.callers.paused.is_empty());
+        fixture.input(stream, Input::Request(Request::LeaseKeepAlive(LeaseKeepAliveRequest { id: 1 })));
+    }
+    assert!(fixture.callers.paused.contains(&stream));
+    fixture.unblock(stream);
+    assert!(fixture.callers.paused.is_empty());
+    Ok(())
+}
+
+#[test]
+fn calls_wait_for_their_deadline_unless_they_require_a_leader() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    // A first write opens the connection and the session, so that the next one is certainly sent.
+    let first = fixture.call(put("k", "0"));
+    fixture.wait_for(first)??;
+    stop(&fixture.cluster, 0)?;
+    let patient = fixture.call(put("k", "1"));
+    fixture.timeout = Duration::from_millis(200);
+    let hurried = fixture.call(put("hurried", ""));
+    (fixture.timeout, fixture.requires_leader) = (TIMEOUT, true);
+    let (read, sent_write) = (fixture.call(get("k")), fixture.call(put("sent", "")));
+
+    assert_eq!(fixture.wait_for(hurried)?, Err(Status::TIMED_OUT));
+    assert_eq!(fixture.wait_for(read)?, Err(Status::NO_LEADER));
+    assert_eq!(fixture.wait_for(sent_write)?, Err(Status::TIMED_OUT), "its outcome is unknown");
+    let late_write = fixture.call(put("late", ""));
+    assert_eq!(fixture.result(late_write), Some(Err(Status::NO_LEADER)));
+    assert!(!fixture.service.is_ready(fixture.clock.now()));
+
+    fixture.cluster.signal(0, Signal::CONT)?;
+    fixture.wait_for(patient)??;
+    assert!(fixture.service.is_ready(fixture.clock.now()));
+    Ok(())
+}
+
+#[test]
+fn shutdown_ends_streams_and_finishes_unary_calls() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let (write, stream) = (fixture.call(put("k", "v")), fixture.call(LeaseKeepAliveRequest { id: 1 }));
+    fixture.service.shut_down(&mut fixture.callers);
+    let late = fixture.call(LeaseKeepAliveRequest { id: 1 });
+    assert_eq!(fixture.callers.ended, [(stream, Err(Status::STOPPED)), (late, Err(Status::STOPPED))]);
+    assert!(!fixture.service.is_idle());
+    fixture.wait_for(write)??;
+    assert!(fixture.service.is_idle());
+    Ok(())
+}
