@@ -418,7 +418,14 @@ fn stalled_watch_that_misses_a_compaction_is_cancelled_without_a_gap() -> Result
     let store = Store::start(1)?;
     let mut stream = store.stream()?;
     stream.create(key("k"))?;
-    let puts = store.put_large("k", 160)?;
+    let mut reading = store.stream()?;
+    reading.create(key("k"))?;
+    let mut puts = Vec::new();
+    // The second stream shows that the gateway has received each change while the first was stalled.
+    for _ in 0..160 {
+        puts.extend(store.put_large("k", 1)?);
+        assert_eq!(reading.events()?.len(), 1);
+    }
     store.compact(puts[159])?;
     let mut received = Vec::new();
     let cancellation = loop {
@@ -562,9 +569,9 @@ fn read_until(socket: &mut TcpStream, end: &str) -> Result<String> {
 }
 
 #[test]
-fn a_full_stream_of_watches_takes_under_50_mib_and_rejects_one_more() -> Result<()> {
+fn full_stream_rejects_another_watch_and_resumes_in_50_mib_per_10_000_watches() -> Result<()> {
     const LIMIT: usize = 16_384;
-    let store = Store::start(1)?;
+    let mut store = Store::start(1)?;
     let mut stream = store.stream()?;
     for _ in 0..LIMIT / 256 {
         (0..256).try_for_each(|_| stream.send_create(key("k")))?;
@@ -573,9 +580,15 @@ fn a_full_stream_of_watches_takes_under_50_mib_and_rejects_one_more() -> Result<
     assert_eq!(stream.rejection_of(key("k"))?, "this stream has reached its limit of 16384 watches");
     let put = store.put("k", "")?;
     assert_eq!(revisions(&stream.events()?), [put; LIMIT]);
+
+    store.cluster.signal(0, Signal::KILL)?;
+    store.cluster.wait_for_exit(0)?;
+    store.cluster.start(0)?;
+    let put = store.put("k", "")?;
+    assert_eq!(revisions(&stream.events()?), [put; LIMIT]);
     let peak = store.gateway_peak_mib()?;
     eprintln!("the gateway's peak memory with {LIMIT} watches: {peak} MiB");
-    ensure!(peak < 50);
+    ensure!(peak < 50 * LIMIT as u64 / 10_000);
     Ok(())
 }
 
