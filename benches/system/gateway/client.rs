@@ -61,10 +61,12 @@ pub(super) trait Client {
         time: Duration,
     ) -> Result<Measured>;
 
-    /// Sends puts from [`CALLERS`] callers during `meanwhile`, and returns all calls. Each caller goes on until
-    /// a call that it began after `meanwhile` succeeds, so the result covers the whole recovery from a fault.
+    /// Sends puts from [`CALLERS`] callers during `meanwhile`, and returns all calls. Each caller goes on
+    /// until a call that it began after `meanwhile` succeeds, so the result covers the whole recovery from a
+    /// fault.
     fn trace(&self, ports: &[u16], meanwhile: Meanwhile<'_>) -> Result<Vec<Call>>;
 
-    /// Holds watches on `count` different keys during `meanwhile`. Then checks that some of them receive a put.
+    /// Holds watches on `count` different keys during `meanwhile`. Then checks that some of them receive a
+    /// put.
     fn watch(&self, ports: &[u16], count: usize, meanwhile: Meanwhile<'_>) -> Result<()>;
 }

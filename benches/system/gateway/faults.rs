@@ -1,6 +1,9 @@
 //! What a client notices when a server is killed or frozen under load.
 //!
 //! Each trial starts with a healthy system and a new client, so that no trial inherits a reconnection delay.
+//!
+//! The longest call is not the length of the election. etcd loses the puts that a follower has forwarded to
+//! the dead leader, and their callers wait until [`DEADLINE`] although a new leader exists earlier.
 
 use std::sync::mpsc;
 use std::thread;
@@ -37,8 +40,8 @@ pub(super) struct Trial {
 }
 
 impl Trial {
-    /// Injects `fault` under load, and repairs the system afterwards. The load runs for `before` the fault, and
-    /// for at least `after` it.
+    /// Injects `fault` under load, and repairs the system afterwards. The load runs for `before` the fault,
+    /// and for at least `after` it.
     pub(super) fn run(
         client: &dyn Client,
         servers: &mut dyn Servers,

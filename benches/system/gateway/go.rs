@@ -38,7 +38,8 @@ impl GoClient {
         Ok(Self { program })
     }
 
-    /// Runs the program with the options in `words` during `meanwhile`, and returns the calls that it reports.
+    /// Runs the program with the options in `words` during `meanwhile`, and returns the calls that it
+    /// reports.
     fn run(&self, ports: &[u16], words: &str, meanwhile: Meanwhile<'_>) -> Result<Vec<Call>> {
         let mut command = Command::new(&self.program);
         command.args([format!("-keys={KEYS}"), format!("-value-bytes={VALUE_BYTES}")]);

@@ -3,8 +3,8 @@
 // It prints "ready" when the load begins, and ends the load when its standard input is closed. Then it prints
 // one line per call: [start in Unix nanoseconds, latency in nanoseconds, whether it failed].
 //
-// All callers share one client, as in Kubernetes. The client spreads calls over the endpoints, and retries them
-// by its default policy.
+// All callers share one client, as in Kubernetes. The client spreads calls over the endpoints, and retries
+// them by its default policy.
 package main
 
 import (

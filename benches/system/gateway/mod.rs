@@ -5,8 +5,9 @@
 //! clusters and prints a table. A missed target does not change the exit status, because it depends on the
 //! machine. A wrong result, such as a missing event, does.
 //!
-//! A client is given all three members of etcd, or the one gateway. A killed member therefore takes an endpoint
-//! with it, and a killed node does not. The part `gateway-kill` shows what losing an endpoint costs kvstore.
+//! A client is given all three members of etcd, or the one gateway. A killed member therefore takes an
+//! endpoint with it, and a killed node does not. The part `gateway-kill` shows what losing an endpoint costs
+//! kvstore.
 
 mod client;
 mod faults;
@@ -142,7 +143,7 @@ impl Plan {
     fn measure(&self, part: Part) -> Result<Vec<Row>> {
         let inject = |fault| self.with_each_client(|client| faults::measure(self, client, fault));
         match part {
-            Part::Throughput => self.with_each_client(|client| throughput::measure(self, client)),
+            Part::Throughput => throughput::measure(self),
             Part::LeaderKill => inject(Fault::LeaderKill),
             Part::LeaderFreeze => inject(Fault::LeaderFreeze),
             Part::GatewayKill => inject(Fault::GatewayKill),

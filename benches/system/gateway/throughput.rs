@@ -54,16 +54,20 @@ impl Total {
 }
 
 /// Runs every load on both systems. The CPU time is that of all nodes and the gateway, without the client's.
-pub(super) fn measure(plan: &Plan, client: &dyn Client) -> Result<Vec<Row>> {
+pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let sides = plan.start_sides()?;
     for side in &sides {
         driver::fill(&side.endpoints(), Unary::default)?;
     }
+    plan.with_each_client(|client| run_loads(plan, client, &sides))
+}
+
+fn run_loads(plan: &Plan, client: &dyn Client, sides: &[Box<dyn Servers>]) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for (operation, callers) in LOADS {
         let load = format!("{}, {callers} client{}", operation.name(), if callers == 1 { "" } else { "s" });
         println!("  {load}");
-        let totals = run_rounds(plan, client, &sides, operation, callers)?;
+        let totals = run_rounds(plan, client, sides, operation, callers)?;
         rows.extend(
             sides.iter().zip(&totals).map(|(side, total)| total.row(format!("{load}: {}", side.name()))),
         );

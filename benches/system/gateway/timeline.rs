@@ -53,8 +53,8 @@ pub(super) fn measure(plan: &Plan, client: &dyn Client) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Returns one point per interval, with the latency of the slowest call that was in flight during it. Plotting
-/// each call only at its start or end would leave a gap while all callers wait.
+/// Returns one point per interval, with the latency of the slowest call that was in flight during it.
+/// Plotting each call only at its start or end would leave a gap while all callers wait.
 fn slowest_in_flight(trial: &Trial) -> Vec<Value> {
     let mut slowest = BTreeMap::new();
     for &Call { began, latency, .. } in &trial.calls {

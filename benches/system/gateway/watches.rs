@@ -1,5 +1,5 @@
-//! The memory that idle watches take. The Go client puts all of them on one stream, and the light client opens
-//! one stream for each.
+//! The memory that idle watches take. The Go client puts all of them on one stream, and the light client
+//! opens one stream for each.
 
 use anyhow::Result;
 
