@@ -1,4 +1,4 @@
-# Shortcuts for cargo commands. `make` builds build/kvstore and build/kv_client.
+# Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
 
 .PHONY: all test planted demo soak fuzz figures compare growth ci clean
 
@@ -10,7 +10,7 @@ FUZZ_SECONDS ?= 60
 all:
 	cargo build --release
 	mkdir -p build
-	cp -f target/release/kvstore target/release/kv_client build/
+	cp -f target/release/kvstore target/release/kv_client target/release/kv_gateway build/
 
 test:
 	cargo test

@@ -28,7 +28,7 @@ fn build() -> Result<PathBuf> {
     }
     fs::create_dir_all(&tree)?;
     // Preserve modification times, so that Cargo does not rebuild unchanged files.
-    let parts = ["Cargo.toml", "Cargo.lock", "src", "benches", "examples", "testkit"];
+    let parts = ["Cargo.toml", "Cargo.lock", "src", "benches", "examples", "gateway", "testkit"];
     run(Command::new("cp").args(["-a", "--"]).args(parts).arg(&tree).current_dir(root))?;
     let patch = root.join("tests/faults/next_release.patch");
     let options =
