@@ -1,0 +1,38 @@
+//! Builds `client.go` with etcd's Go client, and runs it against the gateway.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Result;
+use testkit::is_installed;
+use testkit::setup::running;
+
+use super::{Process, report_missing, run_with_faults, source};
+use crate::harness::Gateway;
+
+/// Where Debian installs Go libraries. Building from there needs no network.
+const GOPATH: &str = "/usr/share/gocode";
+
+#[test]
+fn go_client_and_its_concurrency_recipes_work_through_leader_kills() -> Result<()> {
+    if !is_installed("go") {
+        return Ok(());
+    }
+    if !Path::new(GOPATH).join("src/go.etcd.io/etcd/clientv3").is_dir() {
+        report_missing("golang-etcd-server-dev");
+        return Ok(());
+    }
+    let directory = tempfile::tempdir()?;
+    let program = directory.path().join("client");
+    let mut build = Command::new("go");
+    build.args(["build", "-o"]).arg(&program).arg(source("client.go"));
+    build.envs([("GOPATH", GOPATH), ("GO111MODULE", "off")]);
+    Process::start(build)?.finish()?;
+
+    let (mut cluster, _) = running(3)?;
+    // The client spreads consecutive calls over its endpoints, which checks that gateways keep no state.
+    let gateways = [Gateway::start(&cluster)?, Gateway::start(&cluster)?];
+    let mut command = Command::new(program);
+    command.args(gateways.iter().map(Gateway::url));
+    run_with_faults(command, &mut cluster)
+}
