@@ -3,6 +3,7 @@
 //! The `h2` crate implements HTTP/2. It is written for an async runtime, but its futures are plain state
 //! machines, so this module polls them by hand over two buffers in memory.
 
+mod authority;
 mod call;
 mod calls;
 mod pipe;
@@ -21,6 +22,7 @@ use http::StatusCode;
 use kvstore::time::{Duration, Instant};
 use kvstore::types::identity::Identity;
 
+use self::authority::AuthorityEraser;
 use self::calls::Calls;
 use self::pipe::{Buffers, CountedBuffer, Pipe};
 use super::limits::{MAX_HEAD_BYTES, MAX_STREAMS};
@@ -47,6 +49,7 @@ pub(super) struct GrpcProtocol {
     shared: Rc<Shared>,
     identity: Option<Arc<Identity>>,
     buffers: Rc<RefCell<Buffers>>,
+    authority: AuthorityEraser,
     calls: Calls,
     state: State,
     /// During a shutdown, the next time at which to close the connection if it is idle.
@@ -65,7 +68,15 @@ impl GrpcProtocol {
             .max_pending_accept_reset_streams(MAX_STREAMS as usize)
             .handshake(Pipe(Rc::clone(&buffers)));
         let (calls, state) = (Calls::new(Rc::clone(&shared)), State::Handshake(Box::new(handshake)));
-        Self { shared, identity, buffers, calls, state, close_at: Instant::MAX }
+        Self {
+            shared,
+            identity,
+            buffers,
+            authority: AuthorityEraser::default(),
+            calls,
+            state,
+            close_at: Instant::MAX,
+        }
     }
 
     /// Lets `h2` read and write as much as it can, and accepts the new calls.
@@ -125,7 +136,8 @@ impl Protocol for GrpcProtocol {
         self.buffers.borrow().input.is_empty()
     }
 
-    fn receive(&mut self, now: Instant, bytes: BytesMut) {
+    fn receive(&mut self, now: Instant, mut bytes: BytesMut) {
+        self.authority.apply(&mut bytes);
         self.buffers.borrow_mut().input.unsplit(bytes);
         self.drive(now);
     }
