@@ -9,7 +9,7 @@ use kvstore::time::Instant;
 use kvstore::timer_wheel::{TimerKey, TimerWheel};
 
 use super::connection::Connection;
-use super::limits::{MEMORY_BUDGET, MEMORY_LIMIT, OVER_BUDGET_GRACE};
+use super::limits::{LARGE_RESPONSE_BYTES, MEMORY_BUDGET, MEMORY_LIMIT, OVER_BUDGET_GRACE};
 use super::metrics::ConnectionMetrics;
 use super::protocol::{Protocol, Shared};
 use crate::api::{Method, Response, Status};
@@ -24,10 +24,20 @@ struct Entry {
     is_scheduled: bool,
     /// The connection's share of the table's `held_bytes`.
     held_bytes: usize,
+    /// The size of the response that is exempt from the budget, if this connection has it.
+    exempt_bytes: usize,
     /// The time under which the connection is in `idle`.
     idle_since: Option<Instant>,
     /// A timer that fires at or before the connection's deadline.
     timer: Option<(Instant, TimerKey)>,
+}
+
+impl Entry {
+    /// Brings the connection's share of `total` up to date.
+    fn recount(&mut self, total: &mut usize) {
+        let share = self.connection.held_bytes().saturating_sub(self.exempt_bytes);
+        *total = *total - std::mem::replace(&mut self.held_bytes, share) + share;
+    }
 }
 
 /// All connections, by an id that is never reused. The id is also the connection's poll token.
@@ -45,6 +55,8 @@ pub(super) struct Connections {
     timers: TimerWheel<u64>,
     held_bytes: usize,
     over_budget_since: Option<Instant>,
+    /// The connection whose large response is exempt from the budget.
+    exempt: Option<u64>,
     /// The watch streams that wait for `held_bytes` to fall below the budget.
     starved: BTreeSet<CallKey>,
     /// The calls of closed connections, which the service has not been told of yet.
@@ -64,6 +76,7 @@ impl Connections {
             timers: TimerWheel::new(now),
             held_bytes: 0,
             over_budget_since: None,
+            exempt: None,
             starved: BTreeSet::new(),
             cancelled: VecDeque::new(),
             evicted: 0,
@@ -79,7 +92,14 @@ impl Connections {
             self.close(now, oldest);
         }
         let connection = Connection::new(now, socket);
-        let entry = Entry { connection, is_scheduled: false, held_bytes: 0, idle_since: None, timer: None };
+        let entry = Entry {
+            connection,
+            is_scheduled: false,
+            held_bytes: 0,
+            exempt_bytes: 0,
+            idle_since: None,
+            timer: None,
+        };
         self.entries.insert(id, Box::new(entry));
         self.schedule(id);
     }
@@ -124,11 +144,15 @@ impl Connections {
         id: u64,
         action: impl FnOnce(&mut dyn Protocol) -> T,
     ) -> Option<T> {
-        let entry = self.schedule(id)?;
+        self.schedule(id)?;
+        let entry = self.entries.get_mut(&id)?;
+        let before = entry.connection.held_bytes();
         let result = action(entry.connection.protocol()?);
-        let after = entry.connection.held_bytes();
-        let before = std::mem::replace(&mut entry.held_bytes, after);
-        self.held_bytes = self.held_bytes - before + after;
+        let added = entry.connection.held_bytes().saturating_sub(before);
+        if added >= LARGE_RESPONSE_BYTES && self.exempt.is_none() {
+            (self.exempt, entry.exempt_bytes) = (Some(id), added);
+        }
+        entry.recount(&mut self.held_bytes);
         Some(result)
     }
 
@@ -174,8 +198,10 @@ impl Connections {
     /// Brings the table's records of a connection up to date.
     fn update(&mut self, now: Instant, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        let held_bytes = entry.connection.held_bytes();
-        self.held_bytes = self.held_bytes - std::mem::replace(&mut entry.held_bytes, held_bytes) + held_bytes;
+        if self.exempt == Some(id) && entry.connection.held_bytes() < LARGE_RESPONSE_BYTES {
+            (self.exempt, entry.exempt_bytes) = (None, 0);
+        }
+        entry.recount(&mut self.held_bytes);
 
         if let Some(since) = entry.idle_since.take() {
             self.idle.remove(&(since, id));
@@ -224,6 +250,7 @@ impl Connections {
         let Some(mut entry) = self.entries.remove(&id) else { return };
         self.cancel(id, entry.connection.abort(now));
         self.held_bytes -= entry.held_bytes;
+        self.exempt.take_if(|exempt| *exempt == id);
         if let Some(since) = entry.idle_since {
             self.idle.remove(&(since, id));
         }

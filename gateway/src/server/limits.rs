@@ -45,6 +45,9 @@ pub const MEMORY_BUDGET: usize = 256 << 20;
 pub const OVER_BUDGET_GRACE: Duration = Duration::from_secs(1);
 /// The bytes held by all connections at which the largest holder is closed immediately.
 pub const MEMORY_LIMIT: usize = 2 * MEMORY_BUDGET;
+/// The size from which one response at a time is exempt from [`MEMORY_BUDGET`], in bytes. The service allows a
+/// range that is larger than the whole budget.
+pub const LARGE_RESPONSE_BYTES: usize = 64 << 20;
 /// The bytes that an open call counts against the budget, which also limits the total number of calls.
 pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;
 
