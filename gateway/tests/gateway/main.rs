@@ -3,5 +3,6 @@
 mod clients;
 mod grpc_client;
 mod harness;
+mod server;
 mod service;
 mod watches;

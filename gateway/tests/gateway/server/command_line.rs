@@ -1,0 +1,49 @@
+//! The errors for wrong options.
+
+use std::net::TcpListener;
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::harness::GATEWAY;
+
+/// Runs the gateway with these options and environment variables, and returns its exit code and its error.
+fn fail(options: &str, variables: &[(&str, &str)]) -> Result<(Option<i32>, String)> {
+    let mut command = Command::new(GATEWAY);
+    let output =
+        command.args(options.split_whitespace()).env_clear().envs(variables.iter().copied()).output()?;
+    let error = String::from_utf8(output.stderr)?;
+    assert!(output.stdout.is_empty() && error.lines().count() == 1, "{options}: {error}");
+    Ok((output.status.code(), error))
+}
+
+#[test]
+fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
+    for (options, variables, expected) in [
+        ("", &[][..], "no node given: use --port, or set KVSTORE_ENDPOINTS"),
+        ("", &[("KVSTORE_ENDPOINTS", "x")], "KVSTORE_ENDPOINTS: \"x\" is neither PORT nor HOST:PORT"),
+        ("--host a", &[("KVSTORE_ENDPOINTS", "1")], "--host a has no port: add --port"),
+        ("--port 1", &[("KVSTORE_TLS", "/missing")], "KVSTORE_TLS /missing: "),
+        ("--port 1 --listen x", &[], "--listen: \"x\" is neither PORT nor HOST:PORT"),
+        ("--port 1 --listen 0.0.0.0:1", &[], "--insecure"),
+        ("--port 1 --listen 0.0.0.0:1 --insecure", &[], "--advertise"),
+        ("--port 1 --advertise a:1", &[], "--advertise: \"a:1\" is neither http://HOST:PORT"),
+        ("--nothing", &[], "unexpected argument '--nothing'"),
+    ] {
+        let (code, error) = fail(options, variables)?;
+        assert!(code == Some(2) && error.contains(expected), "{options}: {code:?} {error}");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_address_that_is_in_use_is_named() -> Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let address = listener.local_addr()?;
+    let (code, error) = fail(&format!("--port 1 --listen {address}"), &[])?;
+    assert!(
+        code == Some(1) && error.starts_with(&format!("kv_gateway: cannot listen on {address}: ")),
+        "{error}"
+    );
+    Ok(())
+}

@@ -1,0 +1,149 @@
+//! The exact bytes of HTTP/1.1 exchanges.
+
+use kv_gateway::api::{PutResponse, Request, Status, WatchResponse};
+use kv_gateway::call::Input;
+use kv_gateway::server::limits::{CALL_UNSENT_BYTES, REQUEST_TIMEOUT};
+
+use super::wire::Wire;
+
+const CHUNKED_WATCH: &[u8] = b"POST /v3/watch HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n";
+
+fn post(path: &str, body: &str) -> Vec<u8> {
+    format!("POST {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into_bytes()
+}
+
+fn text(wire: &mut Wire) -> String {
+    String::from_utf8(wire.read()).unwrap()
+}
+
+fn created() -> kv_gateway::api::Response {
+    WatchResponse { created: true, ..WatchResponse::default() }.into()
+}
+
+#[test]
+fn pipelined_requests_are_served_one_at_a_time() {
+    let mut wire =
+        Wire::new(&[post("/v3/kv/put", r#"{"key":"YQ=="}"#), post("/v3alpha/kv/put?x=1", "")].concat());
+    assert!(matches!(&wire.take_requests()[..], [(0, Request::Put(put))] if put.key == "a"));
+    wire.protocol.send(0, &PutResponse::default().into());
+    wire.protocol.finish(0, Ok(()));
+    assert_eq!(
+        text(&mut wire),
+        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
+    );
+    assert!(matches!(&wire.take_requests()[..], [(1, Request::Put(put))] if put.key.is_empty()));
+    wire.protocol.finish(1, Err(Status::LEASE_NOT_FOUND));
+    let (response, error) = (text(&mut wire), "\"etcdserver: requested lease not found\"");
+    assert!(response.starts_with("HTTP/1.1 404 Not Found\r\n"));
+    assert!(response.ends_with(&format!(r#"{{"error":{error},"message":{error},"code":5}}"#)), "{response}");
+    assert!(!wire.protocol.is_closed());
+}
+
+#[test]
+fn a_chunked_body_follows_100_continue_byte_by_byte() {
+    let mut wire =
+        Wire::new(b"POST /v3/kv/put HTTP/1.1\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n");
+    assert_eq!(text(&mut wire), "HTTP/1.1 100 Continue\r\n\r\n");
+    for byte in b"4;x=y\r\n{\"ke\r\nA\r\ny\":\"YQ==\"}\r\n0\r\nTrailer: 1\r\n\r\n" {
+        assert_eq!(wire.take_requests(), []);
+        wire.write(&[*byte]);
+    }
+    assert!(matches!(&wire.take_requests()[..], [(0, Request::Put(put))] if put.key == "a"));
+}
+
+#[test]
+fn a_stream_has_many_requests_and_one_message_per_chunk() {
+    let mut wire = Wire::new(&post(
+        "/v3beta/watch",
+        "{\"create_request\":{},\"x\":\"}\\\"{\"}\n {\"progress_request\":{}}\n",
+    ));
+    assert_eq!(wire.count(|input| matches!(input, Input::RequestsEnded)), 1);
+    assert_eq!(wire.take_requests().len(), 2);
+    wire.protocol.send(0, &created());
+    wire.protocol.finish(0, Err(Status::NO_LEADER));
+    let error = r#"{"grpc_code":14,"http_code":503,"message":"etcdserver: no leader","http_status":"Service Unavailable"}"#;
+    let expected = format!(
+        "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\n\
+         1c\r\n{{\"result\":{{\"created\":true}}}}\n\r\n71\r\n{{\"error\":{error}}}\n\r\n0\r\n\r\n"
+    );
+    assert_eq!(text(&mut wire), expected);
+}
+
+#[test]
+fn a_stream_that_is_not_read_takes_no_more_events_or_requests() {
+    let mut wire = Wire::new(CHUNKED_WATCH);
+    while wire.protocol.has_capacity(0) {
+        wire.protocol.send(0, &created());
+        assert!(wire.protocol.held_bytes() < 2 * CALL_UNSENT_BYTES);
+    }
+    assert!(wire.write(&b"2\r\n{}\r\n".repeat(100_000)) <= 64 << 10);
+    assert_eq!(wire.take_requests(), []);
+    wire.read();
+    assert_eq!(wire.count(|input| matches!(input, Input::Writable)), 1);
+    assert!(wire.protocol.wants_input());
+}
+
+#[test]
+fn bad_calls_get_an_error_and_keep_the_connection() {
+    let empty_operations = format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(500_000));
+    let deep = format!(r#"{{"x":{}}}"#, "[".repeat(100_000));
+    for (request, status, part) in [
+        (post("/v3/kv/put", "nonsense"), 400, r#""code":3"#),
+        (post("/v3/kv/put", r#"{"key":"#), 400, r#"{"error":"unexpected EOF","#),
+        (post("/v3/kv/put", r#"{"key":"!"}"#), 400, "expected base64"),
+        (post("/v3/watch", "{]"), 400, r#""code":3"#),
+        (post("/v3/kv/txn", &empty_operations), 400, "etcdserver: too many operations in txn request"),
+        (post("/v3/kv/range", &deep), 400, "etcdserver: request is too large"),
+        (post("/v3/auth/authenticate", "{}"), 412, "etcdserver: authentication is not enabled"),
+        (post("/v3/cluster/member/add", "{}"), 501, "kv_client member"),
+        (post("/v3/kv/nothing", "{}"), 404, "Not Found\n"),
+        (b"GET /v3/kv/range HTTP/1.1\r\n\r\n".to_vec(), 405, "Method Not Allowed\n"),
+        (b"POST /v3/kv/put HTTP/1.1\r\nOrigin: null\r\n\r\n".to_vec(), 403, "Origin"),
+    ] {
+        let mut wire = Wire::new(&request);
+        let response = text(&mut wire);
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status} ")) && response.contains(part),
+            "{response}"
+        );
+        assert_eq!(wire.take_requests(), []);
+        assert!(!wire.protocol.is_closed() && wire.protocol.held_bytes() == 0, "{response}");
+    }
+}
+
+#[test]
+fn requests_without_a_clear_end_close_the_connection() {
+    let put = |rest: &str| format!("POST /v3/kv/put HTTP/1.1\r\n{rest}").into_bytes();
+    for (request, status) in [
+        (b"\x16\x03\x01 a TLS handshake".to_vec(), 400),
+        (put(&format!("X: {}", "y".repeat(20_000))), 431),
+        (put("Content-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n"), 400),
+        (put("Content-Length: -1\r\n\r\n"), 400),
+        (put("Transfer-Encoding: gzip\r\n\r\n"), 501),
+        (put("Transfer-Encoding: chunked\r\n\r\nxyz\r\n"), 400),
+        (put("Transfer-Encoding: chunked\r\n\r\nffffffffffffffff\r\n{"), 429),
+        (put("Expect: 100-continue\r\nContent-Length: 4000000\r\n\r\n"), 429),
+        ([CHUNKED_WATCH, b"ffff\r\n{", &[b' '; 20_000]].concat(), 429),
+    ] {
+        let mut wire = Wire::new(&request);
+        let response = text(&mut wire);
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
+        assert!(response.contains("Connection: close\r\n") && wire.protocol.is_closed(), "{response}");
+    }
+}
+
+#[test]
+fn incomplete_requests_time_out_but_idle_streams_do_not() {
+    let body = b"POST /v3/kv/put HTTP/1.1\r\nContent-Length: 9\r\n\r\n{";
+    for request in [&b"POST /v3/kv"[..], body, &[CHUNKED_WATCH, b"9\r\n{"].concat()] {
+        let mut wire = Wire::new(request);
+        wire.wait(REQUEST_TIMEOUT / 2);
+        wire.write(b"x");
+        assert_eq!(text(&mut wire), "");
+        wire.wait(REQUEST_TIMEOUT / 2);
+        assert!(text(&mut wire).starts_with("HTTP/1.1 408 ") && wire.protocol.is_closed());
+    }
+    let mut wire = Wire::new(&[CHUNKED_WATCH, b"3\r\n{}\n\r\n"].concat());
+    wire.wait(2 * REQUEST_TIMEOUT);
+    assert_eq!(text(&mut wire), "");
+}

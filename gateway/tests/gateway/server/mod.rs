@@ -1,0 +1,12 @@
+//! Tests the transports: the protocols on plain bytes with a simulated clock, and the process on real sockets.
+
+mod command_line;
+mod floods;
+mod frames;
+mod fuzz;
+mod fuzz_target;
+mod grpc;
+mod http1;
+mod json;
+mod process;
+mod wire;

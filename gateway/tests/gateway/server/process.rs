@@ -1,0 +1,72 @@
+//! The limits that all connections share, and the shutdown.
+
+use std::io::Write;
+use std::net::TcpStream;
+
+use anyhow::Result;
+use kv_gateway::api::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, Status};
+use kv_gateway::server::limits::MEMORY_BUDGET;
+use rustix::process::{Signal, kill_process};
+use testkit::setup;
+
+use super::frames;
+use super::json::Http;
+use crate::harness::Gateway;
+
+fn put(key: String, value_bytes: usize) -> PutRequest {
+    PutRequest { key: key.into(), value: vec![0; value_bytes].into(), ..PutRequest::default() }
+}
+
+#[test]
+fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let gateway = Gateway::start(&cluster)?;
+    let (mut client, mut http) = (gateway.client()?, Http::connect(&gateway)?);
+    client.call(&put("large".into(), 1_400_000))?;
+    let id = client.call(&LeaseGrantRequest { ttl: 600, id: 0 })?.id;
+    let mut renewals = client.open::<LeaseKeepAliveRequest>()?;
+
+    // Each of these connections gets about 32 responses, and never opens its window for them.
+    let get = RangeRequest { key: "large".into(), ..RangeRequest::default() };
+    let gets: Vec<u8> = frames::streams(100).flat_map(|stream| frames::call(stream, &get)).collect();
+    let mut holders = Vec::new();
+    for _ in 0..7 {
+        let mut socket = TcpStream::connect(("127.0.0.1", gateway.port()))?;
+        socket.write_all(&[&frames::preface()[..], &gets].concat())?;
+        holders.push(socket);
+        client.send(&mut renewals, &LeaseKeepAliveRequest { id })?;
+        assert_eq!(client.receive(&mut renewals)?.map(|renewal| renewal.id), Some(id));
+    }
+    http.await_metric("kv_gateway_evicted_connections_total", |count| count > 0)?;
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes < MEMORY_BUDGET as u64)?;
+    assert_eq!(client.call(&get)?.count, 1);
+
+    drop((holders, renewals, client));
+    http.await_metric("kv_gateway_connections", |count| count == 1)?;
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes < 4 << 10)
+}
+
+#[test]
+fn sigterm_ends_streams_and_finishes_calls_in_flight() -> Result<()> {
+    let (cluster, node) = setup::running(1)?;
+    let mut gateway = Gateway::start(&cluster)?;
+    let mut client = gateway.client()?;
+    let mut renewals = client.open::<LeaseKeepAliveRequest>()?;
+    client.call(&put("a".into(), 1))?;
+    let [mut watch, mut writer, mut idle] = [(); 3].map(|()| Http::connect(&gateway).unwrap());
+    watch.request("POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#)?;
+    watch.message()?;
+
+    setup::stop(&cluster, node)?;
+    writer.send("POST /v3/kv/put", "localhost", r#"{"key":"Yg=="}"#)?;
+    idle.await_metric("kv_gateway_calls_in_flight", |count| count == 1)?;
+    kill_process(gateway.pid(), Signal::TERM)?;
+    assert_eq!(watch.message()?["error"]["message"], "etcdserver: server stopped");
+    cluster.signal(node, Signal::CONT)?;
+
+    assert_eq!(client.receive(&mut renewals), Err(Status::STOPPED));
+    assert_eq!(writer.receive()?.0, 200);
+    assert!(idle.receive().is_err() && Http::connect(&gateway).is_err());
+    assert!(gateway.wait_for_exit()?.success());
+    Ok(())
+}
