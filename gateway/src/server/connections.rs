@@ -57,7 +57,7 @@ pub(super) struct Connections {
     over_budget_since: Option<Instant>,
     /// The connection whose large response is exempt from the budget.
     exempt: Option<u64>,
-    /// The watch streams that wait for `held_bytes` to fall below the budget.
+    /// The calls that wait for `held_bytes` to fall below the budget.
     starved: BTreeSet<CallKey>,
     /// The calls of closed connections, which the service has not been told of yet.
     cancelled: VecDeque<CallKey>,
@@ -312,7 +312,10 @@ impl Output for TurnOutput<'_> {
 
     fn has_capacity(&mut self, call: CallKey) -> bool {
         let connections = &mut *self.connections;
-        if connections.held_bytes >= MEMORY_BUDGET && connections.method(call) == Some(Method::Watch) {
+        // Writes and keep-alives never wait for the memory that other connections hold.
+        if connections.held_bytes >= MEMORY_BUDGET
+            && matches!(connections.method(call), Some(Method::Watch | Method::Range))
+        {
             connections.starved.insert(call);
             return false;
         }

@@ -28,18 +28,17 @@ pub const MAX_JSON_ELEMENTS: usize = 8 * MAX_TXN_ELEMENTS;
 
 /// The unsent bytes at which a call stops taking requests and events.
 pub const CALL_UNSENT_BYTES: usize = 256 << 10;
-/// The unsent and expected response bytes at which a connection stops taking requests and events. Keep-alive
-/// streams are exempt.
+/// The unsent bytes at which a connection stops taking requests, events and large results. Keep-alive streams
+/// are exempt.
 pub const CONNECTION_UNSENT_BYTES: usize = 8 << 20;
-/// The unsent bytes at which a connection discards the results of ranges that were already in flight.
-pub const CONNECTION_DISCARD_BYTES: usize = 64 << 20;
 /// The total size of the large requests that one connection receives at the same time, in bytes.
 pub const CONNECTION_UPLOAD_BYTES: usize = 8 << 20;
-/// The most unary calls of one connection that the service works on at the same time.
-pub const MAX_CALLS_IN_FLIGHT: usize = 1_024;
+/// The most unary calls of one connection that the service works on at the same time. It is half of what
+/// the service sends to the nodes, so one connection cannot take it all.
+pub const MAX_CALLS_IN_FLIGHT: usize = 256;
 
 /// The bytes that all connections together may hold for longer than [`OVER_BUDGET_GRACE`]. Above it, watch
-/// events wait.
+/// events and large ranges wait.
 pub const MEMORY_BUDGET: usize = 256 << 20;
 /// The time for which callers may drain a burst that exceeds [`MEMORY_BUDGET`].
 pub const OVER_BUDGET_GRACE: Duration = Duration::from_secs(1);

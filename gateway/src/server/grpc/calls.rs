@@ -14,8 +14,8 @@ use super::wire;
 use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallHead, Input};
 use crate::server::limits::{
-    CALL_OVERHEAD_BYTES, CONNECTION_DISCARD_BYTES, CONNECTION_UNSENT_BYTES, CONNECTION_UPLOAD_BYTES,
-    MAX_CALLS_IN_FLIGHT, MAX_MESSAGE_BYTES, MAX_RESETS_PER_SECOND, MAX_STREAM_MESSAGE_BYTES, REQUEST_TIMEOUT,
+    CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, CONNECTION_UPLOAD_BYTES, MAX_CALLS_IN_FLIGHT,
+    MAX_MESSAGE_BYTES, MAX_RESETS_PER_SECOND, MAX_STREAM_MESSAGE_BYTES, REQUEST_TIMEOUT,
 };
 use crate::server::metrics::CANCELLED;
 use crate::server::protocol::Shared;
@@ -44,14 +44,14 @@ pub(super) struct Calls {
     uploads: BTreeSet<u64>,
     /// The unary calls whose complete request may not go to the service yet.
     waiting: BTreeSet<u64>,
-    /// The streaming calls that wait for the connection's unsent bytes to fall.
+    /// The calls that wait for the connection's unsent bytes to fall.
     stalled: VecDeque<u64>,
     inbox_bytes: usize,
     upload_bytes: usize,
     in_flight: usize,
     in_flight_bytes: usize,
-    /// The size of the largest recent unary response. Each call in flight reserves this much, because its real
-    /// size is known only when it is too late to wait.
+    /// The size of the largest recent unary response. Each call in flight reserves this much, so that a burst of
+    /// large reads waits here, and not in front of other callers' requests to the nodes.
     expected_bytes: usize,
     /// A time at or before which to look for overdue requests.
     deadline: Instant,
@@ -110,6 +110,7 @@ impl Calls {
             let input = match call.head.take() {
                 Some(head) => Ok(Some(Input::Opened(head))),
                 None if call.method.is_streaming() => self.advance_stream(now, number),
+                None if call.is_delivered => Ok(self.resume_unary(number)),
                 None => self.advance_unary(now, number),
             };
             match input {
@@ -179,9 +180,6 @@ impl Calls {
         let may_start = self.may_start_call() && is_next(&self.waiting);
         let may_upload = self.may_start_upload() && is_next(&self.uploads);
         let call = self.call(number);
-        if call.is_delivered {
-            return Ok(None);
-        }
         let length = wire::message_length(call.method, &call.inbox)?;
         if let Some(length) = length.filter(|length| *length <= call.inbox.len()) {
             call.request_deadline = None;
@@ -211,6 +209,15 @@ impl Calls {
             self.upload_bytes += length;
         }
         self.await_rest(now, number).map(|()| None)
+    }
+
+    /// Returns `Writable` for a unary call whose response has waited for capacity that it now has.
+    fn resume_unary(&mut self, number: u64) -> Option<Input> {
+        if !self.call(number).awaits_capacity || !self.check_capacity(number) {
+            return None;
+        }
+        self.call(number).awaits_capacity = false;
+        Some(Input::Writable)
     }
 
     /// Returns a streaming call's next input. Requests come before `Writable`, so that a busy watch cannot keep
@@ -295,11 +302,6 @@ impl Calls {
 
     pub(super) fn send(&mut self, number: u64, response: &Response) {
         let Some(call) = self.open.get_mut(&number) else { return };
-        if call.method == Method::Range && self.signal.unsent() >= CONNECTION_DISCARD_BYTES {
-            // The responses were much larger than expected. Clients retry a range after this code.
-            let message = "too many responses on this connection have not been read";
-            return self.finish(number, Some(&Status::new(Code::UNAVAILABLE, message)));
-        }
         let message = wire::encode(response);
         if !call.method.is_streaming() {
             self.expected_bytes = message.len().min(MAX_MESSAGE_BYTES).max(self.expected_bytes / 8 * 7);

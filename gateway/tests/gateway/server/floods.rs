@@ -1,6 +1,6 @@
 //! HTTP/2 callers that flood, stall or never read, and the real clients that resemble them.
 
-use kv_gateway::api::{Event, PutRequest, WatchResponse};
+use kv_gateway::api::{Event, PutRequest, Status, WatchResponse};
 use kv_gateway::api::{
     KeyValue, LeaseKeepAliveResponse, Method, PutResponse, RangeRequest, RangeResponse, Response,
 };
@@ -130,30 +130,32 @@ fn a_burst_of_small_messages_waits_while_the_call_is_paused() {
 }
 
 #[test]
-fn a_thousand_large_gets_that_are_never_read_do_not_delay_keep_alives() {
+fn unread_responses_hold_back_other_calls_but_not_keep_alives() {
     let mut wire = Wire::http2();
-    wire.write(&gets(streams(1_000)));
-    assert_eq!(respond_to_all(&mut wire, &range_response(3 * MIB / 2)), 32);
-    assert!(wire.protocol.held_bytes() < 52 * MIB);
-
-    wire.write(&[open(2_001, Method::LeaseKeepAlive), frame(DATA, 0, 2_001, &prefixed(&[8, 1]))].concat());
-    assert_eq!(wire.take_requests().len(), 1);
-    wire.protocol.send(1_000, &LeaseKeepAliveResponse::default().into());
-    assert!(wire.protocol.has_capacity(1_000));
-
-    wire.write(&streams(32).flat_map(reset).collect::<Vec<_>>());
+    wire.write(&gets(streams(2_000)));
+    assert_eq!(wire.take_requests().len(), 32);
+    let response = range_response(3 * MIB / 2);
+    for call in 0..10 {
+        assert_eq!(wire.protocol.has_capacity(call), call < 6);
+        if call < 6 {
+            wire.protocol.send(call, &response);
+            wire.protocol.finish(call, Ok(()));
+        }
+    }
     wire.read();
-    assert_eq!(respond_to_all(&mut wire, &range_response(0)), 968, "the other gets were only waiting");
-}
+    assert!(wire.inputs.is_empty());
 
-#[test]
-fn gets_that_are_much_larger_than_the_earlier_ones_are_discarded_at_a_limit() {
-    let mut wire = Wire::http2();
-    wire.write(&gets(streams(100)));
-    assert_eq!(respond_to_all(&mut wire, &range_response(0)), 100);
-    wire.write(&gets(streams(1_100).skip(100)));
-    assert_eq!(respond_to_all(&mut wire, &range_response(3 * MIB / 2)), 1_000);
-    assert!(wire.protocol.held_bytes() < CONNECTION_DISCARD_BYTES + 2 * MIB);
+    wire.write(&[open(4_001, Method::LeaseKeepAlive), frame(DATA, 0, 4_001, &prefixed(&[8, 1]))].concat());
+    assert_eq!(wire.take_requests().len(), 1);
+    wire.protocol.send(2_000, &LeaseKeepAliveResponse::default().into());
+    assert!(wire.protocol.has_capacity(2_000));
+
+    wire.write(&streams(6).flat_map(reset).collect::<Vec<_>>());
+    wire.read();
+    assert_eq!(wire.count(|input| matches!(input, Input::Writable)), 4);
+    (6..32).for_each(|call| wire.protocol.finish(call, Err(Status::TIMED_OUT)));
+    wire.read();
+    assert_eq!(respond_to_all(&mut wire, &range_response(0)), 2_000 - 32);
 }
 
 #[test]

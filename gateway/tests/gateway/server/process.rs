@@ -4,8 +4,8 @@ use std::io::Write;
 use std::net::TcpStream;
 
 use anyhow::Result;
-use kv_gateway::api::{LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, Status};
-use kv_gateway::server::limits::MEMORY_BUDGET;
+use kv_gateway::api::{LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Status};
+use kv_gateway::server::limits::{CONNECTION_UNSENT_BYTES, MEMORY_BUDGET};
 use rustix::process::{Signal, kill_process};
 use testkit::setup;
 
@@ -13,7 +13,7 @@ use super::frames;
 use super::json::Http;
 use crate::harness::Gateway;
 
-fn put(key: String, value_bytes: usize) -> PutRequest {
+fn put(key: &'static str, value_bytes: usize) -> PutRequest {
     PutRequest { key: key.into(), value: vec![0; value_bytes].into(), ..PutRequest::default() }
 }
 
@@ -22,28 +22,49 @@ fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Re
     let (cluster, _) = setup::running(1)?;
     let gateway = Gateway::start(&cluster)?;
     let (mut client, mut http) = (gateway.client()?, Http::connect(&gateway)?);
-    client.call(&put("large".into(), 1_400_000))?;
     let id = client.call(&LeaseGrantRequest { ttl: 600, id: 0 })?.id;
     let mut renewals = client.open::<LeaseKeepAliveRequest>()?;
 
-    // Each of these connections gets about 32 responses, and never opens its window for them.
-    let get = RangeRequest { key: "large".into(), ..RangeRequest::default() };
-    let gets: Vec<u8> = frames::streams(100).flat_map(|stream| frames::call(stream, &get)).collect();
+    // Each of these connections fills the window of 1,600 streams with an incomplete request, which is 100 MiB.
     let mut holders = Vec::new();
-    for _ in 0..7 {
+    let data = |stream| {
+        frames::frame(frames::DATA, 0, stream, &[&frames::prefix(1 << 20)[..], &[0; 16_378]].concat())
+    };
+    for _ in 0..3 {
         let mut socket = TcpStream::connect(("127.0.0.1", gateway.port()))?;
-        socket.write_all(&[&frames::preface()[..], &gets].concat())?;
+        socket.write_all(&frames::preface())?;
+        // A write fails once the gateway has closed the connection.
+        _ = frames::streams(1_600).try_for_each(|stream| {
+            socket.write_all(&[frames::open(stream, Method::Put), data(stream).repeat(4)].concat())
+        });
         holders.push(socket);
         client.send(&mut renewals, &LeaseKeepAliveRequest { id })?;
         assert_eq!(client.receive(&mut renewals)?.map(|renewal| renewal.id), Some(id));
     }
     http.await_metric("kv_gateway_evicted_connections_total", |count| count > 0)?;
     http.await_metric("kv_gateway_held_bytes", |bytes| bytes < MEMORY_BUDGET as u64)?;
-    assert_eq!(client.call(&get)?.count, 1);
+    client.call(&put("a", 1))?;
 
     drop((holders, renewals, client));
     http.await_metric("kv_gateway_connections", |count| count == 1)?;
     http.await_metric("kv_gateway_held_bytes", |bytes| bytes < 4 << 10)
+}
+
+#[test]
+fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let gateway = Gateway::start(&cluster)?;
+    let (mut client, mut http) = (gateway.client()?, Http::connect(&gateway)?);
+    client.call(&put("large", 1_500_000))?;
+    let get = RangeRequest { key: "large".into(), ..RangeRequest::default() };
+    let gets: Vec<u8> = frames::streams(1_000).flat_map(|stream| frames::call(stream, &get)).collect();
+    let mut socket = TcpStream::connect(("127.0.0.1", gateway.port()))?;
+    socket.write_all(&[frames::preface(), gets].concat())?;
+
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes >= CONNECTION_UNSENT_BYTES as u64)?;
+    client.call(&put("a", 1))?;
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes < 2 * CONNECTION_UNSENT_BYTES as u64)?;
+    http.await_metric("kv_gateway_evicted_connections_total", |count| count == 0)
 }
 
 #[test]
@@ -52,7 +73,7 @@ fn sigterm_ends_streams_and_finishes_calls_in_flight() -> Result<()> {
     let mut gateway = Gateway::start(&cluster)?;
     let mut client = gateway.client()?;
     let mut renewals = client.open::<LeaseKeepAliveRequest>()?;
-    client.call(&put("a".into(), 1))?;
+    client.call(&put("a", 1))?;
     let [mut watch, mut writer, mut idle] = [(); 3].map(|()| Http::connect(&gateway).unwrap());
     watch.request("POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#)?;
     watch.message()?;
