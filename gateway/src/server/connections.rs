@@ -59,7 +59,7 @@ pub(super) struct Connections {
     exempt: Option<u64>,
     /// The calls that wait for `held_bytes` to fall below the budget.
     starved: BTreeSet<CallKey>,
-    /// The calls of closed connections, which the service has not been told of yet.
+    /// The calls of closed connections, which have not been reported to the service yet.
     cancelled: VecDeque<CallKey>,
     evicted: u64,
     read_buffer: Vec<u8>,

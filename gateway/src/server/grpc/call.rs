@@ -21,7 +21,7 @@ use crate::call::CallHead;
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) method: Method,
-    /// The head, until the service has been told of the call.
+    /// The head, until the call has been reported to the service.
     pub(super) head: Option<CallHead>,
     pub(super) signal: Arc<CallSignal>,
     waker: Waker,

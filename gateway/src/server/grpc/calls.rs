@@ -380,7 +380,7 @@ impl Calls {
         overhead + self.inbox_bytes + self.in_flight_bytes + self.signal.unsent()
     }
 
-    /// Counts all calls as cancelled, and returns those that the service has been told of.
+    /// Counts all calls as cancelled, and returns those that were reported to the service.
     pub(super) fn abort(self) -> Vec<u64> {
         self.open.values().for_each(|call| self.shared.counts.record(Some(call.method), Some(CANCELLED)));
         self.open.iter().filter(|(_, call)| call.head.is_none()).map(|(number, _)| *number).collect()

@@ -1,7 +1,7 @@
 //! gRPC over HTTP/2.
 //!
 //! The `h2` crate implements HTTP/2. It is written for an async runtime, but its futures are plain state
-//! machines, so this module polls them by hand over two buffers in memory.
+//! machines, so this module polls them directly, on two buffers in memory.
 
 mod authority;
 mod call;
