@@ -48,9 +48,8 @@ impl Selection {
         if longest > MAX_BOUND_BYTES {
             return Err(format!("the watched key has {longest} bytes, but the limit is {MAX_BOUND_BYTES}"));
         }
-        // The keys are copied because a slice would keep the transport's whole buffer for the life of the watch.
-        let key = Bytes::copy_from_slice(if request.key.is_empty() { b"\0" } else { &request.key });
-        let keys = convert::key_range(key, Bytes::copy_from_slice(&request.range_end));
+        let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
+        let keys = convert::key_range(key, request.range_end.clone());
         if keys.is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());
         }
