@@ -210,6 +210,22 @@ fn rejected_create_does_not_cancel_watch_zero() -> Result<()> {
 }
 
 #[test]
+fn longest_keys_are_watched_and_longer_ones_are_rejected() -> Result<()> {
+    let store = Store::start(1)?;
+    let mut stream = store.stream()?;
+    let single = |length| key(&"k".repeat(length));
+    let range = |start, end| WatchCreateRequest { range_end: "l".repeat(end).into(), ..single(start) };
+    for create in [single(4097), range(4098, 1), range(1, 4098)] {
+        assert!(stream.rejection_of(create)?.contains("but the limit is"));
+    }
+    stream.create(range(4097, 4097))?;
+    stream.create(single(4096))?;
+    let put = store.put(&"k".repeat(4096), "")?;
+    assert_eq!(revisions(&stream.events()?), [put]);
+    Ok(())
+}
+
+#[test]
 fn cancel_gets_one_response_and_ends_the_events() -> Result<()> {
     let store = Store::start(1)?;
     let mut stream = store.stream()?;

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kvstore::client::{EventKind, KeyRange, Revision};
+use kvstore::wire::MAX_KEY_BYTES;
 use kvstore::wire::client::MAX_BOUND_BYTES;
 
 use crate::api::{FilterType, Status, WatchCreateRequest, WatchRequest};
@@ -45,8 +46,9 @@ impl Command {
 impl Selection {
     fn new(request: &WatchCreateRequest) -> Result<Self, String> {
         let longest = request.key.len().max(request.range_end.len());
-        if longest > MAX_BOUND_BYTES {
-            return Err(format!("the watched key has {longest} bytes, but the limit is {MAX_BOUND_BYTES}"));
+        let limit = if request.range_end.is_empty() { MAX_KEY_BYTES } else { MAX_BOUND_BYTES };
+        if longest > limit {
+            return Err(format!("the watched key has {longest} bytes, but the limit is {limit}"));
         }
         let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
         let keys = convert::key_range(key, request.range_end.clone());
