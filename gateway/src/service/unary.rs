@@ -4,7 +4,7 @@
 //!
 //! The size of a result is unknown until it arrives. If a large one arrives for a caller that has no capacity, it
 //! is discarded, and read again once the caller has. A write cannot be repeated, so one that can return pairs
-//! does not start until its caller has capacity.
+//! does not start until its caller has capacity. Neither waits for longer than [`BLOCKED_TIMEOUT`].
 //!
 //! # Serializable reads
 //!
@@ -40,6 +40,9 @@ const MAX_STARTED_BYTES: usize = 8 << 20;
 const SMALL_RESULT_BYTES: usize = 16 << 10;
 /// How long a serializable read waits for a linearizable response before it tries a stale one, and vice versa.
 const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
+/// How long a call waits for its caller to read, however late its deadline is. Without this, a few frozen callers
+/// could hold all of [`MAX_CALLS`] or [`MAX_ASSEMBLED_BYTES`] indefinitely.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A class of calls with its own queue, so that large reads do not delay other calls.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,8 +56,8 @@ enum Lane {
 #[derive(Clone, Copy)]
 enum Stage {
     Queued(Ticket),
-    /// The call waits for [`Input::Writable`].
-    Blocked,
+    /// The call has waited for [`Input::Writable`] since this time.
+    Blocked(Instant),
     Started(Started),
 }
 
@@ -141,7 +144,7 @@ impl UnaryCalls {
                 }
             }
             Input::Writable => {
-                if self.calls.get(&key).is_some_and(|call| matches!(call.stage, Stage::Blocked)) {
+                if self.calls.get(&key).is_some_and(|call| matches!(call.stage, Stage::Blocked(_))) {
                     let call = self.take(key);
                     self.enqueue(key, call);
                 }
@@ -167,7 +170,7 @@ impl UnaryCalls {
             return Err(Status::TOO_MANY_REQUESTS);
         }
         let (deadline, is_stale) = (deadline(&head, now), is_leaderless && handler.is_serializable());
-        let (stage, lane) = (Stage::Blocked, Lane::Ordinary);
+        let (stage, lane) = (Stage::Blocked(now), Lane::Ordinary);
         self.enqueue(key, Box::new(Call { head, handler, stage, lane, deadline, is_stale, request_bytes }));
         Ok(())
     }
@@ -196,7 +199,7 @@ impl UnaryCalls {
             }
             let needs_capacity = call.lane == Lane::Large || call.handler.is_write_with_pairs();
             if needs_capacity && !out.has_capacity(key) {
-                self.block(key, call);
+                self.block(now, key, call);
                 continue;
             }
             let deadline = match call.may_fall_back() {
@@ -238,7 +241,7 @@ impl UnaryCalls {
                 {
                     call.lane = Lane::Large;
                     if !out.has_capacity(key) {
-                        return self.block(key, call);
+                        return self.block(now, key, call);
                     }
                 }
             }
@@ -273,6 +276,7 @@ impl UnaryCalls {
             (_, true) => Some(Status::NO_LEADER),
             // The driver ends a started request by its deadline, and knows what delayed it.
             (Stage::Started(_), false) => None,
+            (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= now => Some(Status::TIMED_OUT),
             (_, false) => (call.deadline <= now).then(|| timeout_status(is_leaderless)),
         };
         let failed: Vec<_> =
@@ -305,8 +309,8 @@ impl UnaryCalls {
         self.put(key, call);
     }
 
-    fn block(&mut self, key: CallKey, mut call: Box<Call>) {
-        call.stage = Stage::Blocked;
+    fn block(&mut self, now: Instant, key: CallKey, mut call: Box<Call>) {
+        call.stage = Stage::Blocked(now);
         self.put(key, call);
     }
 
@@ -327,7 +331,7 @@ impl UnaryCalls {
         self.usage.assembled_bytes -= call.handler.assembled_bytes();
         match call.stage {
             Stage::Queued(ticket) => self.queues[call.lane as usize].remove(ticket),
-            Stage::Blocked => {}
+            Stage::Blocked(_) => {}
             Stage::Started(started) => {
                 self.started.remove(&started.id);
                 self.usage.started[call.lane as usize] -= 1;

@@ -214,6 +214,19 @@ fn caller_without_capacity_gets_only_small_results() -> Result<()> {
 }
 
 #[test]
+fn caller_that_never_reads_does_not_hold_its_pages_until_its_deadline() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    fixture.fill()?;
+    fixture.timeout = Duration::from_secs(3600);
+    let call = fixture.call(get_all());
+    fixture.block(call, 1)?;
+    fixture.service.turn(fixture.clock.now() + Duration::from_secs(30), &mut fixture.callers);
+    assert_eq!(fixture.result(call), Some(Err(Status::TIMED_OUT)));
+    assert!(fixture.service.is_idle());
+    Ok(())
+}
+
+#[test]
 fn flood_of_calls_is_limited_and_does_not_delay_a_renewal() -> Result<()> {
     let mut fixture = Fixture::start()?;
     let flood: Vec<CallKey> = (0..16_384).map(|_| fixture.call(get("k"))).collect();
