@@ -140,6 +140,10 @@ impl Protocol for GrpcProtocol {
         self.authority.apply(&mut bytes);
         self.buffers.borrow_mut().input.unsplit(bytes);
         self.drive(now);
+        // The connection may have been accepted before the shutdown, but have sent its preface after it.
+        if self.shared.is_stopping.get() && self.close_at == Instant::MAX {
+            self.shut_down(now);
+        }
     }
 
     fn next_event(&mut self, now: Instant) -> Option<Event> {
