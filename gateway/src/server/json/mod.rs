@@ -253,8 +253,10 @@ impl Exchange {
         self.read_body(input)?;
         let announced = if let Body::Length(left) | Body::Chunk(left) = self.body { left } else { 0 };
         let length = announced.saturating_add(self.splitter.content.len() as u64);
-        if length > MAX_JSON_BYTES as u64 {
-            return Err(routes::too_large(length, MAX_JSON_BYTES));
+        // A caller that may not make calls must not be able to fill the memory budget.
+        let limit = if matches!(self.target, Target::Call(_)) { MAX_JSON_BYTES } else { MAX_HEAD_BYTES };
+        if length > limit as u64 {
+            return Err(routes::too_large(length, limit));
         }
         Ok(self.body == Body::Complete)
     }
