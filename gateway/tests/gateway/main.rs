@@ -1,6 +1,7 @@
 //! Tests the `kv_gateway` binary in front of real nodes, with etcd's own clients as the judges.
 
 mod clients;
+mod first_bytes;
 mod grpc_client;
 mod harness;
 mod server;
