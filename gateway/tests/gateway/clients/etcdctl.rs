@@ -209,7 +209,7 @@ fn etcdctl_inspects_the_cluster_and_moves_its_leader() -> Result<()> {
 }
 
 #[test]
-fn etcdctl_is_told_what_replaces_an_unsupported_command() -> Result<()> {
+fn etcdctl_shows_the_replacement_for_an_unsupported_command() -> Result<()> {
     if !is_installed("etcdctl") {
         return Ok(());
     }
