@@ -44,6 +44,8 @@
 //! [`Error::ClusterReplaced`](super::Error::ClusterReplaced), all later ones do too. Drop the driver and create
 //! a new one, and do not resume its watches: the new cluster has a different history.
 //!
+//! A proxy can limit each call to the permissions of its own client with [`Driver::on_behalf_of`].
+//!
 //! A response holds at most one page of a range. To read the rest at the same revision, repeat the request
 //! from after the last key, with [`Range::revision`](super::Range::revision) set to the first response's
 //! revision.
@@ -52,9 +54,10 @@
 pub use mio;
 
 pub use super::core::session::{CallId, Completion, WatchId, WatchStatus};
-pub use super::driver::{Driver, MEMBER_REFRESH, Registration, TOKENS_PER_DRIVER};
+pub use super::driver::{Driver, Forwarder, MEMBER_REFRESH, Registration, TOKENS_PER_DRIVER};
 #[doc(inline)]
 pub use crate::{
     time::{Clock, Instant},
+    types::identity::{Identity, IdentityError, Permission, Principal},
     wire::client::{RequestBody, RequestError, ResponseBody},
 };

@@ -55,6 +55,7 @@ impl<D: Disk> Replica<D> {
     /// catches never reaches the arms below it.
     fn route(&mut self, now: Instant, waiter: Waiter, pending: PendingRequest) -> Result<(), RequestError> {
         match &pending.request.body {
+            RequestBody::Forwarded { .. } => unreachable!("a pending request has been unwrapped"),
             RequestBody::Status => {
                 self.respond(waiter, ResponseBody::Status(Box::new(self.status())));
                 Ok(())
@@ -191,7 +192,7 @@ impl<D: Disk> Replica<D> {
         self.space.check_write(&write.operation, waiter.bytes, &self.raft, &self.state)?;
         self.requests.check_log_share(waiter, &self.raft)?;
 
-        let command = Command::write_from(waiter.account, pending.identity.as_deref(), write);
+        let command = Command::write_from(waiter.account, pending.identities(), write);
         let timestamp = self.clock.read(now, self.state.cluster_time());
         match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
             Ok(()) => {
@@ -319,7 +320,7 @@ impl<D: Disk> Replica<D> {
             RequestBody::ListLeases => leases::list_leases(self.state.leases()),
             RequestBody::LeaseInfo { id, keys } => {
                 let time = self.clock.read(now, self.state.cluster_time());
-                let caller = pending.identity.as_deref();
+                let caller = pending.identities();
                 leases::lease_info(self.state.leases(), id, keys, caller, time, &mut work_bytes)
             }
             _ => unreachable!("only reads are queued as reads"),

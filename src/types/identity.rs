@@ -165,6 +165,21 @@ impl Identity {
         self.prefixes(|prefix| Permission::Write(prefix.into()))
     }
 
+    /// Returns the prefixes of the keys that every one of `identities` may write, or `None` if they all may
+    /// write every key.
+    #[must_use]
+    pub fn prefixes_writable_by_all<'a>(
+        identities: impl IntoIterator<Item = &'a Self>,
+    ) -> Option<Vec<Bytes>> {
+        identities.into_iter().filter_map(Self::writable_prefixes).reduce(|first, second| {
+            // A key starts with two prefixes only if one extends the other, and the longer one then decides.
+            let is_within =
+                |prefix: &&Bytes, others: &[Bytes]| others.iter().any(|other| prefix.starts_with(other));
+            let from_first = first.iter().filter(|prefix| is_within(prefix, &second));
+            from_first.chain(second.iter().filter(|prefix| is_within(prefix, &first))).cloned().collect()
+        })
+    }
+
     /// Returns the prefixes for which this identity has the permission that `needed` creates, or `None` if it
     /// has that permission for the empty prefix.
     fn prefixes(&self, needed: fn(&[u8]) -> Permission<'_>) -> Option<Vec<Bytes>> {

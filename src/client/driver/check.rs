@@ -51,6 +51,9 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         RequestBody::Read { txn, .. } => check_txn(txn),
         RequestBody::ChangeMembers { change, .. } => check_change(change),
         RequestBody::Write(_) => Err(Error::Invalid("a write must be started with Driver::write".into())),
+        RequestBody::Forwarded { .. } => {
+            Err(Error::Invalid("a forwarded request must be started with Driver::on_behalf_of".into()))
+        }
         RequestBody::Watch { .. }
         | RequestBody::WatchCredit { .. }
         | RequestBody::CancelWatch { .. }

@@ -6,6 +6,7 @@
 mod calls;
 pub(super) mod check;
 pub mod connection;
+mod forwarding;
 mod link;
 mod lookups;
 
@@ -16,6 +17,7 @@ use mio::event::Event;
 use mio::{Registry, Token};
 
 use self::connection::ServerFrame;
+pub use self::forwarding::Forwarder;
 use self::link::{Dialler, Link, LinkEvent};
 use super::core::session::{Action, CallId, Completion, Session};
 use super::core::{Error, LinkId};

@@ -11,13 +11,13 @@ use crate::wire::client::{LeaseInfo, RequestError, ResponseBody, StoreError};
 /// The size of a key's length prefix in a response.
 const KEY_OVERHEAD_BYTES: usize = 4;
 
-/// Describes a lease at the cluster time `now`, with its keys if `with_keys` is set. `caller` is `None` for a
-/// plain-text client. Adds the size of the examined keys to `work_bytes`.
-pub(crate) fn lease_info(
+/// Describes a lease at the cluster time `now`, with its keys if `with_keys` is set. Each identity in `caller`
+/// must be permitted to read them. Adds the size of the examined keys to `work_bytes`.
+pub(crate) fn lease_info<'a>(
     leases: &Leases,
     id: LeaseId,
     with_keys: bool,
-    caller: Option<&Identity>,
+    caller: impl Iterator<Item = &'a Identity>,
     now: ClusterTime,
     work_bytes: &mut u64,
 ) -> ResponseBody {
@@ -30,14 +30,15 @@ pub(crate) fn lease_info(
 }
 
 /// Returns all keys of a lease, or an error if the caller may not read one or they exceed one response.
-fn keys(
+fn keys<'a>(
     leases: &Leases,
     id: LeaseId,
-    caller: Option<&Identity>,
+    caller: impl Iterator<Item = &'a Identity>,
     work_bytes: &mut u64,
 ) -> Result<Vec<Bytes>, RequestError> {
-    if let Some(readable) = caller.and_then(Identity::readable_prefixes)
-        && !leases.has_keys_only_within(id, &readable)
+    if !caller
+        .filter_map(Identity::readable_prefixes)
+        .all(|readable| leases.has_keys_only_within(id, &readable))
     {
         return Err(RequestError::Store(StoreError::LeaseForbidden(id)));
     }

@@ -19,7 +19,10 @@ pub(crate) struct PendingRequest {
     pub(super) client: ClientConnection,
     pub(super) account: Account,
     /// The sender's identity, or `None` for a plain-text client.
-    pub(crate) identity: Option<Arc<Identity>>,
+    identity: Option<Arc<Identity>>,
+    /// The identity on whose behalf the sender forwarded the request, if it did.
+    caller: Option<Arc<Identity>>,
+    /// Invariant: the body is not [`RequestBody::Forwarded`].
     pub(crate) request: Request,
     /// The time until which the request may wait for a leader. It is set on arrival, so waiting a second time
     /// does not extend it.
@@ -34,11 +37,20 @@ impl PendingRequest {
         identity: Option<Arc<Identity>>,
         request: Request,
     ) -> Self {
+        let (caller, request) = match request.body {
+            RequestBody::Forwarded { caller, body } => (Some(caller), Request { body: *body, ..request }),
+            _ => (None, request),
+        };
         let time_left = Duration::from_millis(u64::from(request.time_left_ms));
         // Wait for at most three quarters of the client's remaining timeout, so that a rejection arrives in
         // time. A client that times out cannot know that its request had no effect.
         let may_wait = time_left - time_left / 4;
-        Self { client, account, identity, leave_at: now + may_wait.min(PARKING_TIME), request }
+        Self { client, account, identity, caller, leave_at: now + may_wait.min(PARKING_TIME), request }
+    }
+
+    /// Returns the identities that must each permit the request.
+    pub(crate) fn identities(&self) -> impl Iterator<Item = &Identity> {
+        self.identity.as_deref().into_iter().chain(self.caller.as_deref())
     }
 
     /// Returns whether serving this request as a read may examine many keys. A write is served as a read if it

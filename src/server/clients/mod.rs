@@ -256,11 +256,11 @@ impl Clients {
         self.in_flight.set(client, client.unanswered + 1);
         let (request, rejected) = match Request::decode(payload) {
             Ok(request) => {
-                self.counts.on_request(&request.body);
+                self.counts.on_request(request.body.unwrapped());
                 // Check permissions before the session lookup, because a cached result may contain a value.
                 let Err(rejected) = permissions::check(client.identity.as_ref(), &request.body) else {
                     if matches!(
-                        request.body,
+                        request.body.unwrapped(),
                         RequestBody::WatchCredit { .. } | RequestBody::CancelWatch { .. }
                     ) {
                         // These requests get no response, so they are finished once they are read.

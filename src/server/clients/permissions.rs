@@ -9,13 +9,30 @@ use crate::wire::client::{KeyRange, Op, Operation, RequestBody, RequestError, Tx
 const ALL_KEYS: &[u8] = b"";
 
 /// Rejects a request that `identity` has no permission for. A plain-text client has no identity and may send
-/// any request.
+/// any request. A forwarded request also needs the permission of its caller.
 ///
-/// The matches have no wildcard arm, so a new request type does not compile until it is assigned a permission.
 /// Permissions on the keys that are attached to a lease depend on the state, and are checked later.
 pub(super) fn check(identity: Option<&Identity>, body: &RequestBody) -> Result<(), RequestError> {
-    let Some(identity) = identity else { return Ok(()) };
+    if let RequestBody::Forwarded { caller, body } = body {
+        check_identity(caller, body)?;
+    }
+    identity.map_or(Ok(()), |identity| check_identity(identity, body))
+}
+
+/// Rejects a request that `identity` itself has no permission for.
+///
+/// The matches have no wildcard arm, so a new request type does not compile until it is assigned a permission.
+fn check_identity(identity: &Identity, body: &RequestBody) -> Result<(), RequestError> {
     let needed = match body {
+        RequestBody::Forwarded { caller, .. } if caller.cluster() != identity.cluster() => {
+            return Err(RequestError::Forbidden(format!(
+                "{} has a certificate for cluster {:?}: use a certificate for cluster {:?}",
+                caller.who(),
+                caller.cluster(),
+                identity.cluster()
+            )));
+        }
+        RequestBody::Forwarded { body, .. } => return check_identity(identity, body),
         RequestBody::Write(write) => return check_write(identity, write),
         RequestBody::Read { txn, .. } => return check_txn(identity, txn),
         RequestBody::Get { key, .. } => Permission::Read(key.as_ref().into()),

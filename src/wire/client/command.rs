@@ -135,7 +135,7 @@ pub enum Command {
     /// A write from a client with a certificate. The leader adds the client's account (a hash of its name),
     /// so that every node counts the session against the same user's limit.
     AuthenticatedWrite(Account, Write),
-    /// An `AuthenticatedWrite` that attaches a key to a lease or revokes a lease, from a client that may write
+    /// A write that attaches a key to a lease or revokes a lease, from a client that may write
     /// only keys with these prefixes. Every node checks the lease's keys against them when it applies the write.
     RestrictedWrite(Account, Vec<Bytes>, Write),
     /// Removes the ephemeral sessions that have expired as of this entry's timestamp.
@@ -246,11 +246,17 @@ impl Command {
         }
     }
 
-    /// Returns the command for a write from a client with this certificate, or without one. It carries the
-    /// client's write permissions only if applying the write depends on them.
+    /// Returns the command for a write that is limited to the permissions of each of `identities`. It carries
+    /// those permissions only if applying the write depends on them.
     #[must_use]
-    pub fn write_from(account: Account, identity: Option<&Identity>, write: Write) -> Self {
-        match identity.filter(|_| write.operation.uses_lease()).and_then(Identity::writable_prefixes) {
+    pub fn write_from<'a>(
+        account: Account,
+        identities: impl IntoIterator<Item = &'a Identity>,
+        write: Write,
+    ) -> Self {
+        match Identity::prefixes_writable_by_all(
+            identities.into_iter().filter(|_| write.operation.uses_lease()),
+        ) {
             Some(prefixes) => Self::RestrictedWrite(account, prefixes, write),
             None => Self::write(account, write),
         }

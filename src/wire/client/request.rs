@@ -1,15 +1,18 @@
 //! The requests that clients send to nodes.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::command::{Operation, Write};
 use super::range::{KeyRange, Range, detach};
 use super::txn::{Op, Txn};
 use super::{MemberChange, SeenMembers};
+use crate::types::identity::Identity;
 use crate::types::{LeaseId, NodeId, Revision, Term};
-use crate::wire::codec::{DecodeError, Writer};
+use crate::wire::codec::{DecodeError, Reader, Writer};
 use crate::wire::entry::SnapshotId;
-use crate::wire::layout::{Key, layout, put, take_whole};
+use crate::wire::layout::{Field, Key, layout, put, take, take_whole};
 
 /// A request from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,6 +140,15 @@ pub enum RequestBody {
     },
     /// Requests the revision up to which all watches of this connection have been sent their events.
     WatchProgress,
+    /// A request that a proxy sends on behalf of its own client. The node allows it only if the connection and
+    /// `caller` both have the permissions for it, so forwarding never grants anything. It counts towards the
+    /// connection's limits, and gets the responses of `body`.
+    Forwarded {
+        /// The identity that the proxy has authenticated.
+        caller: Arc<Identity>,
+        /// The caller's request, which must not be another `Forwarded`.
+        body: Box<RequestBody>,
+    },
 }
 
 /// An error from decoding a request.
@@ -165,6 +177,12 @@ layout! { struct Request { id, time_left_ms, unresponsive_leader, body } }
 layout! { struct UnresponsiveLeader { id, term } }
 
 impl RequestBody {
+    /// Returns the request inside a [`Forwarded`](Self::Forwarded), and any other request as it is.
+    #[must_use]
+    pub fn unwrapped(&self) -> &Self {
+        if let RequestBody::Forwarded { body, .. } = self { body } else { self }
+    }
+
     /// Copies the request's keys and values into separate allocations. A decoded request holds slices of its
     /// connection's input buffer, and would otherwise keep that whole buffer allocated while the request is
     /// pending.
@@ -176,6 +194,7 @@ impl RequestBody {
                 keys.detach()
             }
             RequestBody::Read { txn, .. } => txn.detach(),
+            RequestBody::Forwarded { body, .. } => body.detach(),
             RequestBody::Status
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
@@ -201,6 +220,7 @@ impl RequestBody {
             | RequestBody::Read { txn, .. } => txn.payload_bytes() + txn.item_count() * size_of::<Op>(),
             RequestBody::Write(write) => write.operation.payload_bytes(),
             RequestBody::Get { key, .. } => key.len(),
+            RequestBody::Forwarded { body, .. } => body.payload_bytes(),
             RequestBody::Range { range: Range { keys, .. }, .. } | RequestBody::Watch { keys, .. } => {
                 keys.payload_bytes()
             }
@@ -243,5 +263,37 @@ layout! {
         19 => WatchCredit { watch, bytes },
         20 => CancelWatch { watch },
         21 => WatchProgress,
+        22 => Forwarded { caller, body: NotForwarded },
+    }
+}
+
+/// The type of [`RequestBody::Forwarded`] in the layout above.
+const FORWARDED_TAG: u8 = 22;
+
+/// The codec for the request inside a forwarded one. It rejects nesting before it recurses, so that no input can
+/// overflow the stack.
+struct NotForwarded;
+
+impl Field<Box<RequestBody>> for NotForwarded {
+    fn put(body: &Box<RequestBody>, out: &mut Writer) {
+        put(body, out);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Box<RequestBody>, DecodeError> {
+        match bytes.clone().u8()? {
+            FORWARDED_TAG => Err(DecodeError::Invalid("forwarded request: it must not contain another one")),
+            _ => take(bytes, name),
+        }
+    }
+}
+
+impl Field for Arc<Identity> {
+    fn put(identity: &Self, out: &mut Writer) {
+        out.byte_string(identity.to_string().as_bytes());
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Self, DecodeError> {
+        let uri = bytes.string(name, Identity::MAX_BYTES)?;
+        uri.parse().map(Arc::new).map_err(|_| DecodeError::Invalid(name))
     }
 }

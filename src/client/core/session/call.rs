@@ -1,5 +1,7 @@
 //! The state of one call, and the rules that depend on the type of its request.
 
+use std::sync::Arc;
+
 use super::{
     BACKUP_HEDGE_DELAY, GIVE_UP, LAST_ATTEMPT_MARGIN, LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX,
     PARKED_HEDGE_DELAY, READ_HEDGE_DELAY, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
@@ -10,6 +12,7 @@ use crate::client::core::error::{Error, UnknownReason, WriteId};
 use crate::client::core::known_nodes::{KnownNode, KnownNodes, Round, Route};
 use crate::time::{Duration, Instant};
 use crate::types::Revision;
+use crate::types::identity::Identity;
 use crate::wire::client::{Operation, RequestBody, ResponseBody};
 
 /// Identifies one call of a client. No two calls that a caller starts have the same id.
@@ -56,6 +59,7 @@ impl Call {
             | RequestBody::WatchCredit { .. }
             | RequestBody::CancelWatch { .. }
             | RequestBody::WatchProgress => Route::Any,
+            RequestBody::Forwarded { .. } => unreachable!("only an attempt is wrapped, and not its call"),
         }
     }
 
@@ -85,6 +89,7 @@ impl Call {
             RequestBody::Backup { .. } => matches!(body, ResponseBody::BackupChunk { .. }),
             RequestBody::Members => matches!(body, ResponseBody::Members(_)),
             RequestBody::ChangeMembers { .. } => matches!(body, ResponseBody::MembersChanged(_)),
+            RequestBody::Forwarded { .. } => unreachable!("only an attempt is wrapped, and not its call"),
         }
     }
 
@@ -103,6 +108,8 @@ impl Call {
 pub(super) struct Pending {
     pub(super) id: CallId,
     pub(super) asked: Call,
+    /// The identity on whose behalf every attempt is sent, if any.
+    pub(super) caller: Option<Arc<Identity>>,
     pub(super) named_by: NamedBy,
     /// A write's client id and sequence number. If the caller gave none, they are assigned with the first
     /// attempt.
@@ -145,6 +152,7 @@ impl Pending {
         Self {
             id,
             asked,
+            caller: None,
             named_by,
             identity,
             slot: None,

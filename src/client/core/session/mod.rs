@@ -77,6 +77,7 @@ mod responses;
 mod watching;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -91,6 +92,7 @@ use super::leases::Leases;
 use super::reply::Reply;
 use super::watches::{Changes, WatchOptions, Watches};
 use crate::time::{Duration, Instant};
+use crate::types::identity::Identity;
 use crate::types::{ClusterTime, NodeId, Revision};
 use crate::wire::client::{Operation, Request, RequestBody, Response, ResponseBody, Write};
 use crate::wire::hello::{MemberAddress, ServerHello};
@@ -276,13 +278,23 @@ impl Session {
     /// Starts a request other than a write.
     ///
     /// # Panics
-    /// Panics if `body` is [`RequestBody::Write`].
+    /// Panics if `body` is [`RequestBody::Write`] or [`RequestBody::Forwarded`].
     pub fn begin(&mut self, now: Instant, deadline: Instant, body: RequestBody) -> CallId {
         assert!(
             !matches!(body, RequestBody::Write(_)),
             "writes must use begin_write, which assigns their id"
         );
         self.begin_call(now, deadline, Call::Other(body), None)
+    }
+
+    /// Sends every attempt of a call that has just begun on behalf of `caller`.
+    pub(in crate::client) fn forward(&mut self, call: CallId, caller: Option<Arc<Identity>>) {
+        if caller.is_some() {
+            self.calls.wake(call, |pending| {
+                assert!(pending.attempts.sent() == 0, "an attempt was sent without its caller");
+                pending.caller = caller;
+            });
+        }
     }
 
     /// Returns an id for [`begin_as`](Self::begin_as) that no other call has.

@@ -1,10 +1,13 @@
 //! Connects the session's watches to its calls and connections.
 
+use std::sync::Arc;
+
 use super::call::CallId;
 use super::{Action, Changes, LinkId, Session, WatchId, WatchOptions, WatchStatus};
 use crate::client::core::error::Error;
 use crate::client::core::watches::StreamId;
 use crate::time::Instant;
+use crate::types::identity::Identity;
 use crate::wire::client::{KeyRange, RequestBody, RequestError, Response, ResponseBody};
 
 /// A watch makes one call at a time, and all of them use the watch's number as their id.
@@ -23,6 +26,11 @@ impl Session {
         let watch = WatchId(self.calls.take_id().0);
         self.watches.open(watch, keys, options, create_by);
         watch
+    }
+
+    /// Requests every stream of a watch that has just been opened on behalf of `caller`.
+    pub(in crate::client) fn forward_watch(&mut self, watch: WatchId, caller: Option<Arc<Identity>>) {
+        self.watches.set_caller(watch, caller);
     }
 
     /// Returns a watch that has been created, has failed, has had its progress request answered, or has
@@ -83,6 +91,7 @@ impl Session {
         }
         while let Some((watch, body, deadline)) = self.watches.next_call(now) {
             self.begin_as(watch.into(), now, deadline, body);
+            self.forward(watch.into(), self.watches.caller(watch));
         }
     }
 

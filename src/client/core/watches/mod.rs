@@ -18,6 +18,7 @@ mod cursor;
 mod notices;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 pub use self::cursor::{Changes, WatchOptions};
 use self::cursor::{Cursor, EventsError};
@@ -26,6 +27,7 @@ use super::error::Error;
 use super::known_nodes::LinkId;
 use crate::time::{Duration, Instant};
 use crate::types::Revision;
+use crate::types::identity::Identity;
 use crate::wire::client::{KeyRange, RequestBody, RequestError, ResponseBody};
 
 /// How long a connection with streams may be silent before its node counts as frozen or unreachable. A
@@ -51,6 +53,8 @@ pub(super) struct StreamId {
 struct Watch {
     cursor: Cursor,
     source: Source,
+    /// The identity on whose behalf every stream is requested, if any.
+    caller: Option<Arc<Identity>>,
     /// The time by which the first stream must be created. `None` once it has been, or if there is no limit.
     create_by: Option<Instant>,
     is_created: bool,
@@ -114,6 +118,7 @@ impl Watches {
             Watch {
                 cursor,
                 source,
+                caller: None,
                 create_by,
                 is_created: false,
                 notices_before: 0,
@@ -122,6 +127,10 @@ impl Watches {
             },
         );
         self.due.insert((next_call, id));
+    }
+
+    pub(super) fn set_caller(&mut self, id: WatchId, caller: Option<Arc<Identity>>) {
+        self.get_mut(id).caller = caller;
     }
 
     pub(super) fn close(&mut self, id: WatchId) {
@@ -204,6 +213,10 @@ impl Watches {
     /// Returns the next request to send outside a call, with its watch and connection.
     pub(super) fn next_request(&mut self) -> Option<(WatchId, LinkId, RequestBody)> {
         self.outbox.pop_front()
+    }
+
+    pub(super) fn caller(&self, id: WatchId) -> Option<Arc<Identity>> {
+        self.all[&id].caller.clone()
     }
 
     pub(super) fn has_requests(&self) -> bool {
