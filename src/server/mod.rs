@@ -62,7 +62,7 @@ use self::metrics::ElectionSteps;
 use self::node::Node;
 use self::peers::{LocalIdentity, Peers};
 pub use self::startup::{Ports, RunError, StartError, config, prepare_process, take_ports};
-use self::tls::Renewal;
+pub use self::tls::Renewal;
 use crate::net::{self, ConnectionId, ListenerKind, Resolver, TcpDriver, TcpSocket};
 use crate::raft;
 use crate::replica::{self, Replica};

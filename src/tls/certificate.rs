@@ -101,6 +101,13 @@ pub(super) fn check_intermediate<'a>(
     Ok(between)
 }
 
+/// Returns whether the certificate's extended key usage, if it has one, allows it to identify a server.
+pub(super) fn may_serve(der: &[u8]) -> bool {
+    parse(der).is_ok_and(|certificate| {
+        certificate.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
+    })
+}
+
 fn serial(certificate: &X509Certificate<'_>) -> String {
     certificate.raw_serial_as_string().replace(':', "")
 }

@@ -26,7 +26,7 @@ use super::pem::{self, PemError};
 use super::rejection::{self, seconds};
 use super::verifier::{self, PolicyVerifier};
 use super::{Local, NODE_PROTOCOL, Revoked, Tls};
-use crate::types::identity::Principal;
+use crate::types::identity::{Identity, Principal};
 
 /// The file names in a credential directory. They match those of a Kubernetes TLS secret.
 const PARTS: [&str; 3] = ["tls.key", "tls.crt", CA_FILE];
@@ -291,6 +291,51 @@ impl Credential {
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
     pub fn accept(&self) -> Tls {
         Tls::accept(&self.accepting).presenting(self.local(None))
+    }
+
+    /// Returns this credential with the ALPN `protocols` for accepted connections, in order of preference.
+    #[must_use]
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+    pub fn with_protocols(mut self, protocols: &[&[u8]]) -> Self {
+        Arc::make_mut(&mut self.accepting).alpn_protocols =
+            protocols.iter().map(|name| name.to_vec()).collect();
+        self
+    }
+
+    /// Returns the identity in the certificate that a peer has `shown` in a handshake. See [`Tls::peer`].
+    ///
+    /// # Errors
+    /// Returns the message for the peer if the certificate has no valid identity, is revoked, or belongs to
+    /// another cluster.
+    #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+    pub fn identify<'a>(
+        &self,
+        shown: &'a Result<Certificate, CertificateError>,
+    ) -> Result<&'a Identity, String> {
+        let Certificate { identity, serial, .. } = shown.as_ref().map_err(ToString::to_string)?;
+        if self.revoked.has(serial) {
+            return Err(format!(
+                "the certificate {serial} of {} was revoked: request a new one",
+                identity.who()
+            ));
+        }
+        let (other, local) = (identity.cluster(), self.certificate.identity.cluster());
+        if other != local {
+            return Err(format!(
+                "the certificate is for cluster {other:?}, but this {} is in cluster {local:?}: use a \
+                 certificate for this cluster",
+                self.server_kind()
+            ));
+        }
+        Ok(identity)
+    }
+
+    /// Returns how messages refer to a server that has this credential.
+    pub(crate) fn server_kind(&self) -> &'static str {
+        match self.certificate.identity.who() {
+            Principal::Node(_) => "node",
+            Principal::User { .. } => "gateway",
+        }
     }
 
     fn local(&self, reload_error: Option<Arc<str>>) -> Local {

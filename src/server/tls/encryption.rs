@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::tls::{Certificate, Credential, Tls};
+use crate::tls::{Credential, Tls};
 use crate::types::NodeId;
 use crate::types::identity::{Identity, Principal};
 use crate::wire::client::SecurityStatus;
@@ -90,24 +90,7 @@ impl Encryption {
                     .to_owned(),
             );
         };
-        let Certificate { identity, serial, .. } = match shown {
-            Ok(certificate) => certificate,
-            Err(error) => return rejected(error.to_string()),
-        };
-        if credential.revoked().has(serial) {
-            return rejected(format!(
-                "the certificate {serial} of {} was revoked: request a new one",
-                identity.who()
-            ));
-        }
-        let local = credential.certificate().identity.cluster();
-        match identity.cluster() {
-            cluster if cluster == local => Ok(Some(identity.clone())),
-            other => rejected(format!(
-                "the certificate is for cluster {other:?}, but this node is in cluster {local:?}: \
-                 use a certificate for this cluster"
-            )),
-        }
+        credential.identify(shown).map_or_else(rejected, |identity| Ok(Some(identity.clone())))
     }
 
     /// Rejects a client that uses the certificate of a node that is not a member.

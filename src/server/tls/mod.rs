@@ -8,4 +8,4 @@ mod encryption;
 mod renewal;
 
 pub use self::encryption::Encryption;
-pub(super) use self::renewal::Renewal;
+pub use self::renewal::Renewal;

@@ -22,8 +22,9 @@ const REMINDER_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 /// The result of reading the `--tls` files: the new credential, or `None` if there is no change to apply.
 type ReloadResult = Result<Option<Credential>, CredentialError>;
 
-/// Reloads a node's credential files and warns about certificates that expire soon.
-pub(crate) struct Renewal {
+/// Reloads the credential files of a node or gateway, and warns about certificates that expire soon.
+#[derive(Debug)]
+pub struct Renewal {
     /// The worker thread that reads the `--tls` files. Its input is the current time, in seconds since 1970,
     /// which a new certificate's validity period must include.
     reader: Worker<i64, ReloadResult>,
@@ -40,7 +41,7 @@ impl Renewal {
     ///
     /// # Errors
     /// Fails if the thread cannot be started.
-    pub(crate) fn start(mut files: CredentialFiles, wake: &Wake, now: Instant) -> io::Result<Self> {
+    pub fn start(mut files: CredentialFiles, wake: &Wake, now: Instant) -> io::Result<Self> {
         let wake = Arc::clone(wake);
         let reader = Worker::start("credential", 1, move |unix_now| files.read(unix_now), move || wake())?;
         let (last_error, next_error_log) = (String::new(), now);
@@ -56,7 +57,7 @@ impl Renewal {
 
     /// Runs the periodic tasks that are due: reloading the `--tls` files, and warning if `credential` expires
     /// soon. Returns when to call this method again. `unix_now` is in seconds since 1970.
-    pub(crate) fn on_time(&mut self, now: Instant, unix_now: i64, credential: &Credential) -> Instant {
+    pub fn on_time(&mut self, now: Instant, unix_now: i64, credential: &Credential) -> Instant {
         if now >= self.next_read {
             if now >= self.next_reminder {
                 for warning in expiry_warnings(credential, unix_now) {
@@ -73,7 +74,7 @@ impl Renewal {
 
     /// Returns the new credential if the worker has found one. While the files are unusable, the node keeps
     /// its current credential.
-    pub(crate) fn take_changed(&mut self, now: Instant) -> Option<Credential> {
+    pub fn take_changed(&mut self, now: Instant) -> Option<Credential> {
         match self.reader.next_done()? {
             Ok(found) => {
                 self.failures = 0;
@@ -113,7 +114,8 @@ impl Renewal {
     }
 
     /// Returns why the files cannot be reloaded, or an empty string if they can.
-    pub(crate) fn last_error(&self) -> &str {
+    #[must_use]
+    pub fn last_error(&self) -> &str {
         &self.last_error
     }
 }
@@ -125,14 +127,14 @@ fn expiry_warnings(credential: &Credential, unix_now: i64) -> Vec<String> {
         let verb = if at > unix_now { "is valid until" } else { "expired on" };
         (at.saturating_sub(unix_now) < NOTICE_SECONDS).then(|| format!("{verb} {}", day(at)))
     };
-    let Expiry { at, ca } = credential.expiry();
+    let (Expiry { at, ca }, server) = (credential.expiry(), credential.server_kind());
     let local = describe(at).map(|ends| match ca {
-        None => format!("this node's certificate {ends}: renew it with `kvstore certs renew`"),
-        Some(ca) => format!("{ca} in this node's chain {ends}: replace it with a renewed one"),
+        None => format!("this {server}'s certificate {ends}: renew it with `kvstore certs renew`"),
+        Some(ca) => format!("{ca} in this {server}'s chain {ends}: replace it with a renewed one"),
     });
     let others = credential.other_ca_expiries().filter_map(|(ca, at)| {
         Some(format!(
-            "{ca}, which this node trusts, {}: replace it with a renewed one, or remove it",
+            "{ca}, which this {server} trusts, {}: replace it with a renewed one, or remove it",
             describe(at)?
         ))
     });

@@ -1,16 +1,18 @@
-//! Rereads a running node's certificate and revocation list, and decides when a change takes effect.
+//! Rereads a running server's certificate and revocation list, and decides when a change takes effect.
 
 use std::path::PathBuf;
 
 use super::{Credential, CredentialError, FileContents};
+use crate::tls::certificate::may_serve;
 use crate::types::NodeId;
 use crate::types::identity::Principal;
 
-/// A node's credential files and optional revocation list. The operator may replace either at any time.
+/// A server's credential files and optional revocation list. The operator may replace either at any time.
 #[derive(Debug)]
 pub struct CredentialFiles {
     path: PathBuf,
-    node: NodeId,
+    /// The node that the certificate must identify, or `None` for a gateway.
+    node: Option<NodeId>,
     /// The cluster name in the certificate loaded at startup. A reloaded certificate must name the same
     /// cluster.
     cluster: String,
@@ -27,6 +29,18 @@ impl CredentialFiles {
     /// # Errors
     /// See [`CredentialError`].
     pub fn open(path: PathBuf, node: NodeId) -> Result<(Self, Credential), CredentialError> {
+        Self::load(path, Some(node))
+    }
+
+    /// Loads the credential of a gateway, like [`open`](Self::open). It may be any server certificate.
+    ///
+    /// # Errors
+    /// See [`CredentialError`].
+    pub fn open_for_gateway(path: PathBuf) -> Result<(Self, Credential), CredentialError> {
+        Self::load(path, None)
+    }
+
+    fn load(path: PathBuf, node: Option<NodeId>) -> Result<(Self, Credential), CredentialError> {
         let last = FileContents::read(&path)?;
         let credential = last.parse()?;
         let cluster = credential.certificate().identity.cluster().to_owned();
@@ -97,8 +111,17 @@ impl CredentialFiles {
 
     fn check_owner(&self, credential: &Credential) -> Result<(), CredentialError> {
         let identity = &credential.certificate().identity;
+        let Some(local) = self.node else {
+            return Err(CredentialError::Rejected(if !may_serve(&credential.chain.leaf().der) {
+                "it is not a server's; issue one with `kvstore certs gateway HOST`".to_owned()
+            } else if identity.cluster() != self.cluster {
+                format!("it is for cluster {:?} instead of {:?}", identity.cluster(), self.cluster)
+            } else {
+                return Ok(());
+            }));
+        };
         Err(CredentialError::Owner(match identity.who() {
-            Principal::Node(node) if *node != self.node => format!("node {node}"),
+            Principal::Node(node) if *node != local => format!("node {node}"),
             Principal::User { name, .. } => format!("the user {name:?}"),
             Principal::Node(_) if identity.cluster() != self.cluster => {
                 format!("a node of cluster {:?}", identity.cluster())

@@ -85,6 +85,11 @@ impl ClusterCa {
         self.issuer.key().serialize_pem() + &self.certificate
     }
 
+    /// Returns the CA's certificate, without its key, in PEM format.
+    pub(super) fn certificate(&self) -> &str {
+        &self.certificate
+    }
+
     /// Returns the name of the CA's cluster.
     pub(super) fn cluster(&self) -> &str {
         &self.cluster
@@ -98,7 +103,8 @@ impl ClusterCa {
         self.expires
     }
 
-    /// Generates a key and issues a certificate for it that is valid for `life`.
+    /// Generates a key and issues a certificate for it that is valid for `life`. A user with `hosts` is a
+    /// gateway, which may also act as a server under those names.
     ///
     /// The new certificate may outlive the CA's certificate. Nodes and `kv_client` trust the CA's key even
     /// after its certificate expires. For other tools, the CA's certificate can be renewed with the same key.
@@ -116,12 +122,14 @@ impl ClusterCa {
         if matches!(identity.who(), Principal::Node(_)) {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
             params.subject_alt_names.push(SanType::DnsName(NODE_NAME.try_into()?));
-            for host in hosts {
-                params.subject_alt_names.push(match host.parse() {
-                    Ok(address) => SanType::IpAddress(address),
-                    Err(_) => SanType::DnsName(host.as_str().try_into()?),
-                });
-            }
+        } else if !hosts.is_empty() {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        for host in hosts {
+            params.subject_alt_names.push(match host.parse() {
+                Ok(address) => SanType::IpAddress(address),
+                Err(_) => SanType::DnsName(host.as_str().try_into()?),
+            });
         }
         let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer)?.pem();

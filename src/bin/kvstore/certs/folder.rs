@@ -14,6 +14,8 @@ use super::issued::{self, IssuedCertificate, now};
 
 /// The file that holds the CA's private key and certificate.
 pub(super) const CA_FILE_NAME: &str = "authority.pem";
+/// The file that holds only the CA's certificate. etcd's clients reject a CA file that also contains a key.
+pub(super) const PUBLIC_CA_FILE_NAME: &str = "ca.crt";
 /// The file that records every issued certificate, without its key. This allows revoking a certificate whose
 /// file was moved away.
 const ISSUED: &str = "issued.pem";
@@ -142,7 +144,15 @@ impl CertsDirectory {
     }
 
     pub(super) fn replace_ca(&self, ca: &ClusterCa) -> anyhow::Result<()> {
-        self.finish(CA_FILE_NAME, self.draft(CA_FILE_NAME, &ca.pem())?, true)
+        self.finish(CA_FILE_NAME, self.draft(CA_FILE_NAME, &ca.pem())?, true)?;
+        if self.path.join(PUBLIC_CA_FILE_NAME).exists() { self.publish_ca(ca) } else { Ok(()) }
+    }
+
+    /// Writes the CA's certificate to [`PUBLIC_CA_FILE_NAME`], which everyone may read.
+    pub(super) fn publish_ca(&self, ca: &ClusterCa) -> anyhow::Result<()> {
+        let draft = self.draft(PUBLIC_CA_FILE_NAME, ca.certificate())?;
+        draft.as_file().set_permissions(Permissions::from_mode(0o644))?;
+        self.finish(PUBLIC_CA_FILE_NAME, draft, true)
     }
 
     /// Adds the certificates to the revocation list, and deletes the credential files that contain them.

@@ -14,7 +14,7 @@ use super::ca::NODE_NAME;
 /// A node or user certificate that `kvstore certs` has issued.
 pub(super) struct IssuedCertificate {
     pub(super) certificate: Certificate,
-    /// A node's IP addresses and host names. Empty for a user.
+    /// The IP addresses and host names of a node or gateway. Empty for any other user.
     pub(super) hosts: Vec<String>,
 }
 

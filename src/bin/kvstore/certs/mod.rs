@@ -1,4 +1,4 @@
-//! `kvstore certs`: issues, lists, renews and revokes the TLS certificates of nodes and users.
+//! `kvstore certs`: issues, lists, renews and revokes the TLS certificates of nodes, gateways and users.
 
 mod ca;
 mod folder;
@@ -18,8 +18,8 @@ use kvstore::types::identity::{Identity, IdentityError, Permission, Principal};
 use kvstore::wire::address;
 
 use crate::{after_printing, wrong_usage};
-use ca::{ClusterCa, LONG_LIFE};
-use folder::{CA_FILE_NAME, CertsDirectory};
+use ca::{ClusterCa, LONG_LIFE, NODE_NAME};
+use folder::{CA_FILE_NAME, CertsDirectory, PUBLIC_CA_FILE_NAME};
 use issued::{IssuedCertificate, name_of, now};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -77,6 +77,18 @@ enum CertsCommand {
         #[arg(long, value_name = "N", default_value_t = 365, value_parser = clap::value_parser!(u16).range(1..=3650))]
         days: u16,
     },
+    /// Issue a certificate for `kv_gateway`, for both its --listen-tls and its --tls
+    Gateway {
+        /// The IP addresses and host names by which etcd's clients reach the gateway
+        #[arg(value_name = "HOST", required = true, value_parser = |hosts: &str| part_of_list(hosts, gateway_host))]
+        hosts: Vec<Part<String>>,
+        /// The gateway's user name; give each gateway its own
+        #[arg(long, default_value = "gateway")]
+        name: String,
+        /// A permission that the gateway's callers can use if they have it too; may be repeated
+        #[arg(long, value_name = "RIGHT", default_value = "write", value_delimiter = ',', value_parser = |permission: &str| permission.trim_start().parse::<Permission>())]
+        can: Vec<Permission<'static>>,
+    },
     /// List the issued certificates
     List,
     /// Replace a credential file with a new one that has the same owner and lifetime
@@ -101,6 +113,22 @@ fn host(text: &str) -> Result<String, String> {
     }
 }
 
+/// Parses a gateway's host, which must not be the name by which clients recognise a node.
+fn gateway_host(text: &str) -> Result<String, String> {
+    if text.trim_end_matches('.').eq_ignore_ascii_case(NODE_NAME) {
+        return Err("this name is reserved for nodes: give the gateway's own host name".to_owned());
+    }
+    host(text)
+}
+
+/// Returns a user with these permissions, unless another file in the directory needs its name.
+fn user(name: &str, permissions: &[Permission<'static>]) -> anyhow::Result<Principal> {
+    if TAKEN.contains(&name) || name.starts_with("node-") {
+        bail!("the name {name:?} is reserved for another file in the directory: choose another name");
+    }
+    Ok(Principal::User { name: name.to_owned(), permissions: permissions.to_vec() })
+}
+
 /// Runs a `kvstore certs` command, prints its result, and returns the exit status.
 pub(crate) fn run(flags: &CertsFlags) -> ExitCode {
     let mut reported = Vec::new();
@@ -122,14 +150,10 @@ impl CertsFlags {
                 self.add(Principal::Node(NodeId(*id)), &hosts.concat(), LONG_LIFE, out)
             }
             CertsCommand::User { name, can, days } => {
-                if TAKEN.contains(&name.as_str()) || name.starts_with("node-") {
-                    bail!(
-                        "the name {name:?} is reserved for another file in the directory: choose another \
-                         name"
-                    );
-                }
-                let who = Principal::User { name: name.clone(), permissions: can.clone() };
-                self.add(who, &[], DAY * u32::from(*days), out)
+                self.add(user(name, can)?, &[], DAY * u32::from(*days), out)
+            }
+            CertsCommand::Gateway { hosts, name, can } => {
+                self.add(user(name, can)?, &hosts.concat(), LONG_LIFE, out)
             }
             CertsCommand::List => self.list(out),
             CertsCommand::Renew { name } if name == "authority" => self.renew_ca(out),
@@ -187,11 +211,22 @@ impl CertsFlags {
         let made = ca.issue(&identity, hosts, life)?;
         folder.add(&name_of(&identity), &made)?;
         self.report(&made.certificate, &before, "made", out)?;
+        let server = match identity.who() {
+            Principal::Node(_) => "node",
+            Principal::User { .. } if hosts.is_empty() => return warn_of_end(&ca, out),
+            Principal::User { .. } => {
+                folder.publish_ca(&ca)?;
+                let file = self.dir.join(PUBLIC_CA_FILE_NAME);
+                writeln!(out, "Pass it to kv_gateway as --listen-tls and --tls.")?;
+                writeln!(out, "Give etcd's clients {} as their CA file.", file.display())?;
+                "gateway"
+            }
+        };
         let list = self.dir.join(Revoked::FILE);
-        if matches!(identity.who(), Principal::Node(_)) && list.exists() {
+        if list.exists() {
             writeln!(
                 out,
-                "Copy {} into the same directory, or the node will accept revoked certificates.",
+                "Copy {} into the same directory, or the {server} will accept revoked certificates.",
                 list.display()
             )?;
         }
@@ -215,6 +250,9 @@ impl CertsFlags {
         self.report(&made.certificate, &still_valid, "renewed", out)?;
         let takes = match before.certificate.identity.who() {
             Principal::Node(_) => "a node reloads it within seconds, without a restart",
+            Principal::User { .. } if !before.hosts.is_empty() => {
+                "a gateway reloads it within seconds, without a restart"
+            }
             Principal::User { .. } => "a client uses it from its next start",
         };
         writeln!(out, "Copy it over the old file: {takes}.")?;
@@ -306,6 +344,12 @@ impl CertsFlags {
             "Copy {} to each node, next to the node's certificate. It takes effect within seconds.",
             list.display()
         )?;
+        let is_gateway = |issued: &IssuedCertificate| {
+            matches!(issued.certificate.identity.who(), Principal::User { .. }) && !issued.hosts.is_empty()
+        };
+        if folder.issued()?.iter().any(is_gateway) {
+            writeln!(out, "Copy it to each gateway too, next to its --listen-tls file.")?;
+        }
         Ok(())
     }
 
