@@ -42,6 +42,10 @@
 //! that sleeps past the end of an election. Each node is tried once per round, or twice if its connection
 //! broke, so a redirect loop costs only one round.
 //!
+//! Thousands of watches that all retried so often would keep a core busy during an outage. So while more than
+//! [`PROBING_CALLS`] calls are pausing, their pauses grow with their number, and together they retry about as
+//! often as twice that many calls would. The first success cuts every pause back to its usual length.
+//!
 //! # Endpoints of different clusters
 //!
 //! A node that restarts without its data may bootstrap a cluster that lists none of the other members. So
@@ -135,6 +139,8 @@ pub const GIVE_UP: Duration = Duration::from_secs(1);
 pub const PAUSE_MIN: Duration = Duration::from_millis(2);
 /// The maximum pause after every node has been tried without success, before the nodes are tried again.
 pub const PAUSE_MAX: Duration = Duration::from_millis(20);
+/// Each time this many more calls are pausing, a new pause may be up to [`PAUSE_MAX`] longer.
+pub const PROBING_CALLS: usize = 64;
 /// A write whose attempts were all rejected is not retried this close to its deadline. The response might
 /// come too late, which would turn a definite failure into an unknown outcome.
 const LAST_ATTEMPT_MARGIN: Duration = Duration::from_millis(100);
@@ -216,6 +222,8 @@ pub struct Session {
     known: KnownNodes,
     ephemeral: EphemeralSessions,
     calls: Calls,
+    /// The calls that are pausing, each with the time at which its pause ends if another call succeeds.
+    pausing: BTreeMap<CallId, Instant>,
     watches: Watches,
     leases: Leases,
     member_refresh: MemberRefresh,
@@ -248,6 +256,7 @@ impl Session {
             known: KnownNodes::new(endpoints),
             ephemeral: EphemeralSessions::default(),
             calls: Calls::default(),
+            pausing: BTreeMap::new(),
             watches: Watches::default(),
             leases: Leases::default(),
             member_refresh: MemberRefresh::NEVER,

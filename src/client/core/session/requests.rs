@@ -5,7 +5,8 @@ use rand::RngExt;
 use super::call::{Call, Pending};
 use super::calls::Wake;
 use super::{
-    Action, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LinkId, PAUSE_MAX, PAUSE_MIN, SPARE_PAUSE_MAX, Session,
+    Action, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LinkId, PAUSE_MAX, PAUSE_MIN, PROBING_CALLS,
+    SPARE_PAUSE_MAX, Session,
 };
 use crate::client::core::attempts::Attempt;
 use crate::client::core::error::{Error, WriteId};
@@ -55,6 +56,7 @@ impl Session {
             Some(until) if now < until => return self.wait(pending, now),
             Some(_) => {
                 pending.pause_until = None;
+                self.pausing.remove(&pending.id);
                 // Skip nodes that another call has just failed to dial. Otherwise many calls with different
                 // pauses would dial a dead node continuously.
                 pending.round = self.known.begin_round(|failed_at| now < failed_at + PAUSE_MIN);
@@ -140,11 +142,25 @@ impl Session {
     }
 
     /// Pauses a call before the nodes are tried again. The pause is a random time from `PAUSE_MIN` to
-    /// `PAUSE_MAX`, multiplied by `factor`.
+    /// `PAUSE_MAX`, multiplied by `factor`. It is extended if many calls are pausing.
     pub(super) fn pause(&mut self, pending: &mut Pending, now: Instant, factor: u32) {
         let nanos = self.rng.random_range(PAUSE_MIN.as_nanos()..=PAUSE_MAX.as_nanos());
         let pause = Duration::from_nanos(u64::try_from(nanos).expect("milliseconds")) * factor;
-        pending.pause_until = Some(now + pause);
+        let extension = match u32::try_from(self.pausing.len() / PROBING_CALLS).unwrap_or(u32::MAX) {
+            0 => Duration::ZERO,
+            steps => PAUSE_MAX * steps * self.rng.random_range(0..=1_000) / 1_000,
+        };
+        self.pausing.insert(pending.id, now + pause);
+        pending.pause_until = Some(now + pause + extension);
+    }
+
+    /// Removes the extension from every pause, because a node has just served a call.
+    pub(super) fn shorten_pauses(&mut self) {
+        for (call, usual_end) in std::mem::take(&mut self.pausing) {
+            if self.calls.get(call).is_some_and(|pending| pending.pause_until > Some(usual_end)) {
+                self.calls.wake(call, |pending| pending.pause_until = Some(usual_end));
+            }
+        }
     }
 
     /// Makes a call wait for its next timer. First dials another node, if it is time to connect to one in

@@ -35,6 +35,10 @@ impl Session {
             }
             _ if settles => {
                 self.note_leader(&pending, now, index, &attempt);
+                // A status request or stale read succeeds even during an outage.
+                if pending.asked.route() != Route::Given {
+                    self.shorten_pauses();
+                }
                 match self.watch_of(pending.id) {
                     Some(watch) => {
                         self.release(&pending, None);
@@ -73,6 +77,7 @@ impl Session {
 
     /// Lets every call try the new leader immediately.
     pub(super) fn on_new_leader(&mut self) {
+        self.pausing.clear();
         self.calls.wake_all(|pending| pending.on_new_leader(&self.known));
     }
 
@@ -243,6 +248,7 @@ impl Session {
     /// Frees what an ended call holds in the state that all calls share.
     pub(super) fn release(&mut self, pending: &Pending, error: Option<&Error>) {
         self.stop_awaiting(pending);
+        self.pausing.remove(&pending.id);
         if let Some(slot) = pending.slot {
             self.ephemeral.on_finished(slot, error);
         }
