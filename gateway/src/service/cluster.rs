@@ -1,8 +1,11 @@
 //! The gateway's client of the cluster, and what it has learned about the cluster.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use kvstore::client::nonblocking::{CallId, Completion, Driver, Instant, RequestBody, ResponseBody};
+use kvstore::client::nonblocking::{
+    CallId, Completion, Driver, Identity, Instant, RequestBody, ResponseBody,
+};
 use kvstore::client::{ClusterId, Error, NodeId, Operation, Revision, Term};
 
 use super::convert;
@@ -125,7 +128,8 @@ impl Cluster {
         self.failing_since.is_some_and(|failure| now.since(failure) + PROBE_TIMEOUT >= LEADERLESS_AFTER)
     }
 
-    /// Starts a request. Pass its response to [`on_success`](Self::on_success).
+    /// Starts a request that the nodes limit to the permissions of `caller`. Pass its response to
+    /// [`on_success`](Self::on_success).
     ///
     /// # Errors
     /// Fails if the request exceeds a limit. Nothing is sent then.
@@ -133,12 +137,14 @@ impl Cluster {
         &mut self,
         now: Instant,
         deadline: Instant,
+        caller: Option<Arc<Identity>>,
         request: NodeRequest,
     ) -> Result<Started, Error> {
         let needs_leader = request.needs_leader();
+        let driver = self.driver.on_behalf_of(caller);
         let id = match request {
-            NodeRequest::Write(operation) => self.driver.write(now, deadline, operation, None),
-            NodeRequest::Other(body) => self.driver.request(now, deadline, body),
+            NodeRequest::Write(operation) => driver.write(now, deadline, operation, None),
+            NodeRequest::Other(body) => driver.request(now, deadline, body),
         }?;
         Ok(Started { id, needs_leader })
     }
@@ -169,7 +175,7 @@ impl Cluster {
     pub(super) fn start_probe(&mut self, now: Instant) {
         if self.next_probe() <= now {
             let body = if self.is_identified() { RequestBody::History } else { RequestBody::Status };
-            let started = self.start(now, now + PROBE_TIMEOUT, NodeRequest::Other(body));
+            let started = self.start(now, now + PROBE_TIMEOUT, None, NodeRequest::Other(body));
             self.probe = Probe::Running(started.expect("a probe has no arguments that could be invalid"));
         }
     }

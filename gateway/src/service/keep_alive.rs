@@ -119,7 +119,7 @@ impl KeepAlives {
             let (id, _) = stream.waiting.pop_front().expect("a queued stream has a waiting renewal");
             stream.ticket = (!stream.waiting.is_empty()).then(|| self.queue.push(key));
             let request = NodeRequest::Other(RequestBody::RenewLease { id });
-            let started = cluster.start(now, now + DEFAULT_TIMEOUT, request);
+            let started = cluster.start(now, now + DEFAULT_TIMEOUT, stream.head.identity.clone(), request);
             let started = started.expect("the driver accepts a renewal of any lease");
             stream.started.push_back(Renewal::Running(id, started));
             self.running.insert(started.id, key);

@@ -206,7 +206,12 @@ impl UnaryCalls {
                 true => call.deadline.min(now + SERIALIZABLE_ATTEMPT),
                 false => call.deadline,
             };
-            match cluster.start(now, deadline, call.handler.request(call.is_stale)) {
+            match cluster.start(
+                now,
+                deadline,
+                call.head.identity.clone(),
+                call.handler.request(call.is_stale),
+            ) {
                 Ok(started) => {
                     call.stage = Stage::Started(started);
                     self.put(key, call);

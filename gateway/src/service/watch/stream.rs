@@ -335,7 +335,8 @@ impl Stream {
         options: WatchOptions,
         context: &mut Context,
     ) -> WatchId {
-        let source = context.cluster.driver.watch(keys, options, None).expect("`Selection` limits the keys");
+        let driver = context.cluster.driver.on_behalf_of(self.head.identity.clone());
+        let source = driver.watch(keys, options, None).expect("`Selection` limits the keys");
         context.shared.owners.insert(source, (self.call, id));
         context.shared.has_opened = true;
         source
