@@ -9,6 +9,7 @@
 mod replacement;
 mod round;
 
+pub use self::replacement::REPLACEMENT_DELAY;
 pub(super) use self::round::Round;
 use super::error::Error;
 use super::last_error::{LastError, none_reachable};

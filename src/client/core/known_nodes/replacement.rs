@@ -4,9 +4,12 @@ use std::collections::BTreeSet;
 
 use super::{KnownNode, KnownNodes, LinkState};
 use crate::client::core::error::Error;
-use crate::client::core::session::REPLACEMENT_DELAY;
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 use crate::types::ClusterId;
+
+/// How long another cluster must hold the addresses of the session's cluster before the session fails with
+/// [`Error::ClusterReplaced`]. It lets the session outlast a restart of its cluster next to a stray node.
+pub const REPLACEMENT_DELAY: Duration = Duration::from_secs(5);
 
 impl KnownNodes {
     /// Fails the client with [`Error::ClusterReplaced`] if its cluster has been displaced for

@@ -102,7 +102,7 @@ use crate::wire::client::{Operation, Request, RequestBody, Response, ResponseBod
 use crate::wire::hello::{MemberAddress, ServerHello};
 
 pub use self::call::CallId;
-pub use super::known_nodes::LinkId;
+pub use super::known_nodes::{LinkId, REPLACEMENT_DELAY};
 pub use super::last_error::LastError;
 pub use super::watches::{WatchId, WatchStatus};
 
@@ -129,9 +129,6 @@ pub const BACKUP_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// How long a request waits for the check that endpoints missing from the member list are not in a different
 /// cluster. The wait is also limited to a quarter of the request's timeout.
 pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long another cluster must hold the addresses of the session's cluster before the session fails with
-/// [`Error::ClusterReplaced`]. It lets the session outlast a restart of its cluster next to a stray node.
-pub const REPLACEMENT_DELAY: Duration = Duration::from_secs(5);
 /// How long a connection with an overdue response may go without sending or receiving any bytes before the
 /// session closes it.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
