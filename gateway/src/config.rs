@@ -11,6 +11,7 @@ use kvstore::net;
 use kvstore::tls::Credential;
 use kvstore::wire::address;
 
+use crate::server::ListenerFiles;
 use crate::service::ServiceConfig;
 
 /// The environment variable that lists the nodes if no option does. `kv_client` reads it too.
@@ -37,6 +38,9 @@ pub struct Flags {
     /// The address on which to serve etcd's clients
     #[arg(long, value_name = "[HOST:]PORT", default_value = "127.0.0.1:2379")]
     listen: String,
+    /// Serve TLS with this file from `kvstore certs gateway`, and require a certificate from every caller
+    #[arg(long, value_name = "FILE|DIR", conflicts_with = "insecure")]
+    listen_tls: Option<PathBuf>,
     /// The URLs of all gateways, which some clients use instead of their configured endpoints [default: the
     /// URL of --listen]
     #[arg(long, value_name = "URL[,...]")]
@@ -50,6 +54,8 @@ pub struct Flags {
 pub struct Config {
     /// The address to listen on.
     pub listen: SocketAddr,
+    /// The listener's certificate, or `None` to serve plain text.
+    pub listen_tls: Option<ListenerFiles>,
     /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
     /// How to reach the cluster.
@@ -66,14 +72,19 @@ impl Flags {
         let listen = self.listen_address()?;
         let is_loopback = listen.ip().to_canonical().is_loopback();
         ensure!(
-            is_loopback || self.insecure,
+            is_loopback || self.insecure || self.listen_tls.is_some(),
             "--listen {listen} is not a loopback address, so anyone who can connect could read and write keys: \
-             add --insecure to allow that"
+             add --listen-tls FILE, or --insecure to allow that"
         );
         let advertise = self.advertised_urls(listen)?;
         let hosts = advertise.iter().map(|url| host_of(url)).collect::<anyhow::Result<_>>()?;
         let service = ServiceConfig { endpoints, tls: self.credential()?, advertise };
-        Ok(Config { listen, hosts: is_loopback.then_some(hosts), service })
+        let listen_tls = self.listen_tls.as_ref().map(|path| {
+            ListenerFiles::open(path).with_context(|| format!("--listen-tls {}", path.display()))
+        });
+        // With TLS, a browser checks the name itself.
+        let hosts = (is_loopback && listen_tls.is_none()).then_some(hosts);
+        Ok(Config { listen, listen_tls: listen_tls.transpose()?, hosts, service })
     }
 
     /// Returns the nodes' addresses, by the same rules as `kv_client`.
@@ -140,7 +151,8 @@ impl Flags {
             !listen.ip().is_unspecified(),
             "clients cannot connect to the wildcard address {listen}: list the gateways' URLs with --advertise"
         );
-        Ok(vec![format!("http://{listen}")])
+        let scheme = if self.listen_tls.is_some() { "https" } else { "http" };
+        Ok(vec![format!("{scheme}://{listen}")])
     }
 }
 

@@ -7,9 +7,11 @@ use std::rc::Rc;
 
 use kvstore::net::{Readiness, Stream, TcpSocket};
 use kvstore::time::{Duration, Instant};
+use kvstore::tls::{Credential, Tls};
 
 use super::limits::{FIRST_BYTES_TIMEOUT, REQUEST_TIMEOUT};
 use super::protocol::{self, Protocol, Shared};
+use super::tls::authenticate;
 
 /// The bytes after which a connection stops writing until the next turn.
 const WRITE_BYTES_PER_TURN: usize = 512 << 10;
@@ -37,12 +39,33 @@ pub(super) struct Connection {
     phase: Phase,
     /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
     has_more_output: bool,
+    /// Whether the caller has shown a certificate that was accepted.
+    is_authenticated: bool,
 }
 
 impl Connection {
-    pub(super) fn new(now: Instant, socket: TcpSocket) -> Self {
+    /// Wraps an accepted socket, which must begin with a TLS handshake if there is a `credential`.
+    pub(super) fn new(now: Instant, socket: TcpSocket, credential: Option<&Credential>) -> Self {
+        let mut stream = Stream::connected(socket);
+        if let Some(credential) = credential {
+            stream.secure(credential.accept()).expect("no input has been read that could be invalid");
+        }
         let phase = Phase::Detecting { until: now + FIRST_BYTES_TIMEOUT };
-        Self { stream: Stream::connected(socket), phase, has_more_output: false }
+        Self { stream, phase, has_more_output: false, is_authenticated: false }
+    }
+
+    pub(super) fn is_authenticated(&self) -> bool {
+        self.is_authenticated
+    }
+
+    /// Returns whether the caller was authenticated, but would not be with `credential`.
+    pub(super) fn is_revoked(&self, credential: &Credential) -> bool {
+        self.is_authenticated && self.stream.tls().is_some_and(|tls| authenticate(credential, tls).is_err())
+    }
+
+    /// Returns whether the next `read` is an expensive step of the TLS handshake.
+    pub(super) fn awaits_handshake_step(&self) -> bool {
+        self.stream.tls().is_some_and(|tls| tls.is_greeted() || tls.is_costly() && self.stream.is_readable())
     }
 
     pub(super) fn on_event(&mut self, readiness: Readiness) {
@@ -57,16 +80,31 @@ impl Connection {
     }
 
     /// Reads from the socket at most once, so that no caller can occupy a turn.
-    pub(super) fn read(&mut self, now: Instant, buffer: &mut [u8], shared: &Rc<Shared>) -> io::Result<()> {
+    pub(super) fn read(
+        &mut self,
+        now: Instant,
+        buffer: &mut [u8],
+        shared: &Rc<Shared>,
+        credential: Option<&Credential>,
+    ) -> io::Result<()> {
+        if self.stream.tls().is_some_and(Tls::is_greeted) {
+            return self.stream.respond_to_hello();
+        }
         if !self.wants_input() && (self.stream.is_read_closed() || self.stream.is_write_closed()) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if !self.wants_input() || !self.stream.is_readable() || self.stream.read(buffer)? == 0 {
             return Ok(());
         }
+        // A TLS record may be incomplete, or hold no data.
+        if self.stream.input.is_empty() {
+            return Ok(());
+        }
         if let Phase::Detecting { .. } = self.phase {
-            // The listener is plain text, so callers have no identity.
-            let Some(protocol) = protocol::detect(&self.stream.input, shared, None) else { return Ok(()) };
+            let caller =
+                credential.zip(self.stream.tls()).map(|(credential, tls)| authenticate(credential, tls));
+            self.is_authenticated = matches!(caller, Some(Ok(_)));
+            let Some(protocol) = protocol::detect(&self.stream.input, shared, caller) else { return Ok(()) };
             self.phase = Phase::Open(protocol);
         }
         let bytes = std::mem::take(&mut self.stream.input);
@@ -151,7 +189,7 @@ impl Connection {
     /// Returns whether the connection needs another turn even if no event arrives.
     pub(super) fn has_work(&self) -> bool {
         self.has_more_output
-            || self.stream.is_readable() && self.wants_input()
+            || self.stream.is_readable() && self.wants_input() && !self.awaits_handshake_step()
             || matches!(&self.phase, Phase::Open(protocol) if protocol.has_work())
     }
 

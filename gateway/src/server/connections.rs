@@ -7,9 +7,13 @@ use std::rc::Rc;
 use kvstore::net::{Readiness, TcpSocket};
 use kvstore::time::Instant;
 use kvstore::timer_wheel::{TimerKey, TimerWheel};
+use kvstore::tls::Credential;
 
 use super::connection::Connection;
-use super::limits::{LARGE_RESPONSE_BYTES, MEMORY_BUDGET, MEMORY_LIMIT, OVER_BUDGET_GRACE};
+use super::limits::{
+    HANDSHAKE_STEPS_PER_TURN, LARGE_RESPONSE_BYTES, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
+    MEMORY_BUDGET, MEMORY_LIMIT, OVER_BUDGET_GRACE,
+};
 use super::metrics::ConnectionMetrics;
 use super::protocol::{Protocol, Shared};
 use crate::api::{Method, Response, Status};
@@ -22,6 +26,8 @@ struct Entry {
     connection: Connection,
     /// Whether the connection is in `scheduled`.
     is_scheduled: bool,
+    /// Whether the connection is in `handshakes`.
+    is_queued: bool,
     /// The connection's share of the table's `held_bytes`.
     held_bytes: usize,
     /// The size of the response that is exempt from the budget, if this connection has it.
@@ -52,6 +58,11 @@ pub(super) struct Connections {
     scheduled: Vec<u64>,
     /// The connections without calls, longest idle first.
     idle: BTreeSet<(Instant, u64)>,
+    /// The connections that wait for an expensive step of their TLS handshake, in order of arrival. It may name
+    /// closed ones.
+    handshakes: VecDeque<u64>,
+    /// The TLS connections that have not shown an accepted certificate, oldest first.
+    unauthenticated: BTreeSet<u64>,
     timers: TimerWheel<u64>,
     held_bytes: usize,
     over_budget_since: Option<Instant>,
@@ -73,6 +84,8 @@ impl Connections {
             max_connections,
             scheduled: Vec::new(),
             idle: BTreeSet::new(),
+            handshakes: VecDeque::new(),
+            unauthenticated: BTreeSet::new(),
             timers: TimerWheel::new(now),
             held_bytes: 0,
             over_budget_since: None,
@@ -85,16 +98,24 @@ impl Connections {
     }
 
     /// Adds a connection. At the limit, closes the one that has been idle longest, or else the new one.
-    pub(super) fn add(&mut self, now: Instant, id: u64, socket: TcpSocket) {
+    pub(super) fn add(&mut self, now: Instant, id: u64, socket: TcpSocket, credential: Option<&Credential>) {
+        if self.unauthenticated.len() >= MAX_UNAUTHENTICATED.min(self.max_connections / 2)
+            && let Some(&oldest) = self.unauthenticated.first()
+        {
+            self.evicted += 1;
+            self.close(now, oldest);
+        }
         if self.entries.len() >= self.max_connections {
             self.evicted += 1;
             let Some(&(_, oldest)) = self.idle.first() else { return };
             self.close(now, oldest);
         }
-        let connection = Connection::new(now, socket);
+        let connection = Connection::new(now, socket, credential);
+        self.unauthenticated.extend(credential.map(|_| id));
         let entry = Entry {
             connection,
             is_scheduled: false,
+            is_queued: false,
             held_bytes: 0,
             exempt_bytes: 0,
             idle_since: None,
@@ -131,9 +152,45 @@ impl Connections {
         self.scheduled.clone()
     }
 
-    pub(super) fn read(&mut self, now: Instant, id: u64) {
+    /// Returns whether the handshakes of more connections could begin soon.
+    pub(super) fn may_accept(&self) -> bool {
+        self.handshakes.len() < MAX_WAITING_HANDSHAKES
+    }
+
+    /// Runs a few of the waiting handshake steps. Anyone who can connect can cause them, so they must not fill a turn.
+    pub(super) fn continue_handshakes(&mut self, now: Instant, credential: &Credential) {
+        for _ in 0..HANDSHAKE_STEPS_PER_TURN {
+            let Some(id) = self.handshakes.pop_front() else { return };
+            if let Some(entry) = self.schedule(id) {
+                entry.is_queued = false;
+                self.read_now(now, id, Some(credential));
+            }
+        }
+    }
+
+    /// Closes the connections that `previous` has accepted and `current` does not. If a CA is no longer trusted, that
+    /// is all of them, because the CA of each is not recorded.
+    pub(super) fn close_untrusted(&mut self, now: Instant, previous: &Credential, current: &Credential) {
+        let has_lost_ca = !current.trusts_all_of(previous);
+        let untrusted =
+            self.entries.iter().filter(|(_, entry)| has_lost_ca || entry.connection.is_revoked(current));
+        let untrusted: Vec<u64> = untrusted.map(|(id, _)| *id).collect();
+        if !untrusted.is_empty() {
+            log::info!("closing {} connections after a revocation or the removal of a CA", untrusted.len());
+        }
+        untrusted.into_iter().for_each(|id| self.close(now, id));
+    }
+
+    /// Reads from a connection, unless it must wait for a step of its handshake.
+    pub(super) fn read(&mut self, now: Instant, id: u64, credential: Option<&Credential>) {
+        if self.entries.get(&id).is_some_and(|entry| !entry.connection.awaits_handshake_step()) {
+            self.read_now(now, id, credential);
+        }
+    }
+
+    fn read_now(&mut self, now: Instant, id: u64, credential: Option<&Credential>) {
         if let Some(entry) = self.entries.get_mut(&id) {
-            let result = entry.connection.read(now, &mut self.read_buffer, &self.shared);
+            let result = entry.connection.read(now, &mut self.read_buffer, &self.shared, credential);
             self.close_after_error(now, id, result);
         }
     }
@@ -211,6 +268,13 @@ impl Connections {
             self.idle.insert((now, id));
         }
 
+        if entry.connection.is_authenticated() {
+            self.unauthenticated.remove(&id);
+        }
+        if entry.connection.awaits_handshake_step() && !std::mem::replace(&mut entry.is_queued, true) {
+            self.handshakes.push_back(id);
+        }
+
         let deadline = entry.connection.deadline();
         if deadline < entry.timer.map_or(Instant::MAX, |(at, _)| at)
             && let Some((_, replaced)) = entry.timer.replace((deadline, self.timers.insert(deadline, id)))
@@ -251,6 +315,7 @@ impl Connections {
         self.cancel(id, entry.connection.abort(now));
         self.held_bytes -= entry.held_bytes;
         self.exempt.take_if(|exempt| *exempt == id);
+        self.unauthenticated.remove(&id);
         if let Some(since) = entry.idle_since {
             self.idle.remove(&(since, id));
         }
@@ -275,7 +340,8 @@ impl Connections {
     /// Returns the time at which the next turn is due if no event arrives.
     pub(super) fn next_turn(&self) -> Instant {
         let may_feed = !self.starved.is_empty() && self.held_bytes < MEMORY_BUDGET;
-        if may_feed || !self.scheduled.is_empty() || !self.cancelled.is_empty() {
+        if may_feed || !self.scheduled.is_empty() || !self.cancelled.is_empty() || !self.handshakes.is_empty()
+        {
             return Instant::ZERO;
         }
         let eviction = self.over_budget_since.map_or(Instant::MAX, |since| since + OVER_BUDGET_GRACE);

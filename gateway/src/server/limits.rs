@@ -7,6 +7,13 @@ use std::time::Duration;
 
 /// The most open connections. The limit on open files can lower it.
 pub const MAX_CONNECTIONS: usize = 16_384;
+/// The most connections on a TLS listener that have not shown an accepted certificate. Beyond it, or beyond half of
+/// all connections, the oldest of them is closed.
+pub const MAX_UNAUTHENTICATED: usize = 1_024;
+/// The most steps of TLS handshakes in one turn. A handshake has two, and each takes a fraction of a millisecond.
+pub const HANDSHAKE_STEPS_PER_TURN: usize = 4;
+/// The number of handshakes that wait for a step, at which new connections are left in the listener's backlog.
+pub const MAX_WAITING_HANDSHAKES: usize = 64;
 /// The most concurrent calls on one HTTP/2 connection.
 pub const MAX_STREAMS: u32 = 2_048;
 /// The most calls that a caller may cancel on one connection in a second.
@@ -50,7 +57,7 @@ pub const LARGE_RESPONSE_BYTES: usize = 64 << 20;
 /// The bytes that an open call counts against the budget, which also limits the total number of calls.
 pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;
 
-/// The time in which a new connection must send enough bytes to show its protocol.
+/// The time in which a new connection must finish any TLS handshake, and send enough bytes to show its protocol.
 pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time in which a request that has begun must arrive completely.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

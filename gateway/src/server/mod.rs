@@ -13,6 +13,7 @@ mod metrics;
 mod pages;
 pub mod protocol;
 mod routes;
+mod tls;
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,6 +33,8 @@ use self::limits::{MAX_CONNECTIONS, SHUTDOWN_TIMEOUT};
 pub use self::metrics::CallCounts;
 pub use self::pages::{Page, Reply};
 use self::protocol::{Event, Shared};
+use self::tls::ListenerTls;
+pub use self::tls::{Authentication, ListenerFiles};
 use crate::call::CallKey;
 use crate::config::Config;
 use crate::service::Service;
@@ -54,6 +57,8 @@ pub struct Server {
     address: SocketAddr,
     /// The listener, until the shutdown begins.
     listener: Option<TcpDriver>,
+    /// The listener's certificate, or `None` if it serves plain text.
+    tls: Option<ListenerTls>,
     /// The time at which to accept connections even without an event.
     accept_at: Instant,
     next_connection: u64,
@@ -84,7 +89,9 @@ impl Server {
         let max_connections = MAX_CONNECTIONS.min(for_callers as usize);
         let registry = Arc::new(poll.registry().try_clone()?);
         let registration = Registration { registry, first_token: SERVICE_TOKENS };
+        let tls = config.listen_tls.map(|files| ListenerTls::start(files, clock.now())).transpose();
         Ok(Self {
+            tls: tls.context("cannot start the thread that reloads --listen-tls")?,
             service: Service::new(config.service, registration, clock.now())?,
             connections: Connections::new(clock.now(), Rc::clone(&shared), max_connections),
             poll,
@@ -136,11 +143,12 @@ impl Server {
 
     /// Runs one turn, and returns the time at which the next one is due.
     fn turn(&mut self, now: Instant) -> Instant {
-        if now >= self.accept_at {
+        let tls_due = self.advance_tls(now);
+        if now >= self.accept_at && self.connections.may_accept() {
             self.accept(now);
         }
         for id in self.connections.begin_turn(now) {
-            self.connections.read(now, id);
+            self.connections.read(now, id, self.tls.as_ref().map(ListenerTls::credential));
             self.deliver(now, id);
         }
         let out = &mut TurnOutput { connections: &mut self.connections, now };
@@ -149,7 +157,17 @@ impl Server {
         }
         let service_due = self.service.turn(now, out);
         self.connections.end_turn(now);
-        service_due.min(self.connections.next_turn()).min(self.accept_at).min(self.exit_at)
+        service_due.min(self.connections.next_turn()).min(self.accept_at).min(self.exit_at).min(tls_due)
+    }
+
+    /// Applies changes to the `--listen-tls` files, and continues handshakes. Returns when the files are read next.
+    fn advance_tls(&mut self, now: Instant) -> Instant {
+        let Some(tls) = &mut self.tls else { return Instant::MAX };
+        if let Some(previous) = tls.take_replaced(now) {
+            self.connections.close_untrusted(now, &previous, tls.credential());
+        }
+        self.connections.continue_handshakes(now, tls.credential());
+        tls.on_time(now, &self.clock)
     }
 
     fn accept(&mut self, now: Instant) {
@@ -159,7 +177,9 @@ impl Server {
             let id = self.next_connection;
             self.next_connection += 1;
             match TcpSocket::accept(listener, ListenerKind::Main, ConnectionId::from_u64(id)) {
-                Ok(socket) => self.connections.add(now, id, socket),
+                Ok(socket) => {
+                    self.connections.add(now, id, socket, self.tls.as_ref().map(ListenerTls::credential))
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 Err(error) if net::is_exhausted(&error) => {
                     self.accept_at = now + ACCEPT_RETRY;

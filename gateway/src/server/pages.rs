@@ -31,6 +31,11 @@ impl Page {
         }
     }
 
+    /// Returns whether the page is for health checks, which cannot show a certificate.
+    pub(super) fn is_probe(self) -> bool {
+        matches!(self, Self::Health | Self::Live | Self::Ready)
+    }
+
     /// Returns the page. `is_ready` says whether the cluster serves requests, and `metrics` renders the metrics.
     pub fn render(self, is_ready: bool, metrics: impl FnOnce() -> String) -> Reply {
         let (ok, down) = (StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE);

@@ -3,16 +3,15 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::BytesMut;
 use kvstore::time::Instant;
-use kvstore::types::identity::Identity;
 
 use super::grpc::GrpcProtocol;
 use super::json::JsonProtocol;
 use super::metrics::CallCounts;
 use super::pages::{Page, Reply};
+use super::tls::Authentication;
 use crate::api::{Method, Response, Status};
 use crate::call::Input;
 
@@ -100,18 +99,18 @@ pub trait Protocol {
 }
 
 /// Returns the protocol of a connection that begins with `first_bytes`, or `None` if they are too few to tell.
-/// The bytes must still be passed to [`Protocol::receive`]. Every call on the connection carries `identity`.
+/// The bytes must still be passed to [`Protocol::receive`]. `caller` is `None` on a plain-text connection.
 #[must_use]
 pub fn detect(
     first_bytes: &[u8],
     shared: &Rc<Shared>,
-    identity: Option<Arc<Identity>>,
+    caller: Option<Authentication>,
 ) -> Option<Box<dyn Protocol>> {
     if first_bytes.starts_with(HTTP2_PREFACE) {
-        Some(Box::new(GrpcProtocol::new(Rc::clone(shared), identity)))
+        Some(Box::new(GrpcProtocol::new(Rc::clone(shared), caller)))
     } else if HTTP2_PREFACE.starts_with(first_bytes) {
         None
     } else {
-        Some(Box::new(JsonProtocol::new(Rc::clone(shared), identity)))
+        Some(Box::new(JsonProtocol::new(Rc::clone(shared), caller)))
     }
 }

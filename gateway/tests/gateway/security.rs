@@ -13,6 +13,7 @@ use kv_gateway::api::{
     RangeRequest, Status, WatchCreateRequest, WatchRequest,
 };
 use kv_gateway::grpc_client::{GrpcClient, Stream, TlsFiles};
+use kv_gateway::server::limits::MAX_UNAUTHENTICATED;
 use kvstore::client::nonblocking::RequestBody;
 use kvstore::local_cluster::{Cluster, list_of_others};
 use kvstore::wire::Writer;
@@ -20,7 +21,7 @@ use kvstore::wire::client::Request;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::is_installed;
-use testkit::setup::{self, CALM, ProcessOutput, eventually, run};
+use testkit::setup::{self, ProcessOutput, eventually, run};
 
 use crate::harness::{GATEWAY, Gateway};
 
@@ -77,7 +78,7 @@ impl Secured {
         let certificates = Certificates::new()?;
         let (node, file) = (certificates.pem("node-1"), certificates.pem("gateway"));
         let mut cluster = Cluster::new(setup::program(), 1, |index, ports| {
-            setup::with_options(list_of_others(index, ports), &[&["--tls", &node][..], &CALM].concat())
+            setup::with_options(list_of_others(index, ports), &["--tls", &node])
         })?;
         let since = Instant::now();
         cluster.start(0)?;
@@ -121,7 +122,15 @@ impl Secured {
     /// Returns the body of the response, followed by its HTTP status.
     fn curl(&self, user: Option<&str>, path: &str, body: Option<&str>) -> Result<String> {
         let mut command = Command::new("curl");
-        command.args(["-sS", "--noproxy", "*", "-w", " %{http_code}", "--cacert", &self.certificates.file("ca.crt")]);
+        command.args([
+            "-sS",
+            "--noproxy",
+            "*",
+            "-w",
+            " %{http_code}",
+            "--cacert",
+            &self.certificates.file("ca.crt"),
+        ]);
         command.args(user.iter().flat_map(|user| ["--cert".to_owned(), self.certificates.pem(user)]));
         command.args(body.iter().flat_map(|body| ["-d", body])).arg(self.url() + path);
         let output = run(command, b"")?;
@@ -273,7 +282,8 @@ fn curl_needs_a_certificate_for_everything_except_probes() -> Result<()> {
 #[test]
 fn caller_without_a_user_certificate_of_the_cluster_is_rejected() -> Result<()> {
     let secured = Secured::with_plain_text_node()?;
-    let code = |certificate| get(&mut secured.client_with(certificate).ok()?, "a").err().map(|error| error.code);
+    let code =
+        |certificate| get(&mut secured.client_with(certificate).ok()?, "a").err().map(|error| error.code);
     assert_eq!(code(None), Some(Code::UNAUTHENTICATED));
     assert_eq!(code(Some(secured.certificates.pem("node-1"))), Some(Code::UNAUTHENTICATED));
     assert_eq!(code(Some(secured.certificates.pem("admin"))), None);
@@ -321,13 +331,17 @@ fn replaced_certificate_is_used_without_a_restart() -> Result<()> {
 #[test]
 fn stalled_handshakes_do_not_block_other_callers() -> Result<()> {
     let secured = Secured::with_plain_text_node()?;
+    setup::raise_descriptor_limit()?;
+    let mut earlier = secured.client("admin")?;
+    get(&mut earlier, "a")?;
     let mut stalled = Vec::new();
-    for _ in 0..300 {
+    for _ in 0..=MAX_UNAUTHENTICATED {
         let mut socket = TcpStream::connect(("127.0.0.1", secured.gateway.port()))?;
         socket.write_all(&[0x16, 3, 1, 2, 0])?; // the header of a handshake record that never arrives
         stalled.push(socket);
     }
-    Ok(get(&mut secured.client("admin")?, "a")?)
+    get(&mut secured.client("admin")?, "a")?;
+    Ok(get(&mut earlier, "a")?)
 }
 
 #[test]
@@ -341,7 +355,14 @@ fn gateway_and_node_certificates_are_not_interchangeable() -> Result<()> {
     assert!(output.status != 0 && output.stderr.contains("belongs to the user"), "{output:?}");
 
     let mut command = Command::new(GATEWAY);
-    command.args(["--port", "9001", "--listen", "127.0.0.1:0", "--listen-tls", &certificates.pem("alice")]);
+    command.args([
+        "--port",
+        "9001",
+        "--listen",
+        "127.0.0.1:2379",
+        "--listen-tls",
+        &certificates.pem("alice"),
+    ]);
     let output = run(command, b"")?;
     assert!(output.status != 0 && output.stderr.contains("kvstore certs gateway"), "{output:?}");
     Ok(())
@@ -352,7 +373,8 @@ fn forwarded_request_cannot_contain_another() -> Result<()> {
     let caller = Arc::new("kvstore://prod/user/alice?can=read".parse()?);
     let forward = |body| RequestBody::Forwarded { caller: Arc::clone(&caller), body: Box::new(body) };
     let round_trip = |body| {
-        let (request, mut out) = (Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body }, Writer::new());
+        let (request, mut out) =
+            (Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body }, Writer::new());
         request.encode(&mut out);
         Request::decode(out.into_bytes()).is_ok_and(|decoded| decoded == request)
     };

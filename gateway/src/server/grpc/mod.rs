@@ -12,7 +12,6 @@ mod wire;
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
@@ -20,7 +19,6 @@ use h2::server::{Builder, Connection, Handshake, SendResponse};
 use h2::{Reason, RecvStream};
 use http::StatusCode;
 use kvstore::time::{Duration, Instant};
-use kvstore::types::identity::Identity;
 
 use self::authority::AuthorityEraser;
 use self::calls::Calls;
@@ -28,6 +26,7 @@ use self::pipe::{Buffers, CountedBuffer, Pipe};
 use super::limits::{MAX_HEAD_BYTES, MAX_STREAMS};
 use super::pages::Reply;
 use super::protocol::{Event, Protocol, Shared};
+use super::tls::Authentication;
 use crate::api::{Method, Response, Status};
 
 /// The bytes that a caller may send on one stream before the gateway asks for more.
@@ -47,7 +46,7 @@ enum State {
 /// The server side of one HTTP/2 connection.
 pub(super) struct GrpcProtocol {
     shared: Rc<Shared>,
-    identity: Option<Arc<Identity>>,
+    caller: Option<Authentication>,
     buffers: Rc<RefCell<Buffers>>,
     authority: AuthorityEraser,
     calls: Calls,
@@ -57,7 +56,7 @@ pub(super) struct GrpcProtocol {
 }
 
 impl GrpcProtocol {
-    pub(super) fn new(shared: Rc<Shared>, identity: Option<Arc<Identity>>) -> Self {
+    pub(super) fn new(shared: Rc<Shared>, caller: Option<Authentication>) -> Self {
         let buffers = Rc::default();
         let handshake = Builder::new()
             .max_concurrent_streams(MAX_STREAMS)
@@ -70,7 +69,7 @@ impl GrpcProtocol {
         let (calls, state) = (Calls::new(Rc::clone(&shared)), State::Handshake(Box::new(handshake)));
         Self {
             shared,
-            identity,
+            caller,
             buffers,
             authority: AuthorityEraser::default(),
             calls,
@@ -110,7 +109,8 @@ impl GrpcProtocol {
         mut responder: SendResponse<CountedBuffer>,
     ) {
         let (request, body) = request.into_parts();
-        let error = match wire::read_head(now, &request, self.identity.clone()) {
+        let identity = self.caller.clone().transpose();
+        let error = match identity.and_then(|identity| wire::read_head(now, &request, identity)) {
             Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => Status::STOPPED,
             Ok(head) => return self.calls.add(head, body, responder),
             Err(error) => error,

@@ -5,13 +5,11 @@ mod response;
 mod splitter;
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use bytes::BytesMut;
 use http::StatusCode;
 use http::uri::Authority;
 use kvstore::time::Instant;
-use kvstore::types::identity::Identity;
 use kvstore::wire::address;
 
 use self::request::{Body, Head};
@@ -24,6 +22,7 @@ use super::metrics::CANCELLED;
 use super::pages::{Page, Reply};
 use super::protocol::{Event, Protocol, Shared};
 use super::routes;
+use super::tls::Authentication;
 use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallHead, Encoding, Input};
 
@@ -58,7 +57,7 @@ struct Exchange {
 #[derive(Debug)]
 pub(super) struct JsonProtocol {
     shared: Rc<Shared>,
-    identity: Option<Arc<Identity>>,
+    caller: Option<Authentication>,
     input: BytesMut,
     output: Vec<u8>,
     exchange: Option<Exchange>,
@@ -71,10 +70,10 @@ pub(super) struct JsonProtocol {
 }
 
 impl JsonProtocol {
-    pub(super) fn new(shared: Rc<Shared>, identity: Option<Arc<Identity>>) -> Self {
+    pub(super) fn new(shared: Rc<Shared>, caller: Option<Authentication>) -> Self {
         Self {
             shared,
-            identity,
+            caller,
             input: BytesMut::new(),
             output: Vec::new(),
             exchange: None,
@@ -102,7 +101,11 @@ impl JsonProtocol {
             Target::Call(method) => Some(CallHead {
                 method,
                 encoding: Encoding::Json,
-                identity: self.identity.clone(),
+                identity: self
+                    .caller
+                    .clone()
+                    .transpose()
+                    .expect("`route` rejects the calls of such a caller"),
                 deadline: None,
                 requires_leader: head.requires_leader,
             }),
@@ -137,6 +140,11 @@ impl JsonProtocol {
             let host = routes::shorten(host);
             let message = format!("kv_gateway does not serve the host {host:?}: add its URL to --advertise");
             return Err(Status::new(Code::PERMISSION_DENIED, message));
+        }
+        if let Some(Err(error)) = &self.caller
+            && !Page::at(&head.path).is_some_and(Page::is_probe)
+        {
+            return Err(error.clone());
         }
         let rejected = |status| Ok(Target::Rejected(response::plain(status)));
         match (head.verb.as_str(), Page::at(&head.path), routes::json_method(&head.path)) {
