@@ -294,6 +294,8 @@ impl Field for Arc<Identity> {
 
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Self, DecodeError> {
         let uri = bytes.string(name, Identity::MAX_BYTES)?;
-        uri.parse().map(Arc::new).map_err(|_| DecodeError::Invalid(name))
+        // Accept only the canonical form, so that each request has one encoding.
+        let identity = uri.parse::<Identity>().ok().filter(|identity| identity.to_string() == uri);
+        identity.map(Arc::new).ok_or(DecodeError::Invalid(name))
     }
 }
