@@ -207,6 +207,20 @@ fn many_calls_do_not_multiply_the_dials_to_a_dead_node() {
 }
 
 #[test]
+fn pauses_of_many_calls_are_extended_until_one_succeeds() {
+    let (mut script, sent) = Script::with_puts_at_leader(1_000);
+    for attempt in &sent {
+        script.respond_to(attempt, ResponseBody::Error(RequestError::Busy("full".into())));
+    }
+    assert!(script.batch().sent.is_empty());
+    script.now += PAUSE_MAX * BUSY_FACTOR;
+    let early = script.batch().sent;
+    assert!((PROBING_CALLS..700).contains(&early.len()), "{} retries", early.len());
+    script.apply(&early[0]);
+    assert_eq!(early.len() + script.batch().sent.len(), 1_000);
+}
+
+#[test]
 fn response_leaves_the_other_calls_asleep() {
     let (mut script, sent) = Script::with_puts_at_leader(1_000);
     script.apply(&sent[500]);
