@@ -35,6 +35,7 @@
 //! loop keeps applying entries. [`SnapshotReader`] rebuilds the state incrementally as the bytes arrive.
 
 mod apply;
+mod builder;
 mod check;
 mod keyspace;
 mod lease;
@@ -48,6 +49,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use builder::{BuildError, StateBuilder};
 pub use check::{check_txn, check_write};
 pub use keyspace::{Change, DEFAULT_HISTORY_BYTES, History, MAX_EXAMINED, PinnedKeys};
 pub use lease::{LeaseRecord, Leases};

@@ -59,7 +59,7 @@ pub use jobs::{FinishedJob, Job, JobKind};
 pub use reading::OpenSnapshot;
 pub use restore::{RestoreError, restore};
 pub use salvage::{Damage, Loss, Salvaged, salvage};
-pub use snapshot_file::{SnapshotCheck, SnapshotFileError};
+pub use snapshot_file::{SnapshotCheck, SnapshotFileError, encode as encode_backup};
 
 use bytes::Bytes;
 

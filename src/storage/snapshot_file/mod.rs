@@ -69,7 +69,7 @@ fn resembles_snapshot(bytes: &[u8]) -> bool {
 
 /// Lazily encodes a snapshot file: the header page, the configuration, one chunk for each slice of `state`,
 /// and an empty chunk that ends the file.
-pub(super) fn encode<S: Iterator<Item = Bytes>>(
+pub fn encode<S: Iterator<Item = Bytes>>(
     snapshot: &Snapshot,
     state: S,
 ) -> impl Iterator<Item = Bytes> + use<S> {
