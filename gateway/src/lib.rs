@@ -13,5 +13,6 @@ pub mod api;
 pub mod call;
 pub mod config;
 pub mod grpc_client;
+pub mod import;
 pub mod server;
 pub mod service;

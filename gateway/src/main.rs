@@ -8,9 +8,10 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::Parser;
 use clap::error::ErrorKind;
+use clap::{Parser, Subcommand};
 use kv_gateway::config::{Config, Flags};
+use kv_gateway::import::{self, ImportFlags};
 use kv_gateway::server::Server;
 use kvstore::terminal::{
     ignore_broken_pipe, ignore_file_size_signal, one_line, print_error, print_help, stdout,
@@ -25,12 +26,21 @@ const WRONG_USAGE: u8 = 2;
 struct Cli {
     #[command(flatten)]
     serve: Flags,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Copies the keys and leases of a running etcd into a backup for `kvstore restore`. Stop etcd's clients first
+    Import(ImportFlags),
 }
 
 fn main() -> ExitCode {
     ignore_file_size_signal();
     let result = match Cli::try_parse() {
-        Ok(Cli { serve: flags }) => match flags.into_config() {
+        Ok(Cli { command: Some(Command::Import(flags)), .. }) => import::run(flags).and_then(print_line),
+        Ok(Cli { serve: flags, command: None }) => match flags.into_config() {
             Ok(config) => serve(config),
             Err(error) => return wrong_usage(format_args!("{error:#}")),
         },
@@ -51,10 +61,13 @@ fn main() -> ExitCode {
 fn serve(config: Config) -> anyhow::Result<()> {
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("info")).init();
     let server = Server::start(config)?;
-    let line = format!("kv_gateway: listening on {}\n", server.address());
-    let printed = stdout().write_all(line.as_bytes()).and_then(|()| stdout().flush());
-    ignore_broken_pipe(printed).context("cannot write to standard output")?;
+    print_line(format_args!("kv_gateway: listening on {}", server.address()))?;
     server.run().context("the event loop failed")
+}
+
+fn print_line(line: impl Display) -> anyhow::Result<()> {
+    let printed = stdout().write_all(format!("{line}\n").as_bytes()).and_then(|()| stdout().flush());
+    ignore_broken_pipe(printed).context("cannot write to standard output")
 }
 
 fn wrong_usage(message: impl Display) -> ExitCode {

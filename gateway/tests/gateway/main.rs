@@ -5,6 +5,7 @@ mod clients;
 mod first_bytes;
 mod grpc_client;
 mod harness;
+mod import;
 mod security;
 mod server;
 mod service;
