@@ -8,16 +8,13 @@ use anyhow::{Context, bail, ensure};
 use clap::Args;
 use http::Uri;
 use kvstore::net;
+use kvstore::terminal::{ENDPOINTS_VARIABLE, TLS_VARIABLE, find_nodes};
 use kvstore::tls::Credential;
 use kvstore::wire::address;
 
 use crate::server::ListenerFiles;
 use crate::service::ServiceConfig;
 
-/// The environment variable that lists the nodes if no option does. `kv_client` reads it too.
-const ENDPOINTS_VARIABLE: &str = "KVSTORE_ENDPOINTS";
-/// The environment variable that names the credential if `--tls` does not. `kv_client` reads it too.
-const TLS_VARIABLE: &str = "KVSTORE_TLS";
 const LOCAL_HOST: &str = "127.0.0.1";
 
 /// The options of a gateway that serves.
@@ -68,7 +65,9 @@ impl Flags {
     /// # Errors
     /// Returns a one-line description of the first option that is wrong.
     pub fn into_config(self) -> anyhow::Result<Config> {
-        let endpoints = self.find_nodes()?;
+        let endpoints =
+            find_nodes(&self.port, self.host.as_deref(), &self.endpoints, env::var_os(ENDPOINTS_VARIABLE))
+                .map_err(anyhow::Error::msg)?;
         let listen = self.listen_address()?;
         let is_loopback = listen.ip().to_canonical().is_loopback();
         ensure!(
@@ -85,36 +84,6 @@ impl Flags {
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && listen_tls.is_none()).then_some(hosts);
         Ok(Config { listen, listen_tls: listen_tls.transpose()?, hosts, service })
-    }
-
-    /// Returns the nodes' addresses, by the same rules as `kv_client`.
-    fn find_nodes(&self) -> anyhow::Result<Vec<String>> {
-        let host = self.host.as_deref().unwrap_or(LOCAL_HOST);
-        ensure!(
-            address::join(host, 1).is_some(),
-            "--host {host:?} is not a valid host: give a name or an IP address, and use --port for the port"
-        );
-        let from_environment = env::var_os(ENDPOINTS_VARIABLE).unwrap_or_default();
-        let from_environment = [from_environment.to_string_lossy().into_owned()];
-        let sources = match self.port.is_empty() && self.endpoints.is_empty() && self.host.is_none() {
-            true => vec![(ENDPOINTS_VARIABLE, &from_environment[..])],
-            false => vec![("--port", &self.port[..]), ("--endpoints", &self.endpoints[..])],
-        };
-        let (mut nodes, mut uses_host) = (Vec::new(), false);
-        for (source, lists) in sources {
-            for part in lists.iter().flat_map(|list| address::split_list(list)) {
-                let node = address::parse(part, host);
-                let node =
-                    node.with_context(|| format!("{source}: {part:?} is neither PORT nor HOST:PORT"))?;
-                uses_host |= !part.contains(':');
-                if !nodes.contains(&node) {
-                    nodes.push(node);
-                }
-            }
-        }
-        ensure!(uses_host || self.host.is_none(), "--host {host} has no port: add --port");
-        ensure!(!nodes.is_empty(), "no node given: use --port, or set {ENDPOINTS_VARIABLE}");
-        Ok(nodes)
     }
 
     fn credential(&self) -> anyhow::Result<Option<Credential>> {

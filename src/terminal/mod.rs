@@ -1,5 +1,6 @@
-//! Terminal input and output helpers shared by `kvstore` and `kv_client`.
+//! Terminal input and output helpers shared by `kvstore`, `kv_client` and `kv_gateway`.
 
+mod endpoints;
 mod progress;
 mod streams;
 
@@ -13,6 +14,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use signal_hook::consts::SIGXFSZ;
 use signal_hook::flag;
 
+pub use endpoints::{ENDPOINTS_VARIABLE, TLS_VARIABLE, find_nodes};
 pub use progress::ProgressReporter;
 pub use streams::{stderr, stdin, stdout};
 

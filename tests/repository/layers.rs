@@ -13,13 +13,13 @@ use std::path::Path;
 /// Each top-level module, and the other top-level modules that it may import.
 const LAYERS: &[(&str, &str)] = &[
     ("histogram", ""),
-    ("terminal", ""),
     ("time", ""),
     ("types", ""),
     ("worker", ""),
     ("timer_wheel", "time types"),
     ("tls", "types"),
     ("wire", "time types"),
+    ("terminal", "wire"),
     ("kv", "wire timer_wheel time types"),
     ("net", "wire timer_wheel tls time types worker"),
     ("raft", "wire timer_wheel time types"),

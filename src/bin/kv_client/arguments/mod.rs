@@ -14,19 +14,14 @@ use std::time::{Duration, SystemTime};
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kvstore::client::{Error, Options, WriteId};
-use kvstore::terminal::{Part, part_of_list, print_error};
+use kvstore::terminal::{ENDPOINTS_VARIABLE, Part, TLS_VARIABLE, find_nodes, part_of_list, print_error};
 use kvstore::tls::{Credential, Expiry, NOTICE_SECONDS, day};
 use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
-use kvstore::wire::address;
 use kvstore::wire::client::Txn;
 
 use crate::bench::arguments::BenchArguments;
 use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments};
 
-/// The environment variable that lists the node addresses if neither `--port` nor `--endpoints` is given.
-const ENDPOINTS_VARIABLE: &str = "KVSTORE_ENDPOINTS";
-/// The environment variable that names the TLS credential file if `--tls` is not given.
-const TLS_VARIABLE: &str = "KVSTORE_TLS";
 /// The prefix of an ephemeral session's id, which is followed by 32 hexadecimal digits.
 const EPHEMERAL_PREFIX: &str = "library:";
 
@@ -380,7 +375,7 @@ impl Arguments {
         let last_is_literal =
             words.iter().position(|word| word == "--").is_some_and(|at| at + 1 < words.len());
         let arguments = Self::try_parse_from(words)?.check()?;
-        let nodes = arguments.find_nodes(environment);
+        let nodes = find_nodes(&arguments.port, arguments.host.as_deref(), &arguments.endpoints, environment);
         let nodes = nodes.map_err(|message| Self::command().error(ErrorKind::InvalidValue, message))?;
         Ok(Self { nodes, last_is_literal, ..arguments })
     }
@@ -411,43 +406,6 @@ impl Arguments {
     /// Returns the value of `--timeout-ms`, or `None` if it was not given.
     pub(crate) fn limit(&self) -> Option<Duration> {
         self.timeout_ms.map(Duration::from_millis)
-    }
-
-    /// Collects the node addresses from the options. Uses `environment` only if `--port`, `--endpoints` and
-    /// `--host` are all absent.
-    fn find_nodes(&self, environment: Option<OsString>) -> Result<Vec<String>, String> {
-        let host = self.host.as_deref().unwrap_or("127.0.0.1");
-        if address::join(host, 1).is_none() {
-            return Err(format!(
-                "--host {host:?} is not a valid host: give a name or an IP address, and use --port \
-                 for the port"
-            ));
-        }
-        let ports = self.port.iter().map(|list| ("--port", list.clone()));
-        let endpoints = self.endpoints.iter().map(|list| ("--endpoints", list.clone()));
-        let mut lists: Vec<(&str, String)> = ports.chain(endpoints).collect();
-        if lists.is_empty() && self.host.is_none() {
-            let list = environment.unwrap_or_default();
-            lists.push((ENDPOINTS_VARIABLE, list.to_string_lossy().into_owned()));
-        }
-        let mut parts = lists.iter().flat_map(|(_, list)| address::split_list(list));
-        if self.host.is_some() && parts.all(|part| part.contains(':')) {
-            return Err(format!("--host {host} has no port: add --port"));
-        }
-        let mut nodes = Vec::new();
-        for (source, list) in &lists {
-            for part in address::split_list(list) {
-                let node = address::parse(part, host);
-                let node = node.ok_or_else(|| format!("{source}: {part:?} is neither PORT nor HOST:PORT"))?;
-                if !nodes.contains(&node) {
-                    nodes.push(node);
-                }
-            }
-        }
-        match nodes.is_empty() {
-            true => Err(format!("no node given: use --port, or set {ENDPOINTS_VARIABLE}")),
-            false => Ok(nodes),
-        }
     }
 
     /// Returns the bytes of a key, prefix or session id, decoding hexadecimal if `--hex` is set.
