@@ -1,10 +1,12 @@
-//! One watch stream: its requests, which it handles one at a time, and its watches.
+//! One watch stream: its requests, which it responds to in order, and its watches.
 //!
 //! # Creating a watch
 //!
 //! The driver's watch first starts at the current revision, because the `created` response must report that
 //! revision. If the caller asked for an earlier start, the driver's watch is then replaced. If it asked for a later
 //! one, the events before it are skipped.
+//!
+//! Consecutive create requests go to the nodes together, and are completed in order. Any other request waits for them.
 //!
 //! # Progress requests
 //!
@@ -43,19 +45,24 @@ const MAX_PROGRESS_REQUESTS: usize = 16;
 /// How many suspended watches of a stream are reopened at a time. If thousands were, their node would send far more
 /// than the outbox can take.
 const MAX_REOPENING: usize = 16;
+/// How many watches of a stream are created at a time. Each can buffer 1 MiB in the driver until its turn comes.
+const MAX_CREATING: usize = 16;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
 
 /// Invariants:
 /// - `watches` holds the watches whose `created` response has been pushed, and whose `canceled` response has not.
 /// - `suspended` lists exactly the watches whose source is [`Source::Suspended`].
+/// - `creating` is empty while there is a task.
 /// - The outbox has a barrier exactly while the task is [`Task::Progress`]. No watch is suspended then.
 pub(super) struct Stream {
     call: CallKey,
     head: CallHead,
-    /// The requests that wait for the task or for capacity. The transport is paused while there are any.
+    /// The requests that wait for earlier ones or for capacity. The transport is paused while there are any.
     commands: VecDeque<Command>,
     is_paused: bool,
+    /// The create requests that have started, oldest first.
+    creating: VecDeque<Create>,
     task: Option<Task>,
     /// The number of unanswered progress requests, including the one that the task is for.
     progress_requests: usize,
@@ -84,11 +91,17 @@ enum Source {
     Suspended(Revision),
 }
 
-/// A request that is waiting for the cluster.
+/// A watch whose `created` response has not been pushed.
+struct Create {
+    id: i64,
+    selection: Selection,
+    source: WatchId,
+    /// The store's revision, if `source` is already the replacement that starts in the past.
+    current: Option<Revision>,
+}
+
+/// A progress request that is waiting for the cluster.
 enum Task {
-    /// A node has yet to create `source`. `current` is the store's revision, if `source` is already the replacement
-    /// that starts in the past.
-    Create { id: i64, selection: Selection, source: WatchId, current: Option<Revision> },
     /// A node has yet to create this probe.
     Probe(WatchId),
     /// Not all watches have reached `revision`. Those with an id below `lagging` have, and the node of `lagging` has
@@ -104,6 +117,7 @@ impl Stream {
             head,
             commands: VecDeque::new(),
             is_paused: false,
+            creating: VecDeque::new(),
             task: None,
             progress_requests: 0,
             watches: BTreeMap::new(),
@@ -131,10 +145,8 @@ impl Stream {
     pub(super) fn advance(&mut self, context: &mut Context) -> Option<Result<(), Status>> {
         self.outbox.flush(context);
         loop {
+            while self.ending.is_none() && self.continue_create(context) {}
             match self.task.take() {
-                Some(Task::Create { id, selection, source, current }) => {
-                    self.continue_create(id, selection, source, current, context);
-                }
                 Some(Task::Probe(probe)) => self.continue_probe(probe, context),
                 Some(Task::Progress { revision, lagging }) => {
                     self.continue_progress(revision, lagging, context)
@@ -167,10 +179,10 @@ impl Stream {
 
     /// Releases all that the stream holds in the driver and in the totals.
     pub(super) fn close(self, context: &mut Context) {
+        self.creating
+            .iter()
+            .for_each(|create| release(&create.selection, Source::Open(create.source), context));
         match self.task {
-            Some(Task::Create { selection, source, .. }) => {
-                release(&selection, Source::Open(source), context)
-            }
             Some(Task::Probe(probe)) => close_source(probe, context),
             Some(Task::Progress { .. }) => _ = context.shared.awaiting_progress.remove(&self.call),
             None => {}
@@ -187,7 +199,11 @@ impl Stream {
         if !self.outbox.has_capacity(context) {
             return false;
         }
-        if self.progress_requests > 0 && self.suspended.is_empty() {
+        let needs_probe = self.progress_requests > 0 && self.suspended.is_empty();
+        if !self.creating.is_empty() && (needs_probe || !self.may_create_ahead(context)) {
+            return false;
+        }
+        if needs_probe {
             self.start_probe(context);
             return true;
         }
@@ -203,42 +219,56 @@ impl Stream {
         true
     }
 
-    fn start_create(&mut self, id: Option<i64>, selection: Selection, context: &mut Context) {
-        if id.is_some_and(|id| self.watches.contains_key(&id)) {
-            return self.reject("mvcc: duplicate watch ID provided on the WatchStream".to_owned(), context);
+    /// Returns whether the next request may start before the earlier creates are complete. It must not be one that
+    /// is responded to immediately.
+    fn may_create_ahead(&self, context: &Context) -> bool {
+        self.creating.len() < MAX_CREATING
+            && matches!(self.commands.front(), Some(Command::Create(id, selection))
+                if self.check_create(*id, selection, context).is_ok())
+    }
+
+    /// Returns the reason, as an error, if a create request must be rejected.
+    fn check_create(&self, id: Option<i64>, selection: &Selection, context: &Context) -> Result<(), String> {
+        if id.is_some_and(|id| self.is_in_use(id)) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
         }
-        if self.watches.len() >= MAX_WATCHES {
-            return self
-                .reject(format!("this stream has reached its limit of {MAX_WATCHES} watches"), context);
+        if self.watches.len() + self.creating.len() >= MAX_WATCHES {
+            return Err(format!("this stream has reached its limit of {MAX_WATCHES} watches"));
         }
         let key_bytes = context.shared.key_bytes + selection.keys.payload_bytes();
         if context.shared.watches >= MAX_TOTAL_WATCHES || key_bytes > MAX_TOTAL_KEY_BYTES {
             let limit = format!("{MAX_TOTAL_WATCHES} watches or {MAX_TOTAL_KEY_BYTES} bytes of watched keys");
-            return self.reject(format!("this gateway has reached its limit of {limit}"), context);
+            return Err(format!("this gateway has reached its limit of {limit}"));
+        }
+        Ok(())
+    }
+
+    fn start_create(&mut self, id: Option<i64>, selection: Selection, context: &mut Context) {
+        if let Err(reason) = self.check_create(id, &selection, context) {
+            return self.reject(reason, context);
         }
         context.shared.watches += 1;
-        context.shared.key_bytes = key_bytes;
+        context.shared.key_bytes += selection.keys.payload_bytes();
         let id = id.unwrap_or_else(|| self.take_free_id());
         let source = self.open_watch(id, &selection, Revision(0), context);
-        self.task = Some(Task::Create { id, selection, source, current: None });
+        self.creating.push_back(Create { id, selection, source, current: None });
+    }
+
+    fn is_in_use(&self, id: i64) -> bool {
+        self.watches.contains_key(&id) || self.creating.iter().any(|create| create.id == id)
     }
 
     fn take_free_id(&mut self) -> i64 {
-        while self.watches.contains_key(&self.next_id) {
+        while self.is_in_use(self.next_id) {
             self.next_id += 1;
         }
         self.next_id += 1;
         self.next_id - 1
     }
 
-    fn continue_create(
-        &mut self,
-        id: i64,
-        selection: Selection,
-        source: WatchId,
-        current: Option<Revision>,
-        context: &mut Context,
-    ) {
+    /// Advances the oldest create request. Returns whether it has been responded to.
+    fn continue_create(&mut self, context: &mut Context) -> bool {
+        let Some(Create { id, selection, source, current }) = self.creating.pop_front() else { return false };
         let status = context.cluster.driver.watch_status(source);
         let revision = match (current, status.revision, status.error) {
             // If the start is compacted, `forward_changes` says so in a second response, as etcd does.
@@ -246,20 +276,21 @@ impl Stream {
             (None, Some(current), _) if (Revision(1)..=current).contains(&selection.start) => {
                 close_source(source, context);
                 let source = self.open_watch(id, &selection, selection.start, context);
-                self.task = Some(Task::Create { id, selection, source, current: Some(current) });
-                return;
+                self.creating.push_front(Create { id, selection, source, current: Some(current) });
+                return false;
             }
             (None, Some(current), _) => current,
             (None, None, Some(error)) => {
                 release(&selection, Source::Open(source), context);
-                return match convert::status(&error) {
+                match convert::status(&error) {
                     status if status.code == Code::UNAVAILABLE => self.ending = Some(Err(status)),
                     status => self.reject(status.message.into_owned(), context),
-                };
+                }
+                return true;
             }
             _ => {
-                self.task = Some(Task::Create { id, selection, source, current });
-                return;
+                self.creating.push_front(Create { id, selection, source, current });
+                return false;
             }
         };
         self.outbox.push(
@@ -269,6 +300,7 @@ impl Stream {
         );
         self.watches.insert(id, Watch { selection, source: Source::Open(source), is_idle: false });
         self.forward_changes(id, context);
+        true
     }
 
     /// Responds to a create request that has created no watch.
