@@ -40,8 +40,7 @@ pub const CALL_UNSENT_BYTES: usize = 256 << 10;
 pub const CONNECTION_UNSENT_BYTES: usize = 8 << 20;
 /// The total size of the large requests that one connection receives at the same time, in bytes.
 pub const CONNECTION_UPLOAD_BYTES: usize = 8 << 20;
-/// The most unary calls of one connection that the service works on at the same time. It is half of what
-/// the service sends to the nodes, so one connection cannot take it all.
+/// The most unary calls of one connection that the service holds at the same time.
 pub const MAX_CALLS_IN_FLIGHT: usize = 256;
 
 /// The bytes that all connections together may hold for longer than [`OVER_BUDGET_GRACE`]. Above it, watch

@@ -7,6 +7,7 @@ use kvstore::client::nonblocking::{
     CallId, Completion, Driver, Identity, Instant, RequestBody, ResponseBody,
 };
 use kvstore::client::{ClusterId, Error, NodeId, Operation, Revision, Term};
+use mio::event::Event;
 
 use super::convert;
 use crate::api::ResponseHeader;
@@ -41,12 +42,39 @@ impl NodeRequest {
             )
         )
     }
+
+    /// Returns the driver that the request must use.
+    fn route(&self) -> Route {
+        match self {
+            Self::Other(
+                RequestBody::Range { .. }
+                | RequestBody::Read { .. }
+                | RequestBody::LeaseInfo { .. }
+                | RequestBody::ListLeases,
+            ) => Route::Reader,
+            // A driver belongs to the first cluster that it reaches. The first probe asks for the status and the
+            // second does not, so both drivers connect before a restore can come between them.
+            Self::Other(RequestBody::Status) => Route::Reader,
+            _ => Route::Main,
+        }
+    }
 }
 
-/// A request that the driver is working on.
+/// One of the two drivers of a [`Cluster`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Route {
+    Main,
+    Reader,
+}
+
+/// Identifies a request among those of both drivers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RequestId(Route, CallId);
+
+/// A request that a driver is working on.
 #[derive(Clone, Copy)]
 pub(super) struct Started {
-    pub(super) id: CallId,
+    pub(super) id: RequestId,
     /// Whether a success shows that the cluster has a leader.
     needs_leader: bool,
 }
@@ -57,12 +85,16 @@ enum Probe {
     Running(Started),
 }
 
-/// One cluster, as seen through one driver. After a restore, the service creates a new `Cluster`.
+/// One cluster, as seen through two drivers. After a restore, the service creates a new `Cluster`.
 ///
 /// Invariants: `id` is set once, and `term` and `revision` never fall. Patroni abandons an endpoint that reports
 /// a lower term under the same cluster id.
 pub(super) struct Cluster {
+    /// The driver for writes, renewals, watches and probes.
     pub(super) driver: Driver,
+    /// The driver for reads. The size of a result is unknown until it arrives, so on shared connections a burst of
+    /// large ones would delay everything else.
+    reader: Driver,
     id: Option<u64>,
     /// The member that the gateway claims to be: the last known leader. `etcdctl move-leader` needs an endpoint
     /// that is the leader.
@@ -79,9 +111,10 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(driver: Driver, now: Instant) -> Self {
+    pub(super) fn new([driver, reader]: [Driver; 2], now: Instant) -> Self {
         Self {
             driver,
+            reader,
             id: None,
             member: NodeId::MIN,
             term: Term::ZERO,
@@ -141,12 +174,44 @@ impl Cluster {
         request: NodeRequest,
     ) -> Result<Started, Error> {
         let needs_leader = request.needs_leader();
-        let driver = self.driver.on_behalf_of(caller);
+        let route = request.route();
+        let driver = self.driver_for(route).on_behalf_of(caller);
         let id = match request {
             NodeRequest::Write(operation) => driver.write(now, deadline, operation, None),
             NodeRequest::Other(body) => driver.request(now, deadline, body),
         }?;
-        Ok(Started { id, needs_leader })
+        Ok(Started { id: RequestId(route, id), needs_leader })
+    }
+
+    /// Abandons a request, as [`Driver::cancel`] does.
+    pub(super) fn cancel(&mut self, RequestId(route, call): RequestId) {
+        self.driver_for(route).cancel(call);
+    }
+
+    /// Records a poll event for the next turn. Each driver ignores the tokens of the other.
+    pub(super) fn on_event(&mut self, event: &Event) {
+        self.driver.on_event(event);
+        self.reader.on_event(event);
+    }
+
+    /// Gives both drivers a turn, and returns when the next is due.
+    pub(super) fn turn(&mut self, now: Instant) -> Instant {
+        self.driver.turn(now).min(self.reader.turn(now))
+    }
+
+    /// Returns the next request that has finished, with its result.
+    pub(super) fn next_finished(&mut self) -> Option<(RequestId, Result<Completion, Error>)> {
+        [Route::Main, Route::Reader].into_iter().find_map(|route| {
+            let (call, result) = self.driver_for(route).next_finished()?;
+            Some((RequestId(route, call), result))
+        })
+    }
+
+    fn driver_for(&mut self, route: Route) -> &mut Driver {
+        match route {
+            Route::Main => &mut self.driver,
+            Route::Reader => &mut self.reader,
+        }
     }
 
     /// Records what the response to a request says about the cluster.
@@ -189,7 +254,7 @@ impl Cluster {
     }
 
     /// Returns the running probe, if `id` identifies it.
-    pub(super) fn probe(&self, id: CallId) -> Option<Started> {
+    pub(super) fn probe(&self, id: RequestId) -> Option<Started> {
         match self.probe {
             Probe::Running(probe) if probe.id == id => Some(probe),
             _ => None,

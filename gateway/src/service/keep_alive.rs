@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kvstore::client::nonblocking::{CallId, Completion, Instant, RequestBody, ResponseBody};
+use kvstore::client::nonblocking::{Completion, Instant, RequestBody, ResponseBody};
 use kvstore::client::{Error, LeaseId, StoreError};
 
-use super::cluster::{Cluster, NodeRequest, Started};
+use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::queue::{Queue, Ticket};
 use super::{DEFAULT_TIMEOUT, convert, lease, timeout_status};
 use crate::api::{LeaseKeepAliveResponse, Request, Status};
@@ -50,7 +50,7 @@ struct Stream {
 pub(super) struct KeepAlives {
     streams: BTreeMap<CallKey, Stream>,
     queue: Queue,
-    running: BTreeMap<CallId, CallKey>,
+    running: BTreeMap<RequestId, CallKey>,
 }
 
 impl KeepAlives {
@@ -130,7 +130,7 @@ impl KeepAlives {
     pub(super) fn on_finished(
         &mut self,
         now: Instant,
-        id: CallId,
+        id: RequestId,
         result: Result<Completion, Error>,
         cluster: &mut Cluster,
         out: &mut dyn Output,
@@ -212,7 +212,7 @@ impl KeepAlives {
         for renewal in stream.started {
             if let Renewal::Running(_, started) = renewal {
                 self.running.remove(&started.id);
-                cluster.driver.cancel(started.id);
+                cluster.cancel(started.id);
             }
         }
     }

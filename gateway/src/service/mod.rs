@@ -3,7 +3,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `handler`, with `kv`, `range`, `lease`, `members` and `convert` | translates unary calls, without I/O |
-//! | `unary` | decides when a unary call runs, and limits what the calls hold |
+//! | `unary`, with `lane` | decides when a unary call runs, and limits what the calls hold |
 //! | `keep_alive`, `watch` | the two kinds of stream |
 //! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
 //!
@@ -15,6 +15,7 @@ mod convert;
 mod handler;
 mod keep_alive;
 mod kv;
+mod lane;
 mod lease;
 mod members;
 mod queue;
@@ -40,8 +41,8 @@ use crate::call::{CallKey, Input, Output};
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(7);
 /// How often the open calls are checked for a deadline that has passed while they were waiting in the gateway.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of successive drivers that get different poll tokens, so that none sees a late event of another.
-const DRIVER_GENERATIONS: usize = 1024;
+/// The number of successive pairs of drivers that get different poll tokens, so that none sees a late event of another.
+const DRIVER_GENERATIONS: usize = 512;
 
 /// How the service reaches the cluster, and how callers reach the gateways.
 #[derive(Clone, Debug)]
@@ -74,7 +75,7 @@ pub struct ServiceMetrics {
 pub struct Service {
     config: ServiceConfig,
     registration: Registration,
-    /// The number of drivers before the current one, modulo [`DRIVER_GENERATIONS`].
+    /// The number of pairs of drivers before the current one, modulo [`DRIVER_GENERATIONS`].
     generation: usize,
     cluster: Cluster,
     unary: UnaryCalls,
@@ -91,9 +92,8 @@ impl Service {
     /// # Errors
     /// Fails if there is no endpoint, or one is not `HOST:PORT`.
     pub fn new(config: ServiceConfig, registration: Registration, now: Instant) -> Result<Self, Error> {
-        let driver = Driver::connect(&config.endpoints, config.tls.clone(), registration.clone())?;
         Ok(Self {
-            cluster: Cluster::new(driver, now),
+            cluster: Cluster::new(connect(&config, &registration, 0)?, now),
             unary: UnaryCalls::new(config.advertise.clone()),
             keep_alives: KeepAlives::default(),
             watches: Watches::new(now),
@@ -107,7 +107,7 @@ impl Service {
 
     /// Records a poll event with one of the service's tokens, for the next turn.
     pub fn on_event(&mut self, event: &Event) {
-        self.cluster.driver.on_event(event);
+        self.cluster.on_event(event);
     }
 
     /// Handles one input of a call. Ignores the inputs of a call that has ended.
@@ -145,7 +145,7 @@ impl Service {
             self.keep_alives.start_queued(now, &mut self.cluster);
             self.unary.start_queued(now, &mut self.cluster, out);
         }
-        let mut due = self.cluster.driver.turn(now);
+        let mut due = self.cluster.turn(now);
         self.dispatch_results(now, out);
         // Until the cluster id is known, the watches can only report that there is no leader.
         if self.cluster.is_identified() || self.cluster.is_leaderless(now) {
@@ -161,34 +161,30 @@ impl Service {
         due.min(self.cluster.next_probe())
     }
 
-    /// Passes each of the driver's results to the owner of its request.
+    /// Passes each of the drivers' results to the owner of its request.
     fn dispatch_results(&mut self, now: Instant, out: &mut dyn Output) {
-        while let Some((id, result)) = self.cluster.driver.next_finished() {
-            if self.unary.has_started(id) {
+        while let Some((id, result)) = self.cluster.next_finished() {
+            if let Err(Error::ClusterReplaced(both)) = &result {
+                self.follow_new_cluster(now, both, out);
+            } else if self.unary.has_started(id) {
                 self.unary.on_finished(now, id, result, &mut self.cluster, out);
             } else if let Some(probe) = self.cluster.probe(id) {
-                match result {
-                    Err(Error::ClusterReplaced(both)) => self.follow_new_cluster(now, &both, out),
-                    result => self.cluster.on_probed(now, probe, &result),
-                }
+                self.cluster.on_probed(now, probe, &result);
             } else {
                 self.keep_alives.on_finished(now, id, result, &mut self.cluster, out);
             }
         }
     }
 
-    /// Starts again with a new driver, because another cluster has taken the place of the old one. Its history
+    /// Starts again with new drivers, because another cluster has taken the place of the old one. Its history
     /// differs, so all calls end, and callers see a new cluster id when they retry.
     fn follow_new_cluster(&mut self, now: Instant, both: &str, out: &mut dyn Output) {
         log::warn!("the cluster was replaced ({both}); ending all calls and connecting to the new one");
         self.unary.end_all(&convert::CLUSTER_REPLACED, &mut self.cluster, out);
         self.end_streams(convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
-        let first_token = Token(self.registration.first_token.0 + self.generation * TOKENS_PER_DRIVER);
-        let registration = Registration { first_token, ..self.registration.clone() };
-        let driver =
-            Driver::connect(&self.config.endpoints, self.cluster.driver.tls().cloned(), registration);
-        self.cluster = Cluster::new(driver.expect("the first driver accepted these endpoints"), now);
+        let drivers = connect(&self.config, &self.registration, self.generation);
+        self.cluster = Cluster::new(drivers.expect("the first drivers accepted these endpoints"), now);
         self.watches = Watches::new(now);
     }
 
@@ -231,6 +227,23 @@ impl Service {
             has_leader: self.cluster.is_ready(now),
         }
     }
+}
+
+/// Creates the two drivers of a [`Cluster`], with the poll tokens of `generation`.
+fn connect(
+    config: &ServiceConfig,
+    registration: &Registration,
+    generation: usize,
+) -> Result<[Driver; 2], Error> {
+    let driver = |number: usize| {
+        let first_token = Token(registration.first_token.0 + number * TOKENS_PER_DRIVER);
+        Driver::connect(
+            &config.endpoints,
+            config.tls.clone(),
+            Registration { first_token, ..registration.clone() },
+        )
+    };
+    Ok([driver(2 * generation)?, driver(2 * generation + 1)?])
 }
 
 /// Returns the status of a call that was still waiting in the gateway at its deadline.

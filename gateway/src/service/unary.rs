@@ -1,10 +1,17 @@
 //! Schedules the unary calls: their deadlines, their turn at the nodes, and the memory that they hold.
 //!
+//! # Fairness
+//!
+//! Each [`Class`] of calls has its own [`Lane`], in which connections take turns, and which starts fewer calls while
+//! their results are large. A sudden burst of large reads can still delay other reads, but nothing else, because
+//! reads have their own connections to the nodes.
+//!
 //! # Callers that do not read
 //!
 //! The size of a result is unknown until it arrives. If a large one arrives for a caller that has no capacity, it
 //! is discarded, and read again once the caller has. A write cannot be repeated, so one that can return pairs
-//! does not start until its caller has capacity. Neither waits for longer than [`BLOCKED_TIMEOUT`].
+//! does not start until its caller has capacity, and only a few of one connection are at the nodes at a time. Neither
+//! kind of call waits for capacity for longer than [`BLOCKED_TIMEOUT`].
 //!
 //! # Serializable reads
 //!
@@ -15,11 +22,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kvstore::client::Error;
-use kvstore::client::nonblocking::{CallId, Completion, Instant};
+use kvstore::client::nonblocking::{Completion, Instant};
 
-use super::cluster::{Cluster, Started};
+use super::cluster::{Cluster, RequestId, Started};
 use super::handler::Handler;
-use super::queue::{Queue, Ticket};
+use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, convert, timeout_status};
 use crate::api::{Response, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
@@ -30,11 +37,6 @@ const MAX_CALLS: usize = 16_384;
 const MAX_REQUEST_BYTES: usize = 128 << 20;
 /// The maximum total size of the ranges that are being assembled, in bytes.
 const MAX_ASSEMBLED_BYTES: usize = 3 << 29;
-/// The maximum number of requests at the nodes, for each [`Lane`]. A node stops reading from a connection that
-/// has 1,024 unanswered requests, so these limits leave space for lease renewals and watches.
-const MAX_STARTED: [usize; 2] = [512, 8];
-/// No request starts while those at the nodes exceed this many bytes, which a renewal may have to wait behind.
-const MAX_STARTED_BYTES: usize = 8 << 20;
 /// A result of up to this many bytes is sent even to a caller that has no capacity. The transport's limit on
 /// calls also limits these.
 const SMALL_RESULT_BYTES: usize = 16 << 10;
@@ -44,18 +46,46 @@ const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
 /// could hold all of [`MAX_CALLS`] or [`MAX_ASSEMBLED_BYTES`] indefinitely.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A class of calls with its own queue, so that large reads do not delay other calls.
+/// The calls that share a [`Lane`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Lane {
-    Ordinary,
-    /// The call has had a large result, or the first of several pages.
-    Large,
+enum Class {
+    Read,
+    /// A read that has had a large result, or the first of several pages.
+    LargeRead,
+    Write,
+    /// A write whose result can be large.
+    WriteWithPairs,
+}
+
+impl Class {
+    /// All classes, in the order of their declaration.
+    const ALL: [Self; 4] = [Self::Read, Self::LargeRead, Self::Write, Self::WriteWithPairs];
+
+    fn of(handler: &Handler) -> Self {
+        match (handler.has_effect(), handler.is_write_with_pairs()) {
+            (false, _) => Self::Read,
+            (true, false) => Self::Write,
+            (true, true) => Self::WriteWithPairs,
+        }
+    }
+
+    /// Creates the lane of this class. A node stops reading from a connection that has 1,024 unanswered requests, so
+    /// the limits for writes leave space for lease renewals and watches.
+    fn new_lane(self) -> Lane {
+        match self {
+            Self::Read => Lane::new(256, 128),
+            Self::LargeRead => Lane::new(8, 8),
+            Self::Write => Lane::new(512, 256),
+            // A result has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more at most.
+            Self::WriteWithPairs => Lane::new(128, 32),
+        }
+    }
 }
 
 /// What a call that has its request is waiting for.
 #[derive(Clone, Copy)]
 enum Stage {
-    Queued(Ticket),
+    Queued,
     /// The call has waited for [`Input::Writable`] since this time.
     Blocked(Instant),
     Started(Started),
@@ -66,7 +96,7 @@ struct Call {
     head: CallHead,
     handler: Handler,
     stage: Stage,
-    lane: Lane,
+    class: Class,
     /// When the call fails. If the caller gave no deadline, each page of a range moves it.
     deadline: Instant,
     /// Whether the next request is served from one node's local state.
@@ -79,19 +109,17 @@ struct Call {
 struct Usage {
     request_bytes: usize,
     assembled_bytes: usize,
-    started: [usize; 2],
-    started_bytes: usize,
 }
 
 /// All open unary calls. To change a call, [`take`](Self::take) it out and [`put`](Self::put) it back.
 ///
-/// Invariant: `queues`, `started` and `usage` describe exactly the calls in `calls`.
+/// Invariant: `lanes`, `started` and `usage` describe exactly the calls in `calls`.
 pub(super) struct UnaryCalls {
     /// The calls whose request has not arrived yet, with their deadlines.
     opened: BTreeMap<CallKey, (CallHead, Instant)>,
     calls: BTreeMap<CallKey, Box<Call>>,
-    queues: [Queue; 2],
-    started: BTreeMap<CallId, CallKey>,
+    lanes: [Lane; Class::ALL.len()],
+    started: BTreeMap<RequestId, CallKey>,
     usage: Usage,
     /// The URLs of all gateways.
     advertise: Vec<String>,
@@ -102,7 +130,7 @@ impl UnaryCalls {
         Self {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
-            queues: Default::default(),
+            lanes: Class::ALL.map(Class::new_lane),
             started: BTreeMap::new(),
             usage: Usage::default(),
             advertise,
@@ -170,34 +198,29 @@ impl UnaryCalls {
             return Err(Status::TOO_MANY_REQUESTS);
         }
         let (deadline, is_stale) = (deadline(&head, now), is_leaderless && handler.is_serializable());
-        let (stage, lane) = (Stage::Blocked(now), Lane::Ordinary);
-        self.enqueue(key, Box::new(Call { head, handler, stage, lane, deadline, is_stale, request_bytes }));
+        let (stage, class) = (Stage::Queued, Class::of(&handler));
+        self.put(key, Box::new(Call { head, handler, stage, class, deadline, is_stale, request_bytes }));
         Ok(())
     }
 
     /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
     pub(super) fn can_start(&self) -> bool {
-        self.next_lane().is_some()
+        self.next_to_start().is_some()
     }
 
-    fn next_lane(&self) -> Option<usize> {
-        let is_open =
-            |lane: &usize| !self.queues[*lane].is_empty() && self.usage.started[*lane] < MAX_STARTED[*lane];
-        [Lane::Large as usize, Lane::Ordinary as usize]
-            .into_iter()
-            .find(is_open)
-            .filter(|_| self.usage.started_bytes < MAX_STARTED_BYTES)
+    fn next_to_start(&self) -> Option<CallKey> {
+        self.lanes.iter().find_map(Lane::next)
     }
 
     /// Starts the requests of queued calls, as far as the limits allow.
     pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
-        while let Some(key) = self.next_lane().and_then(|lane| self.queues[lane].pop()) {
+        while let Some(key) = self.next_to_start() {
             let mut call = self.take(key);
             if call.deadline <= now {
                 out.finish(key, Err(timeout_status(cluster.is_leaderless(now))));
                 continue;
             }
-            let needs_capacity = call.lane == Lane::Large || call.handler.is_write_with_pairs();
+            let needs_capacity = matches!(call.class, Class::LargeRead | Class::WriteWithPairs);
             if needs_capacity && !out.has_capacity(key) {
                 self.block(now, key, call);
                 continue;
@@ -221,16 +244,16 @@ impl UnaryCalls {
         }
     }
 
-    /// Returns whether the driver's call `id` belongs to a unary call.
-    pub(super) fn has_started(&self, id: CallId) -> bool {
+    /// Returns whether the request `id` belongs to a unary call.
+    pub(super) fn has_started(&self, id: RequestId) -> bool {
         self.started.contains_key(&id)
     }
 
-    /// Handles the result of the driver's call `id`, for which [`has_started`](Self::has_started) must hold.
+    /// Handles the result of the request `id`, for which [`has_started`](Self::has_started) must hold.
     pub(super) fn on_finished(
         &mut self,
         now: Instant,
-        id: CallId,
+        id: RequestId,
         result: Result<Completion, Error>,
         cluster: &mut Cluster,
         out: &mut dyn Output,
@@ -241,10 +264,12 @@ impl UnaryCalls {
         match &result {
             Ok(reply) => {
                 cluster.on_success(now, started, reply);
-                if call.handler.assembled_bytes() + reply.value.payload_bytes() > SMALL_RESULT_BYTES
+                let result_bytes = reply.value.payload_bytes();
+                self.lanes[call.class as usize].on_result(result_bytes);
+                if call.handler.assembled_bytes() + result_bytes > SMALL_RESULT_BYTES
                     && !call.handler.has_effect()
                 {
-                    call.lane = Lane::Large;
+                    call.class = Class::LargeRead;
                     if !out.has_capacity(key) {
                         return self.block(now, key, call);
                     }
@@ -305,12 +330,12 @@ impl UnaryCalls {
         if self.opened.remove(&key).is_none()
             && let Stage::Started(started) = self.take(key).stage
         {
-            cluster.driver.cancel(started.id);
+            cluster.cancel(started.id);
         }
     }
 
     fn enqueue(&mut self, key: CallKey, mut call: Box<Call>) {
-        call.stage = Stage::Queued(self.queues[call.lane as usize].push(key));
+        call.stage = Stage::Queued;
         self.put(key, call);
     }
 
@@ -322,10 +347,14 @@ impl UnaryCalls {
     fn put(&mut self, key: CallKey, call: Box<Call>) {
         self.usage.request_bytes += call.request_bytes;
         self.usage.assembled_bytes += call.handler.assembled_bytes();
-        if let Stage::Started(started) = call.stage {
-            self.started.insert(started.id, key);
-            self.usage.started[call.lane as usize] += 1;
-            self.usage.started_bytes += call.request_bytes;
+        let lane = &mut self.lanes[call.class as usize];
+        match call.stage {
+            Stage::Queued => lane.add_queued(key),
+            Stage::Blocked(_) => {}
+            Stage::Started(started) => {
+                self.started.insert(started.id, key);
+                lane.add_started(key, call.request_bytes);
+            }
         }
         self.calls.insert(key, call);
     }
@@ -334,13 +363,13 @@ impl UnaryCalls {
         let call = self.calls.remove(&key).expect("the call is open and has its request");
         self.usage.request_bytes -= call.request_bytes;
         self.usage.assembled_bytes -= call.handler.assembled_bytes();
+        let lane = &mut self.lanes[call.class as usize];
         match call.stage {
-            Stage::Queued(ticket) => self.queues[call.lane as usize].remove(ticket),
+            Stage::Queued => lane.remove_queued(key),
             Stage::Blocked(_) => {}
             Stage::Started(started) => {
                 self.started.remove(&started.id);
-                self.usage.started[call.lane as usize] -= 1;
-                self.usage.started_bytes -= call.request_bytes;
+                lane.remove_started(key, call.request_bytes);
             }
         }
         call

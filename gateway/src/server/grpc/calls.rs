@@ -15,14 +15,12 @@ use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallHead, Input};
 use crate::server::limits::{
     CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, CONNECTION_UPLOAD_BYTES, MAX_CALLS_IN_FLIGHT,
-    MAX_MESSAGE_BYTES, MAX_RESETS_PER_SECOND, MAX_STREAM_MESSAGE_BYTES, REQUEST_TIMEOUT,
+    MAX_RESETS_PER_SECOND, MAX_STREAM_MESSAGE_BYTES, REQUEST_TIMEOUT,
 };
 use crate::server::metrics::CANCELLED;
 use crate::server::protocol::Shared;
 use crate::server::routes;
 
-/// The response size that a new connection expects, in bytes. It allows 32 calls in flight at first.
-const FIRST_EXPECTED_BYTES: usize = CONNECTION_UNSENT_BYTES / 32;
 /// The largest message that may arrive without a share of the upload limit, in bytes.
 const SMALL_MESSAGE_BYTES: usize = wire::PREFIX_BYTES + MAX_STREAM_MESSAGE_BYTES;
 const SECOND: Duration = Duration::from_secs(1);
@@ -50,9 +48,6 @@ pub(super) struct Calls {
     upload_bytes: usize,
     in_flight: usize,
     in_flight_bytes: usize,
-    /// The size of the largest recent unary response. Each call in flight reserves this much, so that a burst of
-    /// large reads waits here, and not in front of other callers' requests to the nodes.
-    expected_bytes: usize,
     /// A time at or before which to look for overdue requests.
     deadline: Instant,
     /// The start of the current second, and the number of calls that were reset in it.
@@ -76,7 +71,6 @@ impl Calls {
             upload_bytes: 0,
             in_flight: 0,
             in_flight_bytes: 0,
-            expected_bytes: FIRST_EXPECTED_BYTES,
             deadline: Instant::MAX,
             resets: (Instant::ZERO, 0),
             unsent_trailers: 0,
@@ -158,8 +152,8 @@ impl Calls {
     }
 
     fn may_start_call(&self) -> bool {
-        let reserved = self.in_flight_bytes + self.in_flight * self.expected_bytes;
-        self.in_flight < MAX_CALLS_IN_FLIGHT && self.signal.unsent() + reserved < CONNECTION_UNSENT_BYTES
+        self.in_flight < MAX_CALLS_IN_FLIGHT
+            && self.signal.unsent() + self.in_flight_bytes < CONNECTION_UNSENT_BYTES
     }
 
     fn may_start_upload(&self) -> bool {
@@ -301,12 +295,9 @@ impl Calls {
     }
 
     pub(super) fn send(&mut self, number: u64, response: &Response) {
-        let Some(call) = self.open.get_mut(&number) else { return };
-        let message = wire::encode(response);
-        if !call.method.is_streaming() {
-            self.expected_bytes = message.len().min(MAX_MESSAGE_BYTES).max(self.expected_bytes / 8 * 7);
+        if let Some(call) = self.open.get_mut(&number) {
+            call.send(wire::encode(response));
         }
-        call.send(message);
     }
 
     pub(super) fn finish(&mut self, number: u64, error: Option<&Status>) {

@@ -133,7 +133,7 @@ fn a_burst_of_small_messages_waits_while_the_call_is_paused() {
 fn unread_responses_hold_back_other_calls_but_not_keep_alives() {
     let mut wire = Wire::http2();
     wire.write(&gets(streams(2_000)));
-    assert_eq!(wire.take_requests().len(), 32);
+    assert_eq!(wire.take_requests().len(), MAX_CALLS_IN_FLIGHT);
     let response = range_response(3 * MIB / 2);
     for call in 0..10 {
         assert_eq!(wire.protocol.has_capacity(call), call < 6);
@@ -153,9 +153,9 @@ fn unread_responses_hold_back_other_calls_but_not_keep_alives() {
     wire.write(&streams(6).flat_map(reset).collect::<Vec<_>>());
     wire.read();
     assert_eq!(wire.count(|input| matches!(input, Input::Writable)), 4);
-    (6..32).for_each(|call| wire.protocol.finish(call, Err(Status::TIMED_OUT)));
+    (6..MAX_CALLS_IN_FLIGHT as u64).for_each(|call| wire.protocol.finish(call, Err(Status::TIMED_OUT)));
     wire.read();
-    assert_eq!(respond_to_all(&mut wire, &range_response(0)), 2_000 - 32);
+    assert_eq!(respond_to_all(&mut wire, &range_response(0)), 2_000 - MAX_CALLS_IN_FLIGHT);
 }
 
 #[test]

@@ -63,6 +63,8 @@ struct Fixture {
     poll: Poll,
     clock: Clock,
     calls: u64,
+    /// The connection of the next calls.
+    connection: u64,
     /// Whether the next calls require a leader.
     requires_leader: bool,
     timeout: Duration,
@@ -79,8 +81,18 @@ impl Fixture {
         let config = ServiceConfig { endpoints: vec![cluster.endpoint(0)], tls: None, advertise: Vec::new() };
         let (service, native) = (Service::new(config, registration, clock.now())?, cluster.client()?);
         let (callers, requires_leader, timeout) = (Callers::default(), false, TIMEOUT);
-        let mut fixture =
-            Self { service, callers, poll, clock, calls: 0, requires_leader, timeout, native, cluster };
+        let mut fixture = Self {
+            service,
+            callers,
+            poll,
+            clock,
+            calls: 0,
+            connection: 0,
+            requires_leader,
+            timeout,
+            native,
+            cluster,
+        };
         fixture.run_until(|fixture| fixture.service.is_ready(fixture.clock.now()))?;
         Ok(fixture)
     }
@@ -92,7 +104,7 @@ impl Fixture {
     /// Opens a call and passes its first request to the service.
     fn call<R: Rpc>(&mut self, request: R) -> CallKey {
         self.calls += 1;
-        let call = CallKey { connection: 0, number: self.calls };
+        let call = CallKey { connection: self.connection, number: self.calls };
         let (deadline, requires_leader) = (Some(self.clock.now() + self.timeout), self.requires_leader);
         let head = CallHead {
             method: R::METHOD,
@@ -239,6 +251,58 @@ fn flood_of_calls_is_limited_and_does_not_delay_a_renewal() -> Result<()> {
     assert_eq!(fixture.result(flood[flood.len() - 1]), None, "the renewal overtakes the queued calls");
     fixture.run_until(|fixture| fixture.service.is_idle())?;
     assert!(fixture.callers.ended[1..].iter().all(|(_, result)| result.is_ok()));
+    Ok(())
+}
+
+#[test]
+fn large_reads_after_small_ones_do_not_delay_a_renewal() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    fixture.fill()?;
+    (0..100).for_each(|_| _ = fixture.call(get("k")));
+    fixture.run_until(|fixture| fixture.service.is_idle())?;
+    let reads: Vec<CallKey> = (0..128).map(|_| fixture.call(get("a"))).collect();
+    fixture.run_until(|_| true)?;
+
+    let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
+    fixture.input(stream, Input::RequestsEnded);
+    // On the connection of the reads, the response would follow all 75 MiB of theirs.
+    fixture.wait_for(stream)??;
+    assert_eq!(fixture.result(reads[reads.len() - 1]), None);
+    Ok(())
+}
+
+#[test]
+fn read_overtakes_the_queued_reads_of_other_connections() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    fixture.fill()?;
+    for connection in 0..4 {
+        fixture.connection = connection;
+        (0..250).for_each(|_| _ = fixture.call(get("a")));
+    }
+    fixture.run_until(|fixture| fixture.callers.ended.len() >= 32)?;
+    let before = fixture.callers.ended.len();
+    fixture.connection = 4;
+    let small = fixture.call(get("k"));
+    fixture.wait_for(small)??;
+    let waited_for = fixture.callers.ended.len() - before;
+    assert!(waited_for <= 64, "the read has waited for {waited_for} others");
+    Ok(())
+}
+
+#[test]
+fn connection_that_stops_reading_has_few_started_writes_that_return_pairs() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let request = PutRequest { prev_kv: true, ..put("k", "v") };
+    // Small results first, so that only the connection's limit applies.
+    (0..64).for_each(|_| _ = fixture.call(request.clone()));
+    fixture.run_until(|fixture| fixture.service.is_idle())?;
+    fixture.callers.ended.clear();
+    let writes: Vec<CallKey> = (0..100).map(|_| fixture.call(request.clone())).collect();
+    fixture.run_until(|_| true)?;
+    fixture.callers.capacity.extend(writes.iter().map(|write| (*write, 0)));
+    fixture
+        .run_until(|fixture| fixture.callers.ended.len() + fixture.callers.blocked.len() == writes.len())?;
+    assert_eq!(fixture.callers.ended.len(), 32);
     Ok(())
 }
 
