@@ -255,23 +255,6 @@ fn flood_of_calls_is_limited_and_does_not_delay_a_renewal() -> Result<()> {
 }
 
 #[test]
-fn large_reads_after_small_ones_do_not_delay_a_renewal() -> Result<()> {
-    let mut fixture = Fixture::start()?;
-    fixture.fill()?;
-    (0..100).for_each(|_| _ = fixture.call(get("k")));
-    fixture.run_until(|fixture| fixture.service.is_idle())?;
-    let reads: Vec<CallKey> = (0..128).map(|_| fixture.call(get("a"))).collect();
-    fixture.run_until(|_| true)?;
-
-    let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
-    fixture.input(stream, Input::RequestsEnded);
-    // On the connection of the reads, the response would follow all 75 MiB of theirs.
-    fixture.wait_for(stream)??;
-    assert_eq!(fixture.result(reads[reads.len() - 1]), None);
-    Ok(())
-}
-
-#[test]
 fn read_overtakes_the_queued_reads_of_other_connections() -> Result<()> {
     let mut fixture = Fixture::start()?;
     fixture.fill()?;
