@@ -2,6 +2,7 @@
 
 mod authority;
 mod clients;
+mod differential;
 mod first_bytes;
 mod grpc_client;
 mod harness;
