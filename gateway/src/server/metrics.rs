@@ -31,9 +31,12 @@ const CODE_NAMES: [&str; 17] = [
     "Unauthenticated",
 ];
 
+/// A call's method, if it is known, and its error code, if it failed.
+type Labels = (Option<Method>, Option<Code>);
+
 /// The number of calls that have ended, by method and error code. No label holds text from a caller.
 #[derive(Debug, Default)]
-pub struct CallCounts(RefCell<BTreeMap<(Option<Method>, Option<Code>), u64>>);
+pub struct CallCounts(RefCell<BTreeMap<Labels, u64>>);
 
 impl CallCounts {
     /// Counts one call. `method` is `None` if the call was rejected before the service saw its method.

@@ -56,7 +56,8 @@ impl Store {
     }
 
     fn compact(&self, revision: i64) -> Result<()> {
-        Ok(self.client.compact(Revision(revision.cast_unsigned()))?.value)
+        self.client.compact(Revision(revision.cast_unsigned()))?;
+        Ok(())
     }
 
     /// Writes `count` values of 128 KiB, and returns their revisions.

@@ -49,7 +49,7 @@ fn put_and_delete_return_the_previous_pairs() -> Result<()> {
     };
     assert_eq!(client.call(&keep_lease)?.prev_kv.as_ref(), Some(&first));
     let second = KeyValue { mod_revision: 3, version: 2, value: bytes("2"), ..first };
-    assert_eq!(client.call(&get("a"))?.kvs, [second.clone()]);
+    assert_eq!(client.call(&get("a"))?.kvs, std::slice::from_ref(&second));
     assert_eq!(client.call(&PutRequest { ignore_value: true, ..put("a", "") })?.prev_kv, None);
     client.call(&put("b", ""))?;
 
