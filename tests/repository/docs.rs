@@ -136,6 +136,7 @@ fn tests_that_documents_name_exist() {
     let (mut sources, mut scripts) = (Vec::new(), Vec::new());
     files_below(&root().join("src"), ".rs", &mut sources);
     files_below(&root().join("tests"), ".rs", &mut sources);
+    files_below(&root().join("gateway"), ".rs", &mut sources);
     files_below(&root().join("src/raft/testscripts"), "", &mut scripts);
     let sources: Vec<String> =
         sources.iter().map(|path| fs::read_to_string(path).expect("readable")).collect();
@@ -145,7 +146,7 @@ fn tests_that_documents_name_exist() {
     for (path, text) in documents() {
         for (line, word) in quoted(&prose(&text)) {
             // Treat a snake_case word with five or more parts as a test name, unless it is a metric.
-            let is_metric = word.starts_with("kvstore_");
+            let is_metric = word.starts_with("kvstore_") || word.starts_with("kv_gateway_");
             let is_test = word.matches('_').count() >= 4
                 && !is_metric
                 && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
