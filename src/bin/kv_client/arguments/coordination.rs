@@ -87,7 +87,7 @@ pub(crate) enum LeaseCommand {
 /// The arguments of `lock`.
 #[derive(Debug, Args)]
 pub(crate) struct LockArguments {
-    /// The name of the lock. Its keys are NAME/<lease id>
+    /// The name of the lock. Its keys are NAME/LEASE_ID
     pub(crate) name: OsString,
     /// How long the lock outlives a holder that has died or is cut off; at least 500ms
     #[arg(long, value_name = "D", value_parser = duration, default_value = "10s")]
@@ -103,7 +103,7 @@ pub(crate) struct LockArguments {
 /// The arguments of `elect`.
 #[derive(Debug, Args)]
 pub(crate) struct ElectArguments {
-    /// The name of the election. Its keys are NAME/<lease id>
+    /// The name of the election. Its keys are NAME/LEASE_ID
     pub(crate) name: OsString,
     /// The value that observers see while this process is the leader, such as its address
     #[arg(required_unless_present = "observe", allow_negative_numbers = true)]
