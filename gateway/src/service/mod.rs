@@ -151,7 +151,7 @@ impl Service {
         if self.cluster.is_identified() || self.cluster.is_leaderless(now) {
             due = due.min(self.watches.turn(now, &mut self.cluster, out));
         }
-        let can_start = self.unary.can_start() || self.keep_alives.can_start();
+        let can_start = self.unary.can_start(self.cluster.is_leaderless(now)) || self.keep_alives.can_start();
         if self.cluster.is_identified() && can_start || self.cluster.driver.has_watch_requests() {
             return now;
         }

@@ -26,7 +26,7 @@ use kvstore::client::nonblocking::{Completion, Instant};
 
 use super::cluster::{Cluster, RequestId, Started};
 use super::handler::Handler;
-use super::lane::Lane;
+use super::lane::{Lane, Turn};
 use super::{DEFAULT_TIMEOUT, convert, timeout_status};
 use crate::api::{Response, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
@@ -73,11 +73,12 @@ impl Class {
     /// the limits for writes leave space for lease renewals and watches.
     fn new_lane(self) -> Lane {
         match self {
-            Self::Read => Lane::new(256, 128),
-            Self::LargeRead => Lane::new(8, 8),
-            Self::Write => Lane::new(512, 256),
+            // A small read cannot overtake the large ones that are already at the nodes, so those must be few.
+            Self::Read => Lane::new(256, 128, 32),
+            Self::LargeRead => Lane::new(8, 8, 8),
+            Self::Write => Lane::new(512, 256, 512),
             // A result has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more at most.
-            Self::WriteWithPairs => Lane::new(128, 32),
+            Self::WriteWithPairs => Lane::new(128, 32, 128),
         }
     }
 }
@@ -204,18 +205,19 @@ impl UnaryCalls {
     }
 
     /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
-    pub(super) fn can_start(&self) -> bool {
-        self.next_to_start().is_some()
+    pub(super) fn can_start(&self, is_leaderless: bool) -> bool {
+        self.next_to_start(is_leaderless).is_some()
     }
 
-    fn next_to_start(&self) -> Option<CallKey> {
-        self.lanes.iter().find_map(Lane::next)
+    fn next_to_start(&self, is_leaderless: bool) -> Option<(CallKey, Turn)> {
+        self.lanes.iter().find_map(|lane| lane.next(is_leaderless))
     }
 
     /// Starts the requests of queued calls, as far as the limits allow.
     pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
-        while let Some(key) = self.next_to_start() {
+        while let Some((key, turn)) = self.next_to_start(cluster.is_leaderless(now)) {
             let mut call = self.take(key);
+            self.lanes[call.class as usize].pass_turn(key, turn);
             if call.deadline <= now {
                 out.finish(key, Err(timeout_status(cluster.is_leaderless(now))));
                 continue;
@@ -265,7 +267,7 @@ impl UnaryCalls {
             Ok(reply) => {
                 cluster.on_success(now, started, reply);
                 let result_bytes = reply.value.payload_bytes();
-                self.lanes[call.class as usize].on_result(result_bytes);
+                self.lanes[call.class as usize].on_result(key, result_bytes);
                 if call.handler.assembled_bytes() + result_bytes > SMALL_RESULT_BYTES
                     && !call.handler.has_effect()
                 {

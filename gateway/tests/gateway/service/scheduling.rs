@@ -273,6 +273,29 @@ fn read_overtakes_the_queued_reads_of_other_connections() -> Result<()> {
 }
 
 #[test]
+fn small_reads_overtake_a_burst_of_large_reads_from_many_connections() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    fixture.fill()?;
+    // After these, the service expects small results, and connection 0 is known to have them.
+    (0..64).for_each(|_| _ = fixture.call(get("k")));
+    fixture.run_until(|fixture| fixture.service.is_idle())?;
+    fixture.callers.ended.clear();
+    for connection in 1..=300 {
+        fixture.connection = connection;
+        fixture.call(get("a"));
+    }
+    fixture.run_until(|_| true)?;
+    let small = [0, 301].map(|connection| {
+        fixture.connection = connection;
+        fixture.call(get("k"))
+    });
+    fixture.run_until(|fixture| small.iter().all(|call| fixture.result(*call).is_some()))?;
+    let waited_for = fixture.callers.ended.iter().rposition(|(call, _)| small.contains(call));
+    assert!(waited_for <= Some(100), "the reads have waited for {waited_for:?} others");
+    Ok(())
+}
+
+#[test]
 fn connection_that_stops_reading_has_few_started_writes_that_return_pairs() -> Result<()> {
     let mut fixture = Fixture::start()?;
     let request = PutRequest { prev_kv: true, ..put("k", "v") };
