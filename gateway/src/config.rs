@@ -1,7 +1,7 @@
 //! The gateway's command-line options, and the configuration that they describe.
 
 use std::env;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
@@ -76,7 +76,10 @@ impl Flags {
              add --listen-tls FILE, or --insecure to allow that"
         );
         let advertise = self.advertised_urls(listen)?;
-        let hosts = advertise.iter().map(|url| host_of(url)).collect::<anyhow::Result<_>>()?;
+        let hosts = advertise
+            .iter()
+            .map(|url| host_of(url, self.listen_tls.is_some()))
+            .collect::<anyhow::Result<_>>()?;
         let service = ServiceConfig { endpoints, tls: self.credential()?, advertise };
         let listen_tls = self.listen_tls.as_ref().map(|path| {
             ListenerFiles::open(path).with_context(|| format!("--listen-tls {}", path.display()))
@@ -126,12 +129,23 @@ impl Flags {
 }
 
 /// Checks an advertised URL, and returns its host.
-fn host_of(url: &str) -> anyhow::Result<String> {
+fn host_of(url: &str, serves_tls: bool) -> anyhow::Result<String> {
     let is_valid = |uri: &Uri| {
         matches!(uri.scheme_str(), Some("http" | "https"))
             && uri.port_u16().is_some()
             && uri.path_and_query().is_none_or(|path| path == "/")
     };
     let host = url.parse().ok().filter(is_valid).and_then(|uri| uri.host().map(str::to_owned));
-    host.with_context(|| format!("--advertise: {url:?} is neither http://HOST:PORT nor https://HOST:PORT"))
+    let host = host
+        .with_context(|| format!("--advertise: {url:?} is neither http://HOST:PORT nor https://HOST:PORT"))?;
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    ensure!(
+        !address.is_ok_and(|address| address.to_canonical().is_unspecified()),
+        "--advertise: clients cannot connect to the wildcard address in {url:?}: use the gateway's name or address"
+    );
+    ensure!(
+        !serves_tls || url.to_ascii_lowercase().starts_with("https:"),
+        "--advertise: {url:?} is plain text, but --listen-tls serves only TLS: use https://"
+    );
+    Ok(host)
 }

@@ -28,6 +28,9 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
         ("--port 1 --listen 0.0.0.0:1", &[], "--insecure"),
         ("--port 1 --listen 0.0.0.0:1 --insecure", &[], "--advertise"),
         ("--port 1 --advertise a:1", &[], "--advertise: \"a:1\" is neither http://HOST:PORT"),
+        ("--port 1 --advertise http://0.0.0.0:1", &[], "wildcard address in \"http://0.0.0.0:1\""),
+        ("--port 1 --advertise http://a:1,http://[::]:1", &[], "wildcard address in \"http://[::]:1\""),
+        ("--port 1 --listen-tls x --advertise http://a:1", &[], "use https://"),
         ("--nothing", &[], "unexpected argument '--nothing'"),
     ] {
         let (code, error) = fail(options, variables)?;
