@@ -1,7 +1,7 @@
 //! Conversions of keys, pairs and errors between etcd's API and the client's.
 
 use bytes::Bytes;
-use kvstore::client::{self, Error, KeyRange, RangeEnd, StoreError, UnknownReason};
+use kvstore::client::{self, Error, KeyRange, RangeEnd, Revision, StoreError, UnknownReason};
 
 use crate::api::{Code, KeyValue, Status};
 
@@ -77,6 +77,16 @@ pub(super) fn status(error: &Error) -> Status {
             with_code(Code::INTERNAL)
         }
     }
+}
+
+/// Returns the status for a delete that was applied at `revision`, but whose result is lost. The client's text is
+/// about a transaction, which the caller did not send.
+pub(super) fn previous_pairs_lost(revision: Revision) -> Status {
+    let message = format!(
+        "kvstore: the delete was applied at revision {revision}, but its result is too large or was compacted: \
+         read the deleted keys at the revision before it"
+    );
+    Status::new(Code::UNAVAILABLE, message)
 }
 
 /// Returns the status for a request that the driver would not start.

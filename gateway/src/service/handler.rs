@@ -169,6 +169,12 @@ impl Handler {
         let Completion { value, revision, index, node, .. } = match (result, &mut *self) {
             (Ok(reply), _) => reply,
             (Err(error), Self::Range { read, .. }) => return read.on_error(&error).map(|()| None),
+            (
+                Err(Error::ResultsLost { revision, .. }),
+                Self::Write { method: WriteMethod::DeleteRange, .. },
+            ) => {
+                return Err(convert::previous_pairs_lost(revision));
+            }
             (Err(error), _) => return Err(convert::status(&error)),
         };
         let header = cluster.header(revision);
