@@ -365,7 +365,7 @@ pub(super) struct TurnOutput<'a> {
 
 impl Output for TurnOutput<'_> {
     fn send(&mut self, call: CallKey, response: Response) {
-        self.connections.with_protocol(call.connection, |protocol| protocol.send(call.number, &response));
+        self.connections.with_protocol(call.connection, |protocol| protocol.send(call.number, response));
         // One turn can produce any number of responses, so the limit cannot wait for its end.
         if self.connections.held_bytes >= MEMORY_LIMIT {
             self.connections.evict_largest(self.now);

@@ -11,6 +11,7 @@ mod json;
 pub mod limits;
 mod metrics;
 mod pages;
+mod pieces;
 pub mod protocol;
 mod routes;
 mod tls;

@@ -62,7 +62,7 @@ pub trait Protocol {
     fn method(&self, call: u64) -> Option<Method>;
 
     /// Queues a response.
-    fn send(&mut self, call: u64, response: &Response);
+    fn send(&mut self, call: u64, response: Response);
 
     /// Ends a call after its queued responses.
     fn finish(&mut self, call: u64, result: Result<(), Status>);

@@ -10,7 +10,7 @@ use http::{HeaderMap, StatusCode};
 use kvstore::time::Instant;
 
 use super::pipe::{CallSignal, CountedBuffer};
-use super::wire::{self, PREFIX_BYTES};
+use super::wire::{self, Outgoing, PREFIX_BYTES};
 use crate::api::{Method, Status};
 use crate::call::CallHead;
 
@@ -125,7 +125,7 @@ impl Call {
     }
 
     /// Queues an encoded response. Sending fails only on a stream that was reset, which `poll` reports.
-    pub(super) fn send(&mut self, message: Vec<u8>) {
+    pub(super) fn send(&mut self, message: Outgoing) {
         if self.sender.is_none() {
             let head = wire::response_head(StatusCode::OK, HeaderMap::new());
             self.sender = self.responder.send_response(head, false).ok();

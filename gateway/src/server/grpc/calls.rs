@@ -294,7 +294,7 @@ impl Calls {
         }
     }
 
-    pub(super) fn send(&mut self, number: u64, response: &Response) {
+    pub(super) fn send(&mut self, number: u64, response: Response) {
         if let Some(call) = self.open.get_mut(&number) {
             call.send(wire::encode(response));
         }

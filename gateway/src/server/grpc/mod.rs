@@ -171,7 +171,7 @@ impl Protocol for GrpcProtocol {
         self.calls.method(call)
     }
 
-    fn send(&mut self, call: u64, response: &Response) {
+    fn send(&mut self, call: u64, response: Response) {
         self.calls.send(call, response);
     }
 

@@ -13,6 +13,7 @@ use std::task::{Context, Poll, Wake};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::wire::Outgoing;
 use crate::server::limits::CALL_UNSENT_BYTES;
 
 /// The output at which writes block, in bytes. `h2` then stops reading frames that need a reply, such as pings.
@@ -125,28 +126,26 @@ impl Wake for CallSignal {
 /// A response that counts as unsent until `h2` drops it. `h2` itself queues any amount of data.
 #[derive(Debug)]
 pub(super) struct CountedBuffer {
-    bytes: io::Cursor<Vec<u8>>,
+    bytes: Outgoing,
+    /// The bytes that the response counts as.
+    cost: usize,
     call: Arc<CallSignal>,
 }
 
 impl CountedBuffer {
-    pub(super) fn new(bytes: Vec<u8>, call: &Arc<CallSignal>) -> Self {
-        let buffer = Self { bytes: io::Cursor::new(bytes), call: Arc::clone(call) };
-        call.unsent.fetch_add(buffer.cost(), Relaxed);
-        call.connection.unsent.fetch_add(buffer.cost(), Relaxed);
-        buffer
-    }
-
-    fn cost(&self) -> usize {
-        self.bytes.get_ref().len() + FRAME_OVERHEAD_BYTES
+    pub(super) fn new(bytes: Outgoing, call: &Arc<CallSignal>) -> Self {
+        let cost = bytes.held_bytes() + FRAME_OVERHEAD_BYTES;
+        call.unsent.fetch_add(cost, Relaxed);
+        call.connection.unsent.fetch_add(cost, Relaxed);
+        Self { bytes, cost, call: Arc::clone(call) }
     }
 }
 
 impl Drop for CountedBuffer {
     fn drop(&mut self) {
         let had_capacity = self.call.has_capacity();
-        self.call.unsent.fetch_sub(self.cost(), Relaxed);
-        self.call.connection.unsent.fetch_sub(self.cost(), Relaxed);
+        self.call.unsent.fetch_sub(self.cost, Relaxed);
+        self.call.connection.unsent.fetch_sub(self.cost, Relaxed);
         if !had_capacity && self.call.has_capacity() {
             self.call.wake_by_ref();
         }

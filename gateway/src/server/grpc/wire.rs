@@ -1,10 +1,11 @@
 //! gRPC's conventions on top of HTTP/2: its headers, its trailers, and the prefix of each message.
 
 use std::fmt::{Display, Write};
+use std::io::Cursor;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 use http::header::{CONTENT_TYPE, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
@@ -14,6 +15,7 @@ use kvstore::types::identity::Identity;
 use crate::api::{Code, Method, Request, Response, Status};
 use crate::call::{CallHead, Encoding};
 use crate::server::limits::{MAX_MESSAGE_BYTES, MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS};
+use crate::server::pieces::Pieces;
 use crate::server::routes;
 
 /// The length of a message's prefix: one byte that says whether it is compressed, and four for its length.
@@ -113,14 +115,52 @@ pub(super) fn trailers(error: Option<&Status>) -> HeaderMap {
     trailers
 }
 
+/// The unsent part of a response. Invariant: `piece` has bytes left unless `remaining` is 0.
+#[derive(Debug)]
+pub(super) struct Outgoing {
+    piece: Cursor<Vec<u8>>,
+    rest: Option<Box<Pieces>>,
+    remaining: usize,
+}
+
+impl Outgoing {
+    /// Returns the memory that the response holds, in bytes.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.piece.get_ref().len() + self.rest.as_deref().map_or(0, Pieces::held_bytes)
+    }
+}
+
+impl Buf for Outgoing {
+    fn remaining(&self) -> usize {
+        self.remaining
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.piece.chunk()
+    }
+
+    fn advance(&mut self, mut count: usize) {
+        self.remaining -= count;
+        while count > self.piece.remaining() || count == self.piece.remaining() && self.remaining > 0 {
+            count -= self.piece.remaining();
+            let piece = self.rest.as_mut().and_then(Iterator::next);
+            self.piece = Cursor::new(piece.expect("the pieces add up to the length of the response"));
+        }
+        self.piece.advance(count);
+    }
+}
+
 /// Returns a response with its prefix.
-pub(super) fn encode(response: &Response) -> Vec<u8> {
+pub(super) fn encode(mut response: Response) -> Outgoing {
     let length = response.protobuf_len();
-    let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
+    let rest = Pieces::take(&mut response, Encoding::Grpc).map(Box::new);
+    let mut bytes = Vec::with_capacity(PREFIX_BYTES + if rest.is_some() { 0 } else { length });
     bytes.put_u8(0);
     bytes.put_u32(length.try_into().expect("the service limits responses to far less than 4 GiB"));
-    response.encode_protobuf(&mut bytes);
-    bytes
+    if rest.is_none() {
+        response.encode_protobuf(&mut bytes);
+    }
+    Outgoing { piece: Cursor::new(bytes), rest, remaining: PREFIX_BYTES + length }
 }
 
 /// Returns the length, with its prefix, of the message at the start of `bytes`, or `None` if the prefix is

@@ -20,6 +20,7 @@ use super::limits::{
 };
 use super::metrics::CANCELLED;
 use super::pages::{Page, Reply};
+use super::pieces::Pieces;
 use super::protocol::{Event, Protocol, Shared};
 use super::routes;
 use super::tls::Authentication;
@@ -49,6 +50,8 @@ struct Exchange {
     in_flight_bytes: usize,
     /// The response to a unary call, until the call is finished.
     reply: Option<Reply>,
+    /// The same for a large range.
+    pieces: Option<Box<Pieces>>,
     is_paused: bool,
     awaits_capacity: bool,
 }
@@ -60,6 +63,8 @@ pub(super) struct JsonProtocol {
     caller: Option<Authentication>,
     input: BytesMut,
     output: Vec<u8>,
+    /// The rest of the last response, which follows `output`. No exchange begins until it has been sent.
+    rest: Option<(Responder, Box<Pieces>)>,
     exchange: Option<Exchange>,
     next_number: u64,
     /// The time by which the request that is arriving must be complete.
@@ -76,6 +81,7 @@ impl JsonProtocol {
             caller,
             input: BytesMut::new(),
             output: Vec::new(),
+            rest: None,
             exchange: None,
             next_number: 0,
             deadline: Instant::MAX,
@@ -125,6 +131,7 @@ impl JsonProtocol {
             is_delivered: false,
             in_flight_bytes: 0,
             reply: None,
+            pieces: None,
             is_paused: false,
             awaits_capacity: false,
         });
@@ -207,7 +214,9 @@ impl JsonProtocol {
 
     /// Ends the current exchange, and writes what remains of its response.
     fn end(&mut self, error: Option<&Status>) {
-        let Some(Exchange { target, body, mut responder, reply, .. }) = self.exchange.take() else { return };
+        let Some(Exchange { target, body, mut responder, reply, pieces, .. }) = self.exchange.take() else {
+            return;
+        };
         responder.closes |= body != Body::Complete || self.shared.is_stopping.get();
         if let Target::Call(method) = target {
             self.shared.counts.record(Some(method), error.map(|error| error.code));
@@ -215,6 +224,7 @@ impl JsonProtocol {
         // etcd reports a malformed first request of a stream in the form of a unary error.
         let is_stream =
             responder.is_streaming || error.is_none_or(|error| error.code != Code::INVALID_ARGUMENT);
+        self.is_closed = responder.closes;
         let out = &mut self.output;
         match (target, error, reply) {
             (Target::Call(method), ..) if method.is_streaming() && is_stream => {
@@ -222,9 +232,11 @@ impl JsonProtocol {
             }
             (Target::Rejected(reply), ..) | (_, None, Some(reply)) => responder.reply(&reply, out),
             (_, Some(error), _) => responder.reply(&response::failure(error), out),
-            (_, None, None) => unreachable!("a unary call that succeeds has a response"),
+            (_, None, None) => {
+                responder.begin_stream(StatusCode::OK, out);
+                self.rest = Some((responder, pieces.expect("a unary call that succeeds has a response")));
+            }
         }
-        self.is_closed = responder.closes;
         self.deadline = Instant::MAX;
         self.has_work = !self.input.is_empty();
     }
@@ -235,7 +247,7 @@ impl JsonProtocol {
     }
 
     fn is_below_unsent_limit(&self) -> bool {
-        self.output.len() < CALL_UNSENT_BYTES
+        self.rest.is_none() && self.output.len() < CALL_UNSENT_BYTES
     }
 }
 
@@ -351,6 +363,14 @@ impl Protocol for JsonProtocol {
 
     fn take_output(&mut self, _: Instant) -> Vec<u8> {
         self.has_work |= !self.is_below_unsent_limit();
+        if let Some((responder, pieces)) = &mut self.rest {
+            if let Some(piece) = pieces.next() {
+                responder.body_part(&piece, &mut self.output);
+            } else {
+                responder.end_stream(None, &mut self.output);
+                self.rest = None;
+            }
+        }
         std::mem::take(&mut self.output)
     }
 
@@ -358,11 +378,14 @@ impl Protocol for JsonProtocol {
         self.exchange.as_ref()?.method_of(call)
     }
 
-    fn send(&mut self, call: u64, response: &Response) {
+    fn send(&mut self, call: u64, mut response: Response) {
         let Some(exchange) = &mut self.exchange else { return };
         match exchange.method_of(call).map(Method::is_streaming) {
-            Some(true) => exchange.responder.stream_message(response, &mut self.output),
-            Some(false) => exchange.reply = Some(response::success(response)),
+            Some(true) => exchange.responder.stream_message(&response, &mut self.output),
+            Some(false) => match Pieces::take(&mut response, Encoding::Json) {
+                Some(pieces) => exchange.pieces = Some(Box::new(pieces)),
+                None => exchange.reply = Some(response::success(&response)),
+            },
             None => {}
         }
     }
@@ -406,18 +429,19 @@ impl Protocol for JsonProtocol {
     }
 
     fn is_closed(&self) -> bool {
-        self.is_closed
+        self.is_closed && self.rest.is_none()
     }
 
     fn is_idle(&self) -> bool {
-        self.exchange.is_none()
+        self.exchange.is_none() && self.rest.is_none()
     }
 
     fn held_bytes(&self) -> usize {
         let held = |exchange: &Exchange| {
             CALL_OVERHEAD_BYTES + exchange.splitter.content.len() + exchange.in_flight_bytes
         };
-        self.input.len() + self.output.len() + self.exchange.as_ref().map_or(0, held)
+        let rest = self.rest.as_ref().map_or(0, |(_, pieces)| pieces.held_bytes());
+        self.input.len() + self.output.len() + rest + self.exchange.as_ref().map_or(0, held)
     }
 
     fn abort(self: Box<Self>) -> Vec<u64> {

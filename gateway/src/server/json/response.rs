@@ -63,7 +63,8 @@ impl Responder {
         }
     }
 
-    fn begin_stream(&mut self, status: StatusCode, out: &mut Vec<u8>) {
+    /// Writes the head of a body of unknown length, unless it has been written.
+    pub(super) fn begin_stream(&mut self, status: StatusCode, out: &mut Vec<u8>) {
         if !std::mem::replace(&mut self.is_streaming, true) {
             self.begin_head(status, "application/json", out);
             out.extend_from_slice(if self.is_http_1_0 {
@@ -77,11 +78,17 @@ impl Responder {
     /// Writes a message and a newline as one chunk. etcd3gw parses each chunk, and APISIX each line.
     fn chunk(&self, mut message: Vec<u8>, out: &mut Vec<u8>) {
         message.push(b'\n');
-        if !self.is_http_1_0 {
-            _ = write!(out, "{:x}\r\n", message.len());
-            message.extend_from_slice(b"\r\n");
+        self.body_part(&message, out);
+    }
+
+    /// Writes a part of a body of unknown length. It must not be empty.
+    pub(super) fn body_part(&self, part: &[u8], out: &mut Vec<u8>) {
+        if self.is_http_1_0 {
+            return out.extend_from_slice(part);
         }
-        out.extend_from_slice(&message);
+        _ = write!(out, "{:x}\r\n", part.len());
+        out.extend_from_slice(part);
+        out.extend_from_slice(b"\r\n");
     }
 }
 

@@ -32,7 +32,7 @@ fn respond_to_all(wire: &mut Wire, response: &Response) -> usize {
     let mut count = 0;
     while let requests @ [_, ..] = &wire.take_requests()[..] {
         for (call, _) in requests {
-            wire.protocol.send(*call, response);
+            wire.protocol.send(*call, response.clone());
             wire.protocol.finish(*call, Ok(()));
         }
         count += requests.len();
@@ -138,7 +138,7 @@ fn unread_responses_hold_back_other_calls_but_not_keep_alives() {
     for call in 0..10 {
         assert_eq!(wire.protocol.has_capacity(call), call < 6);
         if call < 6 {
-            wire.protocol.send(call, &response);
+            wire.protocol.send(call, response.clone());
             wire.protocol.finish(call, Ok(()));
         }
     }
@@ -147,7 +147,7 @@ fn unread_responses_hold_back_other_calls_but_not_keep_alives() {
 
     wire.write(&[open(4_001, Method::LeaseKeepAlive), frame(DATA, 0, 4_001, &prefixed(&[8, 1]))].concat());
     assert_eq!(wire.take_requests().len(), 1);
-    wire.protocol.send(2_000, &LeaseKeepAliveResponse::default().into());
+    wire.protocol.send(2_000, LeaseKeepAliveResponse::default().into());
     assert!(wire.protocol.has_capacity(2_000));
 
     wire.write(&streams(6).flat_map(reset).collect::<Vec<_>>());
@@ -163,9 +163,9 @@ fn a_watch_that_is_not_read_has_no_capacity_until_it_is() {
     let mut wire = Wire::http2();
     wire.write(&[open(1, Method::Watch), frame(DATA, END_STREAM, 1, &[])].concat());
     let events = vec![Event { kv: Some(pair(10_000)), ..Event::default() }];
-    let response = WatchResponse { events, ..WatchResponse::default() }.into();
+    let response = WatchResponse { events, ..WatchResponse::default() };
     while wire.protocol.has_capacity(0) {
-        wire.protocol.send(0, &response);
+        wire.protocol.send(0, response.clone().into());
         wire.read();
         assert!(wire.protocol.held_bytes() < 2 * CALL_UNSENT_BYTES);
     }
@@ -209,7 +209,7 @@ fn many_large_puts_take_turns_and_all_arrive() {
         assert!(sent > 0, "the uploads are deadlocked");
         assert!(wire.protocol.held_bytes() < CONNECTION_UPLOAD_BYTES + 4 * MIB);
         for (call, _) in wire.take_requests() {
-            wire.protocol.send(call, &PutResponse::default().into());
+            wire.protocol.send(call, PutResponse::default().into());
             wire.protocol.finish(call, Ok(()));
             arrived += 1;
         }

@@ -1,6 +1,6 @@
 //! The exact bytes of HTTP/1.1 exchanges.
 
-use kv_gateway::api::{PutResponse, Request, Status, WatchResponse};
+use kv_gateway::api::{KeyValue, PutResponse, RangeResponse, Request, ResponseHeader, Status, WatchResponse};
 use kv_gateway::call::Input;
 use kv_gateway::server::limits::{CALL_UNSENT_BYTES, REQUEST_TIMEOUT};
 
@@ -25,7 +25,7 @@ fn pipelined_requests_are_served_one_at_a_time() {
     let mut wire =
         Wire::new(&[post("/v3/kv/put", r#"{"key":"YQ=="}"#), post("/v3alpha/kv/put?x=1", "")].concat());
     assert!(matches!(&wire.take_requests()[..], [(0, Request::Put(put))] if put.key == "a"));
-    wire.protocol.send(0, &PutResponse::default().into());
+    wire.protocol.send(0, PutResponse::default().into());
     wire.protocol.finish(0, Ok(()));
     assert_eq!(
         text(&mut wire),
@@ -37,6 +37,45 @@ fn pipelined_requests_are_served_one_at_a_time() {
     assert!(response.starts_with("HTTP/1.1 404 Not Found\r\n"));
     assert!(response.ends_with(&format!(r#"{{"error":{error},"message":{error},"code":5}}"#)), "{response}");
     assert!(!wire.protocol.is_closed());
+}
+
+/// Returns a range of 5 MiB, and its JSON form.
+fn large_range() -> (RangeResponse, String) {
+    let pair = |version| KeyValue { version, value: vec![7; 64 << 10].into(), ..KeyValue::default() };
+    let header = Some(ResponseHeader { revision: 9, ..ResponseHeader::default() });
+    let range = RangeResponse { header, kvs: (0..80).map(pair).collect(), more: true, count: 81 };
+    let json = serde_json::to_string(&range).unwrap();
+    (range, json)
+}
+
+#[test]
+fn a_large_range_is_encoded_as_it_is_read_and_precedes_the_next_request() {
+    let (range, json) = large_range();
+    let mut wire = Wire::new(&post("/v3/kv/range", "{}").repeat(2));
+    assert_eq!(wire.take_requests().len(), 1);
+    wire.protocol.send(0, range.into());
+    wire.protocol.finish(0, Ok(()));
+    let first = String::from_utf8(wire.protocol.take_output(wire.now)).unwrap();
+    assert!(first.len() < 1 << 20 && wire.protocol.held_bytes() > 4 << 20 && !wire.protocol.is_idle());
+    assert!(wire.protocol.next_event(wire.now).is_none());
+
+    let response = first + &text(&mut wire);
+    let (_, chunks) = response.split_once("Transfer-Encoding: chunked\r\n\r\n").unwrap();
+    let lines: Vec<&str> = chunks.strip_suffix("\r\n0\r\n\r\n").unwrap().split("\r\n").collect();
+    assert!(lines.chunks(2).all(|chunk| usize::from_str_radix(chunk[0], 16) == Ok(chunk[1].len())));
+    assert!(lines.chunks(2).map(|chunk| chunk[1]).collect::<String>() == json);
+    assert_eq!(wire.take_requests().len(), 1);
+}
+
+#[test]
+fn an_http_1_0_connection_closes_only_after_a_large_range() {
+    let (range, json) = large_range();
+    let mut wire = Wire::new(b"POST /v3/kv/range HTTP/1.0\r\n\r\n");
+    wire.protocol.send(0, range.into());
+    wire.protocol.finish(0, Ok(()));
+    assert!(!wire.protocol.is_closed());
+    assert!(text(&mut wire).ends_with(&format!("Connection: close\r\n\r\n{json}")));
+    assert!(wire.protocol.is_closed());
 }
 
 #[test]
@@ -59,7 +98,7 @@ fn a_stream_has_many_requests_and_one_message_per_chunk() {
     ));
     assert_eq!(wire.count(|input| matches!(input, Input::RequestsEnded)), 1);
     assert_eq!(wire.take_requests().len(), 2);
-    wire.protocol.send(0, &created());
+    wire.protocol.send(0, created());
     wire.protocol.finish(0, Err(Status::NO_LEADER));
     let error = r#"{"grpc_code":14,"http_code":503,"message":"etcdserver: no leader","http_status":"Service Unavailable"}"#;
     let expected = format!(
@@ -73,7 +112,7 @@ fn a_stream_has_many_requests_and_one_message_per_chunk() {
 fn a_stream_that_is_not_read_takes_no_more_events_or_requests() {
     let mut wire = Wire::new(CHUNKED_WATCH);
     while wire.protocol.has_capacity(0) {
-        wire.protocol.send(0, &created());
+        wire.protocol.send(0, created());
         assert!(wire.protocol.held_bytes() < 2 * CALL_UNSENT_BYTES);
     }
     assert!(wire.write(&b"2\r\n{}\r\n".repeat(100_000)) <= 64 << 10);

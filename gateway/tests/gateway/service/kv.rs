@@ -240,3 +240,31 @@ fn compaction_keeps_its_revision_and_drops_earlier_ones() -> Result<()> {
     assert_eq!(client.call(&compact(5)), Err(Status::FUTURE_REVISION));
     Ok(())
 }
+
+#[test]
+fn delete_whose_previous_pairs_do_not_fit_says_that_it_was_applied() -> Result<()> {
+    let (_cluster, _gateway, mut client) = start(1)?;
+    for key in ["a", "b", "c", "d"] {
+        client.call(&put(key, &"v".repeat(1 << 20)))?;
+    }
+    let error = client.call(&delete("a", "e")).expect_err("the pairs exceed a response");
+    assert!(error.message.starts_with("kvstore: the delete was applied at revision 6, "), "{error:?}");
+    assert_eq!(client.call(&get_all())?.count, 0);
+    assert_eq!(client.call(&RangeRequest { revision: 5, ..get_all() })?.kvs.len(), 4);
+    Ok(())
+}
+
+#[test]
+fn range_that_is_encoded_in_pieces_arrives_whole() -> Result<()> {
+    let (_cluster, _gateway, mut client) = start(1)?;
+    let sizes = [1 << 20, 0, 1, 1 << 20, 100_000, 1 << 20, 3 << 19, 1];
+    let values: Vec<String> =
+        sizes.iter().zip(0..).map(|(size, key)| format!("{key}").repeat(*size)).collect();
+    for (key, value) in values.iter().enumerate() {
+        client.call(&put(&key.to_string(), value))?;
+    }
+    let response = client.call(&RangeRequest { limit: 7, ..get_all() })?;
+    assert_eq!((revision(&response.header), response.more, response.count), (9, true, 8));
+    assert!(response.kvs.iter().map(|pair| &pair.value[..]).eq(values[..7].iter().map(String::as_bytes)));
+    Ok(())
+}
