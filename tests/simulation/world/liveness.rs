@@ -173,6 +173,7 @@ impl World {
                 self.block(&ways);
             }
             Defect::SlowDisk => {
+                self.had_slow_disk = true;
                 self.nodes[node].slow_until = (Instant::MAX, self.plan.timing.election_max * 4);
             }
             Defect::Flapping | Defect::Restarting | Defect::Sleepy | Defect::FullDisk => {}
@@ -251,6 +252,11 @@ impl World {
             result,
             Err(Error::Unknown { reason, .. }) if !matches!(reason, kvstore::client::UnknownReason::Deadline)
         );
+        // A backup stays with its node for as long as that node keeps responding, because it would have to start
+        // again on another. On a slow disk, that can outlast a deadline that is far shorter than `kv_client`'s.
+        let is_slow_backup = matches!(record.asked, Asked::Backup { snapshot: Some(_), .. })
+            && matches!(result, Err(Error::TimedOut))
+            && self.had_slow_disk;
         // Stale reads and status requests go to one specific node, which may be faulty. Requests may also
         // fail when a session limit is reached.
         let may_fail = self.checker.reference.is_near_limits()
@@ -259,7 +265,7 @@ impl World {
                 record.asked,
                 Asked::Get { stale: true, .. } | Asked::Scan { stale: true, .. } | Asked::Status
             );
-        if record.began > self.settled_at && !is_served && !may_fail {
+        if record.began > self.settled_at && !is_served && !may_fail && !is_slow_backup {
             violated!("every request is answered", "operation {number}: {record:?} ended as {result:?}");
         }
     }
