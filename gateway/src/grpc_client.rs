@@ -1,7 +1,7 @@
 //! A blocking gRPC client for etcd's API. The import reads etcd through it, and the tests call both etcd and the
 //! gateway with it.
 //!
-//! It polls `h2` by hand over one non-blocking socket, so the connection makes progress only while a method runs.
+//! It polls `h2` itself, on one non-blocking socket, so the connection makes progress only while a method runs.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::marker::PhantomData;

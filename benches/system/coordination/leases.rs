@@ -89,6 +89,7 @@ fn kill_leaders(deployment: &mut Deployment, kills: u32, pause: Duration) -> Res
             thread::sleep(CHECK_INTERVAL);
         }
         println!("  kill {kill} of {kills}: node {leader}");
+        // Spread the kills out, so that the run lasts longer than a lease's TTL.
         thread::sleep(pause.saturating_sub(began.elapsed()));
     }
     Ok(())

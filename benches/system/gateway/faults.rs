@@ -55,6 +55,7 @@ impl Trial {
             // Dropping the senders, once the load has ended, ends the freeze.
             let mut freezes = Vec::new();
             client.trace(&servers.endpoints(), &mut || {
+                // The two sleeps set how long the load runs before and after the fault.
                 thread::sleep(before);
                 fault_time = SystemTime::now();
                 if fault == Fault::LeaderFreeze {

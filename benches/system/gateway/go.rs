@@ -74,6 +74,7 @@ impl Client for GoClient {
     ) -> Result<Measured> {
         let words = format!("-op={} -count={callers} -deadline={TIMEOUT:?}", operation.name());
         let calls = self.run(ports, &words, &mut || {
+            // The load runs until this closure returns, so this is the length of the measurement.
             thread::sleep(time);
             Ok(())
         })?;

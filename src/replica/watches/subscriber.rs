@@ -10,8 +10,9 @@ use crate::types::Revision;
 use crate::types::account::Account;
 use crate::wire::client::{RequestError, ResponseBody};
 
-/// While a watch holds back a connection's progress notices, the idle watches get their progress separately
-/// once per this many notices. Otherwise a failover could make them resume from a compacted revision.
+/// A progress notice covers all watches of a connection, so one lagging watch keeps it from advancing. Once per
+/// this many such notices, the node then sends each idle watch its own progress. Otherwise a failover could make
+/// those watches resume from a compacted revision.
 const NOTICES_PER_SWEEP: u32 = 5;
 /// The number of watches that one step of such a sweep visits.
 const SWEEP_STEP: usize = 64;

@@ -144,7 +144,7 @@ pub enum RequestBody {
     /// `caller` both have the permissions for it, so forwarding never grants anything. It counts towards the
     /// connection's limits, and gets the responses of `body`.
     Forwarded {
-        /// The identity that the proxy has authenticated.
+        /// The client on whose behalf a proxy, such as `kv_gateway`, sends this request.
         caller: Arc<Identity>,
         /// The caller's request, which must not be another `Forwarded`.
         body: Box<RequestBody>,

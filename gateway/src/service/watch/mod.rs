@@ -61,7 +61,7 @@ struct Shared {
     watches: usize,
     /// The size of the keys that delimit their ranges.
     key_bytes: usize,
-    /// The size of the responses in all outboxes.
+    /// The bytes of the responses that wait to be sent, summed over all streams.
     queued_bytes: usize,
     /// Whether a watch of the driver has been opened since the driver's last turn, so that its request is unsent.
     has_opened: bool,
