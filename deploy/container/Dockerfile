@@ -1,0 +1,14 @@
+# Build from the root of the repository: docker build --tag kvstore --file deploy/container/Dockerfile .
+
+FROM rust:1.95-bookworm AS build
+WORKDIR /source
+COPY . .
+RUN cargo build --locked --release --bins
+RUN deploy/container/assemble-root target/release /image
+
+FROM scratch
+COPY --from=build /image /
+# Kubernetes can verify `runAsNonRoot` only for a numeric user.
+USER 65532:65532
+WORKDIR /var/lib/kvstore
+ENTRYPOINT ["kvstore"]
