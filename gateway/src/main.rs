@@ -13,8 +13,9 @@ use clap::{Parser, Subcommand};
 use kv_gateway::config::{Config, Flags};
 use kv_gateway::import::{self, ImportFlags};
 use kv_gateway::server::Server;
+use kvstore::terminal::log_writer::{self, write_with_timeout};
 use kvstore::terminal::{
-    ignore_broken_pipe, ignore_file_size_signal, one_line, print_error, print_help, stdout,
+    ignore_broken_pipe, ignore_file_size_signal, one_line, print_error, print_help, stderr, stdout,
 };
 
 /// The exit status for a usage error.
@@ -52,17 +53,20 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            print_error(format_args!("kv_gateway: {error:#}"));
+            write_with_timeout(stderr, &format!("kv_gateway: {error:#}"));
             ExitCode::FAILURE
         }
     }
 }
 
 fn serve(config: Config) -> anyhow::Result<()> {
-    env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("info")).init();
-    let server = Server::start(config)?;
-    print_line(format_args!("kv_gateway: listening on {}", server.address()))?;
-    server.run().context("the event loop failed")
+    let log = log_writer::init();
+    let result = Server::start(config).and_then(|server| {
+        write_with_timeout(stdout, &format!("kv_gateway: listening on {}", server.address()));
+        server.run().context("the event loop failed")
+    });
+    log.flush();
+    result
 }
 
 fn print_line(line: impl Display) -> anyhow::Result<()> {

@@ -1,6 +1,7 @@
 //! Terminal input and output helpers shared by `kvstore`, `kv_client` and `kv_gateway`.
 
 mod endpoints;
+pub mod log_writer;
 mod progress;
 mod streams;
 

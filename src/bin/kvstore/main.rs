@@ -7,7 +7,6 @@
 mod certs;
 mod demo;
 mod inspect;
-mod log_writer;
 mod restore;
 
 use std::io::{self, Write};
@@ -22,12 +21,12 @@ use kvstore::local_cluster::cleanup::end_with;
 use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
 use kvstore::storage::{FileDisk, Storage, StorageOptions, inspect};
+use kvstore::terminal::log_writer::{self, write_with_timeout};
 use kvstore::terminal::{
     ignore_broken_pipe, ignore_file_size_signal, one_line, print_error, print_help, stderr, stdout,
 };
 use kvstore::types::Incarnation;
 use kvstore::wire::address;
-use log_writer::write_with_timeout;
 
 /// The exit status for a usage error.
 const WRONG_USAGE: u8 = 2;

@@ -1,10 +1,11 @@
 //! Writes the log to stderr from a dedicated thread.
 //!
-//! Writing to a full pipe blocks, and a leader that blocked would lose its leadership. So log lines go to the
-//! thread through a bounded queue. When the queue is full, lines are dropped and counted.
+//! Writing to a full pipe blocks, and a blocked leader would lose its leadership, a blocked gateway its
+//! callers' leases. So log lines go to the thread through a bounded queue. When the queue is full, lines are
+//! dropped and counted.
 //!
-//! A node's other output, such as the reason for a failed start, goes through [`write_with_timeout`], so a
-//! full pipe cannot keep the node from starting or exiting either.
+//! A server's other output, such as the reason for a failed start, goes through [`write_with_timeout`], so a
+//! full pipe cannot keep the server from starting or exiting either.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
@@ -13,8 +14,9 @@ use std::time::Duration;
 use std::{env, panic, thread};
 
 use env_logger::Target;
-use kvstore::terminal::stderr;
 use log::{LevelFilter, warn};
+
+use super::stderr;
 
 /// The maximum number of log lines waiting to be written.
 const QUEUE_LINES: usize = 4096;
@@ -29,14 +31,14 @@ enum Order {
 }
 
 /// The sending end of the log queue.
-#[derive(Clone)]
-pub(crate) struct LogWriter {
+#[derive(Clone, Debug)]
+pub struct LogWriter {
     queue: SyncSender<Order>,
     dropped: u64,
 }
 
 /// Starts the log thread and installs the logger. The filter comes from `RUST_LOG` and defaults to `info`.
-pub(crate) fn init() -> LogWriter {
+pub fn init() -> LogWriter {
     let (queue, orders) = mpsc::sync_channel(QUEUE_LINES);
     thread::spawn(move || write_out(&orders));
     let writer = LogWriter { queue, dropped: 0 };
@@ -60,7 +62,7 @@ pub(crate) fn init() -> LogWriter {
 
 /// Writes `line` and a newline to `stream` on a helper thread, and waits at most [`FLUSH_TIMEOUT`] for the
 /// write. Errors are ignored, because there is nowhere left to report them.
-pub(crate) fn write_with_timeout<W: Write + 'static>(stream: fn() -> W, line: &str) {
+pub fn write_with_timeout<W: Write + 'static>(stream: fn() -> W, line: &str) {
     let line = format!("{line}\n");
     let write = move || _ = stream().write_all(line.as_bytes());
     let (done, is_done) = mpsc::sync_channel(1);
@@ -104,7 +106,11 @@ fn check(wanted: &str) -> Result<&str, &str> {
     let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
     let is_valid = |directive: &str| match directive.split_once('=') {
         Some((_, level)) => level.is_empty() || is_level(level.trim()),
-        None => is_level(directive) || directive.contains(':') || ["", "kvstore"].contains(&directive),
+        None => {
+            is_level(directive)
+                || directive.contains(':')
+                || ["", "kvstore", "kv_gateway"].contains(&directive)
+        }
     };
     match directives.split(',').map(str::trim).find(|directive| !is_valid(directive)) {
         None => Ok(if wanted.trim().is_empty() { "info" } else { wanted }),
@@ -124,7 +130,7 @@ fn write_out(orders: &Receiver<Order>) {
 
 impl LogWriter {
     /// Waits up to `FLUSH_TIMEOUT` for the queued lines to be written.
-    pub(crate) fn flush(&self) {
+    pub fn flush(&self) {
         let (done, is_done) = mpsc::sync_channel(1);
         if self.queue.try_send(Order::Flush(done)).is_ok() {
             _ = is_done.recv_timeout(FLUSH_TIMEOUT);
