@@ -149,7 +149,9 @@ impl OpenError {
 /// Returns a suggested fix for an I/O error, if there is an obvious one.
 pub(super) fn io_error_hint(cause: &io::Error) -> Option<&'static str> {
     match cause.kind() {
-        io::ErrorKind::PermissionDenied => Some("run as the user who owns it"),
+        io::ErrorKind::PermissionDenied => Some(
+            "run as the user who owns it, or change the owner with chown -R (in Kubernetes, set fsGroup)",
+        ),
         io::ErrorKind::NotFound => Some("correct the path"),
         io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => {
             Some("move the file that is in the way")

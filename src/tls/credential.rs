@@ -70,10 +70,10 @@ pub struct Expiry {
 #[derive(Debug, Error)]
 pub enum CredentialError {
     /// The file cannot be read.
-    #[error("the file cannot be read: {0}")]
+    #[error("the file cannot be read: {0}{hint}", hint = file_hint(.0))]
     File(io::Error),
     /// One of the three files in a credential directory cannot be read.
-    #[error("{0}: {1}")]
+    #[error("{0}: {1}{hint}", hint = file_hint(.1))]
     Part(&'static str, io::Error),
     /// A part of the named file is damaged or not supported.
     #[error("{0}, {1}")]
@@ -119,6 +119,25 @@ pub enum CredentialError {
          docs/operations.md, or restart the nodes if all certificates change together"
     )]
     OtherCa,
+}
+
+/// Returns the advice that follows the message of `error`, or an empty string if there is none.
+fn file_hint(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::NotFound => {
+            "; correct the path, or put the certificate there (in Kubernetes, add it to the Secret)"
+        }
+        io::ErrorKind::PermissionDenied => {
+            "; give it to this process's user with chown (in Kubernetes, set fsGroup)"
+        }
+        _ => "",
+    }
+}
+
+/// Returns whether `directory` holds any of `tls.key` and `tls.crt`, the parts of a single credential.
+#[must_use]
+pub fn is_split_credential(directory: &Path) -> bool {
+    PARTS.iter().any(|part| *part != CA_FILE && directory.join(part).exists())
 }
 
 impl Credential {

@@ -26,7 +26,7 @@ use thiserror::Error;
 
 pub use self::certificate::{Certificate, CertificateError, NOTICE_SECONDS, day};
 use self::chain::Chain;
-pub use self::credential::{Credential, CredentialError, CredentialFiles, Expiry};
+pub use self::credential::{Credential, CredentialError, CredentialFiles, Expiry, is_split_credential};
 pub use self::pem::PemError;
 pub use self::records::MAX_RECORD_BYTES;
 use self::records::Records;

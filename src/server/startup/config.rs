@@ -41,8 +41,9 @@ const MAX_SNAPSHOT_LOG_KIB: u64 = 1 << 30;
 // `Option<Flags>` would then always be `None`.
 #[group(args = ["id", "port"])]
 pub struct Flags {
-    /// This node's id: 1 or greater, and unique within the cluster.
-    #[arg(long, value_name = "N")]
+    /// This node's id: 1 or greater, and unique within the cluster. The name of a StatefulSet's pod stands for
+    /// its ordinal plus 1, so kv-0 is node 1.
+    #[arg(long, value_name = "N", value_parser = parse_id)]
     pub id: u64,
     /// The TCP port to listen on, for both clients and other nodes.
     #[arg(long, value_name = "P")]
@@ -79,6 +80,7 @@ pub struct Flags {
     #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS)]
     pub upgrade_after_secs: u32,
     /// Enable TLS with this node's private key, certificate and CA, given as one PEM file or a directory.
+    /// A directory holds either node-N.pem, where N is the id, or tls.key, tls.crt and ca.crt.
     #[arg(long, value_name = "FILE|DIR")]
     pub tls: Option<PathBuf>,
     /// Accept plain-text connections even on a non-loopback address or with --tls. Any client that can reach
@@ -297,6 +299,21 @@ impl ServerConfig {
         let host = self.listen.rsplit_once(':').map_or("", |(host, _)| host);
         self.insecure && !address::is_loopback(host)
     }
+}
+
+/// Parses `--id`: a number, or the name of a StatefulSet's pod. Ordinals start at 0, and node ids at 1.
+fn parse_id(text: &str) -> Result<u64, String> {
+    let pod =
+        text.rsplit_once('-').filter(|(set, _)| set.starts_with(|first: char| first.is_ascii_lowercase()));
+    let id = match pod {
+        // Our own file names use `node-1` for node 1, so the operator probably does not mean node 2.
+        Some(("node", _)) => {
+            return Err("give the number alone, or rename a StatefulSet called node".to_owned());
+        }
+        Some((_, ordinal)) => ordinal.parse::<u64>().ok().and_then(|ordinal| ordinal.checked_add(1)),
+        None => text.parse().ok(),
+    };
+    id.ok_or_else(|| "give a number, or the name of a StatefulSet's pod, such as kv-0".to_owned())
 }
 
 fn advertise(flags: &Flags, listen: &str) -> Result<String, ConfigError> {
@@ -588,6 +605,14 @@ mod tests {
         }
         for address in ["127.0.0.1:9001", "0.0.0.0:9001"] {
             assert_eq!(http(address), Err(ConfigError::HttpPort(address.to_owned())));
+        }
+    }
+
+    #[test]
+    fn pod_name_stands_for_its_ordinal_plus_one() {
+        assert_eq!(["7", "kv-0", "prod-2-kv-11"].map(parse_id), [Ok(7), Ok(1), Ok(12)]);
+        for wrong in ["kv", "kv-", "kv-a", "-1", "1-2", "node-1", "kv-0.kv", "kv-18446744073709551615"] {
+            assert!(parse_id(wrong).is_err(), "{wrong}");
         }
     }
 

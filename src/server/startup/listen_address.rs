@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 use super::config::ServerConfig;
 use super::error::StartError;
@@ -9,7 +10,8 @@ use super::loading::LoadingResponder;
 use crate::net::{self, ListenerKind, Port, resolve};
 use crate::server::conn::Limits;
 use crate::server::tls::Encryption;
-use crate::tls::CredentialFiles;
+use crate::tls::{CredentialFiles, is_split_credential};
+use crate::types::NodeId;
 
 /// The node's bound ports (the main port and the optional `--http` port) and the TLS settings for them.
 #[derive(Debug)]
@@ -48,10 +50,20 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
 /// Loads this node's credential if `--tls` is given.
 fn encryption(config: &ServerConfig) -> Result<(Encryption, Option<CredentialFiles>), StartError> {
     let Some(path) = &config.tls else { return Ok((Encryption::default(), None)) };
+    let path = credential_path(path, config.node);
     let (files, credential) = CredentialFiles::open(path.clone(), config.node)
         .map_err(|cause| StartError::Tls { path: path.display().to_string(), cause })?;
     log::info!("{}", credential.trust_summary());
     Ok((Encryption::new(credential, config.insecure), Some(files)))
+}
+
+/// Returns the path of the credential that `--tls` selects. All pods of a StatefulSet mount the same Secret, so
+/// a node picks its file from a directory by its id.
+fn credential_path(path: &Path, node: NodeId) -> PathBuf {
+    match path.is_dir() && !is_split_credential(path) {
+        true => path.join(format!("node-{node}.pem")),
+        false => path.to_owned(),
+    }
 }
 
 fn take(address: &str) -> Result<Port, StartError> {
