@@ -3,21 +3,25 @@
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+use std::env;
 use std::fmt::Display;
 use std::io::Write;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::error::ErrorKind;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_gateway::config::{Config, Flags};
 use kv_gateway::import::{self, ImportFlags};
 use kv_gateway::server::Server;
 use kvstore::terminal::log_writer::{self, write_with_timeout};
 use kvstore::terminal::{
-    ignore_broken_pipe, ignore_file_size_signal, one_line, print_error, print_help, stderr, stdout,
+    GenerateFlags, Variables, announce_ready, ignore_broken_pipe, ignore_file_size_signal, one_line,
+    print_error, print_help, stderr, stdout,
 };
 
+/// The environment variables for a gateway's options.
+const VARIABLES: Variables = Variables { prefix: "KVSTORE_GATEWAY", alternatives: &["port", "endpoints"] };
 /// The exit status for a usage error.
 const WRONG_USAGE: u8 = 2;
 
@@ -35,25 +39,34 @@ struct Cli {
 enum Command {
     /// Copies the keys and leases of a running etcd into a backup for `kvstore restore`. Stop etcd's clients first
     Import(ImportFlags),
+    /// Writes the man pages and shell completions
+    Generate(GenerateFlags),
 }
 
 fn main() -> ExitCode {
     ignore_file_size_signal();
-    let result = match Cli::try_parse() {
+    let command = VARIABLES.document(Cli::command());
+    let invocation = match VARIABLES.apply(&command, env::args_os().collect(), env::vars_os()) {
+        Ok(invocation) => invocation,
+        Err(error) => return wrong_usage(error),
+    };
+    let matches = command.clone().try_get_matches_from(&invocation.words);
+    let result = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+        Ok(Cli { command: Some(Command::Generate(flags)), .. }) => flags.run(command),
         Ok(Cli { command: Some(Command::Import(flags)), .. }) => import::run(flags).and_then(print_line),
         Ok(Cli { serve: flags, command: None }) => match flags.into_config() {
             Ok(config) => serve(config),
-            Err(error) => return wrong_usage(format_args!("{error:#}")),
+            Err(error) => return wrong_usage(invocation.explain(&format!("{error:#}"))),
         },
         Err(error) if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
             print_help(&error).context("cannot write to standard output")
         }
-        Err(error) => return wrong_usage(one_line(&error)),
+        Err(error) => return wrong_usage(invocation.explain(&one_line(&error))),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            write_with_timeout(stderr, &format!("kv_gateway: {error:#}"));
+            write_with_timeout(stderr, &invocation.explain(&format!("kv_gateway: {error:#}")));
             ExitCode::FAILURE
         }
     }
@@ -62,7 +75,7 @@ fn main() -> ExitCode {
 fn serve(config: Config) -> anyhow::Result<()> {
     let log = log_writer::init();
     let result = Server::start(config).and_then(|server| {
-        write_with_timeout(stdout, &format!("kv_gateway: listening on {}", server.address()));
+        announce_ready(&format!("kv_gateway: listening on {}", server.address()));
         server.run().context("the event loop failed")
     });
     log.flush();

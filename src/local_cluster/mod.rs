@@ -7,6 +7,7 @@ pub mod cleanup;
 pub mod proxy;
 pub mod stall_detector;
 
+use std::env;
 use std::io::{self, BufRead, BufReader};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
@@ -118,6 +119,12 @@ impl Cluster {
             .arg("--data-dir")
             .arg(self.data(node))
             .env("RUST_LOG", "info");
+        // The caller's settings are meant for a real node, and could point this one at a real cluster.
+        for (name, _) in env::vars_os() {
+            if name.to_ascii_uppercase().as_encoded_bytes().starts_with(b"KVSTORE") {
+                command.env_remove(name);
+            }
+        }
         command
     }
 

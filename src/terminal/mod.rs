@@ -1,6 +1,8 @@
 //! Terminal input and output helpers shared by `kvstore`, `kv_client` and `kv_gateway`.
 
 mod endpoints;
+mod environment;
+mod generate;
 pub mod log_writer;
 mod progress;
 mod streams;
@@ -12,10 +14,13 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use sd_notify::NotifyState;
 use signal_hook::consts::SIGXFSZ;
 use signal_hook::flag;
 
 pub use endpoints::{ENDPOINTS_VARIABLE, TLS_VARIABLE, find_nodes};
+pub use environment::{Invocation, VariableError, Variables};
+pub use generate::GenerateFlags;
 pub use progress::ProgressReporter;
 pub use streams::{stderr, stdin, stdout};
 
@@ -23,6 +28,14 @@ pub use streams::{stderr, stdin, stdout};
 /// the signal would kill the process without a message.
 pub fn ignore_file_size_signal() {
     _ = flag::register(SIGXFSZ, Arc::default());
+}
+
+/// Reports that a server has started: prints `line` to stdout, and notifies systemd if it started the process.
+pub fn announce_ready(line: &str) {
+    log_writer::write_with_timeout(stdout, line);
+    if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
+        log::warn!("cannot notify systemd through NOTIFY_SOCKET: {error}");
+    }
 }
 
 /// Prints a line to stderr and ignores write errors. `eprintln!` would panic if stderr were closed, which

@@ -50,9 +50,7 @@ impl Hosts {
         let mut shown = Command::new("unshare");
         shown.args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]);
         shown.arg(&self.file).arg(command.get_program()).args(command.get_args());
-        for (name, value) in command.get_envs() {
-            shown.env(name, value.unwrap_or_default());
-        }
+        shown.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
         shown
     }
 

@@ -32,7 +32,10 @@ const LAYERS: &[(&str, &str)] = &[
 
 /// Each source of I/O or real time, and the paths in `src` that may use it. The binaries may use all of them.
 const IO: &[(&str, &str)] = &[
-    ("std::fs", "local_cluster/ storage/disk/ tls/credential.rs server/startup/ server/metrics/process.rs"),
+    (
+        "std::fs",
+        "local_cluster/ storage/disk/ tls/credential.rs server/startup/ server/metrics/process.rs terminal/generate.rs",
+    ),
     ("std::net", "local_cluster/ net/ server/ client/driver/ wire/address.rs"),
     ("std::thread", "local_cluster/ worker.rs storage/disk/ client/driver/ client/blocking/ terminal/"),
     (

@@ -141,7 +141,7 @@ enum Failure {
     /// The signal handlers that remove an interrupted backup could not be installed.
     #[error("cannot install signal handlers: {0}")]
     Signals(io::Error),
-    /// The destination of a backup is unusable, or `view` cannot listen on a local port.
+    /// The destination of a backup or of generated files is unusable, or `view` cannot listen on a local port.
     #[error("{0}")]
     Place(String),
 }

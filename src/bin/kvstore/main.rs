@@ -7,8 +7,10 @@
 mod certs;
 mod demo;
 mod inspect;
+mod probe;
 mod restore;
 
+use std::env;
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
@@ -16,18 +18,21 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::error::ErrorKind;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kvstore::local_cluster::cleanup::end_with;
 use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
 use kvstore::storage::{FileDisk, Storage, StorageOptions, inspect};
 use kvstore::terminal::log_writer::{self, write_with_timeout};
 use kvstore::terminal::{
-    ignore_broken_pipe, ignore_file_size_signal, one_line, print_error, print_help, stderr, stdout,
+    GenerateFlags, Invocation, Variables, announce_ready, ignore_broken_pipe, ignore_file_size_signal,
+    one_line, print_error, print_help, stderr, stdout,
 };
 use kvstore::types::Incarnation;
 use kvstore::wire::address;
 
+/// The environment variables for a node's options.
+const VARIABLES: Variables = Variables { prefix: "KVSTORE_NODE", alternatives: &[] };
 /// The exit status for a usage error.
 const WRONG_USAGE: u8 = 2;
 /// The pause between attempts to bind a listen address that is not available yet.
@@ -58,31 +63,45 @@ enum ServerCommand {
     Restore(Box<restore::RestoreFlags>),
     /// Issues, lists, renews and revokes the TLS certificates of nodes and users.
     Certs(certs::CertsFlags),
+    /// Requests a health check over HTTP, and exits with 0 if the status is 200.
+    Probe(probe::ProbeFlags),
+    /// Writes the man pages and shell completions.
+    Generate(GenerateFlags),
 }
 
 fn main() -> ExitCode {
     ignore_file_size_signal();
-    let cli = match Cli::try_parse() {
+    let command = VARIABLES.document(Cli::command());
+    let invocation = match VARIABLES.apply(&command, env::args_os().collect(), env::vars_os()) {
+        Ok(invocation) => invocation,
+        Err(error) => return wrong_usage(&error.to_string()),
+    };
+    let matches = command.clone().try_get_matches_from(&invocation.words);
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
-        Err(error) => return on_usage(&error),
+        Err(error) => return on_usage(&error, &invocation),
     };
     match cli {
         Cli { command: Some(ServerCommand::Demo(flags)), .. } => demo::run(&flags),
         Cli { command: Some(ServerCommand::Inspect(flags)), .. } => inspect::run(&flags),
         Cli { command: Some(ServerCommand::Restore(flags)), .. } => restore::run(*flags),
         Cli { command: Some(ServerCommand::Certs(flags)), .. } => certs::run(&flags),
-        Cli { node: Some(flags), ends_with, .. } => run_node(flags, ends_with),
+        Cli { command: Some(ServerCommand::Probe(flags)), .. } => probe::run(&flags),
+        Cli { command: Some(ServerCommand::Generate(flags)), .. } => {
+            exit_status(flags.run(command), &invocation)
+        }
+        Cli { node: Some(flags), ends_with, .. } => run_node(flags, ends_with, &invocation),
         Cli { node: None, .. } => wrong_usage("--id and --port are required"),
     }
 }
 
 /// Handles a clap error. Help and version output go to stdout and succeed, and anything else is a one-line
 /// usage error.
-fn on_usage(error: &clap::Error) -> ExitCode {
+fn on_usage(error: &clap::Error, invocation: &Invocation) -> ExitCode {
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         return after_printing(print_help(error), ExitCode::SUCCESS);
     }
-    wrong_usage(&one_line(error))
+    wrong_usage(&invocation.explain(&one_line(error)))
 }
 
 /// Flushes standard output and returns `status`. Returns a failure instead if printing failed for any reason
@@ -102,13 +121,13 @@ fn wrong_usage(line: &str) -> ExitCode {
     ExitCode::from(WRONG_USAGE)
 }
 
-fn run_node(flags: Flags, ends_with: Option<i32>) -> ExitCode {
+fn run_node(flags: Flags, ends_with: Option<i32>, invocation: &Invocation) -> ExitCode {
     let config = match ServerConfig::check(flags) {
         Ok(config) => config,
-        Err(error) => return wrong_usage(&error.to_string()),
+        Err(error) => return wrong_usage(&invocation.explain(&error.to_string())),
     };
     if let Some(error) = config.outdated.as_ref().filter(|_| !has_cluster(&config.data_dir)) {
-        return wrong_usage(&error.to_string());
+        return wrong_usage(&invocation.explain(&error.to_string()));
     }
     // Prepare the process before spawning the log thread, because growing the file descriptor table is much
     // slower once the process has several threads.
@@ -116,10 +135,15 @@ fn run_node(flags: Flags, ends_with: Option<i32>) -> ExitCode {
     let log = log_writer::init();
     let result = prepared.and_then(|()| ends_with.map_or(Ok(()), end_with)).and_then(|()| serve(&config));
     log.flush();
+    exit_status(result, invocation)
+}
+
+/// Prints the error in `result`, if there is one, and returns the exit status.
+fn exit_status(result: anyhow::Result<()>, invocation: &Invocation) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            write_with_timeout(stderr, &format!("kvstore: {error}"));
+            write_with_timeout(stderr, &format!("kvstore: {}", invocation.explain(&error.to_string())));
             ExitCode::FAILURE
         }
     }
@@ -170,6 +194,7 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
     let (storage, recovered) = Storage::open(disk, config.node, options, Incarnation(rand::random()))?;
     let server = Server::open(config, ports, storage, recovered, rand::random())?;
     let (node, listen, data) = (config.node, &config.listen, config.data_dir.display());
-    write_with_timeout(stdout, &format!("kvstore: node {node} listening on {listen}, data in {data}"));
+    // Do not wait for a leader: on a first start, the operator may start the next node only after this one.
+    announce_ready(&format!("kvstore: node {node} listening on {listen}, data in {data}"));
     Ok(server.run()?)
 }

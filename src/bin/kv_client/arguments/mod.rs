@@ -14,7 +14,9 @@ use std::time::{Duration, SystemTime};
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use kvstore::client::{Error, Options, WriteId};
-use kvstore::terminal::{ENDPOINTS_VARIABLE, Part, TLS_VARIABLE, find_nodes, part_of_list, print_error};
+use kvstore::terminal::{
+    ENDPOINTS_VARIABLE, GenerateFlags, Part, TLS_VARIABLE, find_nodes, part_of_list, print_error,
+};
 use kvstore::tls::{Credential, Expiry, NOTICE_SECONDS, day};
 use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore::wire::client::Txn;
@@ -208,6 +210,8 @@ pub(crate) enum ClientCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Write the man pages and shell completions
+    Generate(GenerateFlags),
 }
 
 impl ClientCommand {
@@ -375,6 +379,9 @@ impl Arguments {
         let last_is_literal =
             words.iter().position(|word| word == "--").is_some_and(|at| at + 1 < words.len());
         let arguments = Self::try_parse_from(words)?.check()?;
+        if matches!(arguments.command, ClientCommand::Generate(_)) {
+            return Ok(arguments);
+        }
         let nodes = find_nodes(&arguments.port, arguments.host.as_deref(), &arguments.endpoints, environment);
         let nodes = nodes.map_err(|message| Self::command().error(ErrorKind::InvalidValue, message))?;
         Ok(Self { nodes, last_is_literal, ..arguments })

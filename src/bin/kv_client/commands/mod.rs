@@ -9,6 +9,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Instant;
 
+use clap::CommandFactory;
 use kvstore::client::session::ENDPOINT_CHECK_TIMEOUT;
 use kvstore::client::{Client, Comparison, Error, MemberChange, Options, Reply};
 use kvstore::storage::BackupError;
@@ -38,6 +39,12 @@ const NOT_DONE: u8 = 4;
 
 /// Runs the command in `arguments`, and returns its exit status.
 pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
+    if let ClientCommand::Generate(flags) = &arguments.command {
+        return flags
+            .run(Arguments::command())
+            .map(|()| DONE)
+            .map_err(|error| Failure::Place(error.to_string()));
+    }
     if matches!(arguments.command, ClientCommand::View) {
         let Options { endpoints, tls, .. } = arguments.options();
         // Report authentication errors here, since a browser would not show them. Ignore other errors: the
@@ -85,7 +92,7 @@ impl Runner<'_> {
             ClientCommand::History { max_bytes } => self.history(*max_bytes),
             ClientCommand::Status => self.status(),
             ClientCommand::Snapshot => self.snapshots(),
-            ClientCommand::View => unreachable!("`view` is handled before the runner is created"),
+            ClientCommand::View | ClientCommand::Generate(_) => unreachable!("these need no runner"),
             ClientCommand::Backup { file, force } => {
                 let target = match self.arguments.is_stream(file) {
                     true => Target::Stdout,
