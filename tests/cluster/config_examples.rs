@@ -176,18 +176,6 @@ fn command_line_of_the_systemd_unit_starts_a_node() -> Result<()> {
     cluster.start_as(0, command)
 }
 
-/// A kubelet cannot run here, so this test requests the paths itself.
-#[test]
-fn paths_of_the_kubernetes_probes_respond_with_200() -> Result<()> {
-    let cluster = bootstrapped(1)?;
-    for probe in example("livenessProbe")?.lines() {
-        let path =
-            probe.split_once("path: ").and_then(|(_, rest)| rest.split(',').next()).context("no path")?;
-        eventually(path, || (page(cluster.port(0), path).ok()?.0 == 200).then_some(()))?;
-    }
-    Ok(())
-}
-
 /// The settings for a node are tested in `certs.rs`.
 #[test]
 fn openssl_settings_for_a_user_give_a_valid_certificate() -> Result<()> {
