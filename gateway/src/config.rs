@@ -45,6 +45,9 @@ pub struct Flags {
     /// Serve plain text on an address other than loopback. Anyone who can connect can then read and write keys
     #[arg(long)]
     insecure: bool,
+    /// An extra plain-text address for probes and Prometheus that serves only /livez, /readyz and /metrics
+    #[arg(long, value_name = "ADDR:PORT")]
+    http: Option<String>,
 }
 
 /// Everything that a gateway needs to start.
@@ -53,6 +56,8 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The listener's certificate, or `None` to serve plain text.
     pub listen_tls: Option<ListenerFiles>,
+    /// The address of the extra listener for probes and metrics, if any.
+    pub http: Option<SocketAddr>,
     /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
     /// How to reach the cluster.
@@ -75,6 +80,7 @@ impl Flags {
             "--listen {listen} is not a loopback address, so anyone who can connect could read and write keys: \
              add --listen-tls FILE, or --insecure to allow that"
         );
+        let http = self.http.as_deref().map(|text| http_address(text, listen)).transpose()?;
         let advertise = self.advertised_urls(listen)?;
         let hosts = advertise
             .iter()
@@ -86,7 +92,7 @@ impl Flags {
         });
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && listen_tls.is_none()).then_some(hosts);
-        Ok(Config { listen, listen_tls: listen_tls.transpose()?, hosts, service })
+        Ok(Config { listen, listen_tls: listen_tls.transpose()?, http, hosts, service })
     }
 
     fn credential(&self) -> anyhow::Result<Option<Credential>> {
@@ -105,12 +111,7 @@ impl Flags {
         let text = &self.listen;
         let name = address::parse(text, LOCAL_HOST);
         let name = name.with_context(|| format!("--listen: {text:?} is neither PORT nor HOST:PORT"))?;
-        let addresses = net::resolve(&name).with_context(|| format!("--listen: cannot resolve {name}"))?;
-        // `localhost` has both kinds of address, and clients try IPv4 first or only.
-        addresses
-            .into_iter()
-            .min_by_key(SocketAddr::is_ipv6)
-            .with_context(|| format!("{name} has no address"))
+        resolve("--listen", &name)
     }
 
     fn advertised_urls(&self, listen: SocketAddr) -> anyhow::Result<Vec<String>> {
@@ -126,6 +127,28 @@ impl Flags {
         let scheme = if self.listen_tls.is_some() { "https" } else { "http" };
         Ok(vec![format!("{scheme}://{listen}")])
     }
+}
+
+/// Checks the value of `--http`. As on a node, the host is required.
+fn http_address(text: &str, listen: SocketAddr) -> anyhow::Result<SocketAddr> {
+    let name = address::parse(text, "").with_context(|| format!("--http {text:?} is not ADDR:PORT"))?;
+    let http = resolve("--http", &name)?;
+    let shares_host = http.ip() == listen.ip() || http.ip().is_unspecified() || listen.ip().is_unspecified();
+    ensure!(
+        !shares_host || http.port() != listen.port(),
+        "--http {text:?} is the port of --listen: choose another port"
+    );
+    Ok(http)
+}
+
+/// Returns the address on which to listen for `name`, which is the `HOST:PORT` of `flag`.
+fn resolve(flag: &str, name: &str) -> anyhow::Result<SocketAddr> {
+    let addresses = net::resolve(name).with_context(|| format!("{flag}: cannot resolve {name}"))?;
+    // `localhost` has both kinds of address, and clients try IPv4 first or only.
+    addresses
+        .into_iter()
+        .min_by_key(SocketAddr::is_ipv6)
+        .with_context(|| format!("{flag}: {name} has no address"))
 }
 
 /// Checks an advertised URL, and returns its host.

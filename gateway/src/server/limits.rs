@@ -14,6 +14,8 @@ pub const MAX_UNAUTHENTICATED: usize = 1_024;
 pub const HANDSHAKE_STEPS_PER_TURN: usize = 4;
 /// The number of handshakes that wait for a step, at which new connections are left in the listener's backlog.
 pub const MAX_WAITING_HANDSHAKES: usize = 64;
+/// The most open connections to the `--http` listener. They do not count against [`MAX_CONNECTIONS`].
+pub const MAX_PROBE_CONNECTIONS: usize = 32;
 /// The most concurrent calls on one HTTP/2 connection.
 pub const MAX_STREAMS: u32 = 2_048;
 /// The most calls that a caller may cancel on one connection in a second.
@@ -60,5 +62,7 @@ pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;
 pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time in which a request that has begun must arrive completely.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time in which a connection to the `--http` listener must send its request and read the response.
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that calls in flight get to finish after SIGTERM.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

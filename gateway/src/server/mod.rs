@@ -9,9 +9,11 @@ mod connections;
 mod grpc;
 mod json;
 pub mod limits;
+mod listener;
 mod metrics;
 mod pages;
 mod pieces;
+mod probes;
 pub mod protocol;
 mod routes;
 mod tls;
@@ -23,16 +25,18 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use kvstore::client::nonblocking::Registration;
-use kvstore::net::{self, ConnectionId, LISTENER, ListenerKind, Port, Socket, TcpDriver, TcpSocket};
-use kvstore::time::{Clock, Duration, Instant};
+use kvstore::net::{self, HTTP_LISTENER, LISTENER, ListenerKind};
+use kvstore::time::{Clock, Instant};
 use mio::{Events, Interest, Poll, Token};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook_mio::v1_0::Signals;
 
 use self::connections::{Connections, TurnOutput};
 use self::limits::{MAX_CONNECTIONS, SHUTDOWN_TIMEOUT};
+use self::listener::Listener;
 pub use self::metrics::CallCounts;
 pub use self::pages::{Page, Reply};
+use self::probes::Probes;
 use self::protocol::{Event, Shared};
 use self::tls::ListenerTls;
 pub use self::tls::{Authentication, ListenerFiles};
@@ -43,11 +47,8 @@ use crate::service::Service;
 /// The first of the service's tokens. The tokens below it are connection ids.
 const SERVICE_TOKENS: Token = Token(1 << 62);
 const SIGNALS: Token = Token(usize::MAX - 1);
-/// The most connections that are accepted in one turn.
-const ACCEPTS_PER_TURN: usize = 64;
-/// The pause after the process has run out of file descriptors or memory for a new connection.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// The file descriptors that callers may not use, so that the gateway can always reach the nodes.
+/// The file descriptors that callers may not use, so that the gateway can always reach the nodes and
+/// serve `--http`.
 const RESERVED_DESCRIPTORS: u64 = 256;
 
 /// A gateway that is listening.
@@ -57,14 +58,12 @@ pub struct Server {
     signals: Signals,
     address: SocketAddr,
     /// The listener, until the shutdown begins.
-    listener: Option<TcpDriver>,
+    listener: Option<Listener>,
     /// The listener's certificate, or `None` if it serves plain text.
     tls: Option<ListenerTls>,
-    /// The time at which to accept connections even without an event.
-    accept_at: Instant,
-    next_connection: u64,
     shared: Rc<Shared>,
     connections: Connections,
+    probes: Probes,
     service: Service,
     /// The time at which a shutdown stops waiting for calls.
     exit_at: Instant,
@@ -74,7 +73,7 @@ impl Server {
     /// Starts to listen and to connect to the cluster. The cluster need not be running.
     ///
     /// # Errors
-    /// Fails if the address cannot be bound, or if the endpoints are not valid.
+    /// Fails if an address cannot be bound, or if the endpoints are not valid.
     pub fn start(config: Config) -> anyhow::Result<Self> {
         let descriptors = net::raise_descriptor_limit();
         let for_callers = descriptors - RESERVED_DESCRIPTORS.min(descriptors / 2);
@@ -83,8 +82,12 @@ impl Server {
         poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
 
         let address = config.listen;
-        let port = Port::take(address).with_context(|| format!("cannot listen on {address}"))?;
-        let listener = TcpDriver::listen(poll.registry().try_clone()?, port)?;
+        let listener = Listener::open(poll.registry().try_clone()?, address, config.http)?;
+        if let Some(http) = config.http.filter(|http| !http.ip().to_canonical().is_loopback()) {
+            log::warn!(
+                "--http: any client that can reach {http} may read this gateway's /metrics, in plain text"
+            );
+        }
 
         let shared = Rc::new(Shared { hosts: config.hosts, ..Shared::default() });
         let max_connections = MAX_CONNECTIONS.min(for_callers as usize);
@@ -100,8 +103,7 @@ impl Server {
             signals,
             address,
             listener: Some(listener),
-            accept_at: Instant::MAX,
-            next_connection: 0,
+            probes: Probes::default(),
             shared,
             exit_at: Instant::MAX,
         })
@@ -133,10 +135,14 @@ impl Server {
             }
             for event in &events {
                 match event.token() {
-                    LISTENER => self.accept_at = Instant::ZERO,
+                    LISTENER => self.on_listener_event(ListenerKind::Main),
+                    HTTP_LISTENER => self.on_listener_event(ListenerKind::Http),
                     SIGNALS => self.on_signals(self.clock.now()),
                     token if token >= SERVICE_TOKENS => self.service.on_event(event),
-                    Token(id) => self.connections.on_event(id as u64, net::readiness(event)),
+                    Token(id) => {
+                        self.connections.on_event(id as u64, net::readiness(event));
+                        self.probes.on_event(id as u64, net::readiness(event));
+                    }
                 }
             }
         }
@@ -145,9 +151,7 @@ impl Server {
     /// Runs one turn, and returns the time at which the next one is due.
     fn turn(&mut self, now: Instant) -> Instant {
         let tls_due = self.advance_tls(now);
-        if now >= self.accept_at && self.connections.may_accept() {
-            self.accept(now);
-        }
+        let accept_due = self.accept(now);
         for id in self.connections.begin_turn(now) {
             self.connections.read(now, id, self.tls.as_ref().map(ListenerTls::credential));
             self.deliver(now, id);
@@ -158,7 +162,14 @@ impl Server {
         }
         let service_due = self.service.turn(now, out);
         self.connections.end_turn(now);
-        service_due.min(self.connections.next_turn()).min(self.accept_at).min(self.exit_at).min(tls_due)
+        let probes_due =
+            self.probes.turn(now, |page| render(page, now, &self.shared, &self.connections, &self.service));
+        service_due
+            .min(self.connections.next_turn())
+            .min(probes_due)
+            .min(accept_due)
+            .min(self.exit_at)
+            .min(tls_due)
     }
 
     /// Applies changes to the `--listen-tls` files, and continues handshakes. Returns when the files are read next.
@@ -171,25 +182,23 @@ impl Server {
         tls.on_time(now, &self.clock)
     }
 
-    fn accept(&mut self, now: Instant) {
-        self.accept_at = Instant::MAX;
-        let Some(listener) = &mut self.listener else { return };
-        for _ in 0..ACCEPTS_PER_TURN {
-            let id = self.next_connection;
-            self.next_connection += 1;
-            match TcpSocket::accept(listener, ListenerKind::Main, ConnectionId::from_u64(id)) {
-                Ok(socket) => {
-                    self.connections.add(now, id, socket, self.tls.as_ref().map(ListenerTls::credential))
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                Err(error) if net::is_exhausted(&error) => {
-                    self.accept_at = now + ACCEPT_RETRY;
-                    return;
-                }
-                Err(error) => log::debug!("cannot accept a connection: {error}"),
-            }
+    fn on_listener_event(&mut self, kind: ListenerKind) {
+        if let Some(listener) = &mut self.listener {
+            listener.on_event(kind);
         }
-        self.accept_at = now;
+    }
+
+    /// Accepts waiting connections, and returns the time at which to do so again even without an event.
+    fn accept(&mut self, now: Instant) -> Instant {
+        let Some(listener) = &mut self.listener else { return Instant::MAX };
+        if self.connections.may_accept() {
+            let credential = self.tls.as_ref().map(ListenerTls::credential);
+            listener.accept(now, ListenerKind::Main, |id, socket| {
+                self.connections.add(now, id, socket, credential)
+            });
+        }
+        listener.accept(now, ListenerKind::Http, |id, socket| self.probes.add(now, id, socket));
+        listener.next_turn()
     }
 
     /// Handles everything that a connection has received.
@@ -203,13 +212,7 @@ impl Server {
                     self.service.on_input(now, CallKey { connection, number }, input, out);
                 }
                 Event::Page(page) => {
-                    let reply = page.render(self.service.is_ready(now), || {
-                        metrics::render(
-                            &self.shared.counts,
-                            self.connections.metrics(),
-                            &self.service.metrics(now),
-                        )
-                    });
+                    let reply = render(page, now, &self.shared, &self.connections, &self.service);
                     self.connections.with_protocol(connection, |protocol| protocol.send_page(reply));
                 }
             }
@@ -231,4 +234,11 @@ impl Server {
             self.service.shut_down(&mut TurnOutput { connections: &mut self.connections, now });
         }
     }
+}
+
+/// Returns a page, for either listener.
+fn render(page: Page, now: Instant, shared: &Shared, connections: &Connections, service: &Service) -> Reply {
+    page.render(service.is_ready(now), || {
+        metrics::render(&shared.counts, connections.metrics(), &service.metrics(now))
+    })
 }

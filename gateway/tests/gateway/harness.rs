@@ -31,10 +31,23 @@ impl Gateway {
 
     /// Like [`start`](Self::start), but with more command-line options.
     pub(crate) fn start_with(cluster: &Cluster, options: &[&str]) -> Result<Self> {
+        Self::start_with_limit(cluster, options, None)
+    }
+
+    /// Like [`start_with`](Self::start_with), but can lower the limit on open files.
+    pub(crate) fn start_with_limit(
+        cluster: &Cluster,
+        options: &[&str],
+        open_files: Option<u32>,
+    ) -> Result<Self> {
         let port = free_ports(1)?.remove(0);
         let nodes: Vec<String> = nodes(cluster).map(|node| cluster.port(node).to_string()).collect();
         let address = format!("127.0.0.1:{}", port.number());
         let mut command = Command::new(GATEWAY);
+        if let Some(limit) = open_files {
+            command = Command::new("sh");
+            command.args(["-c", &format!("ulimit -n {limit}; exec \"$@\""), "sh", GATEWAY]);
+        }
         command.args(["--port", &nodes.join(","), "--listen", &address]).args(options);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = ChildGuard(command.spawn().context("cannot start the gateway")?);

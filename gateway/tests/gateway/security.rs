@@ -280,6 +280,19 @@ fn curl_needs_a_certificate_for_everything_except_probes() -> Result<()> {
 }
 
 #[test]
+fn the_http_listener_of_a_tls_gateway_needs_no_certificate() -> Result<()> {
+    let (certificates, cluster, port) =
+        (Certificates::new()?, setup::bootstrapped(1)?, kvstore::local_cluster::free_ports(1)?.remove(0));
+    let http = format!("127.0.0.1:{}", port.number());
+    let _gateway =
+        Gateway::start_with(&cluster, &["--listen-tls", &certificates.pem("gateway"), "--http", &http])?;
+    let mut socket = TcpStream::connect(http)?;
+    socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+    assert!(std::io::read_to_string(socket)?.contains("\nkv_gateway_build_info{"));
+    Ok(())
+}
+
+#[test]
 fn caller_without_a_user_certificate_of_the_cluster_is_rejected() -> Result<()> {
     let secured = Secured::with_plain_text_node()?;
     let code =

@@ -1,5 +1,6 @@
 //! JSON over HTTP/1.1, and the pages. A connection handles one request at a time.
 
+mod probe;
 mod request;
 mod response;
 mod splitter;
@@ -12,6 +13,7 @@ use http::uri::Authority;
 use kvstore::time::Instant;
 use kvstore::wire::address;
 
+pub(super) use self::probe::respond_to_probe;
 use self::request::{Body, Head};
 use self::response::Responder;
 use self::splitter::Splitter;

@@ -31,6 +31,8 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
         ("--port 1 --advertise http://0.0.0.0:1", &[], "wildcard address in \"http://0.0.0.0:1\""),
         ("--port 1 --advertise http://a:1,http://[::]:1", &[], "wildcard address in \"http://[::]:1\""),
         ("--port 1 --listen-tls x --advertise http://a:1", &[], "use https://"),
+        ("--port 1 --http 2381", &[], "--http \"2381\" is not ADDR:PORT"),
+        ("--port 1 --http 0.0.0.0:2379", &[], "is the port of --listen"),
         ("--nothing", &[], "unexpected argument '--nothing'"),
     ] {
         let (code, error) = fail(options, variables)?;

@@ -8,5 +8,6 @@ mod fuzz_target;
 mod grpc;
 mod http1;
 mod json;
+mod probes;
 mod process;
 mod wire;

@@ -1,0 +1,125 @@
+//! The `--http` listener.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use anyhow::Result;
+use kv_gateway::api::{PutRequest, RangeRequest};
+use kv_gateway::grpc_client::GrpcClient;
+use kv_gateway::server::limits::{MAX_HEAD_BYTES, MAX_PROBE_CONNECTIONS};
+use kvstore::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
+use rustix::process::Signal;
+use testkit::setup::{self, eventually};
+
+use super::json::Http;
+use crate::harness::Gateway;
+
+/// Starts a gateway, and returns it with the port of its `--http` listener.
+fn start(cluster: &Cluster, open_files: Option<u32>) -> Result<(Gateway, Port)> {
+    let port = free_ports(1)?.remove(0);
+    let options = ["--http", &format!("127.0.0.1:{}", port.number())];
+    Ok((Gateway::start_with_limit(cluster, &options, open_files)?, port))
+}
+
+fn send(port: &Port, request: &str) -> Result<TcpStream> {
+    let mut socket = TcpStream::connect(("127.0.0.1", port.number()))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.write_all(request.as_bytes())?;
+    Ok(socket)
+}
+
+/// Returns everything that the listener sends before it closes the connection.
+fn exchange(port: &Port, request: &str) -> Result<String> {
+    let mut response = String::new();
+    send(port, request)?.read_to_string(&mut response)?;
+    Ok(response)
+}
+
+fn get(port: &Port, path: &str) -> Result<String> {
+    exchange(port, &format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n"))
+}
+
+fn await_status(port: &Port, path: &str, status: u16) -> Result<()> {
+    eventually(path, || get(port, path).ok()?.starts_with(&format!("HTTP/1.1 {status} ")).then_some(()))
+}
+
+#[test]
+fn readiness_follows_the_cluster_and_liveness_does_not() -> Result<()> {
+    let (cluster, node) = setup::running(1)?;
+    let (_gateway, port) = start(&cluster, None)?;
+    await_status(&port, "/readyz", 200)?;
+    assert!(get(&port, "/metrics")?.contains("\nkv_gateway_has_leader 1\n"));
+    cluster.signal(node, Signal::KILL)?;
+    await_status(&port, "/readyz", 503)?;
+    assert!(get(&port, "/livez")?.ends_with("\r\n\r\nok\n"));
+    Ok(())
+}
+
+#[test]
+fn nothing_but_the_three_pages_is_served() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let (gateway, port) = start(&cluster, None)?;
+    let put = "POST /v3/kv/put HTTP/1.1\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}";
+    for (request, status) in [
+        (put, 404),
+        (&format!("GET /livez HTTP/1.1\r\n\r\n{put}"), 200),
+        ("GET /version HTTP/1.1\r\n\r\n", 404),
+        ("POST /metrics HTTP/1.1\r\n\r\n", 405),
+        ("GET /metrics HTTP/1.1\r\nHost: rebound.example\r\n\r\n", 403),
+        ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 400),
+        (&"G".repeat(MAX_HEAD_BYTES), 431),
+    ] {
+        let response = exchange(&port, request)?;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {response}");
+        assert_eq!(response.matches("HTTP/1.1").count(), 1, "{response}");
+    }
+    assert!(exchange(&port, "HEAD /metrics HTTP/1.1\r\n\r\n")?.ends_with("\r\n\r\n"));
+
+    let grpc = GrpcClient::connect(&format!("http://127.0.0.1:{}", port.number()), None);
+    let put = PutRequest { key: "a".into(), ..PutRequest::default() };
+    assert!(!grpc.is_ok_and(|mut client| client.call(&put).is_ok()));
+    assert_eq!(
+        gateway.client()?.call(&RangeRequest { key: "a".into(), ..RangeRequest::default() })?.count,
+        0
+    );
+    Ok(())
+}
+
+#[test]
+fn callers_and_probes_cannot_evict_each_other() -> Result<()> {
+    // Callers may use half of so few descriptors.
+    const CALLERS: usize = 64;
+    let (cluster, _) = setup::running(1)?;
+    let (gateway, port) = start(&cluster, Some(2 * CALLERS as u32))?;
+    let mut idle = Http::connect(&gateway)?;
+    let watch = || {
+        let mut http = Http::connect(&gateway)?;
+        http.request("POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#)?;
+        http.message().map(|_| http)
+    };
+    idle.request("GET /livez", "")?;
+    let mut watches = (1..CALLERS).map(|_| watch()).collect::<Result<Vec<_>>>()?;
+
+    // Without a limit, these would use up the descriptors. With a shared limit, they would evict `idle`.
+    let stalled =
+        (0..4 * MAX_PROBE_CONNECTIONS).map(|_| send(&port, "GET /li")).collect::<Result<Vec<_>>>()?;
+    assert!(get(&port, "/metrics")?.contains(&format!("\nkv_gateway_connections {CALLERS}\n")));
+    assert_eq!(idle.request("POST /v3/kv/range", r#"{"key":"YQ=="}"#)?.0, 200);
+    let mut newest = &stalled[stalled.len() - 1];
+    newest.write_all(b"vez HTTP/1.1\r\n\r\n")?;
+    assert!(std::io::read_to_string(newest)?.ends_with("ok\n"));
+
+    // Now no caller is idle, so the main listener rejects every new connection.
+    watches.push(watch()?);
+    assert!(Http::connect(&gateway)?.request("GET /livez", "").is_err());
+    assert!(get(&port, "/livez")?.ends_with("ok\n"));
+    Ok(())
+}
+
+#[test]
+fn a_connection_without_a_request_is_closed() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let (_gateway, port) = start(&cluster, None)?;
+    assert_eq!(exchange(&port, "")?, "");
+    Ok(())
+}
