@@ -17,7 +17,6 @@ mod goal;
 mod lock;
 mod members;
 mod output;
-mod partial_file;
 mod status;
 mod view;
 

@@ -11,11 +11,11 @@ use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
 
 /// The path of the unfinished file, once it has been created.
-pub(crate) struct PartialFile(Arc<Mutex<Option<PathBuf>>>);
+pub(super) struct PartialFile(Arc<Mutex<Option<PathBuf>>>);
 
 impl PartialFile {
     /// Installs signal handlers that remove the unfinished file before the process exits.
-    pub(crate) fn removed_if_killed() -> io::Result<Self> {
+    pub(super) fn removed_if_killed() -> io::Result<Self> {
         let path = Arc::new(Mutex::new(None::<PathBuf>));
         let mut signals = Signals::new(deadly_signals())?;
         let leftover = Self(Arc::clone(&path));
@@ -34,7 +34,7 @@ impl PartialFile {
 
     /// Creates a file by calling `begin`, and records its path for removal on a signal. A signal that arrives
     /// meanwhile is handled only after the path is recorded, so the file cannot be left behind.
-    pub(crate) fn begin<T, E>(
+    pub(super) fn begin<T, E>(
         &self,
         begin: impl FnOnce() -> Result<T, E>,
         path_of: impl FnOnce(&T) -> PathBuf,

@@ -1,5 +1,7 @@
 //! `kv_client backup`: fetches a snapshot, chunk by chunk, into a file or to standard output.
 
+mod partial_file;
+
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +15,7 @@ use kvstore::types::{NodeId, Revision};
 use kvstore::wire::entry::{Snapshot, SnapshotId, revision_of_state};
 
 use crate::Failure;
-use crate::partial_file::PartialFile;
+use partial_file::PartialFile;
 
 /// How many times a backup download may start over before it fails. More restarts mean that the nodes replace
 /// their snapshots faster than one can be downloaded.
