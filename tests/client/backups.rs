@@ -12,7 +12,7 @@ use crate::command_line::{command, line};
 use crate::fake_node::{FakeNode, Reaction};
 
 /// Returns a node that sends the first chunk of a backup and ignores the request for the next.
-fn slow_node() -> FakeNode {
+pub(crate) fn slow_node() -> FakeNode {
     let mut requests = 0;
     FakeNode::alone(Box::new(move |_| {
         requests += 1;

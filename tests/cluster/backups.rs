@@ -12,6 +12,7 @@ use kvstore::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run};
 
+use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
 use crate::writers::Writers;
 
@@ -125,6 +126,23 @@ fn backup_overwrites_a_file_only_with_force() -> Result<()> {
     ensure!(inspect(&file, &[])?.status == 0);
     let nowhere = backup(&cluster, 0, &cluster.directory().join("no/where"), &[])?;
     ensure!(nowhere.status == 2 && nowhere.stderr.contains("a file in an existing directory"), "{nowhere:?}");
+    Ok(())
+}
+
+#[test]
+fn backup_with_retention_keeps_the_last_good_backup_on_a_full_disk() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let directory = cluster.directory().join("backups");
+    let Some(_disk) = SmallDisk::mount(&directory, "size=1m")? else { return Ok(()) };
+    fill(&cluster, 20, 30_000)?;
+    let made = backup(&cluster, 0, &directory, &["--keep", "1"])?;
+    ensure!(made.status == 0, "{made:?}");
+    let failed = backup(&cluster, 0, &directory, &["--keep", "1"])?;
+    ensure!(failed.status == 4 && failed.stderr.contains("free some space"), "{failed:?}");
+    ensure!(directory.read_dir()?.count() == 1);
+    let made = made.json();
+    let found = inspect(Path::new(made["file"].as_str().context("a file")?), &["--json"])?.json();
+    ensure!(found["keys"] == 20 && found["cluster"] == made["cluster"], "{found}");
     Ok(())
 }
 

@@ -21,6 +21,7 @@ mod status;
 mod view;
 
 use std::io;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use arguments::{Arguments, asks_for_json};
@@ -137,6 +138,20 @@ enum Failure {
          a valid backup: try again, or write to a file"
     )]
     Torn,
+    /// `backup --keep` could not read the new backup back.
+    #[error("the new backup failed verification, so it was discarded and no older backup was removed: {0:#}")]
+    Unverified(anyhow::Error),
+    /// `backup --keep` saved the new backup, but could not remove an old one.
+    #[error("saved and verified {}, but {error}", .saved.display())]
+    NotRemoved {
+        /// The path of the new backup.
+        saved: PathBuf,
+        /// The error for the old backup.
+        error: BackupError,
+    },
+    /// Another `backup --keep` has locked this directory.
+    #[error("another backup into {} is running: wait for it to finish", .0.display())]
+    DirectoryInUse(PathBuf),
     /// The signal handlers that remove an interrupted backup could not be installed.
     #[error("cannot install signal handlers: {0}")]
     Signals(io::Error),

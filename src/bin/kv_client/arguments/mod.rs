@@ -7,6 +7,7 @@ mod txn;
 
 use std::env;
 use std::ffi::OsString;
+use std::num::NonZeroUsize;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -204,14 +205,23 @@ pub(crate) enum ClientCommand {
     /// started
     Backup {
         /// The file to create; it must not exist. `-` writes the backup to standard output and the result to
-        /// stderr
+        /// stderr. With --keep, an existing directory
+        #[arg(value_name = "FILE|DIR")]
         file: OsString,
         /// Replace an existing file, once the new backup is complete
         #[arg(long)]
         force: bool,
+        /// Add a timestamped backup to DIR and verify it, then remove all but the newest N backups of this
+        /// cluster
+        #[arg(long, value_name = "N", conflicts_with = "force", value_parser = parse_keep)]
+        keep: Option<NonZeroUsize>,
     },
     /// Write the man pages and shell completions
     Generate(GenerateFlags),
+}
+
+fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
+    text.parse().map_err(|_| "give the number of backups to keep, 1 or more")
 }
 
 impl ClientCommand {
@@ -479,6 +489,9 @@ impl Arguments {
         match &self.command {
             ClientCommand::Cas(cas) if cas.absent == cas.third.is_some() => {
                 wrong(WrongNumberOfValues, "cas takes KEY OLD NEW, or --absent KEY NEW")
+            }
+            ClientCommand::Backup { file, keep: Some(_), .. } if file.is_empty() || self.is_stream(file) => {
+                wrong(ArgumentConflict, "--keep needs the path of a directory")
             }
             ClientCommand::Bench(load) => match load.conflict() {
                 Some(message) => wrong(ArgumentConflict, message),

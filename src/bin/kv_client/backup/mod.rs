@@ -1,6 +1,7 @@
 //! `kv_client backup`: fetches a snapshot, chunk by chunk, into a file or to standard output.
 
 mod partial_file;
+pub(crate) mod retention;
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -27,14 +28,14 @@ pub(crate) enum Target<'a> {
     Stdout,
 }
 
-/// Downloads a backup, and returns its snapshot metadata, store revision and size in bytes.
+/// The snapshot metadata, store revision and size in bytes of a backup.
+pub(crate) type Summary = (Snapshot, Revision, u64);
+
+/// Downloads a backup, and returns its summary.
 ///
 /// The download survives broken connections. It starts over if the snapshot is replaced, unless part of it
 /// has already gone to standard output. The client's timeout applies to each chunk.
-pub(crate) fn make(
-    client: &Client,
-    target: &Target<'_>,
-) -> Result<Reply<(Snapshot, Revision, u64)>, Failure> {
+pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary>, Failure> {
     target.check()?;
     let leftover = PartialFile::removed_if_killed().map_err(Failure::Signals)?;
     let mebibytes = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);

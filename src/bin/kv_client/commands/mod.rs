@@ -23,7 +23,7 @@ use crate::arguments::coordination::PutLease;
 use crate::arguments::{
     Arguments, Cas, ClientCommand, MemberCommand, Scan, SessionCommand, bytes, parse_client_id,
 };
-use crate::backup::{self, Target};
+use crate::backup::{self, Target, retention};
 use crate::bench;
 use crate::goal;
 use crate::members;
@@ -93,7 +93,11 @@ impl Runner<'_> {
             ClientCommand::Status => self.status(),
             ClientCommand::Snapshot => self.snapshots(),
             ClientCommand::View | ClientCommand::Generate(_) => unreachable!("these need no runner"),
-            ClientCommand::Backup { file, force } => {
+            ClientCommand::Backup { file, keep: Some(keep), .. } => {
+                let (reply, rotation) = retention::rotate(&self.client, Path::new(file), *keep)?;
+                done(self.output.backup(&reply, Some(&rotation)))
+            }
+            ClientCommand::Backup { file, force, keep: None } => {
                 let target = match self.arguments.is_stream(file) {
                     true => Target::Stdout,
                     false => Target::File { path: Path::new(file), may_replace: *force },
@@ -106,7 +110,7 @@ impl Runner<'_> {
                     {
                         Ok(NOT_DONE)
                     }
-                    backup => done(self.output.backup(&backup?)),
+                    backup => done(self.output.backup(&backup?, None)),
                 }
             }
             ClientCommand::Transfer { id } => {

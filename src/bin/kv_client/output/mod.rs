@@ -13,12 +13,14 @@ use std::io::{self, BufWriter, Write};
 
 use kvstore::client::{Error, MemberList, Reply, WriteId};
 use kvstore::terminal::{print_error, shell_word, stderr, stdout, write_table};
-use kvstore::types::{ClientId, LeaseId, Revision};
+use kvstore::types::{ClientId, LeaseId};
 use kvstore::wire::client::{KeyValue, Outcome, RangeResult, SessionInfo, StoreError};
-use kvstore::wire::entry::{Snapshot, SnapshotId};
+use kvstore::wire::entry::SnapshotId;
 use serde_json::{Map, Value, json};
 
 use crate::Failure;
+use crate::backup::Summary;
+use crate::backup::retention::Rotation;
 use crate::members;
 use crate::status::ClusterStatus;
 
@@ -198,12 +200,18 @@ impl Output {
         self.print_result(reply, json!({ "index": index.0, "bytes": bytes }), words)
     }
 
-    /// Prints the revision, log index and size of a completed backup.
-    pub(crate) fn backup(&mut self, reply: &Reply<(Snapshot, Revision, u64)>) -> io::Result<()> {
+    /// Prints the revision, log index and size of a completed backup, and what `--keep` changed.
+    pub(crate) fn backup(&mut self, reply: &Reply<Summary>, rotation: Option<&Rotation>) -> io::Result<()> {
         let (snapshot, revision, bytes) = &reply.value;
         let (index, cluster) = (snapshot.index, snapshot.configuration.cluster.to_string());
-        let words = format_args!("OK revision={revision} bytes={bytes} node={}", reply.node);
-        let more = json!({ "revision": revision.0, "index": index.0, "bytes": bytes, "cluster": cluster });
+        let mut words = format!("OK revision={revision} bytes={bytes} node={}", reply.node);
+        let mut more =
+            json!({ "revision": revision.0, "index": index.0, "bytes": bytes, "cluster": cluster });
+        if let Some(Rotation { file, removed }) = rotation {
+            words += &format!(" removed={} file={}", removed.len(), file.display());
+            more["file"] = json!(file.to_string_lossy());
+            more["removed"] = removed.iter().map(|path| path.to_string_lossy()).collect();
+        }
         self.print_result(reply, more, words)
     }
 
@@ -232,6 +240,9 @@ impl Output {
             | Failure::NoState(_)
             | Failure::Overtaken
             | Failure::Torn
+            | Failure::Unverified(_)
+            | Failure::NotRemoved { .. }
+            | Failure::DirectoryInUse(_)
             | Failure::Signals(_) => (4, "backup"),
         };
         let identity = match failure {
