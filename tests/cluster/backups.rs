@@ -133,7 +133,8 @@ fn backup_overwrites_a_file_only_with_force() -> Result<()> {
 fn backup_with_retention_keeps_the_last_good_backup_on_a_full_disk() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let directory = cluster.directory().join("backups");
-    let Some(_disk) = SmallDisk::mount(&directory, "size=1m")? else { return Ok(()) };
+    let Some(_disk) = SmallDisk::mount(&directory, "size=2m")? else { return Ok(()) };
+    // The backup has each value twice, in the store and in the history, so only one backup fits.
     fill(&cluster, 20, 30_000)?;
     let made = backup(&cluster, 0, &directory, &["--keep", "1"])?;
     ensure!(made.status == 0, "{made:?}");
