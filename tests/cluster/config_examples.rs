@@ -31,7 +31,10 @@ fn example(marker: &str) -> Result<&'static str> {
 /// Returns an example with the addresses of `cluster` and the certificates in `files`.
 fn adapted(marker: &str, cluster: &Cluster, files: &Path) -> Result<String> {
     let text = example(marker)?
-        .replace("/etc/kvstore/alerts.yml", concat!(env!("CARGO_MANIFEST_DIR"), "/docs/alerts.yml"))
+        .replace(
+            "/etc/kvstore/alerts.yml",
+            concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/monitoring/alerts.yml"),
+        )
         .replace("/etc/kvstore", &files.join("certs").display().to_string());
     Ok((0..3)
         .fold(text, |text, node| text.replace(&format!("10.0.0.{}:9001", node + 1), &cluster.endpoint(node))))

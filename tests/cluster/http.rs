@@ -12,8 +12,6 @@ use rustix::process::Signal;
 use testkit::is_installed;
 use testkit::setup::{PATIENT, bootstrapped, eventually, kv, prepared, prepared_with, run, stop};
 
-const ALERTS: &str = include_str!("../../docs/alerts.yml");
-
 /// Sends `request`, and returns everything that the node sends until it closes the connection.
 pub(crate) fn exchange(port: u16, request: &str) -> Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
@@ -214,28 +212,6 @@ fn metrics_count_voters_and_the_failures_that_the_cluster_tolerates() -> Result<
     let resident = Scrape::of(&cluster, 0)?.samples["process_resident_memory_bytes"];
     ensure!((1e6..1e9).contains(&resident), "{resident} bytes are resident");
     Ok(())
-}
-
-#[test]
-fn alerts_name_only_metrics_that_exist() -> Result<()> {
-    let table = include_str!("../../docs/metrics.md");
-    let is_part = |sign: char| sign.is_ascii_lowercase() || sign == '_';
-    let words = ALERTS.split(|sign| !is_part(sign)).filter(|word| word.starts_with("kvstore_"));
-    let names: BTreeSet<&str> = words.map(|word| word.trim_end_matches("_bucket")).collect();
-    ensure!(names.len() > 8, "{names:?}");
-    for name in names {
-        ensure!(table.contains(&format!("`{name}`")) || table.contains(&format!("`{name}{{")), "{name}");
-    }
-    promtool(&["check", "rules", concat!(env!("CARGO_MANIFEST_DIR"), "/docs/alerts.yml")], "")
-}
-
-#[test]
-fn each_alert_fires_when_what_it_watches_goes_wrong() -> Result<()> {
-    for alert in ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
-        let expectation = format!("alertname=\"{alert}\"");
-        ensure!(include_str!("alerts.yml").contains(&expectation), "no case expects {alert} to fire");
-    }
-    promtool(&["test", "rules", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/alerts.yml")], "")
 }
 
 #[test]

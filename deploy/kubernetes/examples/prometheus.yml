@@ -13,6 +13,10 @@ scrape_configs:
         source_labels: [__meta_kubernetes_namespace, __meta_kubernetes_pod_name]
         separator: /
         target_label: instance
+      # The alerts and the dashboard tell clusters apart by this label.
+      - &namespace
+        source_labels: [__meta_kubernetes_namespace]
+        target_label: namespace
   - job_name: kvstore-gateway
     kubernetes_sd_configs:
       - role: pod
@@ -21,3 +25,4 @@ scrape_configs:
         regex: gateway-http
         action: keep
       - *instance
+      - *namespace

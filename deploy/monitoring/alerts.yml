@@ -1,0 +1,193 @@
+# Alerting rules for Prometheus. Add this file to `rule_files`. docs/alerts.md says what to do about each alert.
+#
+# - The scrape jobs must be named `kvstore` and `kvstore-gateway`.
+# - If one Prometheus scrapes several clusters, the label `namespace` must tell them apart.
+# - A rolling update causes no alert if each node is back within 5 minutes.
+# - The thresholds assume the default timings. If you increase the heartbeat interval, scale them to match.
+groups:
+  - name: kvstore-availability
+    rules:
+      # Service discovery drops the targets of deleted pods, so this rule remembers each cluster for an hour.
+      - alert: KvstoreClusterDown
+        expr: |
+          (
+            count by (job, namespace) (last_over_time(up{job="kvstore"}[1h]))
+            unless on (job, namespace) up{job="kvstore"} == 1
+          )
+          or absent_over_time(up{job="kvstore"}[1h])
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "No node of the kvstore cluster responds to Prometheus"
+      - alert: KvstoreNoLeader
+        expr: max by (job, namespace) (kvstore_has_leader) == 0
+        for: 10s
+        labels: { severity: critical }
+        annotations:
+          summary: "The kvstore cluster has no leader, so clients cannot write"
+      - alert: KvstoreNodeDown
+        expr: up{job="kvstore"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is down, unreachable or still loading its data directory"
+      - alert: KvstoreNodeWithoutLeader
+        expr: |
+          (kvstore_has_leader == 0 unless kvstore_is_joining == 1)
+          and on (job, namespace) kvstore_has_leader == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has no leader, although other nodes have one"
+      - alert: KvstoreLinkDown
+        expr: kvstore_link_up == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is receiving no messages from node {{ $labels.member }}"
+      # This waits longer than the rules above, because some node is down throughout a rolling update.
+      - alert: KvstoreNoFailureTolerated
+        expr: max by (job, namespace) (kvstore_tolerated_failures) < 1 and max by (job, namespace) (kvstore_voters) > 1
+        for: 20m
+        labels: { severity: warning }
+        annotations:
+          summary: "The kvstore cluster cannot tolerate another voter failure: check kv_client member list"
+      - alert: KvstoreJoinStalled
+        expr: kvstore_is_joining == 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has been joining for 30 minutes: check its log and kv_client member list"
+      # Leadership transfers are not counted, because a rolling update can cause one per node.
+      - alert: KvstoreFrequentElections
+        expr: sum by (job, namespace) (increase(kvstore_elections_total{cause=~"timeout|lost connection"}[15m])) > 5
+        labels: { severity: warning }
+        annotations:
+          summary: "The kvstore cluster held more than 5 unplanned elections in 15 minutes"
+      - alert: KvstoreMemberFallsBehind
+        expr: deriv(kvstore_member_lag_entries[5m]) > 0 and kvstore_member_lag_entries > 1000 and kvstore_link_up == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.member }} is more than 1,000 entries behind the leader, and the lag is growing"
+      - alert: KvstoreVersionsDiffer
+        expr: count by (job, namespace) (count by (job, namespace, version) (kvstore_build_info)) > 1
+        for: 1d
+        labels: { severity: warning }
+        annotations:
+          summary: "The nodes of the kvstore cluster have been running different versions for more than a day"
+      - alert: KvstoreCertificateExpires
+        expr: kvstore_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} or a CA in its chain expires within 30 days: run kv_client status for details"
+
+  - name: kvstore-resources
+    rules:
+      - alert: KvstoreSlowCommits
+        expr: histogram_quantile(0.99, rate(kvstore_commit_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "p99 commit latency on leader {{ $labels.instance }} is above 100 ms"
+      - alert: KvstoreSlowDisk
+        expr: histogram_quantile(0.99, rate(kvstore_log_sync_duration_seconds_bucket[5m])) > 0.03
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "p99 log sync latency on {{ $labels.instance }} is above the heartbeat interval (30 ms)"
+      - alert: KvstoreBusy
+        expr: |
+          sum without (result) (rate(kvstore_responses_total{result="busy"}[5m]))
+          / sum without (result) (rate(kvstore_responses_total[5m])) > 0.01
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is rejecting more than 1% of requests as busy"
+      # This also covers the numbers of leases and watches. The excluded limits are reached in normal operation: idle
+      # ephemeral sessions stay until they are evicted, and a follower that catches up fills its window.
+      - alert: KvstoreBoundNearlyReached
+        expr: kvstore_bound_used{bound!~"library_.*|in_flight_bytes"} / kvstore_bound_limit > 0.8
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is above 80% of its {{ $labels.bound }} limit: see docs/bounds.md"
+      - alert: KvstoreDiskNearlyFull
+        expr: kvstore_disk_free_bytes < 2 * kvstore_disk_reserve_bytes
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full, so writes may soon be rejected"
+      # The threshold is a generous estimate of normal usage. If the node has a memory limit, alert on that limit instead.
+      - alert: KvstoreMemoryHigh
+        expr: process_resident_memory_bytes > 3 * (kvstore_data_bytes + kvstore_history_bytes) + 256 * kvstore_keys + 2 * 2^30
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses far more memory than its data needs"
+
+  - name: kvstore-leases-and-watches
+    rules:
+      # Some workloads let leases expire all the time, so the rule compares with the 30 minutes before, and ignores a
+      # node that was not scraped then. It also ignores a node that has just restarted, because that node counts the
+      # expiries in its log again.
+      - alert: KvstoreLeaseExpirySpike
+        expr: |
+          max by (job, namespace) (
+            increase(kvstore_leases_expired_total[5m]) > 10 + 5 * 300 * rate(kvstore_leases_expired_total[30m] offset 5m)
+            and kvstore_leases_expired_total offset 35m
+            unless resets(kvstore_turn_duration_seconds_count[10m]) > 0
+          )
+        labels: { severity: warning }
+        annotations:
+          summary: "Leases expire at more than 5 times the usual rate, so clients may be losing their locks"
+      - alert: KvstoreWatchesEnded
+        expr: rate(kvstore_watches_ended_total[5m]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps ending watches, because they fall behind the history or the node is cut off"
+      - alert: KvstoreHistoryTooShort
+        expr: |
+          min by (job, namespace) (kvstore_history_age_seconds and kvstore_history_bytes > 0.9 * kvstore_history_max_bytes) < 60
+          and on (job, namespace) kvstore_bound_used{bound="watches"} > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The history covers less than a minute, so a watcher that is disconnected for longer cannot resume"
+
+  # No rule in this group tests for absence, so a site without gateways gets none of these alerts.
+  - name: kvstore-gateway
+    rules:
+      - alert: KvstoreGatewayDown
+        expr: up{job="kvstore-gateway"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Gateway {{ $labels.instance }} is down or unreachable"
+      - alert: KvstoreGatewayNoLeader
+        expr: kv_gateway_has_leader == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Gateway {{ $labels.instance }} cannot reach a leader, so its callers cannot write"
+      # The other codes report a caller's own mistake or decision, such as a missing lease or a cancelled watch.
+      - alert: KvstoreGatewayErrors
+        expr: |
+          sum without (method, code) (rate(kv_gateway_calls_total{code=~"Unavailable|ResourceExhausted"}[5m]))
+          / sum without (method, code) (rate(kv_gateway_calls_total[5m])) > 0.01
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "More than 1% of the calls to gateway {{ $labels.instance }} fail with Unavailable or ResourceExhausted"
+      - alert: KvstoreGatewayEvictsConnections
+        expr: increase(kv_gateway_evicted_connections_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Gateway {{ $labels.instance }} closed connections to stay within a limit: see docs/gateway-limits.md"
+      - alert: KvstoreGatewayWatchesNearLimit
+        expr: kv_gateway_watches > 0.8 * 32768
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Gateway {{ $labels.instance }} is above 80% of its limit of 32,768 watches"
