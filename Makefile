@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
 
-.PHONY: all test planted demo soak fuzz figures compare growth ci clean
+.PHONY: all deb test planted demo soak fuzz figures compare growth ci clean
 
 # The duration of each part of `make soak`: both simulator modes, then real processes (see docs/testing.md).
 SOAK_SECONDS ?= 600
@@ -11,6 +11,10 @@ all:
 	cargo build --release
 	mkdir -p build
 	cp -f target/release/kvstore target/release/kv_client target/release/kv_gateway build/
+
+# Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/deploy/debian.md.
+deb: all
+	deploy/debian/build build build
 
 test:
 	cargo test

@@ -13,9 +13,8 @@ use kvstore::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use kvstore::tls::Credential;
 use tempfile::TempDir;
 use testkit::is_installed;
-use testkit::setup::{ChildGuard, bootstrapped, eventually, prepared, program, run};
+use testkit::setup::{ChildGuard, bootstrapped, eventually};
 
-use crate::certs::made;
 use crate::http::page;
 use crate::permissions::secured;
 
@@ -142,41 +141,6 @@ fn prometheus_scrapes_every_node_and_loads_the_alerts() -> Result<()> {
     })?;
     ensure!(page(port.number(), "/api/v1/rules")?.1.contains("KvstoreClusterDown"));
     Ok(())
-}
-
-#[test]
-fn systemd_accepts_the_unit_without_a_warning() -> Result<()> {
-    if !is_installed("systemd-analyze") {
-        return Ok(());
-    }
-    let directory = TempDir::new()?;
-    let unit = directory.path().join("kvstore.service");
-    fs::write(
-        &unit,
-        example("ExecStart")?.replace("/usr/local/bin/kvstore", &program().display().to_string()),
-    )?;
-    let mut command = Command::new("systemd-analyze");
-    command.arg("verify").arg(unit);
-    let verified = run(command, b"")?;
-    // It also warns about the machine's other units.
-    ensure!(verified.status == 0 && !verified.stderr.contains("kvstore.service"), "{verified:?}");
-    Ok(())
-}
-
-#[test]
-fn command_line_of_the_systemd_unit_starts_a_node() -> Result<()> {
-    let files = TempDir::new()?;
-    made(files.path(), "init prod 127.0.0.1 127.0.0.1 127.0.0.1")?;
-    let mut cluster = prepared(3)?;
-    let unit = adapted("ExecStart", &cluster, files.path())?
-        .replace("\\\n", "")
-        .replace("0.0.0.0", "127.0.0.1")
-        .replace("--port 9001", &format!("--port {}", cluster.port(0)))
-        .replace("/var/lib/kvstore", &cluster.data(0).display().to_string());
-    let line = unit.lines().find(|line| line.starts_with("ExecStart=")).context("no ExecStart")?;
-    let mut command = Command::new(program());
-    command.args(line.split_whitespace().skip(1));
-    cluster.start_as(0, command)
 }
 
 /// The settings for a node are tested in `certs.rs`.

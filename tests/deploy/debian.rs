@@ -1,0 +1,407 @@
+//! Installs the Debian package on machines that run a real systemd, and follows `docs/deploy/debian.md`.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::LazyLock;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use tempfile::TempDir;
+use testkit::is_installed;
+use testkit::setup::{eventually, program};
+
+use crate::sandbox::{self, output_of, repository_path};
+
+const GUIDE: &str = include_str!("../../docs/deploy/debian.md");
+const UNITS: &str = "kvstore.service kv-gateway.service kvstore-backup.service kvstore-backup.timer";
+/// Runs before each script on the workstation. A slow machine must not make a request time out.
+const WORKSTATION: &str = r#"cd /mnt
+    export KVSTORE_ENDPOINTS=10.0.0.1:9001 KVSTORE_TLS=certs/admin.pem ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
+    build/kv_client() { kv_client --timeout-ms 60000 "$@"; }"#;
+
+/// The directory with the package of the test build, which all tests share.
+static PACKAGE: LazyLock<Result<PathBuf>> = LazyLock::new(|| {
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("debian");
+    let mut build = Command::new(repository_path("deploy/debian/build"));
+    build.arg(program().parent().context("no directory")?).arg(&directory);
+    output_of(build.env("DEB_BUILD_OPTIONS", "noautodbgsym").env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;
+    Ok(directory)
+});
+
+/// Returns the guide's first shell block that contains `marker`.
+fn guide(marker: &str) -> Result<&'static str> {
+    let mut blocks = GUIDE.split("```").filter_map(|block| block.strip_prefix("sh\n"));
+    blocks.find(|block| block.contains(marker)).with_context(|| format!("the guide has no {marker:?}"))
+}
+
+/// Machines, numbered from 1, that the script `tests/deploy/machines` runs. They share the directory `/mnt`, which
+/// stands for the checkout on the workstation.
+struct Machines {
+    script: Child,
+    cgroup: PathBuf,
+    _shared: TempDir,
+}
+
+impl Machines {
+    /// Boots `count` machines, each with the package file in `/root`. Returns `None` if the test must be skipped.
+    fn boot(count: usize) -> Result<Option<Self>> {
+        let tools = ["systemd-nspawn", "dh", "openssl", "etcdctl"];
+        if !sandbox::is_available() || !tools.into_iter().all(is_installed) {
+            return Ok(None);
+        }
+        let package = PACKAGE.as_ref().map_err(|error| anyhow!("{error:#}"))?;
+        let shared = TempDir::new()?;
+        let mut copy = Command::new("sh");
+        copy.args(["-c", r#"mkdir build && cp "$0"/*.deb "$1" build"#]).arg(package).arg(program());
+        output_of(copy.current_dir(&shared))?;
+
+        let mut command = Command::new(repository_path("tests/deploy/machines"));
+        command.arg(count.to_string()).arg(shared.path());
+        // In its own process group, the script survives Ctrl-C and can clean up.
+        let mut script = command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let line = BufReader::new(script.stdout.take().context("no stdout")?).lines().next();
+        let machines = Self { script, cgroup: line.context("cannot boot")??.into(), _shared: shared };
+        for machine in 1..=count {
+            machines.wait_for_boot(machine)?;
+            // The host itself may have the package installed.
+            machines.run(
+                machine,
+                "[ ! -e /usr/sbin/kvstore-setup ] || dpkg --purge kvstore; cp /mnt/build/*.deb .",
+            )?;
+        }
+        Ok(Some(machines))
+    }
+
+    /// Returns the process id of a machine's systemd.
+    fn init(&self, machine: usize) -> Result<String> {
+        let processes =
+            fs::read_to_string(self.cgroup.join(format!("{machine}/payload/init.scope/cgroup.procs")))?;
+        // The cgroup also holds the children of systemd that have not moved to their own yet.
+        let is_init = |pid: &&str| {
+            let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+            status.lines().any(|line| line.starts_with("NSpid:") && line.ends_with("\t1"))
+        };
+        Ok(processes.lines().find(is_init).context("the machine is not running")?.to_owned())
+    }
+
+    fn wait_for_boot(&self, machine: usize) -> Result<()> {
+        self.wait_until(machine, "systemctl is-active multi-user.target")
+    }
+
+    fn reboot(&self, machine: usize) -> Result<()> {
+        let before = self.init(machine)?;
+        // This signal asks systemd to reboot. Unlike `systemctl reboot`, the sender cannot be killed by the reboot.
+        output_of(Command::new("bash").args(["-c", r#"kill -RTMIN+5 "$0""#, &before]))?;
+        eventually("a new systemd", || self.init(machine).ok().filter(|init| *init != before))?;
+        self.wait_for_boot(machine)
+    }
+
+    /// Runs `script` as root in `/root`, and stops at the first command that fails.
+    fn attempt(&self, machine: usize, script: &str) -> Result<Output> {
+        let mut command = Command::new("timeout");
+        command.args(["300", "nsenter", "--all", "--target", &self.init(machine)?]);
+        command.args(["bash", "-e", "-o", "pipefail", "-c", &format!("cd /root\n{script}")]);
+        Ok(command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").stdin(Stdio::null()).output()?)
+    }
+
+    /// Like `attempt`, but the script must succeed. Returns its stdout.
+    fn run(&self, machine: usize, script: &str) -> Result<String> {
+        let output = self.attempt(machine, script)?;
+        let (stdout, stderr) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
+        println!("[{machine}] {}\n{stdout}{stderr}", script.trim_start_matches(WORKSTATION).trim());
+        ensure!(output.status.success(), "{script}\n{stderr}{}", self.journal(machine));
+        Ok(stdout)
+    }
+
+    /// Runs `script`, and checks that its stdout contains `expected`.
+    fn check(&self, machine: usize, script: &str, expected: &str) -> Result<()> {
+        let printed = self.run(machine, script)?;
+        ensure!(printed.contains(expected), "{script}: {expected:?} is not in {printed:?}");
+        Ok(())
+    }
+
+    /// Runs `script` on the workstation, which borrows the network of machine 1.
+    fn workstation(&self, script: &str) -> Result<String> {
+        self.run(1, &format!("{WORKSTATION}\n{script}"))
+    }
+
+    fn wait_until(&self, machine: usize, script: &str) -> Result<()> {
+        eventually(script, || self.attempt(machine, script).ok()?.status.success().then_some(()))
+            .with_context(|| self.journal(machine))
+    }
+
+    /// Waits until `unit` has logged a line that matches the regular expression `pattern`.
+    fn wait_for_log(&self, machine: usize, unit: &str, pattern: &str) -> Result<()> {
+        self.wait_until(machine, &format!("journalctl -o cat -u {unit} | grep -E -- '{pattern}'"))
+    }
+
+    /// Starts `unit`, and checks that it fails, logs `pattern`, and then is in the sub-state `state`.
+    fn check_start_fails(&self, machine: usize, unit: &str, pattern: &str, state: &str) -> Result<()> {
+        ensure!(
+            !self.attempt(machine, &format!("systemctl start {unit}"))?.status.success(),
+            "{unit} started"
+        );
+        self.wait_for_log(machine, unit, pattern)?;
+        self.wait_until(machine, &format!("systemctl show -P SubState {unit} | grep -x {state}"))?;
+        self.run(machine, &format!("systemctl stop {unit}")).map(drop)
+    }
+
+    fn journal(&self, machine: usize) -> String {
+        let output = self.attempt(machine, "journalctl --no-pager -n 40");
+        output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+    }
+}
+
+impl Drop for Machines {
+    fn drop(&mut self) {
+        // `wait` closes the script's stdin, which makes it stop the machines.
+        _ = self.script.wait();
+    }
+}
+
+/// Boots one machine, installs the package, and creates certificates in `/root/certs`.
+fn installed() -> Result<Option<Machines>> {
+    let Some(machines) = Machines::boot(1)? else { return Ok(None) };
+    machines.run(
+        1,
+        "dpkg -i kvstore_*.deb; kvstore certs init prod 10.0.0.1 10.0.0.2; kvstore certs gateway 10.0.0.1",
+    )?;
+    Ok(Some(machines))
+}
+
+#[test]
+fn guide_leads_from_five_commands_through_backup_and_restore_to_a_purge_that_keeps_the_data() -> Result<()> {
+    let Some(machines) = Machines::boot(3)? else { return Ok(()) };
+    start_cluster(&machines)?;
+    add_gateway(&machines)?;
+    upgrade_and_renew(&machines)?;
+    back_up_and_drill(&machines)?;
+    restore_cluster(&machines)?;
+    remove_node(&machines)?;
+    remove_and_purge(&machines)
+}
+
+fn start_cluster(machines: &Machines) -> Result<()> {
+    let (on_workstation, on_machine) = (guide("certs init")?, guide("apt install")?);
+    ensure!(on_workstation.lines().count() + on_machine.lines().count() <= 5);
+    machines.workstation(on_workstation.strip_prefix("make deb\n").context("no `make deb`")?)?;
+    // Each start returns although the later nodes are not running yet.
+    for machine in 1..=3 {
+        let certificate = format!("node-{machine}.pem");
+        machines.run(machine, &format!("cp /mnt/certs/{certificate} ."))?;
+        machines.run(machine, &on_machine.replace("node-1.pem", &certificate))?;
+    }
+    wait_until_ready(machines)?;
+    // `status` fails during an election, which a pause of the machine can cause at any time.
+    machines.wait_until(1, &format!("{WORKSTATION}\n{}", guide("put greeting")?))?;
+
+    let status = machines
+        .run(1, "cat /proc/$(systemctl show -P MainPID kvstore)/status | grep -E '^(Name|Sec|CapB)'")?;
+    for line in ["Name:\tkvstore", "Seccomp:\t2", "CapBnd:\t0000000000000000"] {
+        ensure!(status.contains(line), "{status}");
+    }
+    machines.check(1, "stat -c %U:%a /var/lib/kvstore/data", "kvstore:700")
+}
+
+fn wait_until_ready(machines: &Machines) -> Result<()> {
+    let probe = "printf 'GET /readyz HTTP/1.0\\r\\n\\r\\n' | openssl s_client -quiet -connect 127.0.0.1:9001";
+    (1..=3).try_for_each(|machine| machines.wait_until(machine, &format!("grep '200 OK' <({probe})")))
+}
+
+fn add_gateway(machines: &Machines) -> Result<()> {
+    machines.workstation(guide("certs gateway")?)?;
+    machines.run(1, &format!("cp /mnt/certs/gateway.pem .\n{}", guide("kvstore-setup gateway")?))?;
+
+    ensure!(machines.workstation(guide("etcdctl")?)? == "greeting\nhello\n");
+
+    let user = machines.run(1, "stat -c %U /proc/$(systemctl show -P MainPID kv-gateway)")?;
+    let secrets = "/etc/kvstore/*.pem /var/lib/kvstore /var/backups/kvstore";
+    let readable =
+        |user: &str| machines.run(1, &format!("cd /; runuser -u {user} -- find {secrets} -prune -readable"));
+    ensure!(readable(user.trim())? == "/etc/kvstore/gateway.pem\n");
+    ensure!(readable("nobody")?.is_empty());
+    Ok(())
+}
+
+fn upgrade_and_renew(machines: &Machines) -> Result<()> {
+    let processes = || machines.run(1, "systemctl show -P MainPID kvstore kv-gateway");
+    let before = processes()?;
+    let (install, restart) = guide("--reinstall")?.split_once('\n').context("no second command")?;
+    machines.check(1, install, "kvstore.service still runs the previous binary")?;
+    machines.workstation("build/kvstore certs renew node-1; cp certs/node-1.pem /etc/kvstore/node.pem")?;
+    machines.wait_for_log(1, "kvstore", "reloaded the certificate")?;
+    ensure!(processes()? == before, "a service was restarted");
+    machines.run(1, restart)?;
+    ensure!(processes()? != before);
+    wait_until_ready(machines)
+}
+
+fn back_up_and_drill(machines: &Machines) -> Result<()> {
+    machines.run(1, guide("kvstore-backup.timer")?)?;
+    machines.run(1, "sed -i s/KEEP=7/KEEP=2/ /etc/kvstore/backup.env; systemctl start kvstore-backup")?;
+    machines.workstation("build/kv_client put greeting backed-up")?;
+    // Make the timer itself take the third backup, as one that was due while the machine was off.
+    machines.run(
+        1,
+        "systemctl stop kvstore-backup.timer
+         touch -d '2 days ago' /var/lib/systemd/timers/stamp-kvstore-backup.timer
+         install -D <(printf '[Timer]\\nRandomizedDelaySec=0\\nAccuracySec=1ms\\n') -m 644 \
+             /etc/systemd/system/kvstore-backup.timer.d/now.conf
+         systemctl daemon-reload
+         systemctl start kvstore-backup.timer",
+    )?;
+    machines.wait_until(1, "cd /var/backups/kvstore; ls *3.backup; test $(ls -A | wc -l) = 2")?;
+    let seen_by_node =
+        "nsenter --mount --target $(systemctl show -P MainPID kvstore) ls /var/backups/kvstore";
+    ensure!(machines.run(1, seen_by_node)?.is_empty(), "the node can reach the backups");
+
+    machines.workstation("build/kv_client put greeting live")?;
+    let leftovers =
+        "ls /var/tmp | grep -v systemd-private || true; grep -lx kvstore /proc/[0-9]*/comm || true";
+    let before = machines.run(1, leftovers)?;
+    machines.check(1, guide("drill=")?, "\n1\nbacked-up\n")?;
+    ensure!(machines.run(1, leftovers)? == before, "the drill left something behind");
+    ensure!(machines.workstation("build/kv_client get greeting")? == "live\n");
+    Ok(())
+}
+
+fn restore_cluster(machines: &Machines) -> Result<()> {
+    for machine in 1..=3 {
+        machines.run(machine, guide("systemctl stop")?)?;
+    }
+    machines.run(1, guide("runuser")?)?;
+    for machine in (1..=3).rev() {
+        machines.run(machine, guide("systemctl start kvstore\n")?)?;
+    }
+    machines.workstation(guide("member add")?)?;
+    wait_until_ready(machines)?;
+    let from_node_3 = "kv_client --endpoints 10.0.0.3:9001 --tls node-3.pem --timeout-ms 60000 get greeting";
+    machines.check(3, from_node_3, "backed-up")
+}
+
+fn remove_node(machines: &Machines) -> Result<()> {
+    machines.workstation("build/kv_client member remove 3 --force --wait")?;
+    machines.wait_until(3, "systemctl show -P SubState kvstore | grep -x dead")?;
+    machines.check(3, "systemctl show -P Result kvstore", "success")?;
+    machines.check_start_fails(3, "kvstore", "node 3 was removed .* its data remains", "auto-restart")
+}
+
+fn remove_and_purge(machines: &Machines) -> Result<()> {
+    machines.check(1, "dpkg --remove kvstore", "Keeping /var/lib/kvstore")?;
+    let active = machines.run(1, &format!("systemctl list-units --no-legend --state=active {UNITS}"))?;
+    ensure!(active.is_empty(), "{active}");
+
+    let kept = "find /var/lib/kvstore /var/backups/kvstore /etc/kvstore/*.pem -type f -printf '%u:%g %m ' -exec cksum {} ';'";
+    let before = machines.run(1, kept)?;
+    ensure!(
+        ["/data/", ".backup", "node.pem", "gateway.pem"].iter().all(|name| before.contains(name)),
+        "{before}"
+    );
+    machines.check(1, "dpkg --purge kvstore", "Keeping /etc/kvstore/node.pem")?;
+    ensure!(machines.run(1, kept)? == before);
+    let settings =
+        machines.run(1, "find /etc/kvstore -name '*.env'; find /etc/systemd -type l -name 'kv*'")?;
+    ensure!(settings.is_empty(), "{settings}");
+
+    // Node 2 has no majority without node 1, so this read needs the data that was kept.
+    machines.run(1, &guide("apt install")?.replace("node-1.pem", "/mnt/certs/node-1.pem"))?;
+    ensure!(machines.workstation("build/kv_client get greeting")? == "backed-up\n");
+    Ok(())
+}
+
+#[test]
+fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Result<()> {
+    let Some(machines) = installed()? else { return Ok(()) };
+    let states = machines.run(1, &format!("systemctl show -p ActiveState -p UnitFileState {UNITS}"))?;
+    ensure!(states.matches("=inactive").count() == 4 && !states.contains("=enabled"), "{states}");
+    // This also checks that the man pages in `Documentation=` exist.
+    let warnings = machines.run(1, &format!("systemd-analyze verify {UNITS} 2>&1"))?;
+    ensure!(warnings.is_empty(), "{warnings}");
+    for unit in ["kvstore", "kv-gateway", "kvstore-backup"] {
+        machines.run(1, &format!("systemd-analyze security --threshold=15 {unit}.service | tail -n 1"))?;
+        machines.check_start_fails(1, unit, "is not set: configure this .* with kvstore-setup", "failed")?;
+    }
+    for binary in ["kvstore", "kv_client", "kv_gateway"] {
+        let completions =
+            format!("bash-completion/completions/{binary} zsh/*/_{binary} fish/*/{binary}.fish");
+        machines.run(1, &format!("cd /usr/share; ls man/man1/{binary}.1.gz {completions}"))?;
+    }
+    machines.check(1, "zcat /usr/share/doc/kvstore/crate-licences.gz | grep '^==== ring'", "LICENSE")?;
+
+    machines
+        .run(1, "cd certs; kvstore-setup node node-1.pem a b; openssl x509 -in node-1.pem -out public.pem")?;
+    let files = "cksum /etc/kvstore/*";
+    let before = machines.run(1, files)?;
+    for (arguments, status, words) in [
+        ("node node-1.pem", 2, "--help"),
+        ("node --forse node-1.pem a", 2, "unknown option"),
+        ("node --force node-1.pem a,b", 2, "invalid address"),
+        ("node --force node-1.pem $'a\\nB=c'", 2, "invalid address"),
+        ("node --force node-1.pem a:70000", 2, "65535"),
+        ("node --force node-1.pem 0.0.0.0", 2, "wildcard"),
+        ("node --force node-1.pem a a:9001", 2, "a:9001 is listed twice"),
+        ("node --force node-1.pem a 1=b", 2, "node 1 is listed twice"),
+        ("node --force node-2.pem a", 2, "node 2, which is not listed"),
+        ("node --force missing.pem a", 1, "cannot read missing.pem"),
+        ("node --force public.pem a", 1, "with its key"),
+        ("node --force authority.pem a", 1, "not a node's"),
+        ("gateway admin.pem a b", 1, "not a gateway's"),
+        ("gateway gateway.pem a", 2, "addresses of the nodes"),
+        ("node node-2.pem a b", 1, "node.pem exists"),
+        ("node node-1.pem a c", 1, "node-setup.env exists"),
+    ] {
+        let output = machines.attempt(1, &format!("cd certs; kvstore-setup {arguments}"))?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let is_expected = output.status.code() == Some(status) && stderr.lines().count() == 1;
+        ensure!(is_expected && stderr.contains(words), "{arguments}: {output:?}");
+    }
+    ensure!(machines.run(1, files)? == before);
+
+    let replace =
+        "kvstore certs revoke admin; kvstore-setup node --join --force certs/node-2.pem 7=a 2=[::1]:9002";
+    machines
+        .run(1, &format!("{replace}; cmp certs/revoked /etc/kvstore/revoked; systemctl start kvstore"))?;
+    machines.wait_for_log(1, "kvstore", r"node 2 listening on \[::\]:9002")?;
+    machines.check(1, "tr '\\0' ' ' </proc/$(systemctl show -P MainPID kvstore)/environ", "JOIN=true")
+}
+
+#[test]
+fn node_fails_clearly_on_a_bad_setting_or_disk_and_never_creates_a_second_cluster() -> Result<()> {
+    let Some(machines) = installed()? else { return Ok(()) };
+    machines.run(1, "kvstore-setup node certs/node-1.pem 10.0.0.1")?;
+
+    machines.run(1, "echo KVSTORE_NODE_PEER=10.0.0.2:9001 >>/etc/kvstore/node.env")?;
+    machines.check_start_fails(1, "kvstore", "KVSTORE_NODE_PEER .*KVSTORE_NODE_PEERS", "failed")?;
+    machines.run(1, "sed -i '$d' /etc/kvstore/node.env; chown root /var/lib/kvstore")?;
+    machines.check_start_fails(1, "kvstore", "/var/lib/kvstore.*chown", "auto-restart")?;
+    machines.check(1, "stat -c %U /var/lib/kvstore; chown kvstore /var/lib/kvstore", "root")?;
+    machines.run(1, "mv /etc/kvstore/node.pem .")?;
+    machines.check_start_fails(
+        1,
+        "kvstore",
+        "KVSTORE_NODE_TLS.*/etc/kvstore/node.pem|node.pem.*KVSTORE_NODE_TLS",
+        "auto-restart",
+    )?;
+    machines.run(1, "mv node.pem /etc/kvstore")?;
+
+    machines.run(1, "echo '/srv/disk /var/lib/kvstore none bind,nofail' >/etc/fstab; mkdir /srv/disk")?;
+    machines.run(1, guide("mount /var/lib/kvstore")?)?;
+    let client = "kv_client --port 9001 --tls certs/admin.pem --timeout-ms 60000";
+    machines.run(1, &format!("systemctl enable --now kvstore; {client} put key value"))?;
+    machines.reboot(1)?;
+    machines.check(1, &format!("{client} get key"), "value")?;
+
+    // The disk cannot be mounted.
+    machines.run(1, "systemctl stop var-lib-kvstore.mount; sed -i 's/none bind,/ext4 /' /etc/fstab; systemctl daemon-reload")?;
+    machines.check_start_fails(1, "kvstore", "Dependency failed", "dead")?;
+
+    // The disk is missing from /etc/fstab, so the node sees an empty directory.
+    machines.run(1, "rm /etc/fstab; systemctl daemon-reload; systemctl start kvstore")?;
+    machines.wait_for_log(1, "kvstore", "--join forbids a bootstrap")?;
+
+    // Only the operator can permit a new cluster. A host name also checks that the sandboxes allow lookups.
+    machines.run(1, "kvstore-setup node --force certs/node-1.pem localhost; systemctl restart kvstore")?;
+    machines.run(1, &format!("{client} cas --absent key new; systemctl start kvstore-backup")).map(drop)
+}
