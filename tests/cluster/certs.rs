@@ -169,6 +169,34 @@ fn only_renew_replaces_an_existing_certificate() -> Result<()> {
 }
 
 #[test]
+fn export_copies_credentials_and_the_revocation_list_but_never_the_ca() -> Result<()> {
+    let (directory, node) = (TempDir::new()?, TempDir::new()?);
+    let (directory, destination) = (directory.path(), node.path().join("certs"));
+    let export = |name: &str| certs(directory, &format!("export {name}={}", destination.display()));
+    let originals = |names: &[&str]| -> Result<BTreeMap<_, _>> {
+        Ok(files(directory)?.into_iter().filter(|(name, _)| names.contains(&name.as_str())).collect())
+    };
+    made(directory, "init prod a b")?;
+    ensure!(export("node-1")?.status == 0 && files(node.path())? == originals(&["node-1.pem"])?);
+    ensure!(destination.join("node-1.pem").metadata()?.permissions().mode() & 0o777 == 0o600);
+
+    for name in ["authority", "issued", "../certs/authority", "node-3"] {
+        let ended = export(name)?;
+        ensure!(ended.status == 1 && ended.stderr.contains("no valid certificate"), "{ended:?}");
+    }
+    let onto_itself = certs(directory, &format!("export node-1={}/certs", directory.display()))?;
+    ensure!(onto_itself.stderr.contains("contains the key of a CA"), "{onto_itself:?}");
+
+    // The revocation list arrives even though the revoked credential cannot be exported.
+    made(directory, "revoke node-2")?;
+    ensure!(export("node-2")?.status == 1);
+    ensure!(files(node.path())? == originals(&["node-1.pem", "revoked"])?);
+    made(directory, "renew node-1")?;
+    ensure!(export("node-1")?.status == 0 && files(node.path())? == originals(&["node-1.pem", "revoked"])?);
+    Ok(())
+}
+
+#[test]
 fn certificate_can_be_revoked_without_its_file() -> Result<()> {
     let directory = TempDir::new()?;
     let directory = directory.path();

@@ -198,6 +198,37 @@ impl CertsDirectory {
         Ok(())
     }
 
+    /// Copies the credential file `name.pem` into `destination`, and returns the path of the copy.
+    pub(super) fn export(&self, name: &str, destination: &Path) -> anyhow::Result<PathBuf> {
+        self.copy(&format!("{name}.pem"), destination)
+    }
+
+    /// Copies the revocation list into `destination`, and returns the path of the copy. Returns `None` if no
+    /// certificate was ever revoked.
+    pub(super) fn export_revoked(&self, destination: &Path) -> anyhow::Result<Option<PathBuf>> {
+        // A damaged or lost list is an error.
+        self.revoked()?;
+        self.path.join(Revoked::FILE).exists().then(|| self.copy(Revoked::FILE, destination)).transpose()
+    }
+
+    /// Copies a file with its permissions. The copy appears atomically, because a node may be reading it.
+    fn copy(&self, file: &str, destination: &Path) -> anyhow::Result<PathBuf> {
+        // This protects the files of another CA, and avoids waiting for the lock that `self` holds.
+        ensure!(
+            !destination.join(CA_FILE_NAME).exists(),
+            "{} contains the key of a CA: export to another directory",
+            destination.display()
+        );
+        let source = self.path.join(file);
+        let read = fs::read_to_string(&source).and_then(|text| Ok((text, source.metadata()?.permissions())));
+        let (text, permissions) = read.with_context(|| format!("cannot read {}", source.display()))?;
+        let destination = Self::create(destination)?;
+        let draft = destination.draft(file, &text)?;
+        draft.as_file().set_permissions(permissions)?;
+        destination.finish(file, draft, true)?;
+        Ok(destination.path.join(file))
+    }
+
     /// Records the certificate as issued before writing its file, so that every usable certificate can be
     /// revoked.
     fn write(&self, file: &str, made: &NewCertificate, may_replace: bool) -> anyhow::Result<()> {

@@ -1,15 +1,16 @@
-//! `kvstore certs`: issues, lists, renews and revokes the TLS certificates of nodes, gateways and users.
+//! `kvstore certs`: issues, lists, renews, revokes and exports the TLS certificates of nodes, gateways and users.
 
 mod ca;
 mod folder;
 mod issued;
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
 use kvstore::terminal::{Part, part_of_list, print_error, stdout, write_table};
 use kvstore::tls::{Certificate, NOTICE_SECONDS, Revoked, day};
@@ -103,6 +104,20 @@ enum CertsCommand {
         #[arg(value_name = "NAME|SERIAL")]
         which: String,
     },
+    /// Copy credentials and the revocation list to the directories from which they are used, such as volumes
+    Export {
+        /// A name as `list` shows it, and the directory in which to create or replace NAME.pem
+        #[arg(value_name = "NAME=DIR", required = true, value_parser = destination)]
+        destinations: Vec<(String, PathBuf)>,
+    },
+}
+
+/// Parses `NAME=DIR`.
+fn destination(text: &str) -> Result<(String, PathBuf), String> {
+    match text.split_once('=') {
+        Some((name, dir)) if !name.is_empty() && !dir.is_empty() => Ok((name.to_owned(), dir.into())),
+        _ => Err("expected NAME=DIR, such as node-1=/etc/kvstore".to_owned()),
+    }
 }
 
 /// Parses a host name or IP address into the form used in a certificate.
@@ -163,6 +178,7 @@ impl CertsFlags {
                  and switch to it as described in docs/operations.md"
             ),
             CertsCommand::Revoke { which } => self.revoke(which, out),
+            CertsCommand::Export { destinations } => self.export(destinations, out),
         }
     }
 
@@ -349,6 +365,26 @@ impl CertsFlags {
         };
         if folder.issued()?.iter().any(is_gateway) {
             writeln!(out, "Copy it to each gateway too, next to its --listen-tls file.")?;
+        }
+        Ok(())
+    }
+
+    fn export(&self, destinations: &[(String, PathBuf)], out: &mut Vec<u8>) -> anyhow::Result<()> {
+        let folder = CertsDirectory::open(&self.dir)?;
+        // Copy the list first, so that a revocation takes effect even if it deleted one of the credentials.
+        for dir in destinations.iter().map(|(_, dir)| dir).collect::<BTreeSet<_>>() {
+            if let Some(list) = folder.export_revoked(dir)? {
+                writeln!(out, "{} is up to date", list.display())?;
+            }
+        }
+        for (name, dir) in destinations {
+            // The CA is not among the issued certificates, so its key cannot be exported.
+            ensure!(
+                !folder.valid(name)?.is_empty(),
+                "{name:?} has no valid certificate to export: issue one with `kvstore certs node`, `gateway` \
+                 or `user`, or renew it"
+            );
+            writeln!(out, "{} is up to date", folder.export(name, dir)?.display())?;
         }
         Ok(())
     }
