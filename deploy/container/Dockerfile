@@ -1,10 +1,12 @@
 # Build from the root of the repository: docker build --tag kvstore --file deploy/container/Dockerfile .
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.95-slim-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN cargo build --locked --release --bins
-RUN deploy/container/assemble-root target/release /image
+RUN deploy/container/assemble-root target/release /image \
+    && install -D -m 644 -t /image/usr/share/doc/kvstore LICENSE-APACHE LICENSE-MIT \
+    && deploy/licences >/image/usr/share/doc/kvstore/third-party-licences
 
 FROM scratch
 COPY --from=build /image /

@@ -3,6 +3,7 @@
 //! These tests also run `kv_gateway`, which is in another package. A plain `cargo test` builds it. To run only
 //! this suite, use `cargo build --bins && cargo test --test deploy`.
 
+mod compose;
 mod debian;
 mod monitoring;
 mod programs;

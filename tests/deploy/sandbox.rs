@@ -58,7 +58,7 @@ exec "$@"
 ///
 /// # Panics
 /// If it cannot and `CI=true`.
-pub fn is_available() -> bool {
+pub(crate) fn is_available() -> bool {
     let tools = ["unshare", "nsenter", "setpriv", "ip", "dnsmasq", "strip", "dpkg-query"];
     if !tools.into_iter().all(testkit::is_installed) {
         return false;
@@ -74,12 +74,12 @@ pub fn is_available() -> bool {
 }
 
 /// Returns the absolute path of a file, given its path in the repository.
-pub fn repository_path(path: &str) -> PathBuf {
+pub(crate) fn repository_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
 /// Runs a command to completion and returns its stdout. Fails unless it exits with code 0.
-pub fn output_of(command: &mut Command) -> Result<String> {
+pub(crate) fn output_of(command: &mut Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {command:?}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?}: {}: {stderr}", output.status);
@@ -87,7 +87,7 @@ pub fn output_of(command: &mut Command) -> Result<String> {
 }
 
 /// The file system and settings of the Dockerfile's last stage.
-pub struct Image {
+pub(crate) struct Image {
     directory: TempDir,
     user: (u32, u32),
     working_directory: String,
@@ -97,7 +97,7 @@ pub struct Image {
 impl Image {
     /// Assembles the image with the script that the Dockerfile runs. Fails on an instruction in the last
     /// stage that the sandbox does not implement.
-    pub fn build() -> Result<Image> {
+    pub(crate) fn build() -> Result<Image> {
         let directory = TempDir::new()?;
         let mut image =
             Image { directory, user: (0, 0), working_directory: "/".to_owned(), entrypoint: Vec::new() };
@@ -119,13 +119,13 @@ impl Image {
     }
 
     /// Returns the directory that holds the image's files.
-    pub fn root(&self) -> PathBuf {
+    pub(crate) fn root(&self) -> PathBuf {
         self.directory.path().join("root")
     }
 }
 
 /// Parses `UID:GID`.
-pub fn parse_user(ids: &str) -> Result<(u32, u32)> {
+pub(crate) fn parse_user(ids: &str) -> Result<(u32, u32)> {
     let (user, group) = ids.split_once(':').with_context(|| format!("{ids} is not UID:GID"))?;
     Ok((user.parse()?, group.parse()?))
 }
@@ -191,7 +191,7 @@ impl Drop for Namespaces {
 /// A private IPv4 network. Packets to an address whose host was dropped are discarded without an error.
 ///
 /// Create it on a thread that outlives it, because the DNS server exits with that thread.
-pub struct Network {
+pub(crate) struct Network {
     dns: Mutex<DnsServer>,
     /// Includes a PID namespace. The kernel kills all containers when its holder exits.
     router: Arc<Namespaces>,
@@ -200,7 +200,7 @@ pub struct Network {
 
 impl Network {
     /// Creates a network without hosts or DNS records.
-    pub fn new() -> Result<Network> {
+    pub(crate) fn new() -> Result<Network> {
         let router = Namespaces::new(&["--pid", "--fork"], "router", ROUTER, "")?;
         router.shell(&format!(
             "ip link add name switch address {} up type bridge
@@ -216,13 +216,13 @@ impl Network {
 
     /// Adds a host with an address that was never used, but no DNS record. `resolver_settings` are further
     /// lines for its `resolv.conf`, such as `search example.com`.
-    pub fn add_host(&self, name: &str, resolver_settings: &str) -> Result<Host> {
+    pub(crate) fn add_host(&self, name: &str, resolver_settings: &str) -> Result<Host> {
         let address = Ipv4Addr::from_bits(self.last_address.fetch_add(1, Ordering::Relaxed) + 1);
         self.add_host_at(address, name, resolver_settings)
     }
 
     /// Like `add_host`, but reuses the address of a host that was dropped.
-    pub fn add_host_at(&self, address: Ipv4Addr, name: &str, resolver_settings: &str) -> Result<Host> {
+    pub(crate) fn add_host_at(&self, address: Ipv4Addr, name: &str, resolver_settings: &str) -> Result<Host> {
         let namespaces = Namespaces::new(&[], name, address, resolver_settings)?;
         let (link, mac, pid) = (link_name(address), mac_address(address), namespaces.holder.id());
         // All traffic passes through the router, whose permanent neighbour entry outlives the host. Without
@@ -240,14 +240,14 @@ impl Network {
     }
 
     /// Makes the fully qualified `name` resolve to `addresses` from now on, or to NXDOMAIN if there are none.
-    pub fn set_dns(&self, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
+    pub(crate) fn set_dns(&self, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
         self.dns.lock().expect("no panic while setting a record").set(name, addresses)
     }
 
     /// Returns a command that runs one of the machine's programs on the router, from where it reaches every
     /// host. The program starts as root in `/`, with only `PATH` set, and is killed when the thread that
     /// spawned it exits.
-    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         self.router.command(program)
     }
 }
@@ -306,7 +306,7 @@ impl DnsServer {
 
 /// A network namespace with one address and a host name. Dropping it disconnects it from the network: drop
 /// it after its containers for an orderly shutdown, or before them for a power failure.
-pub struct Host {
+pub(crate) struct Host {
     name: String,
     address: Ipv4Addr,
     namespaces: Namespaces,
@@ -315,17 +315,28 @@ pub struct Host {
 
 impl Host {
     /// Returns the host's address.
-    pub fn address(&self) -> Ipv4Addr {
+    pub(crate) fn address(&self) -> Ipv4Addr {
         self.address
     }
 
     /// Like [`Network::command`], but runs the program on this host.
-    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         self.namespaces.command(program)
     }
 
     /// Starts a container, and returns once its program has been executed or it has exited.
-    pub fn start(&self, image: &Image, spec: &ContainerSpec) -> Result<Container> {
+    pub(crate) fn start(&self, image: &Image, spec: &ContainerSpec) -> Result<Container> {
+        self.start_redirected(image, spec, None, None)
+    }
+
+    /// Like `start`, but the container reads from `stdin`, and writes to `stdout` instead of its log.
+    pub(crate) fn start_redirected(
+        &self,
+        image: &Image,
+        spec: &ContainerSpec,
+        stdin: Option<File>,
+        stdout: Option<File>,
+    ) -> Result<Container> {
         let directory = TempDir::new()?;
         let root = directory.path().join("root");
         output_of(Command::new("cp").args(["--archive", "--link"]).arg(image.root()).arg(&root))?;
@@ -352,7 +363,8 @@ impl Host {
         command.args(spec.entrypoint.as_ref().unwrap_or(&image.entrypoint)).args(&spec.arguments);
 
         let log = File::create(directory.path().join("log"))?;
-        let mut process = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?;
+        command.stdin(stdin.map_or_else(Stdio::null, Stdio::from));
+        let mut process = command.stdout(stdout.unwrap_or(log.try_clone()?)).stderr(log).spawn()?;
         let pid = eventually("the start of a container", || match process.try_wait() {
             Ok(None) => executed_pid(directory.path()).map(Some),
             _ => Some(None),
@@ -390,7 +402,7 @@ fn executed_pid(directory: &Path) -> Option<Pid> {
 
 /// A file or directory of the machine that is mounted into a container. It keeps its owner and mode.
 #[derive(Clone, Debug)]
-pub struct Mount {
+pub(crate) struct Mount {
     pub source: PathBuf,
     pub target: String,
     pub read_only: bool,
@@ -398,19 +410,19 @@ pub struct Mount {
 
 impl Mount {
     /// Returns a read-only mount of `source` at `target`.
-    pub fn read_only(source: impl Into<PathBuf>, target: &str) -> Mount {
+    pub(crate) fn read_only(source: impl Into<PathBuf>, target: &str) -> Mount {
         Mount { source: source.into(), target: target.to_owned(), read_only: true }
     }
 
     /// Returns a writable mount of `source` at `target`.
-    pub fn writable(source: impl Into<PathBuf>, target: &str) -> Mount {
+    pub(crate) fn writable(source: impl Into<PathBuf>, target: &str) -> Mount {
         Mount { read_only: false, ..Mount::read_only(source, target) }
     }
 }
 
 /// The settings of a container. A field that is `None` takes its value from the image.
 #[derive(Clone, Debug, Default)]
-pub struct ContainerSpec {
+pub(crate) struct ContainerSpec {
     /// `entrypoint` in Compose, `command` in Kubernetes.
     pub entrypoint: Option<Vec<String>>,
     /// `command` in Compose, `args` in Kubernetes.
@@ -426,7 +438,7 @@ pub struct ContainerSpec {
 
 /// A running or exited container. Dropping it kills it, and prints its log, which the test harness
 /// shows if the test fails.
-pub struct Container {
+pub(crate) struct Container {
     name: String,
     /// Exits after PID 1, with its exit code.
     process: Child,
@@ -439,32 +451,32 @@ pub struct Container {
 
 impl Container {
     /// Returns everything that the container has written to stdout and stderr.
-    pub fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         let bytes = fs::read(self.directory.path().join("log")).expect("the log exists");
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
     /// Waits until the log contains `text`.
-    pub fn wait_for_log(&self, text: &str) -> Result<()> {
+    pub(crate) fn wait_for_log(&self, text: &str) -> Result<()> {
         eventually(&format!("`{text}` in the log of {}", self.name), || {
             self.log().contains(text).then_some(())
         })
     }
 
     /// Returns the exit code, which is 128 + N after signal N, or `None` if the container is running.
-    pub fn exit_code(&mut self) -> Option<i32> {
+    pub(crate) fn exit_code(&mut self) -> Option<i32> {
         let status = self.process.try_wait().expect("the process is a child")?;
         // The outer shell has no exit code only if the kernel killed it together with the network.
         Some(status.code().unwrap_or(128 + Signal::KILL.as_raw()))
     }
 
     /// Waits until the container exits, and returns its exit code.
-    pub fn wait(&mut self) -> Result<i32> {
+    pub(crate) fn wait(&mut self) -> Result<i32> {
         eventually(&format!("the exit of {}", self.name), || self.exit_code())
     }
 
     /// Sends a signal to PID 1, unless it has exited.
-    pub fn signal(&mut self, signal: Signal) {
+    pub(crate) fn signal(&mut self, signal: Signal) {
         if let (None, Some(pid)) = (self.exit_code(), self.pid) {
             // This fails only if the process has just exited.
             let _ = kill_process(pid, signal);
@@ -472,14 +484,14 @@ impl Container {
     }
 
     /// Sends SIGTERM, waits until the container exits, and returns its exit code.
-    pub fn stop(&mut self) -> Result<i32> {
+    pub(crate) fn stop(&mut self) -> Result<i32> {
         self.signal(Signal::TERM);
         self.wait()
     }
 
     /// Returns a command that runs one of the image's programs in the container, with its user and
     /// environment, like `docker exec`. The command fails if the container has exited.
-    pub fn command<A: AsRef<OsStr>>(&self, words: &[A]) -> Command {
+    pub(crate) fn command<A: AsRef<OsStr>>(&self, words: &[A]) -> Command {
         let mut command = Command::new("nsenter");
         command.env_clear().envs(&self.environment);
         command.arg(format!("--target={}", Pid::as_raw(self.pid)));
@@ -489,7 +501,7 @@ impl Container {
     }
 
     /// Runs [`Container::command`] to completion.
-    pub fn exec<A: AsRef<OsStr>>(&self, words: &[A]) -> Result<ProcessOutput> {
+    pub(crate) fn exec<A: AsRef<OsStr>>(&self, words: &[A]) -> Result<ProcessOutput> {
         setup::run(self.command(words), b"")
     }
 }
