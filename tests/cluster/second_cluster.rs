@@ -125,3 +125,20 @@ fn client_names_both_clusters_after_a_node_has_bootstrapped_during_a_partition()
     ensure!(kv(&cluster, 1, "get key")?.text() == "value\n");
     Ok(())
 }
+
+/// After containers have swapped IP addresses, a stale DNS record for another node can lead to the local one.
+/// Here `localhost` plays that record.
+#[test]
+fn node_does_not_bootstrap_without_a_listed_node_whose_name_leads_back_to_it() -> Result<()> {
+    let mut cluster = Cluster::new(program(), 2, |node, ports| {
+        let peers = format!("1={},2={},3=localhost:{}", ports[0], ports[1], ports[node]);
+        vec!["--peers".to_owned(), peers]
+    })?;
+    let since = Instant::now();
+    (0..2).try_for_each(|node| cluster.start(node))?;
+    let is_outcome = |line: &str| line.contains("no cluster yet: rejected") || line.contains("cluster=");
+    let line = cluster.wait_for_line(0, since, is_outcome)?;
+    ensure!(line.text.contains("but node 1 responds at that address"), "{}", line.text);
+    ensure!(cluster.status(0)?.cluster.is_err());
+    Ok(())
+}

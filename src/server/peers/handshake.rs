@@ -146,6 +146,9 @@ impl Peers {
                 format!("{address} is not a kvstore node: it only echoes its input; correct --peers");
             return Err(Reject::new(RejectReason::Contradiction, message));
         }
+        // A stale DNS record can lead to this node if it has taken over another node's IP address. That node
+        // may have data, so a bootstrap must still wait for it.
+        link_rules::check_listed_id(&self.view, &self.book[entry], self.view.local_id())?;
         self.effects.extend(self.clone_check.twin_error(&self.view, &self.book[entry]).map(Effect::Exit));
         self.book.end_dial(connection);
         self.book[entry].on_reached_self();

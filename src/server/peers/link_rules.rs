@@ -4,7 +4,8 @@
 use super::address_book::AddressBook;
 use super::clone_check::CloneCheck;
 use super::cluster_view::ClusterView;
-use crate::types::LogIndex;
+use super::dialler::Dialler;
+use crate::types::{LogIndex, NodeId};
 use crate::wire::entry::Member;
 use crate::wire::hello::{PeerHello, Reject, RejectReason};
 
@@ -104,6 +105,18 @@ fn is_sure_only_voter(view: &ClusterView) -> bool {
     view.membership().configurations.len() == 1 && view.is_only_voter()
 }
 
+/// Checks that `--peers` does not give another ID for the address at which node `id` has responded. In a
+/// cluster, those IDs are not enforced, because members may have moved or swapped addresses.
+pub(super) fn check_listed_id(view: &ClusterView, dialler: &Dialler, id: NodeId) -> Result<(), Reject> {
+    let Some(expected) = dialler.expected().filter(|expected| *expected != id && !view.has_joined()) else {
+        return Ok(());
+    };
+    let address = dialler.address();
+    let message =
+        format!("--peers says {expected}={address}, but node {id} responds at that address; correct --peers");
+    Err(Reject::new(RejectReason::Contradiction, message))
+}
+
 fn check_dialled(
     view: &ClusterView,
     book: &AddressBook,
@@ -111,16 +124,8 @@ fn check_dialled(
     member: Member,
     advertise: &str,
 ) -> Result<(), Reject> {
-    let (expected, address) = (book[entry].expected(), book[entry].address());
-    // In a cluster, the IDs in `--peers` are not enforced, because members may have moved or swapped
-    // addresses.
-    if let Some(expected) = expected.filter(|expected| *expected != member.id && !view.has_joined()) {
-        let message = format!(
-            "--peers says {expected}={address}, but node {} responds at that address; correct --peers",
-            member.id
-        );
-        return Err(Reject::new(RejectReason::Contradiction, message));
-    }
+    check_listed_id(view, &book[entry], member.id)?;
+    let address = book[entry].address();
     let reports = book.iter().enumerate().filter(|(index, _)| *index != entry);
     let twin = reports
         .filter_map(|(_, dialler)| Some((dialler, dialler.report()?)))
