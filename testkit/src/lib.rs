@@ -9,6 +9,7 @@ pub mod ca;
 pub mod checker;
 pub mod footprint;
 pub mod fuzz;
+pub mod kubernetes;
 pub mod load;
 pub mod memory_disk;
 pub mod percentile;

@@ -4,19 +4,19 @@
 //! three freezes over ten minutes, which is long enough for kube-apiserver to compare its caches with the
 //! store.
 
+use std::env;
 use std::path::Path;
 use std::process::Command;
-use std::{env, fs};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use kvstore::local_cluster::free_ports;
 use testkit::is_installed;
-use testkit::setup::{run, running};
+use testkit::kubernetes::{TOKEN, apiserver_command};
+use testkit::setup::running;
 
 use super::{Process, run_with_faults, source};
 use crate::harness::Gateway;
 
-const TOKEN: &str = "test-token";
 const COMPACTION_SECONDS: u32 = 5;
 
 #[test]
@@ -43,31 +43,10 @@ fn kube_apiserver_does_not_notice_leader_kills_and_freezes() -> Result<()> {
 }
 
 fn start_apiserver(directory: &Path, port: u16, gateway: &Gateway) -> Result<Process> {
-    let mut openssl = Command::new("openssl");
-    openssl.current_dir(directory).args("req -x509 -newkey rsa:2048 -nodes -subj /CN=test".split(' '));
-    openssl.args("-addext subjectAltName=IP:127.0.0.1 -keyout key.pem -out cert.pem".split(' '));
-    let output = run(openssl, b"")?;
-    ensure!(output.status == 0, "{output:?}");
-    fs::write(directory.join("tokens.csv"), format!("{TOKEN},admin,1,system:masters\n"))?;
-
-    let mut command = Command::new("kube-apiserver");
+    let mut command = apiserver_command(directory, port, &gateway.url())?;
+    command.arg(format!("--etcd-compaction-interval={COMPACTION_SECONDS}s"));
     // With this variable, kube-apiserver panics if a cache differs from the store.
-    command.env("KUBE_WATCHCACHE_CONSISTENCY_CHECKER", "true").current_dir(directory).args([
-        &format!("--etcd-servers={}", gateway.url()),
-        &format!("--etcd-compaction-interval={COMPACTION_SECONDS}s"),
-        &format!("--secure-port={port}"),
-        "--bind-address=127.0.0.1",
-        "--advertise-address=127.0.0.1",
-        "--endpoint-reconciler-type=none",
-        "--tls-cert-file=cert.pem",
-        "--tls-private-key-file=key.pem",
-        "--token-auth-file=tokens.csv",
-        "--authorization-mode=RBAC",
-        "--service-account-issuer=https://test.invalid",
-        "--service-account-key-file=key.pem",
-        "--service-account-signing-key-file=key.pem",
-        "--service-cluster-ip-range=10.0.0.0/24",
-    ]);
+    command.env("KUBE_WATCHCACHE_CONSISTENCY_CHECKER", "true");
     let mut apiserver = Process::start(command)?;
     apiserver.wait_for("Serving securely on")?;
     Ok(apiserver)
