@@ -152,8 +152,8 @@ spec:
               path: /readyz
               port: kvstore-http
             # DNS caches may serve a replaced pod's old address, or no address, for 30 seconds. The next pod must not
-            # stop before every peer and client can find this one. minReadySeconds would not hold back a drain. The
-            # node serves requests during this delay.
+            # stop before every peer and client can find this one. The node serves requests during this delay.
+            # minReadySeconds is no substitute: drains ignore it, and so do many releases under the Parallel policy.
             initialDelaySeconds: 40
             periodSeconds: 5
             timeoutSeconds: 5

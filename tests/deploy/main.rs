@@ -5,6 +5,7 @@
 
 mod compose;
 mod debian;
+mod kubernetes;
 mod monitoring;
 mod programs;
 mod sandbox;
