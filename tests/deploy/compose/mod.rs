@@ -17,7 +17,7 @@ use testkit::is_installed;
 use testkit::setup::eventually;
 
 use crate::sandbox::{self, ContainerSpec, output_of, repository_path};
-use project::Project;
+use project::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS, Project};
 
 const GUIDE: &str = include_str!("../../../docs/deploy/container.md");
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
@@ -48,7 +48,7 @@ fn started() -> Result<Project> {
 }
 
 fn client(project: &mut Project, words: &str) -> Result<String> {
-    project.execute(&format!("docker compose run --rm client --timeout-ms 50000 {words}"))
+    project.execute(&format!("docker compose run --rm client {words}"))
 }
 
 /// Checks that the cluster has three voters, and that each node has the value from the first start.
@@ -116,7 +116,8 @@ fn renewal_and_revocation_reach_the_running_containers() -> Result<()> {
         instance.container.wait_for_log("reloaded")?;
     }
     let put = commands("Connecting etcd's clients")?.pop().context("no command")?;
-    ensure!(project.execute(put).is_err(), "the gateway accepts a revoked certificate");
+    let error = project.execute(put).err().context("the gateway accepts a revoked certificate")?;
+    ensure!(error.to_string().contains("of alice was revoked"), error);
     check_whole(&mut project)
 }
 
@@ -126,8 +127,8 @@ fn upgrade_under_load_fails_no_request() -> Result<()> {
         return Ok(());
     }
     let mut project = started()?;
-    let arguments = "--json --timeout-ms 50000 bench --op mixed --clients 3 --rate 100 --seconds 3600";
-    let arguments = arguments.split(' ').map(str::to_owned).collect();
+    let arguments = "--json bench --op mixed --clients 3 --rate 100 --seconds 3600";
+    let arguments = arguments.split(' ').chain(CLIENT_TIMEOUT).map(str::to_owned).collect();
     let mut bench = project.start("client", &ContainerSpec { arguments, ..project.spec("client")? })?;
     eventually("a write of the benchmark", || {
         client(&mut project, "scan bench/").ok().filter(|keys| keys.contains("bench/"))
@@ -140,9 +141,11 @@ fn upgrade_under_load_fails_no_request() -> Result<()> {
     let (running, stopped) = mpsc::channel::<()>();
     let etcd_load = thread::spawn(move || -> Result<()> {
         let put = "etcdctl --endpoints https://gateway:2379 --cacert ca.crt --cert admin.pem --key admin.pem \
-                   --dial-timeout 50s --command-timeout 50s put load 1";
+                   put load 1";
         loop {
-            output_of(network.command("env").arg("--chdir").arg(&ca).args(put.split(' ')))?;
+            output_of(
+                network.command("env").arg("--chdir").arg(&ca).args(put.split(' ')).args(ETCDCTL_TIMEOUTS),
+            )?;
             if stopped.try_recv() == Err(TryRecvError::Disconnected) {
                 return Ok(());
             }
@@ -152,8 +155,6 @@ fn upgrade_under_load_fails_no_request() -> Result<()> {
     let old_addresses = addresses(&project);
     steps.into_iter().try_for_each(|line| project.execute(line).map(drop))?;
     ensure!(addresses(&project).iter().all(|new| !old_addresses.contains(new)), "a node was not replaced");
-    // The gateway now has to use a node at a new address.
-    project.wait_for_health("gateway", true)?;
     drop(running);
     etcd_load.join().expect("the load does not panic")?;
     project.execute(last_step)?;

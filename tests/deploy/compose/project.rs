@@ -21,6 +21,10 @@ const APPLIED: [&str; 8] =
 /// The settings that have no effect in the sandbox.
 const IGNORED: [&str; 6] = ["build", "init", "logging", "network_mode", "networks", "restart"];
 
+/// Options that replace the clients' default timeouts, which a slow machine could exceed.
+pub(super) const CLIENT_TIMEOUT: [&str; 1] = ["--timeout-ms=50000"];
+pub(super) const ETCDCTL_TIMEOUTS: [&str; 2] = ["--dial-timeout=50s", "--command-timeout=50s"];
+
 /// A service's container with its network endpoint.
 pub(super) struct Instance {
     pub container: Container,
@@ -84,7 +88,9 @@ impl Project {
             }
             ["etcdctl", "--endpoints", url, ..] => {
                 let mut command = self.publisher(url)?.command("env");
-                return output_of(command.arg("--chdir").arg(self.directory.path()).args(&words));
+                return output_of(
+                    command.arg("--chdir").arg(self.directory.path()).args(&words).args(ETCDCTL_TIMEOUTS),
+                );
             }
             ["cd", "deploy/container"] => {}
             ["docker", "compose", "build"] => {
@@ -176,6 +182,9 @@ impl Project {
         let mut spec = self.spec(service)?;
         if !arguments.is_empty() {
             spec.arguments = arguments.iter().map(|&word| word.to_owned()).collect();
+        }
+        if service == "client" {
+            spec.arguments.extend(CLIENT_TIMEOUT.map(str::to_owned));
         }
         let host = self.network.add_host(service, "")?;
         let mut container = host.start_redirected(&self.image, &spec, stdin, stdout)?;
