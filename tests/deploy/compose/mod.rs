@@ -3,7 +3,8 @@
 mod project;
 
 use std::fs;
-use std::os::unix::fs::{chown, symlink};
+use std::os::unix::fs::chown;
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::mpsc::{self, TryRecvError};
@@ -12,7 +13,6 @@ use std::thread;
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use serde_json::Value;
-use tempfile::TempDir;
 use testkit::is_installed;
 use testkit::setup::eventually;
 
@@ -280,16 +280,21 @@ fn build_stage_has_the_supported_compiler_and_the_whole_workspace() -> Result<()
     let dockerfile = fs::read_to_string(repository_path("deploy/container/Dockerfile"))?;
     ensure!(dockerfile.contains(concat!("\nFROM rust:", env!("CARGO_PKG_RUST_VERSION"), "-")));
 
-    let context = TempDir::new()?;
     let rules = fs::read_to_string(repository_path(".dockerignore"))?;
-    for path in rules.lines().filter_map(|rule| rule.strip_prefix('!')) {
-        ensure!(repository_path(path).exists(), ".dockerignore lists {path}, which does not exist");
-        let link = context.path().join(path);
-        fs::create_dir_all(link.parent().context("no parent")?)?;
-        symlink(repository_path(path), link)?;
-    }
-    // This fails if a member of the workspace, or a target that Cargo.toml lists, is not in the context.
+    let context: Vec<_> =
+        rules.lines().filter_map(|rule| rule.strip_prefix('!')).map(repository_path).collect();
+    ensure!(context.iter().all(|path| path.exists()), ".dockerignore lists a path that does not exist");
+
+    // Cargo builds nothing if a target that a manifest lists is missing. It discovers the tests by itself.
     let mut command = Command::new(env!("CARGO"));
     command.args(["metadata", "--no-deps", "--offline", "--format-version", "1"]);
-    output_of(command.current_dir(context.path())).map(drop)
+    let metadata: Value = serde_json::from_str(&output_of(&mut command)?)?;
+    for package in metadata["packages"].as_array().context("no packages")? {
+        let targets = package["targets"].as_array().context("no targets")?;
+        for target in targets.iter().filter(|target| target["kind"][0] != "test") {
+            let source = Path::new(target["src_path"].as_str().context("no source")?);
+            ensure!(context.iter().any(|path| source.starts_with(path)), ".dockerignore excludes {source:?}");
+        }
+    }
+    Ok(())
 }
