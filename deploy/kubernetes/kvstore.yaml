@@ -151,8 +151,9 @@ spec:
             httpGet:
               path: /readyz
               port: kvstore-http
-            # DNS caches may serve a replaced pod's old address, or no address, for 30 seconds. The next pod must not
-            # stop before every peer and client can find this one. The node serves requests during this delay.
+            # Each DNS cache may serve a replaced pod's old address, or no address, for 30 seconds. The leader may find
+            # the new pod long before other peers and clients do, and the next pod must not stop until they have. The
+            # node serves requests during this delay.
             # minReadySeconds is no substitute: drains ignore it, and so do many releases under the Parallel policy.
             initialDelaySeconds: 40
             periodSeconds: 5

@@ -68,7 +68,8 @@ fn kv_client(operator: &Operator, host: &Host, user: &str, words: &[&str]) -> Co
 }
 
 fn upgrade_under_load(operator: &Operator) -> Result<()> {
-    // A slow machine and a short outage look alike to the clients, so check the delay that prevents the outage.
+    // This delay matters when DNS caches expire at different times. The sandbox has only one DNS server, so the
+    // update would succeed without it.
     let delay = "{.spec.containers[0].readinessProbe.initialDelaySeconds}";
     let delay = operator.run(&format!("kubectl get pod kv-0 --output=jsonpath='{delay}'"))?;
     ensure!(delay.parse().is_ok_and(|seconds| Duration::from_secs(seconds) > DNS_CACHE_TIME));
