@@ -28,6 +28,10 @@ pub(super) fn text(value: &Value) -> &str {
 pub(super) struct Api(pub(super) PathBuf);
 
 impl Api {
+    pub(super) fn is_ready(&self) -> bool {
+        self.send("GET", "/readyz", "").is_ok_and(|(status, _)| status == 200)
+    }
+
     /// Sends a request about a pod or one of its subresources, such as `kv-0/status`. It is not an error if
     /// the pod was deleted or replaced in the meantime.
     pub(super) fn change_pod(&self, method: &str, path: &str, body: &Value) -> Result<()> {

@@ -39,6 +39,8 @@ impl ControlPlane {
             apiserver_command(plane.directory.path(), port, &format!("http://127.0.0.1:{gateway}"))?;
         plane.spawn(&apiserver, "Serving securely on")?;
         plane.spawn_line("kubectl proxy --unix-socket=api.socket", "Starting to serve")?;
+        // The controller manager gives up if the API server is not ready within 10 seconds.
+        eventually("a ready API server", || plane.api().is_ready().then_some(()))?;
         // The log of the StatefulSet controller says which pod it is waiting for.
         let manager = format!(
             "kube-controller-manager --kubeconfig=kubeconfig --leader-elect=false --secure-port=0 \

@@ -1,6 +1,6 @@
 //! Runs the manifests in `deploy/kubernetes` with the commands in `docs/deploy/kubernetes.md`.
 //!
-//! The API server and the controllers are real, and [`kubelet`] stands in for the rest of Kubernetes. Starting
+//! The API server and the controllers are real, and [`kubelet`] simulates the rest of Kubernetes. Starting
 //! a control plane is expensive, so each test goes through many steps.
 
 mod api;
