@@ -101,8 +101,6 @@ services:
   client:
     <<: *common
     profiles: [tools]
-    # As PID 1, `kv_client watch` would ignore Ctrl-C.
-    init: true
     entrypoint: [kv_client]
     environment:
       KVSTORE_ENDPOINTS: *endpoints

@@ -16,7 +16,7 @@ use kv_gateway::import::{self, ImportFlags};
 use kv_gateway::server::Server;
 use kvstore::terminal::log_writer::{self, write_with_timeout};
 use kvstore::terminal::{
-    GenerateFlags, Variables, announce_ready, ignore_broken_pipe, ignore_file_size_signal, one_line,
+    GenerateFlags, Variables, announce_ready, ignore_broken_pipe, ignore_file_size_signal, one_line, pid_one,
     print_error, print_help, stderr, stdout,
 };
 
@@ -44,6 +44,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    pid_one::exit_on_signal();
     ignore_file_size_signal();
     let command = VARIABLES.document(Cli::command());
     let invocation = match VARIABLES.apply(&command, env::args_os().collect(), env::vars_os()) {
@@ -75,6 +76,8 @@ fn main() -> ExitCode {
 fn serve(config: Config) -> anyhow::Result<()> {
     let log = log_writer::init();
     let result = Server::start(config).and_then(|server| {
+        // The event loop handles signals from here on, and lets the calls in flight finish.
+        pid_one::stop_exiting_on_signal();
         announce_ready(&format!("kv_gateway: listening on {}", server.address()));
         server.run().context("the event loop failed")
     });

@@ -4,6 +4,7 @@ mod endpoints;
 mod environment;
 mod generate;
 pub mod log_writer;
+pub mod pid_one;
 mod progress;
 mod streams;
 

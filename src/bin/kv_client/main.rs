@@ -28,7 +28,7 @@ use arguments::{Arguments, asks_for_json};
 use clap::error::ErrorKind;
 use kvstore::client;
 use kvstore::storage::{BackupError, SnapshotFileError};
-use kvstore::terminal::{ignore_broken_pipe, ignore_file_size_signal, one_line, print_help};
+use kvstore::terminal::{ignore_broken_pipe, ignore_file_size_signal, one_line, pid_one, print_help};
 use kvstore::types::{LeaseId, NodeId};
 use output::Output;
 
@@ -175,6 +175,7 @@ fn main() -> ExitCode {
     if let Some(status) = lock::run_helper() {
         return status;
     }
+    pid_one::exit_on_signal();
     ignore_file_size_signal();
     let arguments = match Arguments::from_command_line() {
         Ok(arguments) => arguments,

@@ -7,7 +7,6 @@
 mod certs;
 mod demo;
 mod inspect;
-mod pid_one;
 mod probe;
 mod restore;
 
@@ -18,7 +17,6 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kvstore::local_cluster::cleanup::end_with;
@@ -28,15 +26,13 @@ use kvstore::storage::{FileDisk, Storage, StorageOptions, inspect};
 use kvstore::terminal::log_writer::{self, write_with_timeout};
 use kvstore::terminal::{
     GenerateFlags, Invocation, Variables, announce_ready, ignore_broken_pipe, ignore_file_size_signal,
-    one_line, print_error, print_help, stderr, stdout,
+    one_line, pid_one, print_error, print_help, stderr, stdout,
 };
 use kvstore::types::Incarnation;
 use kvstore::wire::address;
 
 /// The environment variables for a node's options.
 const VARIABLES: Variables = Variables { prefix: "KVSTORE_NODE", alternatives: &[] };
-use pid_one::ExitOnSignal;
-
 /// The exit status for a usage error.
 const WRONG_USAGE: u8 = 2;
 /// The pause between attempts to bind a listen address that is not available yet.
@@ -74,6 +70,7 @@ enum ServerCommand {
 }
 
 fn main() -> ExitCode {
+    pid_one::exit_on_signal();
     ignore_file_size_signal();
     let command = VARIABLES.document(Cli::command());
     let invocation = match VARIABLES.apply(&command, env::args_os().collect(), env::vars_os()) {
@@ -85,10 +82,6 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return on_usage(&error, &invocation),
     };
-    let exit_on_signal = match ExitOnSignal::install() {
-        Ok(exit_on_signal) => exit_on_signal,
-        Err(error) => return exit_status(Err(anyhow!("cannot handle signals: {error}")), &invocation),
-    };
     match cli {
         Cli { command: Some(ServerCommand::Demo(flags)), .. } => demo::run(&flags),
         Cli { command: Some(ServerCommand::Inspect(flags)), .. } => inspect::run(&flags),
@@ -98,7 +91,7 @@ fn main() -> ExitCode {
         Cli { command: Some(ServerCommand::Generate(flags)), .. } => {
             exit_status(flags.run(command), &invocation)
         }
-        Cli { node: Some(flags), ends_with, .. } => run_node(flags, ends_with, &invocation, exit_on_signal),
+        Cli { node: Some(flags), ends_with, .. } => run_node(flags, ends_with, &invocation),
         Cli { node: None, .. } => wrong_usage("--id and --port are required"),
     }
 }
@@ -129,12 +122,7 @@ fn wrong_usage(line: &str) -> ExitCode {
     ExitCode::from(WRONG_USAGE)
 }
 
-fn run_node(
-    flags: Flags,
-    ends_with: Option<i32>,
-    invocation: &Invocation,
-    exit_on_signal: ExitOnSignal,
-) -> ExitCode {
+fn run_node(flags: Flags, ends_with: Option<i32>, invocation: &Invocation) -> ExitCode {
     let config = match ServerConfig::check(flags) {
         Ok(config) => config,
         Err(error) => return wrong_usage(&invocation.explain(&error.to_string())),
@@ -146,9 +134,7 @@ fn run_node(
     // slower once the process has several threads.
     let prepared = prepare_process(&config).map_err(anyhow::Error::from);
     let log = log_writer::init();
-    let result = prepared
-        .and_then(|()| ends_with.map_or(Ok(()), end_with))
-        .and_then(|()| serve(&config, exit_on_signal));
+    let result = prepared.and_then(|()| ends_with.map_or(Ok(()), end_with)).and_then(|()| serve(&config));
     log.flush();
     exit_status(result, invocation)
 }
@@ -187,7 +173,7 @@ fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     }
 }
 
-fn serve(config: &ServerConfig, exit_on_signal: ExitOnSignal) -> anyhow::Result<()> {
+fn serve(config: &ServerConfig) -> anyhow::Result<()> {
     if !config.fsync {
         log::warn!("--unsafe-no-fsync: a crash of the machine may lose acknowledged writes");
     }
@@ -209,7 +195,7 @@ fn serve(config: &ServerConfig, exit_on_signal: ExitOnSignal) -> anyhow::Result<
     let (storage, recovered) = Storage::open(disk, config.node, options, Incarnation(rand::random()))?;
     let server = Server::open(config, ports, storage, recovered, rand::random())?;
     // The event loop handles signals from here on, and transfers leadership before it exits.
-    drop(exit_on_signal);
+    pid_one::stop_exiting_on_signal();
     let (node, listen, data) = (config.node, &config.listen, config.data_dir.display());
     // Do not wait for a leader: on a first start, the operator may start the next node only after this one.
     announce_ready(&format!("kvstore: node {node} listening on {listen}, data in {data}"));

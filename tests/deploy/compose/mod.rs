@@ -16,7 +16,7 @@ use serde_json::Value;
 use testkit::is_installed;
 use testkit::setup::eventually;
 
-use crate::sandbox::{self, ContainerSpec, output_of, repository_path};
+use crate::sandbox::{self, ContainerSpec, Mount, output_of, repository_path};
 use project::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS, Project};
 
 const GUIDE: &str = include_str!("../../../docs/deploy/container.md");
@@ -257,21 +257,58 @@ fn missing_certificate_or_wrong_volume_owner_gives_one_line_that_names_the_setti
     Ok(())
 }
 
+/// A node that waits indefinitely, because no host has its address.
+const WAITING_NODE: &str = "kvstore --id 1 --port 9001 --host 192.0.2.1 --insecure";
+
+/// Returns `spec` with the command `line`.
+fn with_command(spec: ContainerSpec, line: &str) -> ContainerSpec {
+    ContainerSpec { entrypoint: Some(line.split(' ').map(str::to_owned).collect()), ..spec }
+}
+
 #[test]
-fn signal_terminates_pid_1_before_its_event_loop_runs() -> Result<()> {
+fn signal_terminates_each_program_as_pid_1() -> Result<()> {
     if !is_available() {
         return Ok(());
     }
     let mut project = Project::new()?;
-    // The node waits for this address, which no host has.
-    let arguments = "--id 1 --port 9001 --host 192.0.2.1 --insecure".split(' ').map(str::to_owned).collect();
-    let spec = ContainerSpec { arguments, ..ContainerSpec::default() };
-    for signal in [Signal::TERM, Signal::INT] {
-        let mut instance = project.start("waiting", &spec)?;
-        instance.container.wait_for_log("waiting:")?;
-        instance.container.signal(signal);
-        ensure!(instance.container.wait()? == 128 + signal.as_raw());
+    // Opening this FIFO blocks, because it has no writer.
+    output_of(Command::new("mkfifo").arg(project.path("fifo")))?;
+    let mounts = vec![Mount::read_only(project.path("fifo"), "/fifo")];
+    let spec = ContainerSpec { mounts, ..ContainerSpec::default() };
+    for (line, log) in [
+        (WAITING_NODE, "waiting:"),
+        ("kv_gateway --port 9001 --tls /fifo", ""),
+        ("kv_client --port 9001 --timeout-ms 600000 watch colour", ""),
+        // By the time of this line, the command has installed its own handlers.
+        ("kv_client --port 9001 --timeout-ms 600000 backup -", "waiting for a snapshot"),
+    ] {
+        for signal in [Signal::TERM, Signal::INT] {
+            let mut instance = project.start("waiting", &with_command(spec.clone(), line))?;
+            instance.container.wait_for_log(log)?;
+            // Repeat the signal, because the kernel discards one that arrives before `main` runs.
+            let code = eventually(line, || {
+                instance.container.signal(signal);
+                instance.container.exit_code()
+            })?;
+            ensure!(code == 128 + signal.as_raw(), "{line} exited with code {code}");
+        }
     }
+    Ok(())
+}
+
+#[test]
+fn client_as_pid_1_releases_its_lock_after_a_signal() -> Result<()> {
+    if !is_available() {
+        return Ok(());
+    }
+    let mut project = started()?;
+    let line = format!("kv_client {} lock job --ttl 1h -- {WAITING_NODE}", CLIENT_TIMEOUT[0]);
+    let mut holder = project.start("client", &with_command(project.spec("client")?, &line))?;
+    holder.container.wait_for_log("waiting:")?;
+    ensure!(holder.container.stop()? == 128 + Signal::TERM.as_raw());
+    let line = format!("kv_client {} lock job --no-wait -- kvstore --version", CLIENT_TIMEOUT[0]);
+    let mut next = project.start("client", &with_command(project.spec("client")?, &line))?;
+    ensure!(next.container.wait()? == 0);
     Ok(())
 }
 

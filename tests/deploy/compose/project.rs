@@ -19,7 +19,7 @@ use crate::sandbox::{Container, ContainerSpec, Host, Image, Mount, Network, outp
 const APPLIED: [&str; 8] =
     ["command", "depends_on", "entrypoint", "environment", "healthcheck", "ports", "profiles", "volumes"];
 /// The settings that have no effect in the sandbox.
-const IGNORED: [&str; 6] = ["build", "init", "logging", "network_mode", "networks", "restart"];
+const IGNORED: [&str; 5] = ["build", "logging", "network_mode", "networks", "restart"];
 
 /// Options that replace the clients' default timeouts, which a slow machine could exceed.
 pub(super) const CLIENT_TIMEOUT: [&str; 1] = ["--timeout-ms=50000"];

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
+use kvstore::terminal::pid_one;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
-use signal_hook::low_level::emulate_default_handler;
 
 /// The path of the unfinished file, once it has been created.
 pub(super) struct PartialFile(Arc<Mutex<Option<PathBuf>>>);
@@ -18,15 +18,16 @@ impl PartialFile {
     pub(super) fn removed_if_killed() -> io::Result<Self> {
         let path = Arc::new(Mutex::new(None::<PathBuf>));
         let mut signals = Signals::new(deadly_signals())?;
+        pid_one::stop_exiting_on_signal();
         let leftover = Self(Arc::clone(&path));
         thread::Builder::new().name("signals".to_owned()).spawn(move || {
-            for signal in signals.forever() {
+            if let Some(signal) = signals.forever().next() {
                 // Hold the lock until the process exits, so that the main thread cannot create another
                 // unfinished file after the cleanup.
                 let path = path.lock().unwrap_or_else(PoisonError::into_inner);
                 // If the file has already been renamed to its final name, there is nothing to remove.
                 _ = path.as_ref().map(fs::remove_file);
-                _ = emulate_default_handler(signal);
+                pid_one::terminate(signal);
             }
         })?;
         Ok(leftover)

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvstore::client::{Client, Error, Options};
 use kvstore::net;
-use kvstore::terminal::{ignore_broken_pipe, print_error, stdout};
+use kvstore::terminal::{ignore_broken_pipe, pid_one, print_error, stdout};
 use kvstore::time::Duration;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
@@ -217,5 +217,6 @@ fn end_early_on_signal() -> io::Result<Arc<AtomicBool>> {
         signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_over))?;
         signal_hook::flag::register(signal, Arc::clone(&is_over))?;
     }
+    pid_one::stop_exiting_on_signal();
     Ok(is_over)
 }

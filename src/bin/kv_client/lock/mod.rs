@@ -22,7 +22,7 @@ use std::time::Duration;
 use std::{env, fs, io, thread};
 
 use kvstore::client::{Client, Error, Lock};
-use kvstore::terminal::{print_error, shell_word};
+use kvstore::terminal::{pid_one, print_error, shell_word};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::iterator::Signals;
 
@@ -155,6 +155,7 @@ fn receive_signals(events: Sender<Event>) -> io::Result<()> {
     // A handler would undo `nohup`, both for this process and for the command.
     let forwarded = FORWARDED.into_iter().filter(|signal| *signal != Signal::HUP || !is_ignored(*signal));
     let mut signals = Signals::new(forwarded.chain([Signal::CHILD]).map(Signal::as_raw))?;
+    pid_one::stop_exiting_on_signal();
     thread::Builder::new().name("signals".into()).spawn(move || {
         let mut signals = signals.forever().filter_map(Signal::from_named_raw);
         _ = signals.try_for_each(|signal| events.send(Event::Signal(signal)));
