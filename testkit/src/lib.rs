@@ -28,22 +28,26 @@ pub fn skip(reason: &str) {
     io::stderr().write_all(line.as_bytes()).expect("stderr is writable");
 }
 
-/// Returns whether `tool` is in `PATH`. If it is not, reports that the calling test is skipped.
-///
-/// `.ci/run` must install every tool that is passed here.
+/// Like [`skip`], for a test that CI must be able to run.
 ///
 /// # Panics
-/// If the tool is missing and `CI=true`, so that CI cannot pass without running the test.
+/// If `CI=true`, so that CI cannot pass without running the test.
+pub fn skip_outside_ci(reason: &str) {
+    assert!(env::var("CI").as_deref() != Ok("true"), "{reason}, and CI=true forbids skipping");
+    skip(reason);
+}
+
+/// Calls [`skip_outside_ci`] because a program or library is missing. `.ci/run` must install it.
+pub fn report_missing(name: &str) {
+    skip_outside_ci(&format!("{name} is not installed (see the `need` list in .ci/run)"));
+}
+
+/// Returns whether `tool` is in `PATH`. If it is not, calls [`report_missing`].
 pub fn is_installed(tool: &str) -> bool {
     let path = env::var_os("PATH").unwrap_or_default();
     let is_installed = env::split_paths(&path).any(|directory| directory.join(tool).is_file());
     if !is_installed {
-        let is_ci = env::var("CI").is_ok_and(|value| value == "true");
-        assert!(
-            !is_ci,
-            "{tool} is not installed, and CI=true forbids skipping. Check the `need` list in .ci/run."
-        );
-        skip(&format!("{tool} is not installed"));
+        report_missing(tool);
     }
     is_installed
 }

@@ -5,6 +5,8 @@
 
 mod compose;
 mod debian;
+mod guide;
+mod json;
 mod kubernetes;
 mod monitoring;
 mod programs;

@@ -14,20 +14,14 @@ use serde_json::Value;
 use testkit::is_installed;
 use testkit::setup::{ChildGuard, bootstrapped, eventually, program};
 
+use crate::json::{list, text};
+
 const ALERTS: &str = include_str!("../../deploy/monitoring/alerts.yml");
 const CASES: &str = include_str!("alerts.yml");
 const CONFIG: &str = include_str!("../../deploy/monitoring/prometheus.yml");
 const DASHBOARD: &str = include_str!("../../deploy/monitoring/dashboard.json");
 /// The width of Grafana's grid, in columns.
 const GRID_WIDTH: u64 = 24;
-
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
 
 fn dashboard() -> Value {
     serde_json::from_str(DASHBOARD).expect("the dashboard is JSON")
@@ -65,7 +59,7 @@ fn selectors(mut rest: &str) -> Vec<&str> {
 }
 
 #[test]
-fn selectors_are_told_from_functions_labels_and_durations() {
+fn selectors_are_distinguished_from_functions_labels_and_durations() {
     let query = r#"sum by (le) (rate(a{b="${c}-d"}[$__rate_interval] offset 5m)) > 0.1 unless on (e) f"#;
     assert_eq!(selectors(query), [r#"a{b="${c}-d"}"#, "f"]);
 }
@@ -97,7 +91,7 @@ fn the_docs_say_what_to_do_about_each_alert() {
 #[test]
 fn panels_fill_the_grid_without_overlapping() {
     let (dashboard, mut cells, mut ids) = (dashboard(), BTreeSet::new(), BTreeSet::new());
-    for panel in items(&dashboard["panels"]) {
+    for panel in list(&dashboard["panels"]) {
         let [x, y, width, height] =
             ["x", "y", "w", "h"].map(|key| panel["gridPos"][key].as_u64().expect(key));
         assert!(x + width <= GRID_WIDTH && ids.insert(panel["id"].as_u64()), "{panel}");
@@ -112,13 +106,13 @@ fn panels_fill_the_grid_without_overlapping() {
 
 #[test]
 fn each_panel_has_a_description_and_a_unit_and_shows_one_cluster() {
-    for panel in items(&dashboard()["panels"]).iter().filter(|panel| panel["type"] != "row") {
+    for panel in list(&dashboard()["panels"]).iter().filter(|panel| panel["type"] != "row") {
         let is_complete = !text(&panel["description"]).is_empty()
             && !text(&panel["fieldConfig"]["defaults"]["unit"]).is_empty()
             && panel["datasource"]["uid"] == "${datasource}"
-            && !items(&panel["targets"]).is_empty();
+            && !list(&panel["targets"]).is_empty();
         assert!(is_complete, "{panel}");
-        for target in items(&panel["targets"]) {
+        for target in list(&panel["targets"]) {
             assert!(!text(&target["legendFormat"]).is_empty(), "{target}");
             for selector in selectors(text(&target["expr"])) {
                 assert!(
@@ -208,7 +202,7 @@ impl Site {
         ensure!(!query.contains('$'), "unknown variable in {query}");
         let encoded: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
         let data = self.api(&format!("query?query={encoded}"))?;
-        Ok(items(&data["result"]).iter().filter(|series| series["value"][1] != "NaN").cloned().collect())
+        Ok(list(&data["result"]).iter().filter(|series| series["value"][1] != "NaN").cloned().collect())
     }
 
     /// Waits until a query returns data, and returns that.
@@ -226,7 +220,7 @@ impl Site {
         let dashboard = dashboard();
         for (title, condition) in expected {
             let is_wanted = |panel: &&Value| panel["type"] == "stat" && panel["title"] == *title;
-            let panel = items(&dashboard["panels"]).iter().find(is_wanted).context("no such panel")?;
+            let panel = list(&dashboard["panels"]).iter().find(is_wanted).context("no such panel")?;
             self.await_data(&format!("({}) {condition}", text(&panel["targets"][0]["expr"])))?;
         }
         Ok(())
@@ -301,7 +295,7 @@ fn run_workload(site: &Site) -> Result<()> {
 fn check_queries(site: &Site) -> Result<()> {
     let (dashboard, rules) = (dashboard(), site.api("rules")?);
     let mut all_selectors = BTreeSet::new();
-    for target in items(&dashboard["panels"]).iter().flat_map(|panel| items(&panel["targets"])) {
+    for target in list(&dashboard["panels"]).iter().flat_map(|panel| list(&panel["targets"])) {
         let series = site.await_data(text(&target["expr"]))?;
         let legend = text(&target["legendFormat"]).split("{{").skip(1);
         let in_legend: BTreeSet<&str> = legend.filter_map(|part| part.split("}}").next()).collect();
@@ -316,16 +310,15 @@ fn check_queries(site: &Site) -> Result<()> {
         all_selectors.extend(selectors(text(&target["expr"])));
     }
     for variable in
-        items(&dashboard["templating"]["list"]).iter().filter(|variable| variable["type"] == "query")
+        list(&dashboard["templating"]["list"]).iter().filter(|variable| variable["type"] == "query")
     {
         let arguments =
             text(&variable["query"]).strip_prefix("label_values(").and_then(|rest| rest.strip_suffix(')'));
         let (selector, label) =
-            arguments.and_then(|list| list.rsplit_once(", ")).context("not label_values")?;
+            arguments.and_then(|both| both.rsplit_once(", ")).context("not label_values")?;
         ensure!(site.await_data(selector)?[0]["metric"][label].is_string(), "{variable}");
     }
-    let rules: Vec<&Value> =
-        items(&rules["groups"]).iter().flat_map(|group| items(&group["rules"])).collect();
+    let rules: Vec<&Value> = list(&rules["groups"]).iter().flat_map(|group| list(&group["rules"])).collect();
     ensure!(rules.len() == alert_names().len());
     for rule in rules {
         ensure!(rule["health"] == "ok", "{rule}");

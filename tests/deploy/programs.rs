@@ -12,6 +12,8 @@ use anyhow::{Result, ensure};
 use kvstore::local_cluster::{TIMEOUT, free_ports};
 use testkit::setup::{ProcessOutput, as_another, certify, eventually, prepared, program, run};
 
+use crate::guide::CLIENT_TIMEOUT;
+
 /// Returns a command for one of the three programs, with only the variables in `environment`.
 fn command(name: &str, arguments: &str, environment: &str) -> Command {
     let mut command = Command::new(program().with_file_name(name));
@@ -21,8 +23,12 @@ fn command(name: &str, arguments: &str, environment: &str) -> Command {
 }
 
 fn probe(page: &str) -> Result<ProcessOutput> {
+    probe_with_timeout(page, TIMEOUT.as_millis())
+}
+
+fn probe_with_timeout(page: &str, timeout_ms: u128) -> Result<ProcessOutput> {
     // A health check runs with the environment of its node.
-    run(command("kvstore", &format!("probe {page}"), "KVSTORE_NODE_ID=1"), b"")
+    run(command("kvstore", &format!("probe {page} --timeout-ms {timeout_ms}"), "KVSTORE_NODE_ID=1"), b"")
 }
 
 /// Checks that a program printed one line that contains all of `words`, and exited with `status`.
@@ -131,7 +137,7 @@ fn pods_form_a_tls_cluster_from_one_directory_and_notify_before_they_have_a_lead
         eventually("a ready node", || probe(&page(node)).ok().filter(|output| output.status == 0))?;
     }
     let environment = format!("KVSTORE_TLS={}/admin.pem", secret.display());
-    let put = format!("--port {} --timeout-ms 20000 put colour blue", cluster.port(0));
+    let put = format!("--port {} {CLIENT_TIMEOUT} put colour blue", cluster.port(0));
     let put = run(command("kv_client", &put, &environment), b"")?;
     ensure!(put.text() == "OK\n", "{put:?}");
     Ok(())
@@ -161,7 +167,7 @@ fn probe_fails_if_the_server_is_absent_or_unresponsive() -> Result<()> {
     let address = format!("127.0.0.1:{}", port[0].number());
     check_error(&probe(&format!("{address}/livez"))?, 1, &["cannot connect"])?;
     let _listener = TcpListener::bind(&address)?;
-    check_error(&probe(&format!("{address}/livez --timeout-ms 200"))?, 1, &["no response within 200ms"])?;
+    check_error(&probe_with_timeout(&format!("{address}/livez"), 200)?, 1, &["no response within 200ms"])?;
     check_error(&probe(&address)?, 2, &["an address and a path"])?;
     check_error(&probe(&format!("https://{address}/livez"))?, 2, &["--http"])
 }

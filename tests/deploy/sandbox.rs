@@ -66,9 +66,7 @@ pub(crate) fn is_available() -> bool {
     let attempt = Command::new("unshare").args(["--net", "--mount", "true"]).output();
     let is_permitted = attempt.is_ok_and(|output| output.status.success());
     if !is_permitted {
-        let reason = "creating namespaces needs root";
-        assert!(env::var("CI").as_deref() != Ok("true"), "{reason}, and CI=true forbids skipping");
-        testkit::skip(reason);
+        testkit::skip_outside_ci("creating namespaces needs root");
     }
     is_permitted
 }

@@ -16,8 +16,9 @@ use serde_json::Value;
 use testkit::is_installed;
 use testkit::setup::eventually;
 
+use crate::guide::{self, CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
 use crate::sandbox::{self, ContainerSpec, Mount, output_of, repository_path};
-use project::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS, Project};
+use project::Project;
 
 const GUIDE: &str = include_str!("../../../docs/deploy/container.md");
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
@@ -27,17 +28,13 @@ fn is_available() -> bool {
 }
 
 /// Returns the commands in a section of the guide. They are indented, whereas output is fenced.
-fn commands(heading: &str) -> Result<Vec<&'static str>> {
-    let (_, rest) = GUIDE.split_once(&format!("# {heading}\n")).with_context(|| format!("no {heading}"))?;
-    let section = rest.lines().take_while(|line| !line.starts_with('#'));
-    let commands: Vec<_> = section.filter_map(|line| line.strip_prefix("    ")).collect();
-    ensure!(!commands.is_empty(), "no commands in {heading}");
-    Ok(commands)
+fn commands(heading: &str) -> Vec<&'static str> {
+    guide::commands(GUIDE, heading, "    ")
 }
 
 /// Runs the commands in a section of the guide.
 fn follow(project: &mut Project, heading: &str) -> Result<()> {
-    commands(heading)?.into_iter().try_for_each(|line| project.execute(line).context(line).map(drop))
+    commands(heading).into_iter().try_for_each(|line| project.execute(line).context(line).map(drop))
 }
 
 /// Returns a running cluster in which `colour` is `blue`.
@@ -71,7 +68,7 @@ fn five_commands_start_a_cluster_and_a_second_up_changes_nothing() -> Result<()>
     if !is_available() {
         return Ok(());
     }
-    ensure!(commands("Starting a cluster")?.len() <= 5);
+    ensure!(commands("Starting a cluster").len() <= 5);
     let mut project = started()?;
     project.execute("docker compose up --wait")?;
     check_whole(&mut project)?;
@@ -115,7 +112,7 @@ fn renewal_and_revocation_reach_the_running_containers() -> Result<()> {
     for instance in project.instances.values() {
         instance.container.wait_for_log("reloaded")?;
     }
-    let put = commands("Connecting etcd's clients")?.pop().context("no command")?;
+    let put = commands("Connecting etcd's clients").pop().context("no command")?;
     let error = project.execute(put).err().context("the gateway accepts a revoked certificate")?;
     ensure!(error.to_string().contains("of alice was revoked"), error);
     check_whole(&mut project)
@@ -128,14 +125,14 @@ fn upgrade_under_load_fails_no_request() -> Result<()> {
     }
     let mut project = started()?;
     let arguments = "--json bench --op mixed --clients 3 --rate 100 --seconds 3600";
-    let arguments = arguments.split(' ').chain(CLIENT_TIMEOUT).map(str::to_owned).collect();
+    let arguments = arguments.split(' ').chain([CLIENT_TIMEOUT]).map(str::to_owned).collect();
     let mut bench = project.start("client", &ContainerSpec { arguments, ..project.spec("client")? })?;
     eventually("a write of the benchmark", || {
         client(&mut project, "scan bench/").ok().filter(|keys| keys.contains("bench/"))
     })?;
 
     // There is only one gateway, so its callers are served only until the last command replaces it.
-    let mut steps = commands("Upgrading")?;
+    let mut steps = commands("Upgrading");
     let last_step = steps.pop().context("no command")?;
     let (network, ca) = (Arc::clone(&project.network), project.path("kvstore_ca"));
     let (running, stopped) = mpsc::channel::<()>();
@@ -302,11 +299,11 @@ fn client_as_pid_1_releases_its_lock_after_a_signal() -> Result<()> {
         return Ok(());
     }
     let mut project = started()?;
-    let line = format!("kv_client {} lock job --ttl 1h -- {WAITING_NODE}", CLIENT_TIMEOUT[0]);
+    let line = format!("kv_client {CLIENT_TIMEOUT} lock job --ttl 1h -- {WAITING_NODE}");
     let mut holder = project.start("client", &with_command(project.spec("client")?, &line))?;
     holder.container.wait_for_log("waiting:")?;
     ensure!(holder.container.stop()? == 128 + Signal::TERM.as_raw());
-    let line = format!("kv_client {} lock job --no-wait -- kvstore --version", CLIENT_TIMEOUT[0]);
+    let line = format!("kv_client {CLIENT_TIMEOUT} lock job --no-wait -- kvstore --version");
     let mut next = project.start("client", &with_command(project.spec("client")?, &line))?;
     ensure!(next.container.wait()? == 0);
     Ok(())

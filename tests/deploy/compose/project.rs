@@ -13,6 +13,8 @@ use serde_json::{Value, from_value, json};
 use tempfile::TempDir;
 use testkit::setup::eventually;
 
+use crate::guide::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
+use crate::json::{entries, list, text};
 use crate::sandbox::{Container, ContainerSpec, Host, Image, Mount, Network, output_of, repository_path};
 
 /// The settings of a service that `Project` applies.
@@ -20,10 +22,6 @@ const APPLIED: [&str; 8] =
     ["command", "depends_on", "entrypoint", "environment", "healthcheck", "ports", "profiles", "volumes"];
 /// The settings that have no effect in the sandbox.
 const IGNORED: [&str; 5] = ["build", "logging", "network_mode", "networks", "restart"];
-
-/// Options that replace the clients' default timeouts, which a slow machine could exceed.
-pub(super) const CLIENT_TIMEOUT: [&str; 1] = ["--timeout-ms=50000"];
-pub(super) const ETCDCTL_TIMEOUTS: [&str; 2] = ["--dial-timeout=50s", "--command-timeout=50s"];
 
 /// A service's container with its network endpoint.
 pub(super) struct Instance {
@@ -124,7 +122,7 @@ impl Project {
     pub(super) fn spec(&self, service: &str) -> Result<ContainerSpec> {
         let settings =
             self.config["services"].get(service).with_context(|| format!("no service {service}"))?;
-        let volumes = settings["volumes"].as_array().into_iter().flatten();
+        let volumes = list(&settings["volumes"]).iter();
         Ok(ContainerSpec {
             entrypoint: from_value(settings["entrypoint"].clone())?,
             arguments: from_value::<Option<_>>(settings["command"].clone())?.unwrap_or_default(),
@@ -158,8 +156,8 @@ impl Project {
 
     fn mount(&self, volume: &Value) -> Result<Mount> {
         ensure!(volume["type"] == "volume", "{volume} is not a named volume");
-        let name = text(&self.config["volumes"][text(&volume["source"])?]["name"])?;
-        let (source, target) = (self.directory.path().join(name), text(&volume["target"])?);
+        let name = text(&self.config["volumes"][text(&volume["source"])]["name"]);
+        let (source, target) = (self.directory.path().join(name), text(&volume["target"]));
         if !source.exists() {
             fs::create_dir(&source)?;
             // As in Docker, the volume belongs to root unless the image has a directory at its target.
@@ -184,7 +182,7 @@ impl Project {
             spec.arguments = arguments.iter().map(|&word| word.to_owned()).collect();
         }
         if service == "client" {
-            spec.arguments.extend(CLIENT_TIMEOUT.map(str::to_owned));
+            spec.arguments.push(CLIENT_TIMEOUT.to_owned());
         }
         let host = self.network.add_host(service, "")?;
         let mut container = host.start_redirected(&self.image, &spec, stdin, stdout)?;
@@ -255,13 +253,4 @@ impl Project {
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
-}
-
-/// Returns the members of a JSON object, or none for any other value.
-fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    object.as_object().into_iter().flatten()
-}
-
-fn text(value: &Value) -> Result<&str> {
-    value.as_str().with_context(|| format!("{value} is not a string"))
 }

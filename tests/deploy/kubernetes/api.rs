@@ -10,18 +10,10 @@ use std::thread;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+use crate::json::text;
+
 /// The namespace of all objects. It is not `default`, because the manifests must work in any namespace.
 pub(super) const NAMESPACE: &str = "shop";
-
-/// Returns the elements of a JSON array, or none if the field is absent.
-pub(super) fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// Returns a JSON string, or an empty string if the field is absent.
-pub(super) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
 
 /// The Unix socket of `kubectl proxy`.
 #[derive(Clone)]

@@ -13,8 +13,8 @@ mod procedures;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use self::api::list;
 use self::operator::Operator;
+use crate::json::list;
 
 /// Checks that exactly the nodes 1 to `count` are members, and that all of them are voters.
 fn check_voters(operator: &Operator, count: u64) -> Result<()> {

@@ -10,22 +10,16 @@ use testkit::setup::{ChildGuard, run};
 
 use super::control_plane::ControlPlane;
 use super::kubelet::Kubelet;
+use crate::guide::{self, CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
 use crate::sandbox;
 
 const GUIDE: &str = include_str!("../../../docs/deploy/kubernetes.md");
 /// How long a command or a condition may take. A single command may wait for three pods to be replaced.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The clients' default timeout of 5 seconds could expire on a slow machine.
-pub(super) const KV_CLIENT_TIMEOUT: [&str; 2] = ["--timeout-ms", "50000"];
-/// Like [`KV_CLIENT_TIMEOUT`].
-pub(super) const ETCDCTL_TIMEOUT: [&str; 2] = ["--command-timeout", "50s"];
-
 /// Returns the commands in the section of the guide with this heading.
 pub(super) fn commands(heading: &str) -> Vec<&'static str> {
-    let section = GUIDE.split("\n## ").find(|section| section.lines().next() == Some(heading));
-    let lines = section.unwrap_or_else(|| panic!("the guide has no section {heading:?}")).lines();
-    lines.filter_map(|line| line.strip_prefix("$ ")).collect()
+    guide::commands(GUIDE, heading, "$ ")
 }
 
 /// An operator's terminal, and the Kubernetes cluster that it controls.
@@ -67,8 +61,8 @@ impl Operator {
             ["kubectl", "exec", target, "--", words @ ..] => {
                 let mut command = self.kubelet.exec(target, words)?;
                 command.args(match words {
-                    ["etcdctl", ..] => ETCDCTL_TIMEOUT,
-                    _ => KV_CLIENT_TIMEOUT,
+                    ["etcdctl", ..] => &ETCDCTL_TIMEOUTS[..],
+                    _ => &[CLIENT_TIMEOUT],
                 });
                 let output = run(command, b"")?;
                 ensure!(output.status == 0, "{line}: {output:?}");

@@ -10,8 +10,9 @@ use testkit::setup::{program, run};
 
 use super::api::NAMESPACE;
 use super::kubelet::DNS_CACHE_TIME;
-use super::operator::{ETCDCTL_TIMEOUT, KV_CLIENT_TIMEOUT, Operator, commands};
+use super::operator::{Operator, commands};
 use super::{allowed_evictions, check_data, check_voters};
+use crate::guide::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
 use crate::sandbox::{Host, repository_path};
 
 /// The pause between two writes of one client. Each write starts a process.
@@ -62,7 +63,7 @@ fn check_metrics(operator: &Operator) -> Result<()> {
 fn kv_client(operator: &Operator, host: &Host, user: &str, words: &[&str]) -> Command {
     let endpoints = [0, 1, 2].map(|ordinal| format!("kv-{ordinal}.kv.{NAMESPACE}.svc:9001")).join(",");
     let mut command = host.command(program().with_file_name("kv_client"));
-    command.args(["--endpoints", &endpoints]).args(KV_CLIENT_TIMEOUT).arg("--tls");
+    command.args(["--endpoints", &endpoints]).arg(CLIENT_TIMEOUT).arg("--tls");
     command.arg(operator.plane.path(&format!("certs/{user}.pem"))).args(words);
     command
 }
@@ -77,7 +78,7 @@ fn upgrade_under_load(operator: &Operator) -> Result<()> {
     let host = operator.kubelet.add_host("another-namespace")?;
     let native = |key: &str| Ok(kv_client(operator, &host, "admin", &["put", key, "value"]));
     let etcd = |key: &str| {
-        let words = [&["etcdctl", "put", key, "value"][..], &ETCDCTL_TIMEOUT].concat();
+        let words = [&["etcdctl", "put", key, "value"][..], &ETCDCTL_TIMEOUTS].concat();
         operator.kubelet.exec("deployment/application", &words)
     };
     operator.kubelet.take_history();

@@ -13,14 +13,14 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{env, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::report_missing;
 use testkit::setup::ChildGuard;
-use testkit::skip;
 
 use crate::harness::{freeze_leader, kill_leader};
 
@@ -30,16 +30,6 @@ const OUTPUT_TIMEOUT: Duration = TIMEOUT.saturating_mul(5);
 /// Returns the path of a file in this directory.
 fn source(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/gateway/clients").join(name)
-}
-
-/// Skips the calling test, or fails it if `CI=true`, as [`testkit::is_installed`] does for a program.
-fn report_missing(library: &str) {
-    let is_ci = env::var("CI").is_ok_and(|value| value == "true");
-    assert!(
-        !is_ci,
-        "{library} is not installed, and CI=true forbids skipping. Check the `need` list in .ci/run."
-    );
-    skip(&format!("{library} is not installed"));
 }
 
 /// A running client, whose stdout and stderr are read as one sequence of lines. Dropping it kills it.

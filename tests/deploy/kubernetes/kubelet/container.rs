@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::probe::Probe;
 use super::{Machine, SPEED_UP};
-use crate::kubernetes::api::{list, text};
+use crate::json::{list, text};
 use crate::sandbox::{self, ContainerSpec, Host, Mount};
 
 /// The image of the example application. It runs no process, and has all of this machine's programs.

@@ -7,7 +7,8 @@ use std::time::Instant;
 use anyhow::Result;
 
 use super::{DNS_CACHE_TIME, SPEED_UP};
-use crate::kubernetes::api::{Api, NAMESPACE, Objects, list, text};
+use crate::json::{list, text};
+use crate::kubernetes::api::{Api, NAMESPACE, Objects};
 use crate::sandbox::Network;
 
 /// The cluster's domain. It is not `cluster.local`, because the manifests must not depend on that.

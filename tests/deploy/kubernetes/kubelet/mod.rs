@@ -21,7 +21,8 @@ use anyhow::{Context, Result, bail};
 use self::dns::Dns;
 use self::pod::Pod;
 use self::volumes::Storage;
-use super::api::{Api, Objects, text};
+use super::api::{Api, Objects};
+use crate::json::text;
 use crate::sandbox::{Host, Image, Network};
 
 /// The name of the Node object to which every pod is bound.

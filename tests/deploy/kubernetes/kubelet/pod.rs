@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use super::container::Container;
 use super::{Machine, NODE_NAME, dns, fields, probe};
-use crate::kubernetes::api::{NAMESPACE, list, text};
+use crate::json::{list, text};
+use crate::kubernetes::api::NAMESPACE;
 use crate::sandbox::{Host, Network, output_of};
 
 /// A pod. It has a host and containers from when its volumes are mounted until it has terminated.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use crate::kubernetes::api::{list, text};
+use crate::json::{list, text};
 use crate::sandbox::{Network, output_of};
 
 /// Returns the URL of `path` at the container's port with the name `port`, or `None` if it has no such port.

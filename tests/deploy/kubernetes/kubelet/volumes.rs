@@ -9,7 +9,8 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::kubernetes::api::{Api, Objects, list, text};
+use crate::json::{list, text};
+use crate::kubernetes::api::{Api, Objects};
 use crate::sandbox::output_of;
 
 /// The storage class whose volumes ignore `fsGroup`.
