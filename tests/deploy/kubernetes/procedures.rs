@@ -154,6 +154,20 @@ fn renew_and_revoke(operator: &Operator) -> Result<()> {
     ensure!(get()?.status == 0);
     operator.run("kvstore certs revoke alice")?;
     operator.follow("Renew a certificate")?;
+    for file in ["gateway.pem", "revoked"] {
+        let template = format!(r#"{{{{index .data "{file}" | base64decode}}}}"#);
+        operator.run(&format!(
+            "kubectl get secret kv-gateway-tls -o go-template='{template}' | cmp - certs/{file}"
+        ))?;
+    }
+    // A Secret must neither lose the revocation list nor get the CA's key.
+    operator.run("cp certs/gateway.pem certs/home")?;
+    for (arguments, expected) in
+        [("certs/home gateway", "restore that file"), ("certs authority", "CA's key")]
+    {
+        let result = operator.run(&format!("deploy/kubernetes/apply-secret {arguments}"));
+        ensure!(result.as_ref().is_err_and(|error| error.to_string().contains(expected)), "{result:?}");
+    }
 
     let renewed = operator.run("openssl x509 -in certs/node-1.pem")?;
     operator.wait_for("kv-0 presents its new certificate", || {
