@@ -16,6 +16,8 @@ use crate::sandbox::{self, output_of, repository_path};
 
 const GUIDE: &str = include_str!("../../docs/deploy/debian.md");
 const UNITS: &str = "kvstore.service kv-gateway.service kvstore-backup.service kvstore-backup.timer";
+/// Prints the environment of the running node.
+const NODE_ENVIRONMENT: &str = "tr '\\0' ' ' </proc/$(systemctl show -P MainPID kvstore)/environ";
 /// Runs before each script on the workstation. A slow machine must not make a request time out.
 const WORKSTATION: &str = r#"cd /mnt
     export KVSTORE_ENDPOINTS=10.0.0.1:9001 KVSTORE_TLS=certs/admin.pem ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
@@ -196,6 +198,7 @@ fn start_cluster(machines: &Machines) -> Result<()> {
     wait_until_ready(machines)?;
     // `status` fails during an election, which a pause of the machine can cause at any time.
     machines.wait_until(1, &format!("{WORKSTATION}\n{}", guide("put greeting")?))?;
+    (1..=3).try_for_each(|machine| machines.run(machine, guide("bootstrap.env")?).map(drop))?;
 
     let status = machines
         .run(1, "cat /proc/$(systemctl show -P MainPID kvstore)/status | grep -E '^(Name|Sec|CapB)'")?;
@@ -235,6 +238,7 @@ fn upgrade_and_renew(machines: &Machines) -> Result<()> {
     ensure!(processes()? == before, "a service was restarted");
     machines.run(1, restart)?;
     ensure!(processes()? != before);
+    machines.check(1, NODE_ENVIRONMENT, "JOIN=true")?;
     wait_until_ready(machines)
 }
 
@@ -332,6 +336,7 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
 
     machines
         .run(1, "cd certs; kvstore-setup node node-1.pem a b; openssl x509 -in node-1.pem -out public.pem")?;
+    machines.run(1, "cp certs/node-1.pem /tmp; runuser -u nobody touch /tmp/revoked")?;
     let files = "cksum /etc/kvstore/*";
     let before = machines.run(1, files)?;
     for (arguments, status, words) in [
@@ -347,6 +352,7 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
         ("node --force missing.pem a", 1, "cannot read missing.pem"),
         ("node --force public.pem a", 1, "with its key"),
         ("node --force authority.pem a", 1, "not a node's"),
+        ("node --force /tmp/node-1.pem a", 1, "different owners"),
         ("gateway admin.pem a b", 1, "not a gateway's"),
         ("gateway gateway.pem a", 2, "addresses of the nodes"),
         ("node node-2.pem a b", 1, "node.pem exists"),
@@ -364,7 +370,7 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
     machines
         .run(1, &format!("{replace}; cmp certs/revoked /etc/kvstore/revoked; systemctl start kvstore"))?;
     machines.wait_for_log(1, "kvstore", r"node 2 listening on \[::\]:9002")?;
-    machines.check(1, "tr '\\0' ' ' </proc/$(systemctl show -P MainPID kvstore)/environ", "JOIN=true")
+    machines.check(1, NODE_ENVIRONMENT, "JOIN=true")
 }
 
 #[test]
