@@ -3,7 +3,10 @@
 mod project;
 
 use std::fs;
+use std::io::Write;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::chown;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -262,51 +265,64 @@ fn with_command(spec: ContainerSpec, line: &str) -> ContainerSpec {
     ContainerSpec { entrypoint: Some(line.split(' ').map(str::to_owned).collect()), ..spec }
 }
 
-#[test]
-fn signal_terminates_each_program_as_pid_1() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
-    let mut project = Project::new()?;
-    // Opening this FIFO blocks, because it has no writer.
-    output_of(Command::new("mkfifo").arg(project.path("fifo")))?;
-    let mounts = vec![Mount::read_only(project.path("fifo"), "/fifo")];
-    let spec = ContainerSpec { mounts, ..ContainerSpec::default() };
-    for (line, log) in [
-        (WAITING_NODE, "waiting:"),
-        ("kv_gateway --port 9001 --tls /fifo", ""),
-        ("kv_client --port 9001 --timeout-ms 600000 watch colour", ""),
-        // By the time of this line, the command has installed its own handlers.
-        ("kv_client --port 9001 --timeout-ms 600000 backup -", "waiting for a snapshot"),
-    ] {
-        for signal in [Signal::TERM, Signal::INT] {
-            let mut instance = project.start("waiting", &with_command(spec.clone(), line))?;
-            instance.container.wait_for_log(log)?;
-            // Repeat the signal, because the kernel discards one that arrives before `main` runs.
-            let code = eventually(line, || {
-                instance.container.signal(signal);
-                instance.container.exit_code()
-            })?;
-            ensure!(code == 128 + signal.as_raw(), "{line} exited with code {code}");
-        }
+/// Checks that SIGTERM and SIGINT each terminate a container after it has logged `log`. Its stdout is full, so a
+/// program that writes to it cannot finish first.
+fn check_terminated_by_signals(project: &mut Project, spec: &ContainerSpec, log: &str) -> Result<()> {
+    let (mut stdout, _reader) = UnixStream::pair()?;
+    stdout.set_nonblocking(true)?;
+    while stdout.write(&[0; 4096]).is_ok() {}
+    stdout.set_nonblocking(false)?;
+    for signal in [Signal::TERM, Signal::INT] {
+        let stdout = OwnedFd::from(stdout.try_clone()?).into();
+        let mut instance = project.start_with_stdout("waiting", spec, Some(stdout))?;
+        instance.container.wait_for_log(log)?;
+        // Repeat the signal, because the kernel discards one that arrives before `main` runs.
+        let code = eventually("an exit after the signal", || {
+            instance.container.signal(signal);
+            instance.container.exit_code()
+        })?;
+        ensure!(code == 128 + signal.as_raw(), "{:?} exited with code {code}", spec.entrypoint);
     }
     Ok(())
 }
 
 #[test]
-fn client_as_pid_1_releases_its_lock_after_a_signal() -> Result<()> {
+fn signal_terminates_a_server_as_pid_1_before_its_event_loop_runs() -> Result<()> {
+    if !is_available() {
+        return Ok(());
+    }
+    let mut project = Project::new()?;
+    check_terminated_by_signals(
+        &mut project,
+        &with_command(ContainerSpec::default(), WAITING_NODE),
+        "waiting:",
+    )?;
+
+    // Opening this FIFO blocks, because it has no writer.
+    output_of(Command::new("mkfifo").arg(project.path("fifo")))?;
+    let mounts = vec![Mount::read_only(project.path("fifo"), "/fifo")];
+    let spec = ContainerSpec { mounts, ..ContainerSpec::default() };
+    check_terminated_by_signals(&mut project, &with_command(spec, "kv_gateway --port 9001 --tls /fifo"), "")
+}
+
+#[test]
+fn signal_terminates_a_client_as_pid_1_and_releases_its_lock() -> Result<()> {
     if !is_available() {
         return Ok(());
     }
     let mut project = started()?;
-    let line = format!("kv_client {CLIENT_TIMEOUT} lock job --ttl 1h -- {WAITING_NODE}");
-    let mut holder = project.start("client", &with_command(project.spec("client")?, &line))?;
+    let spec = project.spec("client")?;
+    let command = |words: &str| with_command(spec.clone(), &format!("kv_client {CLIENT_TIMEOUT} {words}"));
+    check_terminated_by_signals(&mut project, &command("watch colour"), "")?;
+
+    let mut holder = project.start("client", &command(&format!("lock job --ttl 1h -- {WAITING_NODE}")))?;
     holder.container.wait_for_log("waiting:")?;
     ensure!(holder.container.stop()? == 128 + Signal::TERM.as_raw());
-    let line = format!("kv_client {CLIENT_TIMEOUT} lock job --no-wait -- kvstore --version");
-    let mut next = project.start("client", &with_command(project.spec("client")?, &line))?;
-    ensure!(next.container.wait()? == 0);
-    Ok(())
+    let mut next = project.start("client", &command("lock job --no-wait -- kvstore --version"))?;
+    ensure!(next.container.wait()? == 0, "the lock is still held");
+
+    // A backup has installed its own handlers by the time it reports progress.
+    check_terminated_by_signals(&mut project, &command("backup -"), " MiB")
 }
 
 #[test]

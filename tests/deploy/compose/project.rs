@@ -134,11 +134,25 @@ impl Project {
 
     /// Starts a container that has no DNS name, as `docker compose run` does.
     pub(super) fn start(&mut self, service: &str, spec: &ContainerSpec) -> Result<Instance> {
+        self.start_with_stdout(service, spec, None)
+    }
+
+    /// Like `start`, but the container writes to `stdout`, if there is one, instead of its log.
+    pub(super) fn start_with_stdout(
+        &mut self,
+        service: &str,
+        spec: &ContainerSpec,
+        stdout: Option<File>,
+    ) -> Result<Instance> {
         let host = match self.next_addresses.remove(service) {
             Some(address) => self.network.add_host_at(address, service, "")?,
             None => self.network.add_host(service, "")?,
         };
-        Ok(Instance { container: host.start(&self.image, spec)?, host, is_outdated: false })
+        Ok(Instance {
+            container: host.start_redirected(&self.image, spec, None, stdout)?,
+            host,
+            is_outdated: false,
+        })
     }
 
     /// Waits until a service's health check gives the result `is_healthy`. Fails if the container exits.
