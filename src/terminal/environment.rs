@@ -9,14 +9,19 @@ use std::ffi::{OsStr, OsString};
 
 use clap::parser::ValueSource;
 use clap::{Arg, Command};
+use strsim::damerau_levenshtein;
 use thiserror::Error;
 
 use super::{ENDPOINTS_VARIABLE, TLS_VARIABLE};
+use crate::wire::address::split_list;
 
 /// The start of the name of every variable that this project reads.
 const PROJECT_PREFIX: &str = "KVSTORE";
 /// The most edits by which a misspelled prefix may differ from the right one.
 const MAX_TYPOS: usize = 2;
+/// The least Jaro-Winkler similarity, from 0 to 1, at which an error suggests another name. Without a limit, the
+/// suggestion for an unrelated name could be a switch such as `INSECURE`.
+const MIN_SIMILARITY: f64 = 0.8;
 
 /// The rules by which one program maps its options to variables.
 #[derive(Clone, Copy, Debug)]
@@ -41,12 +46,15 @@ pub struct Invocation {
 #[derive(Debug, PartialEq, Eq, Error)]
 pub enum VariableError {
     /// No option has this variable.
-    #[error("{name} is not a setting: rename it to {nearest} if you meant that, or unset it")]
+    #[error("{name} is not a setting: {}, or unset it", match nearest {
+        Some(nearest) => format!("rename it to {nearest} if you meant that"),
+        None => "correct its name".to_owned(),
+    })]
     Unknown {
         /// The name of the variable.
         name: String,
-        /// The most similar name that is a setting.
-        nearest: String,
+        /// The most similar name that is a setting, if any is similar.
+        nearest: Option<String>,
     },
     /// The variable is empty, perhaps because the template that sets it lacks a value.
     #[error("{0} is empty: give it a value, or unset it to use the default")]
@@ -140,19 +148,28 @@ impl Variables {
             let similarity = |known: &String| {
                 strsim::jaro_winkler(&normal[self.prefix.len()..], &known[self.prefix.len()..])
             };
-            names.max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?
+            let nearest = names.max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+            nearest.filter(|nearest| similarity(nearest) >= MIN_SIMILARITY)
         } else if [ENDPOINTS_VARIABLE, TLS_VARIABLE].contains(&name) {
             return None;
         } else {
             // Other programs may own names such as KVSTORE_PORT, so object only if the option is missing.
-            let is_meant = |known: &&String| {
-                normal.strip_suffix(&known[self.prefix.len()..]).is_some_and(|prefix| {
-                    prefix == PROJECT_PREFIX || strsim::damerau_levenshtein(prefix, self.prefix) <= MAX_TYPOS
-                })
-            };
-            unset.iter().find(is_meant)?.clone()
+            Some(unset.iter().find(|known| self.resembles(name, known, command.get_name()))?.clone())
         };
         Some(VariableError::Unknown { name: name.escape_debug().to_string(), nearest })
+    }
+
+    /// Returns whether `name` is the variable `known` of `program`, apart from case, punctuation, a wrong prefix
+    /// and one typo in the option's name.
+    fn resembles(&self, name: &str, known: &str, program: &str) -> bool {
+        let squeeze = |text: &str| text.replace(|c: char| !c.is_ascii_alphanumeric(), "").to_uppercase();
+        let (name, option) = (squeeze(name), squeeze(&known[self.prefix.len()..]));
+        let (full_prefix, program) = (squeeze(self.prefix), squeeze(program));
+        let is_prefix = |text: &str| {
+            text == PROJECT_PREFIX || text == program || damerau_levenshtein(text, &full_prefix) <= MAX_TYPOS
+        };
+        let mut splits = (0..name.len()).map(|middle| name.split_at(middle));
+        splits.any(|(prefix, rest)| is_prefix(prefix) && damerau_levenshtein(rest, &option) <= 1)
     }
 }
 
@@ -175,17 +192,19 @@ fn flag_for(option: &Arg, long: &str, name: &str, value: &OsStr) -> Result<Optio
     let text = value.to_string_lossy();
     let malformed =
         |defect| VariableError::Malformed { name: name.to_owned(), value: text.to_string(), defect };
-    if text.trim().is_empty() {
+    // A template such as `$A,$B` leaves only the commas if its values are missing.
+    if split_list(&text).next().is_none() {
         return Err(VariableError::Empty(name.to_owned()));
+    }
+    if value.to_str().is_none() {
+        return Err(malformed("is not valid UTF-8: convert it"));
     }
     if let Some(defect) = defect_of(&text) {
         return Err(malformed(defect));
     }
     if option.get_action().takes_values() {
         // With `=`, a value that starts with a dash cannot become another flag.
-        let mut flag = OsString::from(format!("--{long}="));
-        flag.push(value);
-        return Ok(Some(flag));
+        return Ok(Some(format!("--{long}={text}").into()));
     }
     match text.to_ascii_lowercase().as_str() {
         "true" | "1" => Ok(Some(format!("--{long}").into())),
@@ -232,6 +251,8 @@ fn without_service_links(
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::ffi::OsStringExt;
+
     use clap::ArgAction;
 
     use super::*;
@@ -294,12 +315,19 @@ mod tests {
             ("KVSTORE_PEERS", "PEERS"),
             ("KVSTORE_NODES_PEERS", "PEERS"),
             ("KV_STORE_NODE_DATA_DIR", "DATA_DIR"),
+            ("KVSTORE_PEER", "PEERS"),
+            ("KVSTORE_DATADIR", "DATA_DIR"),
+            ("KVSTORE_NODEPEERS", "PEERS"),
+            ("KVSTORE_NODES_PEER", "PEERS"),
         ] {
             let expected = format!("{wrong} is not a setting: rename it to KVSTORE_NODE_{right} ");
             let found = apply("node", &[&format!("{wrong}=1")]);
             assert!(found.starts_with(&expected), "{found}");
         }
-        assert!(invocation("node", &["KVSTORE_NODE_SECRET=1"]).is_err());
+        assert_eq!(
+            apply("node", &["KVSTORE_NODE_SECRET=1"]),
+            "KVSTORE_NODE_SECRET is not a setting: correct its name, or unset it"
+        );
     }
 
     #[test]
@@ -310,6 +338,8 @@ mod tests {
             "KVSTORE_GATEWAY_TLS=gateway.pem",
             "KVSTORE_LOCK_TOKEN=7",
             "KVSTORE_PORT=2",
+            "KVSTORE_NODES=3",
+            "KVSTORE_BACKUP_KEEP=7",
             "ID=3",
         ];
         assert_eq!(apply("node --port 1", &environment), "node --port 1");
@@ -338,6 +368,7 @@ mod tests {
         for (value, expected) in [
             ("", "is empty"),
             (" ", "is empty"),
+            (",", "is empty"),
             ("/data\r", "line break"),
             ("/data ", "space at one end"),
             ("\"/data\"", "quotes"),
@@ -350,6 +381,10 @@ mod tests {
             assert!(!found.contains(char::is_control), "{found:?}");
         }
         assert!(apply("node", &["KVSTORE_NODE_JOIN=no"]).ends_with("use true or false"));
+
+        let latin_1 = [("KVSTORE_NODE_PEERS".into(), OsString::from_vec(b"\xe9:1".to_vec()))];
+        let found = NODE.apply(&command(), vec!["node".into()], latin_1).unwrap_err().to_string();
+        assert!(found.starts_with("KVSTORE_NODE_PEERS") && found.contains("UTF-8"), "{found}");
     }
 
     #[test]
