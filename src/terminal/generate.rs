@@ -1,11 +1,13 @@
 //! The `generate` subcommand of every program, which writes its man pages and shell completions.
 
 use std::fs;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
-use clap::{Args, Command};
+use clap::{Args, Command, ValueHint};
 use clap_complete::{Generator, Shell};
+use clap_mangen::Man;
 
 /// The arguments of `generate`.
 #[derive(Debug, Args)]
@@ -21,14 +23,19 @@ impl GenerateFlags {
     ///
     /// # Errors
     /// Fails if a folder or a file cannot be written.
-    pub fn run(&self, mut command: Command) -> anyhow::Result<()> {
+    pub fn run(&self, command: Command) -> anyhow::Result<()> {
         let failed = |error| anyhow!("cannot write to {}: {error}", self.directory.display());
         let folder = |name: &str| {
             let folder = self.directory.join(name);
             fs::create_dir_all(&folder).map(|()| folder).map_err(failed)
         };
-        clap_mangen::generate_to(command.clone(), folder("man")?).map_err(failed)?;
         let program = command.get_name().to_owned();
+        let mut manual = command.clone().disable_help_subcommand(true);
+        manual.build();
+        let footer = format!("{program} {}", command.get_version().unwrap_or_default());
+        write_man_pages(&manual, &footer, &folder("man")?).map_err(failed)?;
+
+        let mut command = with_file_hints(command);
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command, &program, &mut script);
@@ -37,4 +44,25 @@ impl GenerateFlags {
         }
         Ok(())
     }
+}
+
+/// Writes the man pages of `command` and its subcommands into `folder`.
+fn write_man_pages(command: &Command, footer: &str, folder: &Path) -> io::Result<()> {
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        write_man_pages(subcommand, footer, folder)?;
+    }
+    let man = Man::new(command.clone()).source(footer);
+    // Turn off hyphenation, because a reader cannot search for or copy a flag or variable that it has split.
+    let mut page = b".nr HY 0\n".to_vec();
+    man.render(&mut page)?;
+    fs::write(folder.join(man.get_filename()), page)
+}
+
+/// Marks every path in `command` as a file name. With the default hint, bash puts a space instead of a slash after
+/// a directory, and does not quote special characters.
+fn with_file_hints(command: Command) -> Command {
+    command.mut_subcommands(with_file_hints).mut_args(|option| match option.get_value_hint() {
+        ValueHint::AnyPath => option.value_hint(ValueHint::FilePath),
+        _ => option,
+    })
 }
