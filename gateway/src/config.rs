@@ -4,13 +4,14 @@ use std::env;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::Args;
 use http::Uri;
 use kvstore::net;
-use kvstore::terminal::{ENDPOINTS_VARIABLE, TLS_VARIABLE, find_nodes};
+use kvstore::terminal::{ENDPOINTS_VARIABLE, TLS_VARIABLE, VariableError, find_nodes};
 use kvstore::tls::Credential;
 use kvstore::wire::address;
+use thiserror::Error;
 
 use crate::server::ListenerFiles;
 use crate::service::ServiceConfig;
@@ -64,11 +65,17 @@ pub struct Config {
     pub service: ServiceConfig,
 }
 
+/// A file or host name in the options cannot be used. Unlike a usage error, this can end without a change to the
+/// options, so a supervisor should start the gateway again.
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct Unavailable(String);
+
 impl Flags {
     /// Checks the options, completes them from the environment, and reads the credential.
     ///
     /// # Errors
-    /// Returns a one-line description of the first option that is wrong.
+    /// Returns a one-line description of the first option that is wrong, or an [`Unavailable`].
     pub fn into_config(self) -> anyhow::Result<Config> {
         let endpoints =
             find_nodes(&self.port, self.host.as_deref(), &self.endpoints, env::var_os(ENDPOINTS_VARIABLE))
@@ -88,7 +95,7 @@ impl Flags {
             .collect::<anyhow::Result<_>>()?;
         let service = ServiceConfig { endpoints, tls: self.credential()?, advertise };
         let listen_tls = self.listen_tls.as_ref().map(|path| {
-            ListenerFiles::open(path).with_context(|| format!("--listen-tls {}", path.display()))
+            ListenerFiles::open(path).with_context(|| Unavailable(format!("--listen-tls {}", path.display())))
         });
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && listen_tls.is_none()).then_some(hosts);
@@ -98,12 +105,15 @@ impl Flags {
     fn credential(&self) -> anyhow::Result<Option<Credential>> {
         let (source, path) = match (&self.tls, env::var_os(TLS_VARIABLE)) {
             (Some(path), _) => ("--tls", path.clone()),
-            (None, Some(path)) if !path.is_empty() => (TLS_VARIABLE, path.into()),
-            (None, _) => return Ok(None),
+            (None, Some(path)) => {
+                ensure!(!path.is_empty(), VariableError::Empty(TLS_VARIABLE.to_owned()));
+                (TLS_VARIABLE, path.into())
+            }
+            (None, None) => return Ok(None),
         };
         match Credential::read(&path) {
             Ok(credential) => Ok(Some(credential)),
-            Err(error) => bail!("{source} {}: {error}", path.display()),
+            Err(error) => Err(Unavailable(format!("{source} {}: {error}", path.display())).into()),
         }
     }
 
@@ -143,12 +153,13 @@ fn http_address(text: &str, listen: SocketAddr) -> anyhow::Result<SocketAddr> {
 
 /// Returns the address on which to listen for `name`, which is the `HOST:PORT` of `flag`.
 fn resolve(flag: &str, name: &str) -> anyhow::Result<SocketAddr> {
-    let addresses = net::resolve(name).with_context(|| format!("{flag}: cannot resolve {name}"))?;
+    let addresses =
+        net::resolve(name).with_context(|| Unavailable(format!("{flag}: cannot resolve {name}")))?;
     // `localhost` has both kinds of address, and clients try IPv4 first or only.
     addresses
         .into_iter()
         .min_by_key(SocketAddr::is_ipv6)
-        .with_context(|| format!("{flag}: {name} has no address"))
+        .with_context(|| Unavailable(format!("{flag}: {name} has no address")))
 }
 
 /// Checks an advertised URL, and returns its host.

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use kv_gateway::config::{Config, Flags};
+use kv_gateway::config::{Config, Flags, Unavailable};
 use kv_gateway::import::{self, ImportFlags};
 use kv_gateway::server::Server;
 use kvstore::terminal::log_writer::{self, write_with_timeout};
@@ -57,6 +57,7 @@ fn main() -> ExitCode {
         Ok(Cli { command: Some(Command::Import(flags)), .. }) => import::run(flags).and_then(print_line),
         Ok(Cli { serve: flags, command: None }) => match flags.into_config() {
             Ok(config) => serve(config),
+            Err(error) if error.is::<Unavailable>() => Err(error),
             Err(error) => return wrong_usage(invocation.explain(&format!("{error:#}"))),
         },
         Err(error) if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {

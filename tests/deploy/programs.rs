@@ -80,7 +80,7 @@ fn wrong_variable_gets_one_line_that_names_it_and_nothing_is_created() -> Result
         (
             "kv_gateway",
             "KVSTORE_GATEWAY_TLS=missing KVSTORE_TLS=other",
-            2,
+            1,
             &["KVSTORE_GATEWAY_TLS", "missing"],
         ),
     ] {
@@ -190,5 +190,8 @@ fn every_program_generates_its_man_pages_and_completions() -> Result<()> {
     }
     ensure!(read("man/kvstore.1")?.contains("KVSTORE_NODE_PEERS"), "the man page lacks the variables");
     ensure!(read("man/kv_client-member-add.1")?.contains("Invite a new node"), "a subcommand lacks its page");
+    let page = read("man/kvstore-certs-export.1")?;
+    ensure!(page.starts_with(".nr HY 0\n") && page.contains(env!("CARGO_PKG_VERSION")), "{page}");
+    ensure!(read("bash/kvstore")?.contains("compopt -o filenames"), "bash does not treat paths as files");
     Ok(())
 }

@@ -23,7 +23,8 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
         ("", &[][..], "no node given: use --port, or set KVSTORE_ENDPOINTS"),
         ("", &[("KVSTORE_ENDPOINTS", "x")], "KVSTORE_ENDPOINTS: \"x\" is neither PORT nor HOST:PORT"),
         ("--host a", &[("KVSTORE_ENDPOINTS", "1")], "--host a has no port: add --port"),
-        ("--port 1", &[("KVSTORE_TLS", "/missing")], "KVSTORE_TLS /missing: "),
+        ("--port 1", &[("KVSTORE_TLS", "")], "KVSTORE_TLS is empty"),
+        ("--port 1", &[("KV_GATEWAY_LISTEN_TLS", "x")], "rename it to KVSTORE_GATEWAY_LISTEN_TLS"),
         ("--port 1 --listen x", &[], "--listen: \"x\" is neither PORT nor HOST:PORT"),
         ("--port 1 --listen 0.0.0.0:1", &[], "--insecure"),
         ("--port 1 --listen 0.0.0.0:1 --insecure", &[], "--advertise"),
@@ -37,6 +38,19 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
     ] {
         let (code, error) = fail(options, variables)?;
         assert!(code == Some(2) && error.contains(expected), "{options}: {code:?} {error}");
+    }
+    Ok(())
+}
+
+/// The systemd unit restarts the gateway after exit code 1, but not after 2.
+#[test]
+fn missing_certificate_is_not_a_usage_error() -> Result<()> {
+    for (options, variables, expected) in [
+        ("--port 1", &[("KVSTORE_TLS", "/missing")][..], "KVSTORE_TLS /missing: "),
+        ("--port 1 --listen-tls /missing", &[], "--listen-tls /missing: "),
+    ] {
+        let (code, error) = fail(options, variables)?;
+        assert!(code == Some(1) && error.contains(expected), "{options}: {code:?} {error}");
     }
     Ok(())
 }
