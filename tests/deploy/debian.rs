@@ -344,6 +344,8 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
         ("node --forse node-1.pem a", 2, "unknown option"),
         ("node --force node-1.pem a,b", 2, "invalid address"),
         ("node --force node-1.pem $'a\\nB=c'", 2, "invalid address"),
+        ("node --force node-1.pem 9001 9002", 2, "IPv4 address"),
+        ("node --force node-1.pem a 10.0.0.256", 2, "IPv4 address"),
         ("node --force node-1.pem a:70000", 2, "65535"),
         ("node --force node-1.pem 0.0.0.0", 2, "wildcard"),
         ("node --force node-1.pem a a:9001", 2, "a:9001 is listed twice"),
@@ -355,6 +357,7 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
         ("node --force /tmp/node-1.pem a", 1, "different owners"),
         ("gateway admin.pem a b", 1, "not a gateway's"),
         ("gateway gateway.pem a", 2, "addresses of the nodes"),
+        ("gateway gateway.pem 10.0.0.2 a", 1, "not valid for 10.0.0.2"),
         ("node node-2.pem a b", 1, "node.pem exists"),
         ("node node-1.pem a c", 1, "node-setup.env exists"),
     ] {
@@ -371,6 +374,39 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
         .run(1, &format!("{replace}; cmp certs/revoked /etc/kvstore/revoked; systemctl start kvstore"))?;
     machines.wait_for_log(1, "kvstore", r"node 2 listening on \[::\]:9002")?;
     machines.check(1, NODE_ENVIRONMENT, "JOIN=true")
+}
+
+#[test]
+fn setting_that_systemd_would_drop_or_that_would_lose_data_prevents_the_start() -> Result<()> {
+    let Some(machines) = installed()? else { return Ok(()) };
+    machines.run(1, "kvstore-setup node certs/node-1.pem 10.0.0.1")?;
+    for (unit, file, line, pattern, state) in [
+        ("kvstore", "node", "export KVSTORE_NODE_JOIN=true", "node.env, line .* ignores .export", "failed"),
+        ("kvstore", "node", "KVSTORE_NODE_JOIN: true", "node.env, line .* ignores .*JOIN: true", "failed"),
+        ("kvstore", "node", r"# A comment \", "node.env, line .* backslash", "failed"),
+        ("kvstore", "node", "KVSTORE_NODE_DATA_DIR=/var/tmp/kv", "/var/tmp/kv: Read-only", "auto-restart"),
+        ("kv-gateway", "gateway", "export RUST_LOG=debug", "gateway.env, line .* ignores", "failed"),
+        ("kvstore-backup", "backup", "KVSTORE_BACKUP_KEPP=30", "KEPP is not a setting", "failed"),
+        ("kvstore-backup", "backup", "KVSTORE_BACKUP_KEEP=0", "KVSTORE_BACKUP_KEEP=.0. is not", "failed"),
+    ] {
+        machines.run(1, &format!("echo '{line}' >>/etc/kvstore/{file}.env"))?;
+        machines.check_start_fails(1, unit, pattern, state)?;
+        machines.run(1, &format!("sed -i '$d' /etc/kvstore/{file}.env"))?;
+    }
+
+    machines.run(1, "mv /var/lib/kvstore /var/lib/moved")?;
+    machines.check_start_fails(1, "kvstore", "/var/lib/kvstore is missing: create it", "failed")?;
+    machines.run(1, "mv /var/lib/moved /var/lib/kvstore")?;
+
+    // The timer finds the node's certificate in a directory, as the node does.
+    machines.run(
+        1,
+        "cd /etc/kvstore; mv node.pem node-1.pem; echo KVSTORE_NODE_TLS=/etc/kvstore >>node.env
+         systemctl start kvstore
+         kv_client --port 9001 --tls node-1.pem --timeout-ms 60000 put key value
+         systemctl start kvstore-backup",
+    )?;
+    Ok(())
 }
 
 #[test]
