@@ -263,6 +263,18 @@ impl SnapshotReader {
         Ok(self.state)
     }
 
+    /// Returns the rebuilt state machine, which must be at the `index` in the header of the snapshot's file.
+    ///
+    /// # Errors
+    /// If [`Self::finish`] fails, or the state is at another index.
+    pub fn finish_at(self, index: LogIndex) -> Result<StateMachine, SnapshotError> {
+        let state = self.finish()?;
+        if state.index() != index {
+            return Err(SnapshotError::Contradiction("its index differs from the one in the header"));
+        }
+        Ok(state)
+    }
+
     fn take_item(&mut self, item: &mut Reader) -> Result<(), SnapshotError> {
         let kind = item.u8()?;
         self.check_place(kind)?;

@@ -73,12 +73,7 @@ pub fn state_of(
 ) -> Result<StateMachine, StateError> {
     let mut reader = SnapshotReader::new(limits);
     let fed = state.into_iter().try_for_each(|slice| reader.feed(&slice));
-    let state = fed.and_then(|()| reader.finish()).and_then(|state| {
-        let is_correct = state.index() == snapshot.index;
-        is_correct
-            .then_some(state)
-            .ok_or(SnapshotError::Contradiction("its index differs from the one in the header"))
-    });
+    let state = fed.and_then(|()| reader.finish_at(snapshot.index));
     state.map_err(|cause| StateError::Snapshot { index: snapshot.index, cause })
 }
 

@@ -148,6 +148,21 @@ fn backup_with_retention_keeps_the_last_good_backup_on_a_full_disk() -> Result<(
 }
 
 #[test]
+fn verification_does_not_hold_both_the_backup_and_its_state_in_memory() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let directory = cluster.directory().join("backups");
+    fs::create_dir(&directory)?;
+    // The backup has each value twice, in the store and in the history, so its size is 32 MB.
+    fill(&cluster, 160, 100_000)?;
+    let mut command = Command::new("sh");
+    command.args(["-c", "ulimit -d 56000; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_kv_client")]);
+    command.args(["--port", &cluster.port(0).to_string(), "backup", "--keep", "1"]).arg(&directory);
+    let output = run(command, b"")?;
+    ensure!(output.status == 0, "{output:?}");
+    Ok(())
+}
+
+#[test]
 fn flipped_bit_in_a_backup_is_detected() -> Result<()> {
     let cluster = bootstrapped(1)?;
     fill(&cluster, 20, 100)?;

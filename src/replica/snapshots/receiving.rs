@@ -163,12 +163,12 @@ impl<D: Disk> Snapshots<D> {
         else {
             unreachable!("the last chunk was just received");
         };
-        match reader.finish() {
-            Ok(state) if state.index() == id.index => {
+        match reader.finish_at(id.index) {
+            Ok(state) => {
                 self.work = SnapshotWork::Received(ReceivedSnapshot { id, from, state });
                 raft.respond_to_chunk(from, id, received);
             }
-            _ => self.reject_snapshot(
+            Err(_) => self.reject_snapshot(
                 now,
                 from,
                 id,

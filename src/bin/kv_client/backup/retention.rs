@@ -18,8 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use kvstore::client::{Client, Reply};
-use kvstore::kv::SessionLimits;
-use kvstore::replica::state_of;
+use kvstore::kv::{SessionLimits, SnapshotReader};
 use kvstore::storage::{BackupError, Disk, FileDisk, read_backup};
 use kvstore::terminal::print_error;
 use kvstore::tls::day;
@@ -77,12 +76,12 @@ fn verify(path: &Path) -> anyhow::Result<ClusterId> {
     // disk. This is only advice, which a file system may reject.
     _ = fadvise(File::open(path)?, 0, None, Advice::DontNeed);
     let (disk, name) = FileDisk::of_file(path)?;
-    let mut state = Vec::new();
+    // Decode while reading, so that the file and the state are never both in memory.
+    let mut reader = SnapshotReader::new(SessionLimits::STANDARD);
     let (snapshot, _) = read_backup(&mut disk.for_reading(), &name, |_, parts| {
-        state.extend(parts);
-        Ok::<_, BackupError>(())
+        parts.iter().try_for_each(|part| reader.feed(part)).map_err(anyhow::Error::from)
     })?;
-    state_of(&snapshot, state, SessionLimits::STANDARD)?;
+    reader.finish_at(snapshot.index)?;
     Ok(snapshot.configuration.cluster)
 }
 

@@ -61,11 +61,7 @@ impl Backup {
     /// Builds a `Backup` from the snapshot data fed to `reader`. Returns an error if the decoded state's
     /// index differs from the one in the snapshot's header.
     fn of((snapshot, id): (Snapshot, SnapshotId), reader: SnapshotReader) -> anyhow::Result<Self> {
-        let state = reader.finish()?;
-        anyhow::ensure!(
-            state.index() == snapshot.index,
-            "the index of its state differs from the one in its header"
-        );
+        let state = reader.finish_at(snapshot.index)?;
         Ok(Self { snapshot, id, state })
     }
 
