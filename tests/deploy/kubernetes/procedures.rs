@@ -22,6 +22,8 @@ const WRITE_PAUSE: Duration = Duration::from_millis(50);
 fn every_procedure_in_the_kubernetes_guide_works() -> Result<()> {
     let Some(operator) = Operator::start()? else { return Ok(()) };
     start(&operator)?;
+    // `apply-secret` must be able to update a Secret that it did not create.
+    operator.run("kubectl create secret generic kv-gateway-tls --from-literal=gateway.pem=outdated")?;
     ensure!(operator.follow("Connect an application")? == "colour\nblue\n");
     check_metrics(&operator)?;
     upgrade_under_load(&operator)?;
