@@ -54,6 +54,12 @@ spec:
                   value: kv-0.kv.$(NAMESPACE).svc:9001,kv-1.kv.$(NAMESPACE).svc:9001,kv-2.kv.$(NAMESPACE).svc:9001
                 - name: KVSTORE_TLS
                   value: /etc/kvstore/tls/admin.pem
+              # The verification loads all data, so request as much memory as a node has. There is no limit, so that
+              # backups continue if you raise only the nodes' memory.
+              resources:
+                requests:
+                  cpu: 100m
+                  memory: 1Gi
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
