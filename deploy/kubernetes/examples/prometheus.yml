@@ -8,10 +8,6 @@ scrape_configs:
       - source_labels: [__meta_kubernetes_pod_container_port_name]
         regex: kvstore-http
         action: keep
-      # The alerts tell clusters apart by this label.
-      - &namespace
-        source_labels: [__meta_kubernetes_namespace]
-        target_label: namespace
       # The default is the pod's address, which changes with every update.
       - &instance
         source_labels: [__meta_kubernetes_namespace, __meta_kubernetes_pod_name]
@@ -28,6 +24,5 @@ scrape_configs:
       - source_labels: [__meta_kubernetes_pod_container_port_name]
         regex: gateway-http
         action: keep
-      - *namespace
       - *instance
       - *namespace
