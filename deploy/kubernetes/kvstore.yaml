@@ -70,7 +70,8 @@ spec:
         seccompProfile:
           type: RuntimeDefault
       topologySpreadConstraints:
-        # Pods share a machine only if there are too few, as on a laptop. Add `minDomains: 3` to forbid that.
+        # Pods share a machine only if there are too few, as on a laptop or during a drain, and they stay there
+        # afterwards. In production, add `minDomains: 3` to forbid that.
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: DoNotSchedule

@@ -14,6 +14,7 @@ fn mistakes_on_kubernetes_are_explained_and_never_start_a_second_cluster() -> Re
     start_in_order(&operator)?;
     start_without_a_certificate_and_with_the_wrong_owner(&operator)?;
     update_with_a_misspelled_variable(&operator)?;
+    break_all_pods(&operator)?;
     lose_two_volumes(&operator)?;
     update_while_pods_are_not_ready(&operator)?;
     restore_from_the_third_volume(&operator)?;
@@ -70,6 +71,20 @@ fn update_with_a_misspelled_variable(operator: &Operator) -> Result<()> {
     let history = operator.kubelet.take_history();
     ensure!(history.iter().all(|line| line.starts_with("kv-2 ")), "{history:?}");
     Ok(())
+}
+
+/// Gives all pods a template with which they cannot start, and then corrects it.
+fn break_all_pods(operator: &Operator) -> Result<()> {
+    operator.run("kubectl set env statefulset/kv KVSTORE_NODE_PEER=kv-0.kv:9001")?;
+    operator.wait_for_log("kv-2", "KVSTORE_NODE_PEER ")?;
+    operator.run("kubectl delete pod kv-0 kv-1")?;
+    for pod in ["kv-0", "kv-1"] {
+        operator.wait_for_log(pod, "KVSTORE_NODE_PEER ")?;
+    }
+    operator.run("kubectl rollout undo statefulset/kv")?;
+    operator.wait_for_log("kv-2", "listening on")?;
+    operator.follow("Resume a stalled update")?;
+    check_data(operator)
 }
 
 /// Loses a majority of the volumes while the third node is down, so that it cannot warn the empty nodes.
