@@ -159,13 +159,11 @@ spec:
             initialDelaySeconds: 40
             periodSeconds: 5
             timeoutSeconds: 5
+          # There are no limits. CPU throttling would pause the event loop and with it the heartbeats. All nodes hold the
+          # same data in memory, so a memory limit would kill them together. Raise the request as the data grows.
           resources:
             requests:
               cpu: 500m
-              memory: 1Gi
-            # There is no CPU limit, because throttling pauses the event loop and with it the heartbeats. All data is
-            # in memory, so raise both memory values as it grows.
-            limits:
               memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false

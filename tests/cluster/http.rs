@@ -209,7 +209,9 @@ fn metrics_count_voters_and_the_failures_that_the_cluster_tolerates() -> Result<
         cluster.signal(node, Signal::KILL)?;
         wait_for_quorum(&cluster, [3.0, tolerated, 0.0].map(Some))?;
     }
-    let resident = Scrape::of(&cluster, 0)?.samples["process_resident_memory_bytes"];
+    let samples = Scrape::of(&cluster, 0)?.samples;
+    let resident = samples["process_resident_memory_bytes"];
+    ensure!(samples["kvstore_memory_limit_bytes"] > resident, "the node uses more memory than it may");
     ensure!((1e6..1e9).contains(&resident), "{resident} bytes are resident");
     Ok(())
 }

@@ -55,7 +55,7 @@ spec:
                 - name: KVSTORE_TLS
                   value: /etc/kvstore/tls/admin.pem
               # The verification loads all data, so request as much memory as a node has. There is no limit, so that
-              # backups continue if you raise only the nodes' memory.
+              # backups continue if you raise only the nodes' request.
               resources:
                 requests:
                   cpu: 100m

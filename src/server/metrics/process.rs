@@ -1,7 +1,9 @@
-//! The CPU time and memory that this process uses.
+//! The CPU time and memory that this process uses, and the memory that it may use.
 
+use std::path::Path;
 use std::time::Duration;
 
+use rustix::system::sysinfo;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Returns the CPU time that this process has used.
@@ -15,4 +17,56 @@ pub(super) fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
     kib.trim().parse::<u64>().ok()?.checked_mul(1024)
+}
+
+/// Returns the most memory that this process may use, in bytes: that of the machine, or the limit of a container or
+/// systemd unit if it is lower. Like `/proc`, the cgroup file system never waits for a disk.
+pub(super) fn memory_limit_bytes() -> u64 {
+    let machine = sysinfo();
+    #[cfg_attr(target_pointer_width = "64", expect(clippy::useless_conversion))]
+    let machine_bytes = u64::from(machine.totalram).saturating_mul(machine.mem_unit.into());
+    let limit = cgroup_limit_bytes(|path| std::fs::read_to_string(path).ok());
+    limit.map_or(machine_bytes, |limit| limit.min(machine_bytes))
+}
+
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, or `None` if they have none. `read`
+/// returns the contents of a file. The formats are those of cgroups(7), for both versions of cgroups.
+fn cgroup_limit_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let memberships = read(Path::new("/proc/self/cgroup"))?;
+    let limits = memberships.lines().filter_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        let (root, file) = match controllers {
+            "" => ("/sys/fs/cgroup", "memory.max"),
+            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        // In a container, the root is the container's cgroup, whatever the path says.
+        let files = Path::new(group).ancestors().map(|group| Path::new(root).join(group).join(file));
+        files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(memberships: &str, limits: &[(&str, &str)]) -> Option<u64> {
+        cgroup_limit_bytes(|path| match path.strip_prefix("/sys/fs/cgroup") {
+            Ok(path) => {
+                limits.iter().find(|(name, _)| path == Path::new(name)).map(|(_, text)| format!("{text}\n"))
+            }
+            Err(_) => Some(memberships.to_owned()),
+        })
+    }
+
+    #[test]
+    fn memory_limit_is_the_lowest_of_the_cgroup_and_its_ancestors() {
+        let unit = [("a/b/memory.max", "max"), ("a/memory.max", "200"), ("memory.max", "300")];
+        assert_eq!(limit("0::/a/b\n", &unit), Some(200));
+        assert_eq!(limit("0::/\n", &unit), Some(300));
+        assert_eq!(limit("0::/a/b\n", &unit[..1]), None);
+        let container = [("memory/memory.limit_in_bytes", "100")];
+        assert_eq!(limit("5:cpu:/x\n4:memory:/docker/x\n0::/\n", &container), Some(100));
+    }
 }

@@ -6,7 +6,7 @@
 use std::fmt::{Display, Write};
 use std::sync::LazyLock;
 
-use super::process::{processor_time, resident_bytes};
+use super::process::{memory_limit_bytes, processor_time, resident_bytes};
 use super::{NodeRef, is_joining};
 use crate::histogram::Histogram;
 use crate::storage::Disk;
@@ -58,6 +58,8 @@ pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     if let Some(bytes) = resident_bytes() {
         out.sample("", bytes);
     }
+    let help = "Memory that this process may use: the machine's, or its cgroup's limit.";
+    out.single("gauge", "memory_limit_bytes", help, memory_limit_bytes());
     out.text
 }
 
