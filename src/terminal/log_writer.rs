@@ -60,7 +60,7 @@ pub fn init() -> LogWriter {
     writer
 }
 
-/// Writes `line` and a newline to `stream` on a helper thread, and waits at most [`FLUSH_TIMEOUT`] for the
+/// Writes `line` and a newline to `stream` on a helper thread, and waits at most one second for the
 /// write. Errors are ignored, because there is nowhere left to report them.
 pub fn write_with_timeout<W: Write + 'static>(stream: fn() -> W, line: &str) {
     let line = format!("{line}\n");
@@ -129,7 +129,7 @@ fn write_out(orders: &Receiver<Order>) {
 }
 
 impl LogWriter {
-    /// Waits up to `FLUSH_TIMEOUT` for the queued lines to be written.
+    /// Waits up to one second for the queued lines to be written.
     pub fn flush(&self) {
         let (done, is_done) = mpsc::sync_channel(1);
         if self.queue.try_send(Order::Flush(done)).is_ok() {
