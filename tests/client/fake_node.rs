@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -49,15 +49,19 @@ pub(crate) fn written(revision: u64) -> Reaction {
 /// Returns a socket bound to a free port between 15000 and 30000. Connections to it are refused until it
 /// listens.
 pub(crate) fn bound() -> Socket {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let start = 15_000 + (std::process::id() % 149) as u16 * 100;
-    loop {
-        let port = start + NEXT.fetch_add(1, Ordering::Relaxed) % 100;
+    const FIRST: u32 = 15_000;
+    const COUNT: u32 = 15_000;
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    // Fake nodes keep their ports until the process exits, so the search must cover the whole range.
+    let start = std::process::id() % 149 * 100;
+    for _ in 0..COUNT {
+        let port = FIRST + (start + NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT;
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-        if socket.bind(&SocketAddr::from(([127, 0, 0, 1], port)).into()).is_ok() {
+        if socket.bind(&SocketAddr::from(([127, 0, 0, 1], port as u16)).into()).is_ok() {
             return socket;
         }
     }
+    panic!("no port between 15000 and 30000 is free");
 }
 
 /// Returns the `host:port` address of a socket from [`bound`].
