@@ -139,7 +139,7 @@ fn forbidden(imports: &[Import]) -> BTreeSet<String> {
                 imported.is_some_and(|name| ["server", "replica", "raft", "kv"].contains(&name));
             // `backup --keep` must load a backup with the same code as a node, to prove that a node can.
             let verifies_backup = file == "bin/kv_client/backup/retention.rs"
-                && ["crate::kv::SessionLimits", "crate::replica::state_of"].contains(&target.as_str());
+                && ["crate::kv::SessionLimits", "crate::kv::SnapshotReader"].contains(&target.as_str());
             return file.starts_with("bin/kv_client/") && is_server_only && !verifies_backup;
         }
         let lower = LAYERS.iter().find(|(name, _)| *name == layer).map_or("", |(_, lower)| lower);
