@@ -59,7 +59,7 @@ pub enum VariableError {
     /// The variable is empty, perhaps because the template that sets it lacks a value.
     #[error("{0} is empty: give it a value, or unset it to use the default")]
     Empty(String),
-    /// The value is certainly a mistake.
+    /// The value is not UTF-8, is not valid for a switch, or contains shell syntax that no shell has handled.
     #[error("{name}={value:?} {defect}")]
     Malformed {
         /// The name of the variable.

@@ -43,7 +43,7 @@ impl Listener {
         Ok(Self { driver, main_due: Instant::MAX, http_due: Instant::MAX, next_id: 0 })
     }
 
-    /// Records that connections are waiting.
+    /// Records that connections are waiting on the listener `kind`, so that the next turn accepts them.
     pub(super) fn on_event(&mut self, kind: ListenerKind) {
         match kind {
             ListenerKind::Main => self.main_due = Instant::ZERO,

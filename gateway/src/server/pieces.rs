@@ -50,7 +50,7 @@ impl Pieces {
         Some(Self { encoding, head, pairs, tail, held_bytes })
     }
 
-    /// Returns the memory that the remaining pairs hold, in bytes.
+    /// Returns the memory held by the key-value pairs that are not encoded yet, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         self.held_bytes
     }

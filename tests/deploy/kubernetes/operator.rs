@@ -107,6 +107,7 @@ impl Operator {
                 return Ok(value);
             }
             ensure!(Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
+            // Poll, because the conditions are in logs and command output, which send no events.
             thread::sleep(Duration::from_millis(20));
         }
     }

@@ -276,7 +276,7 @@ fn read_overtakes_the_queued_reads_of_other_connections() -> Result<()> {
 fn small_reads_overtake_a_burst_of_large_reads_from_many_connections() -> Result<()> {
     let mut fixture = Fixture::start()?;
     fixture.fill()?;
-    // After these, the service expects small results, and connection 0 is known to have them.
+    // The service predicts the size of a read from earlier ones, so first give connection 0 a record of small reads.
     (0..64).for_each(|_| _ = fixture.call(get("k")));
     fixture.run_until(|fixture| fixture.service.is_idle())?;
     fixture.callers.ended.clear();

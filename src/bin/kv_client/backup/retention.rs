@@ -42,7 +42,7 @@ pub(crate) struct Rotation {
 }
 
 /// Adds a verified backup to `directory`, and removes all backups of the same cluster except the newest
-/// `keep`. Returns the result of [`super::make`] and the changes to the directory.
+/// `keep`. Returns a summary of the new backup, its path, and the paths of the removed ones.
 pub(crate) fn rotate(
     client: &Client,
     directory: &Path,
