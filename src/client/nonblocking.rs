@@ -54,7 +54,9 @@
 pub use mio;
 
 pub use super::core::session::{CallId, Completion, WatchId, WatchStatus};
-pub use super::driver::{Driver, Forwarder, MEMBER_REFRESH, Registration, TOKENS_PER_DRIVER};
+#[doc(hidden)]
+pub use super::driver::ClientSocket;
+pub use super::driver::{Driver, Forwarder, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER};
 #[doc(inline)]
 pub use crate::{
     time::{Clock, Instant},

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use super::{ConnectionId, ListenerKind, Readiness, Socket};
+use super::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
 
 /// The number of bytes that each direction of a connection can buffer.
 const CAPACITY: usize = 256 << 10;
@@ -186,7 +186,9 @@ impl Socket for MemorySocket {
         state.pipes[pipe][1].owner = Some((host.address, id));
         Ok(Self { network: host.network.clone(), pipe, side: 1 })
     }
+}
 
+impl SocketIo for MemorySocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
         Ok(true)
     }

@@ -88,12 +88,48 @@ pub struct Readiness {
     pub write_closed: bool,
 }
 
-/// A non-blocking stream socket. Dropping it closes the connection.
-pub trait Socket: Sized {
+/// The operations that a [`Stream`] needs from a non-blocking socket. Dropping the socket closes the connection.
+pub trait SocketIo {
+    /// Returns whether the connection attempt has succeeded, or `false` if it is still in progress.
+    ///
+    /// # Errors
+    /// Returns the reason why the attempt failed. See [`finish_connect`] for sockets that connect to
+    /// themselves.
+    fn finish_connect(&mut self) -> io::Result<bool>;
+
+    /// Reads available bytes into `buffer` and returns their number. Zero means the end of the stream.
+    ///
+    /// # Errors
+    /// Returns `WouldBlock` if no data is available yet.
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize>;
+
+    /// Writes as many bytes as the socket accepts without blocking, and returns their number.
+    ///
+    /// # Errors
+    /// Returns `WouldBlock` if the send buffer is full.
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize>;
+}
+
+impl<S: SocketIo + ?Sized> SocketIo for Box<S> {
+    fn finish_connect(&mut self) -> io::Result<bool> {
+        S::finish_connect(self)
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        S::read(self, buffer)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        S::write(self, bytes)
+    }
+}
+
+/// A socket of a node, which both dials and accepts connections.
+pub trait Socket: SocketIo + Sized {
     /// The shared state needed to create sockets: the listeners and the event registry.
     type Driver;
 
-    /// Starts to connect to `address`. When an event for `id` arrives, call [`Socket::finish_connect`].
+    /// Starts to connect to `address`. When an event for `id` arrives, call [`SocketIo::finish_connect`].
     ///
     /// # Errors
     /// The attempt can fail immediately, with the same errors as `finish_connect`.
@@ -104,13 +140,6 @@ pub trait Socket: Sized {
     /// # Errors
     /// Returns `WouldBlock` if no connection is pending. For other errors, see [`is_exhausted`].
     fn accept(driver: &mut Self::Driver, listener: ListenerKind, id: ConnectionId) -> io::Result<Self>;
-
-    /// Returns whether the connection attempt has succeeded, or `false` if it is still in progress.
-    ///
-    /// # Errors
-    /// Returns the reason why the attempt failed. See [`finish_connect`] for sockets that connect to
-    /// themselves.
-    fn finish_connect(&mut self) -> io::Result<bool>;
 
     /// Makes the connection fail if sent data stays unacknowledged for the given time (`TCP_USER_TIMEOUT`).
     /// The default implementation does nothing.
@@ -130,18 +159,6 @@ pub trait Socket: Sized {
     fn peer_address(&self) -> Option<SocketAddr> {
         None
     }
-
-    /// Reads available bytes into `buffer` and returns their number. Zero means the end of the stream.
-    ///
-    /// # Errors
-    /// Returns `WouldBlock` if no data is available yet.
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize>;
-
-    /// Writes as many bytes as the socket accepts without blocking, and returns their number.
-    ///
-    /// # Errors
-    /// Returns `WouldBlock` if the send buffer is full.
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize>;
 }
 
 /// Returns whether `error` from a connect or accept means that file descriptors or memory have run out.

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
-use super::{ConnectionId, ListenerKind, Socket};
+use super::{ConnectionId, ListenerKind, Socket, SocketIo};
 
 /// A socket that returns the queued results in order. When a queue is empty, the operation would block.
 #[derive(Debug, Default)]
@@ -29,7 +29,9 @@ impl Socket for ScriptedSocket {
     fn accept(_: &mut (), _: ListenerKind, _: ConnectionId) -> io::Result<Self> {
         Err(would_block())
     }
+}
 
+impl SocketIo for ScriptedSocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
         self.connects.pop_front().unwrap_or(Ok(false))
     }

@@ -13,7 +13,7 @@ use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Registry, Token};
 use socket2::{Domain, SockRef, TcpKeepalive, Type};
 
-use super::{ConnectionId, ListenerKind, Readiness, Socket};
+use super::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
 use crate::time::Duration;
 
 /// The event token of the main listener. It cannot collide with a connection's token, because connection
@@ -184,10 +184,6 @@ impl Socket for TcpSocket {
         Self::register(&driver.registry, token(id), stream)
     }
 
-    fn finish_connect(&mut self) -> io::Result<bool> {
-        finish_connect(&self.stream)
-    }
-
     fn set_user_timeout(&self, timeout: Duration) -> io::Result<()> {
         SockRef::from(&self.stream).set_tcp_user_timeout(Some(timeout))
     }
@@ -198,6 +194,12 @@ impl Socket for TcpSocket {
 
     fn peer_address(&self) -> Option<SocketAddr> {
         self.stream.peer_addr().ok()
+    }
+}
+
+impl SocketIo for TcpSocket {
+    fn finish_connect(&mut self) -> io::Result<bool> {
+        finish_connect(&self.stream)
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
-use kvstore::net::{ConnectionId, ListenerKind, Socket};
+use kvstore::net::{ConnectionId, ListenerKind, Socket, SocketIo};
 
 use super::node::Connection;
 use super::pipes::{Dial, Pipes};
@@ -60,7 +60,9 @@ impl Socket for SimSocket {
         let pipe = driver.pipes.state().accept(driver.site, id).map_err(io::Error::from_raw_os_error)?;
         Ok(Self { pipes: driver.pipes.clone(), pipe, side: 1 })
     }
+}
 
+impl SocketIo for SimSocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
         let pipe = &self.pipes.state().pipes[&self.pipe];
         match pipe.dial {

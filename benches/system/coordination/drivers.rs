@@ -36,10 +36,8 @@ impl Drivers {
     pub(super) fn add(&mut self, ports: &[u16]) -> usize {
         let endpoints: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let client = self.drivers.len();
-        let registration = Registration {
-            registry: Arc::clone(&self.registry),
-            first_token: Token(client * TOKENS_PER_DRIVER),
-        };
+        let registration =
+            Registration { registry: self.registry.clone(), first_token: Token(client * TOKENS_PER_DRIVER) };
         let driver = Driver::new(Session::new(&endpoints, rand::random()), None, registration);
         self.drivers.push((driver, Instant::MAX));
         client

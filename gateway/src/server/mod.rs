@@ -96,7 +96,7 @@ impl Server {
         let tls = config.listen_tls.map(|files| ListenerTls::start(files, clock.now())).transpose();
         Ok(Self {
             tls: tls.context("cannot start the thread that reloads --listen-tls")?,
-            service: Service::new(config.service, registration, clock.now())?,
+            service: Service::new(config.service, registration, rand::random(), clock.now())?,
             connections: Connections::new(clock.now(), Rc::clone(&shared), max_connections),
             poll,
             clock,
@@ -138,7 +138,7 @@ impl Server {
                     LISTENER => self.on_listener_event(ListenerKind::Main),
                     HTTP_LISTENER => self.on_listener_event(ListenerKind::Http),
                     SIGNALS => self.on_signals(self.clock.now()),
-                    token if token >= SERVICE_TOKENS => self.service.on_event(event),
+                    token if token >= SERVICE_TOKENS => self.service.on_event(token, net::readiness(event)),
                     Token(id) => {
                         self.connections.on_event(id as u64, net::readiness(event));
                         self.probes.on_event(id as u64, net::readiness(event));

@@ -7,7 +7,8 @@ use kvstore::client::nonblocking::{
     CallId, Completion, Driver, Identity, Instant, RequestBody, ResponseBody,
 };
 use kvstore::client::{ClusterId, Error, NodeId, Operation, Revision, Term};
-use mio::event::Event;
+use kvstore::net::Readiness;
+use mio::Token;
 
 use super::convert;
 use crate::api::ResponseHeader;
@@ -189,9 +190,9 @@ impl Cluster {
     }
 
     /// Records a poll event for the next turn. Each driver ignores the tokens of the other.
-    pub(super) fn on_event(&mut self, event: &Event) {
-        self.driver.on_event(event);
-        self.reader.on_event(event);
+    pub(super) fn on_event(&mut self, token: Token, readiness: Readiness) {
+        self.driver.on_readiness(token, readiness);
+        self.reader.on_readiness(token, readiness);
     }
 
     /// Gives both drivers a turn, and returns when the next is due.

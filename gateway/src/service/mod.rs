@@ -27,8 +27,10 @@ use std::time::Duration;
 
 use kvstore::client::nonblocking::{Driver, Instant, Registration, TOKENS_PER_DRIVER};
 use kvstore::client::{Credential, Error};
+use kvstore::net::Readiness;
 use mio::Token;
-use mio::event::Event;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 
 use self::cluster::Cluster;
 use self::keep_alive::KeepAlives;
@@ -77,6 +79,8 @@ pub struct Service {
     registration: Registration,
     /// The number of pairs of drivers before the current one, modulo [`DRIVER_GENERATIONS`].
     generation: usize,
+    /// The source of the drivers' seeds.
+    rng: StdRng,
     cluster: Cluster,
     unary: UnaryCalls,
     keep_alives: KeepAlives,
@@ -87,27 +91,34 @@ pub struct Service {
 
 impl Service {
     /// Creates the service, which connects in its first turn. It uses 1,024 times [`TOKENS_PER_DRIVER`] poll
-    /// tokens, starting at `registration.first_token`.
+    /// tokens, starting at `registration.first_token`. `seed` must be random, because the client ids follow from it.
     ///
     /// # Errors
     /// Fails if there is no endpoint, or one is not `HOST:PORT`.
-    pub fn new(config: ServiceConfig, registration: Registration, now: Instant) -> Result<Self, Error> {
+    pub fn new(
+        config: ServiceConfig,
+        registration: Registration,
+        seed: u64,
+        now: Instant,
+    ) -> Result<Self, Error> {
+        let mut rng = StdRng::seed_from_u64(seed);
         Ok(Self {
-            cluster: Cluster::new(connect(&config, &registration, 0)?, now),
+            cluster: Cluster::new(connect(&config, &registration, 0, &mut rng)?, now),
             unary: UnaryCalls::new(config.advertise.clone()),
             keep_alives: KeepAlives::default(),
             watches: Watches::new(now),
             config,
             registration,
             generation: 0,
+            rng,
             next_expiry: now,
             is_shutting_down: false,
         })
     }
 
     /// Records a poll event with one of the service's tokens, for the next turn.
-    pub fn on_event(&mut self, event: &Event) {
-        self.cluster.on_event(event);
+    pub fn on_event(&mut self, token: Token, readiness: Readiness) {
+        self.cluster.on_event(token, readiness);
     }
 
     /// Handles one input of a call. Ignores the inputs of a call that has ended.
@@ -183,7 +194,7 @@ impl Service {
         self.unary.end_all(&convert::CLUSTER_REPLACED, &mut self.cluster, out);
         self.end_streams(convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
-        let drivers = connect(&self.config, &self.registration, self.generation);
+        let drivers = connect(&self.config, &self.registration, self.generation, &mut self.rng);
         self.cluster = Cluster::new(drivers.expect("the first drivers accepted these endpoints"), now);
         self.watches = Watches::new(now);
     }
@@ -234,13 +245,15 @@ fn connect(
     config: &ServiceConfig,
     registration: &Registration,
     generation: usize,
+    rng: &mut StdRng,
 ) -> Result<[Driver; 2], Error> {
-    let driver = |number: usize| {
+    let mut driver = |number: usize| {
         let first_token = Token(registration.first_token.0 + number * TOKENS_PER_DRIVER);
-        Driver::connect(
+        Driver::with_seed(
             &config.endpoints,
             config.tls.clone(),
             Registration { first_token, ..registration.clone() },
+            rng.next_u64(),
         )
     };
     Ok([driver(2 * generation)?, driver(2 * generation + 1)?])

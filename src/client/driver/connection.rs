@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::io;
 
-use crate::net::{Socket, Stream};
+use crate::net::{SocketIo, Stream};
 use crate::wire::client::{Request, Response};
 use crate::wire::frame::{self, Frame, FrameKind};
 use crate::wire::hello::{Reject, ServerHello};
@@ -37,7 +37,7 @@ pub struct NodeConnection<S> {
     has_server_hello: bool,
 }
 
-impl<S: Socket> NodeConnection<S> {
+impl<S: SocketIo> NodeConnection<S> {
     /// Wraps `stream`, and queues the client hello as its first output.
     pub fn new(mut stream: Stream<S>) -> Self {
         stream.output().put(hello().as_slice());

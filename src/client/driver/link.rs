@@ -10,14 +10,14 @@ use std::net::SocketAddr;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
+use mio::Token;
 use mio::net::UnixStream;
-use mio::{Interest, Token};
 
-use super::Registration;
 use super::connection::{NodeConnection, ServerFrame};
 use super::lookups::Lookups;
+use super::{ClientSocket, Registration};
 use crate::client::core::DIAL_LIMIT;
-use crate::net::{Readiness, Stream, TcpSocket, resolve};
+use crate::net::{Readiness, Stream, resolve};
 use crate::time::{Duration, Instant};
 use crate::tls::Credential;
 use crate::wire::client::Request;
@@ -79,7 +79,7 @@ enum Stage {
 /// A socket that is connecting or connected.
 #[derive(Debug)]
 struct Open {
-    connection: NodeConnection<TcpSocket>,
+    connection: NodeConnection<Box<dyn ClientSocket>>,
     /// The name's remaining addresses, each with its time limit. They are kept until the node sends something,
     /// because the kernel accepts connections even for a stopped process.
     untried: VecDeque<(SocketAddr, Duration)>,
@@ -98,7 +98,7 @@ impl Dialler {
             return self.connect(&[address], now);
         }
         let (token, (mut signal, other_end)) = (self.take_token(), UnixStream::pair()?);
-        self.registration.registry.register(&mut signal, token, Interest::READABLE)?;
+        self.registration.registry.register_lookup(token, &mut signal)?;
         let (found, addresses) = mpsc::channel();
         thread::Builder::new().name("kv-client-name".to_owned()).spawn(move || {
             // Sending fails only if the dial has been abandoned.
@@ -122,7 +122,7 @@ impl Dialler {
         let mut last_error = None;
         while let Some((address, limit)) = untried.pop_front() {
             let token = self.take_token();
-            match TcpSocket::connect(&self.registration.registry, token, address) {
+            match self.registration.registry.connect(token, address) {
                 Ok(socket) => {
                     let connection = NodeConnection::new(Stream::dialled(socket));
                     let open = Open { connection, untried, give_up_at: now + limit };
@@ -275,11 +275,11 @@ mod tests {
     use socket2::{Domain, Socket, Type};
 
     use super::*;
-    use crate::net::{Socket as _, readiness};
+    use crate::net::readiness;
     use crate::time::Clock;
 
-    /// Dials `addresses`, and returns the first one that sends something.
-    fn first_to_respond(addresses: &[SocketAddr]) -> Option<SocketAddr> {
+    /// Dials `addresses`, and returns the first bytes that one of them sends.
+    fn first_response(addresses: &[SocketAddr]) -> Vec<u8> {
         let (mut poll, mut events, clock) = (Poll::new().unwrap(), Events::with_capacity(8), Clock::start());
         let registry = Arc::new(poll.registry().try_clone().unwrap());
         let mut dialler = Dialler::new(Registration { registry, first_token: Token(0) }, None);
@@ -288,7 +288,7 @@ mod tests {
             if let Stage::Open(open) = &link.stage
                 && open.connection.stream.arriving() > 0
             {
-                return open.connection.stream.socket().peer_address();
+                return open.connection.stream.input.to_vec();
             }
             let timeout = link.next_due().since(clock.now()).min(Duration::from_secs(60));
             poll.poll(&mut events, Some(timeout)).unwrap();
@@ -336,7 +336,7 @@ mod tests {
         for addresses in
             [vec![hole.2, live], vec![stopped, live], vec![hole.2, stopped, hole.2, live], vec![live, hole.2]]
         {
-            assert_eq!(first_to_respond(&addresses), Some(live));
+            assert_eq!(first_response(&addresses), b"K");
         }
     }
 

@@ -9,19 +9,21 @@ pub mod connection;
 mod forwarding;
 mod link;
 mod lookups;
+mod network;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use mio::Token;
 use mio::event::Event;
-use mio::{Registry, Token};
 
 use self::connection::ServerFrame;
 pub use self::forwarding::Forwarder;
 use self::link::{Dialler, Link, LinkEvent};
+pub use self::network::{ClientSocket, Network};
 use super::core::session::{Action, CallId, Completion, Session};
 use super::core::{Error, LinkId};
-use crate::net::readiness;
+use crate::net::{Readiness, readiness};
 use crate::time::{Duration, Instant};
 use crate::tls::Credential;
 use crate::wire::client::Request;
@@ -38,8 +40,8 @@ const MIN_MEMBER_REFRESH: Duration = Duration::from_millis(10);
 /// Where a [`Driver`] registers its sockets.
 #[derive(Clone, Debug)]
 pub struct Registration {
-    /// The registry of the owner's poll. Many drivers can share it.
-    pub registry: Arc<Registry>,
+    /// The [`mio::Registry`] of the owner's poll. Many drivers can share it.
+    pub registry: Arc<dyn Network>,
     /// The first of the [`TOKENS_PER_DRIVER`] tokens that are reserved for this driver.
     pub first_token: Token,
 }
@@ -72,8 +74,23 @@ impl Driver {
         tls: Option<Credential>,
         registration: Registration,
     ) -> Result<Self, Error> {
+        Self::with_seed(endpoints, tls, registration, rand::random())
+    }
+
+    /// Creates a driver like [`connect`](Self::connect), whose random choices follow from `seed`. They include
+    /// its client ids, so no two drivers of a cluster may ever have the same seed.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`.
+    #[doc(hidden)]
+    pub fn with_seed(
+        endpoints: &[String],
+        tls: Option<Credential>,
+        registration: Registration,
+        seed: u64,
+    ) -> Result<Self, Error> {
         check::check_endpoints(endpoints)?;
-        let mut driver = Self::new(Session::new(endpoints, rand::random()), tls, registration);
+        let mut driver = Self::new(Session::new(endpoints, seed), tls, registration);
         driver.set_member_refresh(MEMBER_REFRESH);
         Ok(driver)
     }
@@ -119,8 +136,14 @@ impl Driver {
 
     /// Records a poll event for the next turn. Ignores events of sockets that have been closed.
     pub fn on_event(&mut self, event: &Event) {
-        if let Some(link) = self.links.values_mut().find(|link| link.token() == event.token()) {
-            link.on_event(readiness(event));
+        self.on_readiness(event.token(), readiness(event));
+    }
+
+    /// Records the contents of a poll event, like [`on_event`](Self::on_event).
+    #[doc(hidden)]
+    pub fn on_readiness(&mut self, token: Token, readiness: Readiness) {
+        if let Some(link) = self.links.values_mut().find(|link| link.token() == token) {
+            link.on_event(readiness);
         }
     }
 

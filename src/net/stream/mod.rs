@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 
 use bytes::BytesMut;
 
-use super::{Readiness, Socket};
+use super::{Readiness, SocketIo};
 use crate::tls::{Tls, TlsError};
 use crate::wire::Writer;
 
@@ -48,7 +48,7 @@ struct TlsLayer {
     sealed: usize,
 }
 
-impl<S: Socket> Stream<S> {
+impl<S: SocketIo> Stream<S> {
     /// Wraps a connected socket. It is assumed to be ready until a read or write shows otherwise.
     pub fn connected(socket: S) -> Self {
         Self { is_connected: true, readable: true, writable: true, ..Self::dialled(socket) }

@@ -6,6 +6,7 @@ use rand::{RngExt, SeedableRng};
 use testkit::ca::TestCa;
 
 use super::*;
+use crate::net::SocketIo;
 use crate::net::memory::{Host, MemorySocket, Network};
 use crate::server::peers::LocalIdentity;
 use crate::server::peers::PeerEntry;

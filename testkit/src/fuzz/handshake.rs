@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use kvstore::net::{ConnectionId, ListenerKind, Readiness, Socket};
+use kvstore::net::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
 use kvstore::server::conn::Limits;
 use kvstore::server::message_bus::{Encryption, Inbound, MessageBus};
 use kvstore::server::peers::PeerEntry;
@@ -64,7 +64,9 @@ impl Socket for Scripted {
         outside.accepted.borrow_mut().push(id);
         Ok(socket)
     }
+}
 
+impl SocketIo for Scripted {
     fn finish_connect(&mut self) -> io::Result<bool> {
         Ok(true)
     }

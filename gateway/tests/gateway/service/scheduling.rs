@@ -14,6 +14,7 @@ use kv_gateway::service::{Service, ServiceConfig};
 use kvstore::client::Client;
 use kvstore::client::nonblocking::{Clock, Registration};
 use kvstore::local_cluster::{Cluster, TIMEOUT};
+use kvstore::net::readiness;
 use mio::{Events, Poll, Token};
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, stop};
@@ -79,7 +80,8 @@ impl Fixture {
         let registration =
             Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
         let config = ServiceConfig { endpoints: vec![cluster.endpoint(0)], tls: None, advertise: Vec::new() };
-        let (service, native) = (Service::new(config, registration, clock.now())?, cluster.client()?);
+        let (service, native) =
+            (Service::new(config, registration, rand::random(), clock.now())?, cluster.client()?);
         let (callers, requires_leader, timeout) = (Callers::default(), false, TIMEOUT);
         let mut fixture = Self {
             service,
@@ -127,7 +129,7 @@ impl Fixture {
             }
             ensure!(self.clock.now() < deadline, "the condition does not hold after {TIMEOUT:?}");
             self.poll.poll(&mut events, Some(due.min(deadline).since(self.clock.now())))?;
-            events.iter().for_each(|event| self.service.on_event(event));
+            events.iter().for_each(|event| self.service.on_event(event.token(), readiness(event)));
         }
     }
 

@@ -117,7 +117,7 @@ impl Clients {
     fn add(&mut self, endpoints: &[String]) -> usize {
         let index = self.clients.len();
         let first_token = Token(index * TOKENS_PER_DRIVER);
-        let registration = Registration { registry: Arc::clone(&self.registry), first_token };
+        let registration = Registration { registry: self.registry.clone(), first_token };
         let driver =
             Driver::new(Session::new(endpoints, rand::random()), self.options.tls.clone(), registration);
         self.clients.push(BenchClient {
