@@ -73,6 +73,7 @@ pub(super) fn render(calls: &CallCounts, connections: ConnectionMetrics, service
         ("connections", "Open connections from callers.", connections.open),
         ("held_bytes", "Memory held by requests and unsent responses.", connections.held_bytes),
         ("calls_in_flight", "Calls that wait for the cluster.", service.calls_in_flight),
+        ("unsent_bytes", "Requests that wait to be written to the nodes.", service.unsent_bytes),
         ("watch_streams", "Open watch streams.", service.watch_streams),
         ("watches", "Watches on all streams.", service.watches),
         ("has_leader", "1 if the cluster has a reachable leader.", usize::from(service.has_leader)),

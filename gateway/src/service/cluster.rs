@@ -147,6 +147,11 @@ impl Cluster {
         self.history_bytes
     }
 
+    /// Returns the number of bytes of requests that wait to be written to the nodes.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.driver.unsent_bytes() + self.reader.unsent_bytes()
+    }
+
     /// Returns whether the cluster id is known. No call starts before that, because every header contains it.
     pub(super) fn is_identified(&self) -> bool {
         self.id.is_some()

@@ -66,6 +66,8 @@ pub struct ServiceMetrics {
     pub watch_streams: usize,
     /// The number of open unary calls.
     pub calls_in_flight: usize,
+    /// The number of bytes of requests that wait to be written to the nodes.
+    pub unsent_bytes: usize,
     /// Whether a leader has responded in the last 3 seconds.
     pub has_leader: bool,
 }
@@ -235,6 +237,7 @@ impl Service {
             watches: self.watches.watch_count(),
             watch_streams: self.watches.stream_count(),
             calls_in_flight: self.unary.len(),
+            unsent_bytes: self.cluster.unsent_bytes(),
             has_leader: self.cluster.is_ready(now),
         }
     }

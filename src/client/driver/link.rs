@@ -162,6 +162,14 @@ impl Link {
         }
     }
 
+    /// Returns the number of bytes that wait to be written to the socket.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        match &self.stage {
+            Stage::Open(open) => open.connection.stream.unsent(),
+            Stage::Resolving { .. } => 0,
+        }
+    }
+
     /// Appends a request to the output. Nothing is written until the next flush.
     pub(super) fn queue(&mut self, request: &Request) {
         if let Stage::Open(open) = &mut self.stage {

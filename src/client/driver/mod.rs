@@ -134,6 +134,12 @@ impl Driver {
         self.dialler.tls = Some(credential);
     }
 
+    /// Returns the number of bytes of encoded requests that wait to be written to a socket.
+    #[must_use]
+    pub fn unsent_bytes(&self) -> usize {
+        self.links.values().map(Link::unsent_bytes).sum()
+    }
+
     /// Records a poll event for the next turn. Ignores events of sockets that have been closed.
     pub fn on_event(&mut self, event: &Event) {
         self.on_readiness(event.token(), readiness(event));
