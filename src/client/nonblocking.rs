@@ -46,13 +46,12 @@
 //!
 //! A proxy can limit each call to the permissions of its own client with [`Driver::on_behalf_of`].
 //!
-//! A response holds at most one page of a range. To read the rest at the same revision, repeat the request
-//! from after the last key, with [`Range::revision`](super::Range::revision) set to the first response's
-//! revision.
+//! A response holds at most one page of a range. A [`Pager`] reads the rest.
 
 #[doc(no_inline)]
 pub use mio;
 
+pub use super::core::Pager;
 pub use super::core::session::{CallId, Completion, WatchId, WatchStatus};
 #[doc(hidden)]
 pub use super::driver::ClientSocket;

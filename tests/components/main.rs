@@ -5,6 +5,7 @@
 
 mod fuzz;
 mod linearizability;
+mod pager;
 mod percentile;
 mod replica;
 mod sim_disk;

@@ -1,10 +1,9 @@
 //! What each unary method asks of the nodes, and how it turns their response into its own.
 
-use kvstore::client::nonblocking::{Completion, RequestBody, ResponseBody};
+use kvstore::client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
 use kvstore::client::{Error, LeaseId, NodeId, Op, OpResult, Operation, Outcome, Revision, Txn, TxnResult};
 
 use super::cluster::{Cluster, NodeRequest};
-use super::range::RangeRead;
 use super::{convert, kv, lease, members};
 use crate::api::{
     AlarmAction, AlarmResponse, Code, CompactionResponse, DefragmentResponse, LeaseGrantResponse,
@@ -12,12 +11,15 @@ use crate::api::{
     Response, ResponseHeader, Status,
 };
 
+/// The maximum size of the pairs in one response, in bytes.
+const MAX_RESULT_BYTES: usize = 1 << 30;
+
 /// The state of a unary call whose request has passed all checks. It does no I/O.
 ///
 /// Only [`on_result`](Self::on_result) changes it, so a read whose response was discarded can be repeated.
 pub(super) enum Handler {
     Range {
-        read: RangeRead,
+        pager: Box<Pager>,
         is_serializable: bool,
     },
     ReadOnlyTxn {
@@ -64,7 +66,7 @@ impl Handler {
         Ok(match request {
             Request::Range(request) => {
                 let is_serializable = request.serializable;
-                Self::Range { read: RangeRead::new(kv::range(request)?), is_serializable }
+                Self::Range { pager: Pager::range(kv::range(request)?).into(), is_serializable }
             }
             Request::Put(request) => write(WriteMethod::Put, kv::put_operation(kv::put(&request)?)),
             Request::DeleteRange(request) => write(
@@ -109,7 +111,7 @@ impl Handler {
     pub(super) fn request(&self, stale: bool) -> NodeRequest {
         NodeRequest::Other(match self {
             Self::Write { operation, .. } => return NodeRequest::Write(operation.clone()),
-            Self::Range { read, .. } => RequestBody::Range { range: read.next_page().clone(), stale },
+            Self::Range { pager, .. } => pager.request(stale),
             Self::ReadOnlyTxn { txn, .. } => RequestBody::Read { txn: txn.clone(), stale },
             &Self::LeaseTimeToLive { id, keys } => RequestBody::LeaseInfo { id, keys },
             Self::LeaseLeases => RequestBody::ListLeases,
@@ -144,7 +146,7 @@ impl Handler {
     /// Estimates the memory that the request takes, in bytes.
     pub(super) fn request_bytes(&self) -> usize {
         match self {
-            Self::Range { read, .. } => read.next_page().keys.payload_bytes(),
+            Self::Range { pager, .. } => pager.request(false).payload_bytes(),
             Self::ReadOnlyTxn { txn, .. } | Self::Write { operation: Operation::Txn(txn), .. } => {
                 txn.payload_bytes() + txn.item_count() * size_of::<Op>()
             }
@@ -155,7 +157,7 @@ impl Handler {
 
     /// Returns the size of the part of the response that has been read so far, in bytes.
     pub(super) fn assembled_bytes(&self) -> usize {
-        if let Self::Range { read, .. } = self { read.assembled_bytes() } else { 0 }
+        if let Self::Range { pager, .. } = self { pager.held_bytes() } else { 0 }
     }
 
     /// Handles the result of [`request`](Self::request). Returns the response, or `None` if the call needs
@@ -167,8 +169,11 @@ impl Handler {
         gateways: &[String],
     ) -> Result<Option<Response>, Status> {
         let Completion { value, revision, index, node, .. } = match (result, &mut *self) {
+            (result, Self::Range { pager, .. }) => match add_page(pager, result)? {
+                Some(reply) => reply,
+                None => return Ok(None),
+            },
             (Ok(reply), _) => reply,
-            (Err(error), Self::Range { read, .. }) => return read.on_error(&error).map(|()| None),
             (
                 Err(Error::ResultsLost { revision, .. }),
                 Self::Write { method: WriteMethod::DeleteRange, .. },
@@ -179,10 +184,7 @@ impl Handler {
         };
         let header = cluster.header(revision);
         Ok(Some(match (&mut *self, value) {
-            (Self::Range { read, .. }, ResponseBody::Range(page)) => {
-                let Some((revision, result)) = read.on_page(revision, page)? else { return Ok(None) };
-                kv::range_response(cluster.header(revision), result).into()
-            }
+            (Self::Range { .. }, ResponseBody::Range(result)) => kv::range_response(header, result).into(),
             (Self::ReadOnlyTxn { .. }, ResponseBody::Txn(result)) => {
                 kv::txn_response(header, revision, result).into()
             }
@@ -222,6 +224,16 @@ impl Handler {
             _ => return Err(convert::unexpected_response()),
         }))
     }
+}
+
+/// Passes `result` to `pager`, and returns the whole response if it is complete.
+fn add_page(pager: &mut Pager, result: Result<Completion, Error>) -> Result<Option<Completion>, Status> {
+    let reply = pager.on_result(result).map_err(|error| convert::status(&error))?;
+    if pager.held_bytes() > MAX_RESULT_BYTES {
+        let message = format!("kvstore: the result exceeds {MAX_RESULT_BYTES} bytes; read it with a limit");
+        return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
+    }
+    Ok(reply)
 }
 
 impl WriteMethod {

@@ -2,7 +2,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `handler`, with `kv`, `range`, `lease`, `members` and `convert` | translates unary calls, without I/O |
+//! | `handler`, with `kv`, `lease`, `members` and `convert` | translates unary calls, without I/O |
 //! | `unary`, with `lane` | decides when a unary call runs, and limits what the calls hold |
 //! | `keep_alive`, `watch` | the two kinds of stream |
 //! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
@@ -19,7 +19,6 @@ mod lane;
 mod lease;
 mod members;
 mod queue;
-mod range;
 mod unary;
 mod watch;
 

@@ -33,7 +33,7 @@ use self::shared::{Handle, Shared};
 pub use self::statuses::NodeView;
 pub use self::watches::Watcher;
 use super::core::session::{CallId, Completion};
-use super::core::{Error, Reply, WriteId};
+use super::core::{Error, Pager, Reply, WriteId};
 use super::driver::Driver;
 use crate::time::{Duration, Instant};
 use crate::tls::Credential;
@@ -269,6 +269,15 @@ impl Client {
         take: impl FnOnce(ResponseBody) -> Option<T>,
     ) -> Result<Reply<T>, Error> {
         Ok(reply(self.run(|driver, now, deadline| driver.request(now, deadline, body))?, take))
+    }
+
+    /// Sends the requests of `pager` one after another, each with the full timeout, and returns its response.
+    fn read_all(&self, mut pager: Pager) -> Result<Completion, Error> {
+        loop {
+            if let Some(response) = pager.on_result(self.call(pager.request(false), Some))? {
+                return Ok(response);
+            }
+        }
     }
 
     /// Runs the call that `begin` starts, and waits for its result. `begin` gets the current time and the

@@ -1,12 +1,12 @@
 //! Range reads, range deletes, and the history of past revisions.
 
 use super::{Client, copy};
-use crate::client::core::{Error, Reply};
+use crate::client::core::{Error, Pager, RangePager, Reply};
 use crate::client::driver::check::check_key;
 use crate::types::Revision;
 use crate::wire::client::{
-    DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeEnd, RangeResult,
-    RequestBody, ResponseBody, SortTarget, Txn,
+    DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult, RequestBody,
+    ResponseBody, Txn,
 };
 
 /// Ranges and history.
@@ -26,8 +26,9 @@ impl Client {
     /// Returns all pairs that `range` selects. The read is linearizable, and all pairs come from one
     /// revision: `range.revision`, or [`Reply::revision`] if that is 0.
     ///
-    /// A large result takes several requests, and the timeout applies to each. Use [`Client::scan`] to avoid
-    /// holding all of it in memory.
+    /// A large result takes several requests, and the timeout applies to each. So does sorting or filtering a
+    /// very large range, which needs memory only in proportion to the limit. Use [`Client::scan`] to avoid
+    /// holding a whole result in memory.
     ///
     /// ```no_run
     /// # use kvstore::client::{Client, KeyRange, Options, Range};
@@ -42,14 +43,7 @@ impl Client {
     /// # Errors
     /// [`Error::Store`] if the revision has been compacted or is in the future.
     pub fn range(&self, range: Range) -> Result<Reply<RangeResult>, Error> {
-        let mut pages = self.scan(range);
-        let mut all = pages.next().expect("a scan has a first page")?;
-        for page in pages {
-            let page = page?.value;
-            all.value.pairs.extend(page.pairs);
-            all.value.more = page.more;
-        }
-        Ok(all)
+        self.read_all(Pager::range(range))?.try_map(part!(ResponseBody::Range(result) => result))
     }
 
     /// Reads the same pairs as [`Client::range`], one page at a time. Every page has the [`Reply::revision`]
@@ -57,7 +51,7 @@ impl Client {
     ///
     /// Only a range that is sorted by key can be read in pages. Any other is returned as a single page.
     pub fn scan(&self, range: Range) -> Scan<'_> {
-        Scan { client: self, rest: Some(range), first: None }
+        Scan { client: self, pager: Some(RangePager::new(range)), revision: None }
     }
 
     /// Deletes all keys in `keys` at one revision, and returns how many there were.
@@ -95,36 +89,6 @@ impl Client {
         let body = RequestBody::Range { range: Range::new(KeyRange::key(copy(key))), stale };
         self.call(body, part!(ResponseBody::Range(mut result) => result.pairs.pop()))
     }
-
-    /// Reads as much of `range` as fits in one response.
-    fn page(&self, range: Range) -> Result<Reply<RangeResult>, Error> {
-        self.call(RequestBody::Range { range, stale: false }, part!(ResponseBody::Range(result) => result))
-    }
-
-    /// Reads a range that is not sorted by key and does not fit in one response. A node can only continue
-    /// from a key, so this reads the pairs in key order and sorts them here.
-    fn sort_locally(&self, range: &Range) -> Result<(Vec<KeyValue>, bool), Error> {
-        let keys_only = range.keys_only && range.sort != SortTarget::Value;
-        let by_key = Range { sort: SortTarget::Key, descending: false, limit: 0, keys_only, ..range.clone() };
-        let mut pairs = self.range(by_key)?.value.pairs;
-        pairs.sort_by(|a, b| {
-            let order = match range.sort {
-                SortTarget::Key => a.key.cmp(&b.key),
-                SortTarget::Version => a.version.cmp(&b.version),
-                SortTarget::Create => a.create_revision.cmp(&b.create_revision),
-                SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
-                SortTarget::Value => a.value.cmp(&b.value),
-            };
-            if range.descending { order.reverse() } else { order }
-        });
-        let limit = usize::try_from(range.limit).ok().filter(|limit| *limit != 0).unwrap_or(usize::MAX);
-        let more = pairs.len() > limit;
-        pairs.truncate(limit);
-        if range.keys_only {
-            pairs.iter_mut().for_each(|pair| pair.value.clear());
-        }
-        Ok((pairs, more))
-    }
 }
 
 /// An iterator over the pages of a range, from [`Client::scan`]. It ends after the first error.
@@ -132,34 +96,28 @@ impl Client {
 #[must_use = "a scan reads nothing until it is iterated"]
 pub struct Scan<'a> {
     client: &'a Client,
-    /// The part of the range that has not been read yet.
-    rest: Option<Range>,
-    /// The store revision and the count that came with the first page.
-    first: Option<(Revision, u64)>,
+    /// The progress, or `None` after the last page or an error.
+    pager: Option<RangePager>,
+    /// The store revision that came with the first response.
+    revision: Option<Revision>,
 }
 
 impl Scan<'_> {
-    fn read(&mut self, mut range: Range) -> Result<Reply<RangeResult>, Error> {
-        let mut page = self.client.page(range.clone())?;
-        (page.revision, page.value.count) = *self.first.get_or_insert((page.revision, page.value.count));
-        let received = page.value.pairs.len() as u64;
-        let is_cut_short = page.value.more && (range.limit == 0 || received < range.limit);
-        let Some(last) = page.value.pairs.last().filter(|_| is_cut_short) else { return Ok(page) };
-        if range.revision == Revision(0) {
-            range.revision = page.revision;
+    fn read(&mut self, pager: &mut RangePager) -> Result<Reply<RangeResult>, Error> {
+        loop {
+            let request = RequestBody::Range { range: pager.next_page(), stale: false };
+            match self.client.call(request, part!(ResponseBody::Range(page) => page)) {
+                Ok(reply) => {
+                    let revision = *self.revision.get_or_insert(reply.revision);
+                    let header = Reply { revision, ..reply.header() };
+                    pager.on_page(revision, reply.value)?;
+                    if pager.has_output() {
+                        return Ok(header.map(|()| pager.take()));
+                    }
+                }
+                Err(error) => pager.on_error(error)?,
+            }
         }
-        if range.sort != SortTarget::Key {
-            (page.value.pairs, page.value.more) = self.client.sort_locally(&range)?;
-            return Ok(page);
-        }
-        range.limit = range.limit.saturating_sub(received);
-        if range.descending {
-            range.keys.end = RangeEnd::Before(last.key.clone());
-        } else {
-            range.keys.start = [&last.key[..], b"\0"].concat().into();
-        }
-        self.rest = Some(range);
-        Ok(page)
     }
 }
 
@@ -167,7 +125,9 @@ impl Iterator for Scan<'_> {
     type Item = Result<Reply<RangeResult>, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let range = self.rest.take()?;
-        Some(self.read(range))
+        let mut pager = self.pager.take()?;
+        let page = self.read(&mut pager);
+        self.pager = (page.is_ok() && !pager.is_done()).then_some(pager);
+        Some(page)
     }
 }

@@ -3,7 +3,8 @@
 //! [`session`] is the state machine that decides where to send each request and when to retry. It keeps its
 //! view of the cluster in `known_nodes`, takes sequence numbers from `ephemeral_sessions`, and uses
 //! `attempts` to decide whether a failed write may have been applied. `watches` tracks the position of each
-//! watch, so that it can resume on another node. `leases` schedules the renewals of leases.
+//! watch, so that it can resume on another node. `leases` schedules the renewals of leases. `pager` assembles
+//! the results that take several requests.
 
 mod attempts;
 mod ephemeral_sessions;
@@ -11,6 +12,7 @@ mod error;
 mod known_nodes;
 mod last_error;
 mod leases;
+mod pager;
 mod reply;
 pub mod session;
 mod watches;
@@ -18,5 +20,7 @@ mod watches;
 pub use self::error::{Error, UnknownReason, WriteId};
 pub(super) use self::known_nodes::{DIAL_LIMIT, LinkId};
 pub(super) use self::last_error::{LastError, none_reachable};
+pub use self::pager::Pager;
+pub(super) use self::pager::RangePager;
 pub use self::reply::Reply;
 pub use self::watches::{Changes, WatchOptions};

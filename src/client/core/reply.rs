@@ -31,6 +31,12 @@ impl<T> Reply<T> {
         Reply { value: to(value), revision, index, term, node, attempts, cached }
     }
 
+    /// Returns all fields except the value.
+    pub(in crate::client) fn header(&self) -> Reply<()> {
+        let Self { revision, index, term, node, attempts, cached, .. } = *self;
+        Reply { value: (), revision, index, term, node, attempts, cached }
+    }
+
     /// Like [`map`](Self::map), for a value that comes from a node and may not have the expected shape.
     pub(in crate::client) fn try_map<U>(self, to: impl FnOnce(T) -> Option<U>) -> Result<Reply<U>, Error> {
         let Self { value, revision, index, term, node, attempts, cached } = self;

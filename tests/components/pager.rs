@@ -1,0 +1,139 @@
+//! Tests the client's pager against a state machine.
+
+use bytes::Bytes;
+use kvstore::client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
+use kvstore::client::{
+    Error, KeyRange, KeyValue, LeaseId, LogIndex, NodeId, Range, RangeResult, Reply, Revision,
+    RevisionBounds, SortTarget, StoreError, Term,
+};
+use kvstore::kv::{StateBuilder, StateMachine};
+
+const SORTS: [SortTarget; 5] =
+    [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
+
+/// Returns pair `number` of `count`. Each field has its own order, and all but the mod revision have ties.
+fn pair(number: u64, count: u64) -> KeyValue {
+    KeyValue {
+        key: format!("k/{number:06}").into(),
+        value: Bytes::from(vec![(number * 5 % 7) as u8]),
+        create_revision: Revision(1 + number % 3),
+        mod_revision: Revision(10 + number * 11 % count),
+        version: 1 + number % 4,
+        lease: LeaseId::NONE,
+    }
+}
+
+fn filled(count: u64) -> StateMachine {
+    let mut builder = StateBuilder::new(Revision(10 + count));
+    (0..count).for_each(|number| builder.add_pair(&pair(number, count)).unwrap());
+    builder.finish()
+}
+
+fn everything() -> Range {
+    Range::new(KeyRange::prefix("k/"))
+}
+
+fn reply(revision: Revision, value: ResponseBody) -> Completion {
+    Reply { value, revision, index: LogIndex(1), term: Term(1), node: NodeId(1), attempts: 1, cached: false }
+}
+
+/// Runs `pager` against `node`, which is at `revision`. Returns its response and the most bytes that it held.
+fn run(
+    mut pager: Pager,
+    revision: Revision,
+    mut node: impl FnMut(&Range) -> Result<RangeResult, StoreError>,
+) -> Result<(ResponseBody, usize), Error> {
+    let mut held_bytes = 0;
+    loop {
+        let RequestBody::Range { range, .. } = pager.request(false) else { panic!("{pager:?}") };
+        let result = node(&range).map(|page| reply(revision, ResponseBody::Range(page)));
+        if let Some(whole) = pager.on_result(result.map_err(Error::Store))? {
+            assert_eq!(whole.revision, revision);
+            return Ok((whole.value, held_bytes));
+        }
+        held_bytes = held_bytes.max(pager.held_bytes());
+    }
+}
+
+/// Reads from `state` as a node with pages of `size` pairs does. If `is_huge`, it neither sorts nor filters.
+fn small_page(
+    state: &StateMachine,
+    range: &Range,
+    size: usize,
+    is_huge: bool,
+) -> Result<RangeResult, StoreError> {
+    let has_filter = [range.create, range.modified] != [RevisionBounds::default(); 2];
+    if is_huge && !range.count_only && (range.sort != SortTarget::Key || has_filter) {
+        return Err(StoreError::TooExpensive);
+    }
+    let mut page = state.range(range)?;
+    page.more |= page.pairs.len() > size;
+    page.pairs.truncate(size);
+    Ok(page)
+}
+
+/// Returns a range of all keys for each combination of options.
+fn ranges() -> Vec<Range> {
+    let mut ranges = vec![Range { count_only: true, ..everything() }];
+    for (sort, limit) in
+        SORTS.into_iter().flat_map(|sort| [0, 1, 3, 6, 13, 20, 21].map(|limit| (sort, limit)))
+    {
+        for [descending, keys_only, has_filter] in (0..8).map(|bits| [1, 2, 4].map(|bit| bits & bit != 0)) {
+            let create = RevisionBounds { min: Revision(0), max: Revision(if has_filter { 2 } else { 0 }) };
+            let modified =
+                RevisionBounds { min: Revision(if has_filter { 15 } else { 0 }), max: Revision(0) };
+            ranges.push(Range { sort, limit, descending, keys_only, create, modified, ..everything() });
+        }
+    }
+    ranges
+}
+
+#[test]
+fn pages_add_up_to_the_result_of_one_large_response() {
+    let state = filled(20);
+    for range in ranges() {
+        let expected = ResponseBody::Range(state.range(&range).unwrap());
+        for (size, is_huge) in [(1, false), (3, false), (3, true), (50, true)] {
+            let node = |page: &Range| small_page(&state, page, size, is_huge);
+            let (whole, _) = run(Pager::range(range.clone()), state.revision(), node).unwrap();
+            assert_eq!(whole, expected, "{range:?} in pages of {size}");
+        }
+    }
+}
+
+#[test]
+fn range_that_is_too_large_for_a_node_to_sort_or_filter_needs_little_memory() {
+    const COUNT: u64 = 537_600;
+    let state = filled(COUNT);
+    let newest = (0..COUNT).map(|number| pair(number, COUNT)).max_by_key(|pair| pair.mod_revision).unwrap();
+    let modified = RevisionBounds { min: newest.mod_revision, max: Revision(0) };
+    for (range, more) in [
+        (Range { sort: SortTarget::Mod, descending: true, limit: 1, ..everything() }, true),
+        (Range { modified, ..everything() }, false),
+    ] {
+        assert_eq!(state.range(&range), Err(StoreError::TooExpensive));
+        let (whole, held_bytes) =
+            run(Pager::range(range), state.revision(), |page| state.range(page)).unwrap();
+        assert_eq!(
+            whole,
+            ResponseBody::Range(RangeResult { pairs: vec![newest.clone()], more, count: COUNT })
+        );
+        assert!(held_bytes <= 2 * newest.payload_bytes(), "{held_bytes}");
+    }
+}
+
+#[test]
+fn read_starts_again_if_its_revision_is_compacted_but_not_forever() {
+    let state = filled(20);
+    let read = |mut failures: u32| {
+        run(Pager::range(everything()), state.revision(), |page| {
+            if page.revision != Revision(0) && failures > 0 {
+                failures -= 1;
+                return Err(StoreError::Compacted { oldest: state.revision() });
+            }
+            small_page(&state, page, 3, false)
+        })
+    };
+    assert_eq!(read(3).unwrap().0, ResponseBody::Range(state.range(&everything()).unwrap()));
+    assert!(matches!(read(4), Err(Error::Busy(_))));
+}
