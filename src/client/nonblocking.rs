@@ -46,7 +46,8 @@
 //!
 //! A proxy can limit each call to the permissions of its own client with [`Driver::on_behalf_of`].
 //!
-//! A response holds at most one page of a range. A [`Pager`] reads the rest.
+//! A response holds at most one page of a range or of a lease's keys, and only the outline of a transaction's
+//! results if they are large. A [`Pager`] reads the rest.
 
 #[doc(no_inline)]
 pub use mio;

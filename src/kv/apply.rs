@@ -5,10 +5,10 @@ use bytes::Bytes;
 use super::keyspace::Budget;
 use super::sessions::{Receipt, SessionCheck, Summary};
 use super::txn::{self, Plan, Step};
-use super::{Applied, History, Retired, StateMachine, check_write};
+use super::{Applied, History, PinnedKeys, Retired, StateMachine, check_write};
 use crate::types::account::Account;
 use crate::types::{ClusterTime, LeaseId, LogIndex, Revision};
-use crate::wire::client::{Command, Operation, RequestError, Write};
+use crate::wire::client::{Command, Operation, Outcome, RequestError, Write};
 
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
 const SESSION_WORK_BYTES: u64 = 4 << 10;
@@ -34,7 +34,7 @@ pub(super) struct Unfinished {
 enum Report {
     Known(Applied),
     /// A new write, with what is left of its budget for computing its results.
-    Written(Operation, Receipt, Budget),
+    Written(Account, Operation, Receipt, Budget),
 }
 
 /// The client that sent a write, as far as the log entry describes it.
@@ -88,7 +88,7 @@ impl StateMachine {
     pub fn apply_fully(&mut self, index: LogIndex, timestamp: ClusterTime, command: Command) -> Applied {
         let applied = self.apply(index, timestamp, command);
         let applied = self.resume(u64::MAX).unwrap_or(applied);
-        (self.retired, self.uncompacted) = (None, None);
+        (self.pinned, self.retired, self.uncompacted) = (None, None, None);
         applied
     }
 
@@ -128,6 +128,9 @@ impl StateMachine {
         }
         let Unfinished { mut next, report, .. } = *self.unfinished.take()?;
         let applied = next.finish(report);
+        if let Some((_, pinned)) = &mut next.pinned {
+            pinned.read_earlier_from(&self.keyspace);
+        }
         // The old state shares everything that `finish` may have retired.
         self.retired = Some(Retired::new(std::mem::replace(self, next)));
         Some(applied)
@@ -137,6 +140,12 @@ impl StateMachine {
     /// may still need the dropped changes.
     pub fn take_uncompacted(&mut self) -> Option<History> {
         self.uncompacted.take()
+    }
+
+    /// Takes the keys from which the results of the last entry can be read, with the account of its writer, if
+    /// its outcome was an [`Outcome::Outline`]. The history may drop those revisions at any time.
+    pub fn take_pinned(&mut self) -> Option<(Account, PinnedKeys)> {
+        self.pinned.take()
     }
 
     /// Takes the memory that the last large entry or compaction made obsolete. Freeing it can take long, so
@@ -164,11 +173,9 @@ impl StateMachine {
         let revision = if plan.changes_keys() { self.revision().next() } else { self.revision() };
         let budget = plan.budget.rest();
         self.execute(index, timestamp, plan, |state| {
-            let kept = Receipt { revision, summary: summary.to_kept() };
-            match state.sessions.record(caller.account, &write, &kept, timestamp) {
-                SessionCheck::New => {
-                    Ok(Report::Written(write.operation, Receipt { revision, summary }, budget))
-                }
+            let receipt = Receipt { revision, summary };
+            match state.sessions.record(caller.account, &write, &receipt, timestamp) {
+                SessionCheck::New => Ok(Report::Written(caller.account, write.operation, receipt, budget)),
                 SessionCheck::Recorded(receipt) => {
                     Err(state.written(&write.operation, receipt, true, budget))
                 }
@@ -303,9 +310,19 @@ impl StateMachine {
     /// Completes the entry's revision and returns its result.
     fn finish(&mut self, report: Report) -> Applied {
         self.keyspace.commit();
+        self.pinned = None;
         let applied = match report {
             Report::Known(applied) => applied,
-            Report::Written(operation, receipt, budget) => self.written(&operation, receipt, false, budget),
+            Report::Written(account, operation, receipt, budget) => {
+                let applied = self.written(&operation, receipt, false, budget);
+                if let (Operation::Txn(txn), Applied::Written { outcome: Outcome::Outline(outline), .. }) =
+                    (&operation, &applied)
+                {
+                    self.pinned =
+                        Some((account, PinnedKeys::for_results(&self.keyspace, txn, outline.changed_key())));
+                }
+                applied
+            }
         };
         // The results come first, because they may need the history that this drops.
         if let Some(revision) = self.keyspace.history.excess() {

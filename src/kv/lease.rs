@@ -107,7 +107,8 @@ impl Leases {
         self.keys_from(id, Bytes::new())
     }
 
-    fn keys_from(&self, id: LeaseId, start: Bytes) -> impl Iterator<Item = &Bytes> {
+    /// Returns the keys from `start` on that are attached to a lease, in key order.
+    pub fn keys_from(&self, id: LeaseId, start: Bytes) -> impl Iterator<Item = &Bytes> {
         let found = self.attachments.range(Bound::Included(&Attachment(id, start)));
         found.map(|(items, at)| &items[at]).take_while(move |item| item.0 == id).map(|item| &item.1)
     }

@@ -56,17 +56,17 @@ pub use lease::{LeaseRecord, Leases};
 pub use sessions::{Quota, SessionLimits};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
 
+use crate::types::account::Account;
 use crate::types::{ClusterTime, LeaseId, LogIndex, Revision};
-use crate::wire::MAX_RESPONSE_BYTES;
 use crate::wire::client::{
-    HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage, SessionInfo,
-    StoreError, Txn, TxnResult, Write,
+    HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage, ResponseBody,
+    SessionInfo, StoreError, Txn, Write,
 };
 use apply::Unfinished;
 use keyspace::{Budget, Keyspace};
 use sessions::{Sessions, Summary};
 use store::Hash64;
-use txn::{Plan, ResultError};
+use txn::Plan;
 
 /// The seed for the digest of the whole state. Each kind of hashed object has a different seed (domain).
 const STATE_DOMAIN: u64 = 5;
@@ -148,6 +148,8 @@ pub struct StateMachine {
     /// The part of `work_bytes` that the store does not count.
     other_work_bytes: u64,
     unfinished: Option<Box<Unfinished>>,
+    /// The keys from which the writer of the last entry will read its results, until they are taken.
+    pinned: Option<(Account, PinnedKeys)>,
     retired: Option<Retired>,
     /// The history as it was just before the last compaction, until it is taken.
     uncompacted: Option<History>,
@@ -168,6 +170,7 @@ impl StateMachine {
             sessions: Sessions::new(limits, ClusterTime::ZERO),
             other_work_bytes: 0,
             unfinished: None,
+            pinned: None,
             retired: None,
             uncompacted: None,
         }
@@ -242,20 +245,27 @@ impl StateMachine {
     /// Returns the current keys, so that later pages of a scan can be read at this revision.
     #[must_use]
     pub fn pin(&self) -> PinnedKeys {
-        PinnedKeys(self.keyspace.without_history(self.revision()))
+        PinnedKeys::current(&self.keyspace)
     }
 
-    /// Runs a read-only transaction. Its ranges are complete, not pages.
+    /// Returns the keys that the read-only `txn` reads now, so that its results can be read in pages.
+    #[must_use]
+    pub fn pin_results(&self, txn: &Txn) -> PinnedKeys {
+        PinnedKeys::for_results(&self.keyspace, txn, false)
+    }
+
+    /// Runs a read-only transaction. Returns [`ResponseBody::Txn`], in which all ranges are complete, or
+    /// [`ResponseBody::Outline`].
     ///
     /// # Errors
-    /// The errors of [`check_txn`] and [`StateMachine::range`]. [`RequestError::Malformed`] if the transaction
-    /// can write, and [`RequestError::TooLarge`] if its results do not fit in a response.
-    pub fn read(&self, txn: &Txn) -> Result<TxnResult, RequestError> {
+    /// The errors of [`check_txn`]. [`RequestError::Store`] if a revision is unavailable or the compares examine
+    /// too many keys, and [`RequestError::Malformed`] if the transaction can write.
+    pub fn read(&self, txn: &Txn) -> Result<ResponseBody, RequestError> {
         self.read_counted(txn, &mut 0)
     }
 
     /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`.
-    pub(crate) fn read_counted(&self, txn: &Txn, work_bytes: &mut u64) -> Result<TxnResult, RequestError> {
+    pub(crate) fn read_counted(&self, txn: &Txn, work_bytes: &mut u64) -> Result<ResponseBody, RequestError> {
         *work_bytes += txn::fixed_work_bytes(txn);
         check_txn(txn)?;
         if !txn.is_read_only() {
@@ -273,12 +283,7 @@ impl StateMachine {
         let mut budget = plan.budget.rest();
         let results = txn::results(&self.keyspace, txn, self.revision(), false, &trace, &mut budget);
         *work_bytes += budget.work_bytes();
-        results.map_err(|error| match error {
-            ResultError::Store(error) => RequestError::Store(error),
-            ResultError::TooLarge => RequestError::TooLarge(format!(
-                "the results exceed {MAX_RESPONSE_BYTES} bytes: set limits, or read the ranges separately"
-            )),
-        })
+        Ok(results.map_or_else(ResponseBody::Outline, ResponseBody::Txn))
     }
 
     /// Returns the recent changes to the keys.
@@ -337,7 +342,7 @@ impl StateMachine {
     }
 
     /// Returns the recorded result of `write`, so that a retry can get its response without a new log entry.
-    /// A transaction's results are recomputed from the history, and are [`Outcome::ResultsLost`] if it is gone.
+    /// A transaction's results are recomputed from the history, and are an [`Outcome::Outline`] if it is gone.
     ///
     /// `None` proves nothing: the write may be new, in flight, or one that its session will reject. Only
     /// [`StateMachine::apply`] can decide.

@@ -29,18 +29,20 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::sessions::{SessionLeaves, SessionLimits, SessionState, Sessions};
+use super::sessions::{MAX_TRACE_BYTES, SessionLeaves, SessionLimits, SessionState, Sessions};
 use super::store::{KeyValues, Leaf, Leaves, Pair};
 use super::{History, LeaseRecord, StateMachine};
 use crate::types::{ClusterTime, LogIndex, Revision};
+use crate::wire::client::SESSION_WINDOW;
 use crate::wire::layout::{put, take};
 use crate::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 
 /// The version of the snapshot's state format.
 const VERSION: u32 = 4;
-/// The maximum size of one item in a snapshot: a change with two of the largest key-value pairs. A session
-/// that keeps the maximum number of the largest results is smaller.
-const MAX_ITEM_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (1 << 10);
+/// The maximum size of one item in a snapshot: a session that keeps the maximum number of the largest results.
+const MAX_ITEM_BYTES: usize = SESSION_WINDOW * (MAX_TRACE_BYTES + 64) + (1 << 10);
+// A change with two of the largest key-value pairs is smaller.
+const _: () = assert!(2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (1 << 10) <= MAX_ITEM_BYTES);
 
 const HEADER: u8 = 1;
 const PAIR: u8 = 2;

@@ -16,7 +16,8 @@ use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
 use crate::types::{ClientId, LogIndex};
 use crate::wire::client::{
-    Command, Operation, RequestBody, RequestError, ResponseBody, UnresponsiveLeader, Write,
+    Command, Operation, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, UnresponsiveLeader,
+    Write,
 };
 
 /// The maximum number of reads that one call to `respond_to_reads` serves. The rest wait for the next call,
@@ -32,6 +33,7 @@ fn is_stale_read(body: &RequestBody) -> bool {
     match body {
         RequestBody::Get { stale, .. }
         | RequestBody::Range { stale, .. }
+        | RequestBody::ResultPage { stale, .. }
         | RequestBody::Read { stale, .. } => *stale,
         _ => false,
     }
@@ -40,6 +42,10 @@ fn is_stale_read(body: &RequestBody) -> bool {
 /// Returns whether a request is served from this node's local state, however stale that is.
 fn is_local_read(body: &RequestBody) -> bool {
     is_stale_read(body) || matches!(body, RequestBody::Snapshot | RequestBody::Backup { .. })
+}
+
+fn page_response(page: Result<RangeResult, StoreError>) -> ResponseBody {
+    page.map_or_else(|error| ResponseBody::Error(RequestError::Store(error)), ResponseBody::Range)
 }
 
 impl<D: Disk> Replica<D> {
@@ -79,6 +85,7 @@ impl<D: Disk> Replica<D> {
             // A new backup begins with a linearizable read, so that it contains every acknowledged write.
             RequestBody::Get { .. }
             | RequestBody::Range { .. }
+            | RequestBody::ResultPage { .. }
             | RequestBody::Read { .. }
             | RequestBody::History
             | RequestBody::ListLeases
@@ -302,15 +309,18 @@ impl<D: Disk> Replica<D> {
             }
             RequestBody::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
             RequestBody::Range { range, .. } => {
-                match self.scans.read_page(now, waiter, range, &self.state, &mut work_bytes) {
-                    Ok(page) => ResponseBody::Range(page),
-                    Err(error) => ResponseBody::Error(RequestError::Store(error)),
-                }
+                page_response(self.scans.read_page(now, waiter, range, &self.state, &mut work_bytes))
             }
-            RequestBody::Read { txn, .. } => self
-                .state
-                .read_counted(&txn, &mut work_bytes)
-                .map_or_else(ResponseBody::Error, ResponseBody::Txn),
+            RequestBody::ResultPage { range, .. } => {
+                page_response(self.scans.read_result_page(now, &range, &self.state, &mut work_bytes))
+            }
+            RequestBody::Read { txn, .. } => {
+                let body = self.state.read_counted(&txn, &mut work_bytes).unwrap_or_else(ResponseBody::Error);
+                if let ResponseBody::Outline(_) = body {
+                    self.scans.pin_results(now, waiter.account, self.state.pin_results(&txn), &self.state);
+                }
+                body
+            }
             RequestBody::History => ResponseBody::History(self.state.history()),
             RequestBody::Watch { keys, from, previous, credit, resumed } => self
                 .watches
@@ -318,10 +328,10 @@ impl<D: Disk> Replica<D> {
                 .map_or_else(ResponseBody::Error, |()| ResponseBody::WatchCreated),
             RequestBody::ListSessions => ResponseBody::Sessions(self.state.sessions()),
             RequestBody::ListLeases => leases::list_leases(self.state.leases()),
-            RequestBody::LeaseInfo { id, keys } => {
+            RequestBody::LeaseInfo { id, ref keys_from } => {
                 let time = self.clock.read(now, self.state.cluster_time());
                 let caller = pending.identities();
-                leases::lease_info(self.state.leases(), id, keys, caller, time, &mut work_bytes)
+                leases::lease_info(self.state.leases(), id, keys_from.clone(), caller, time, &mut work_bytes)
             }
             _ => unreachable!("only reads are queued as reads"),
         };

@@ -501,6 +501,9 @@ impl<D: Disk> Replica<D> {
                 if let Some(before) = self.state.take_uncompacted() {
                     self.watches.on_history_replaced(now, before, self.state.changes());
                 }
+                if let Some((account, keys)) = self.state.take_pinned() {
+                    self.scans.pin_results(now, account, keys, &self.state);
+                }
                 if let Some(retired) = self.state.take_retired() {
                     self.storage.drop_in_background(retired);
                 }

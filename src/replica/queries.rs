@@ -200,11 +200,12 @@ impl<D: Disk> Replica<D> {
             ("uncommitted_bytes", self.raft.log().uncommitted_bytes(), config.max_uncommitted_bytes),
             ("in_flight_bytes", self.raft.in_flight_bytes(), config.window_bytes),
         ];
-        let limits = raft.into_iter().chain(self.requests.limits()).chain(self.watches.limits()).chain([
-            self.leases.limit(),
-            self.snapshots.backup_limit(),
-            self.scans.limit(),
-        ]);
+        let limits = raft
+            .into_iter()
+            .chain(self.requests.limits())
+            .chain(self.watches.limits())
+            .chain([self.leases.limit(), self.snapshots.backup_limit()])
+            .chain(self.scans.limits());
         limits
             .map(|(name, used, limit)| ResourceUsage {
                 name: name.to_owned(),

@@ -127,6 +127,21 @@ fn pages_of_a_range_come_from_one_revision_in_any_order() -> Result<()> {
 }
 
 #[test]
+fn transaction_returns_results_that_exceed_a_response() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    for key in ["a", "b", "c", "d"] {
+        client.put(key, key.repeat(1 << 20))?;
+    }
+    let before = client.range(all(""))?.value.pairs;
+    ensure!(client.txn(Txn::default().then(all("")))?.value.results[0].pairs() == before);
+    let delete = kvstore::client::DeleteRange { keys: KeyRange::prefix(""), previous: true };
+    let results = client.txn(Txn::default().then(delete).then(all("")))?.value.results;
+    ensure!(results[0].pairs() == before && results[1].pairs().is_empty());
+    Ok(())
+}
+
+#[test]
 fn transaction_retried_at_a_new_leader_returns_its_original_results_until_they_are_compacted() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     let client = cluster.client()?;

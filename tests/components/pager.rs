@@ -1,12 +1,16 @@
 //! Tests the client's pager against a state machine.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use kvstore::client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
 use kvstore::client::{
-    Error, KeyRange, KeyValue, LeaseId, LogIndex, NodeId, Range, RangeResult, Reply, Revision,
-    RevisionBounds, SortTarget, StoreError, Term,
+    ClientId, ClientName, ClusterTime, Compare, DeleteRange, Error, KeyRange, KeyValue, LeaseId, LogIndex,
+    NodeId, Op, OpResult, Operation, Outcome, Put, Range, RangeResult, Relation, Reply, Revision,
+    RevisionBounds, Sequence, SortTarget, StoreError, Term, Txn, TxnResult,
 };
-use kvstore::kv::{StateBuilder, StateMachine};
+use kvstore::kv::{Applied, StateBuilder, StateMachine};
+use kvstore::wire::client::{Command, Write};
 
 const SORTS: [SortTarget; 5] =
     [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
@@ -45,7 +49,10 @@ fn run(
 ) -> Result<(ResponseBody, usize), Error> {
     let mut held_bytes = 0;
     loop {
-        let RequestBody::Range { range, .. } = pager.request(false) else { panic!("{pager:?}") };
+        let (RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. }) = pager.request(false)
+        else {
+            panic!("{pager:?}")
+        };
         let result = node(&range).map(|page| reply(revision, ResponseBody::Range(page)));
         if let Some(whole) = pager.on_result(result.map_err(Error::Store))? {
             assert_eq!(whole.revision, revision);
@@ -136,4 +143,95 @@ fn read_starts_again_if_its_revision_is_compacted_but_not_forever() {
     };
     assert_eq!(read(3).unwrap().0, ResponseBody::Range(state.range(&everything()).unwrap()));
     assert!(matches!(read(4), Err(Error::Busy(_))));
+}
+
+/// Applies `txn` to a clone of `state`. Returns the clone and the results, or `None` if `txn` writes a key twice.
+fn apply(state: &StateMachine, txn: Txn) -> Option<(StateMachine, TxnResult)> {
+    let (mut state, client) = (state.clone(), ClientId::Named(ClientName::new(b"test").unwrap()));
+    let write =
+        Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation: Operation::Txn(txn) };
+    match state.apply_fully(state.index().next(), ClusterTime(1), Command::Write(write)) {
+        Applied::Written { outcome: Outcome::Txn(result), .. } => Some((state, result)),
+        Applied::Rejected(_) => None,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn outline(result: &TxnResult) -> TxnResult {
+    let results = result.results.iter().map(|result| match result {
+        OpResult::Range(_) => OpResult::Range(RangeResult::default()),
+        OpResult::Put { .. } => OpResult::Put { previous: None },
+        &OpResult::Delete { deleted, .. } => OpResult::Delete { deleted, previous: Vec::new() },
+        OpResult::Txn(nested) => OpResult::Txn(outline(nested)),
+    });
+    TxnResult { succeeded: result.succeeded, results: results.collect() }
+}
+
+fn after_write(txn: &Txn, result: &TxnResult, revision: Revision) -> ControlFlow<Completion, Pager> {
+    let written = ResponseBody::Written { outcome: Outcome::Outline(outline(result)), cached: false };
+    Pager::after_write(&Operation::Txn(txn.clone()), reply(revision, written)).unwrap()
+}
+
+#[test]
+fn each_operation_of_an_outline_sees_earlier_writes_but_not_later_ones() {
+    let state = filled(8);
+    let key = |number: u64| pair(number, 8).key;
+    let put = |key| Op::Put(Put { previous: true, ..Put::new(key, "new") });
+    let delete = |keys| Op::Delete(DeleteRange { keys, previous: true });
+    let writes = [
+        put(key(0)),
+        put(key(3)),
+        put(key(9)),
+        delete(KeyRange::key(key(2))),
+        delete(KeyRange::between(key(1), key(3))),
+        delete(KeyRange::between(key(2), key(6))),
+        delete(KeyRange::between(key(6), key(1))),
+        delete(KeyRange { start: key(4), ..KeyRange::prefix("") }),
+    ];
+    let reads = [
+        everything(),
+        Range { revision: state.revision(), limit: 3, ..everything() },
+        Range { count_only: true, ..everything() },
+        Range { limit: 3, ..everything() },
+        Range { limit: 2, descending: true, ..Range::new(KeyRange::between(key(2), key(5))) },
+        Range { limit: 3, sort: SortTarget::Value, descending: true, keys_only: true, ..everything() },
+        Range {
+            limit: 1,
+            modified: RevisionBounds { min: state.revision(), max: Revision(0) },
+            ..everything()
+        },
+        Range::new(KeyRange::key(key(3))),
+        Range::new(KeyRange::between(key(5), key(2))),
+    ];
+    let reads = || Txn { then: reads.iter().cloned().map(Op::Range).collect(), ..Txn::default() };
+    let mut compared = 0;
+    for [first, second, third] in
+        (0..512).map(|number| [1, 8, 64].map(|digit| writes[number / digit % 8].clone()))
+    {
+        let fails = Txn::default().when(Compare::version(key(0), Relation::Equal, 0));
+        let txn =
+            reads().then(first).then(fails.otherwise(second).otherwise(reads())).then(third).then(reads());
+        let Some((after, expected)) = apply(&state, txn.clone()) else { continue };
+        let ControlFlow::Continue(pager) = after_write(&txn, &expected, after.revision()) else { panic!() };
+        let node = |page: &Range| small_page(&after, page, 2, compared % 2 == 0);
+        let (whole, _) = run(pager, after.revision(), node).unwrap();
+        assert_eq!(
+            whole,
+            ResponseBody::Written { outcome: Outcome::Txn(expected), cached: false },
+            "{txn:?}"
+        );
+        compared += 1;
+    }
+    assert!(compared > 200, "{compared}");
+}
+
+#[test]
+fn any_failure_after_a_write_says_that_it_was_applied() {
+    let txn = Txn::default().then(DeleteRange { keys: KeyRange::prefix("k/"), previous: true });
+    let (after, result) = apply(&filled(8), txn.clone()).unwrap();
+    let revision = after.revision();
+    for error in [Error::NoLeader, Error::Store(StoreError::Compacted { oldest: revision })] {
+        let ControlFlow::Continue(mut pager) = after_write(&txn, &result, revision) else { panic!() };
+        assert_eq!(pager.on_result(Err(error)), Err(Error::ResultsLost { succeeded: true, revision }));
+    }
 }

@@ -269,7 +269,7 @@ impl Operations {
 /// a transaction whose history has been compacted.
 fn reports(response: &Outcome, effect: &Outcome) -> bool {
     match (response, effect) {
-        (Outcome::ResultsLost { succeeded }, Outcome::Txn(result)) => *succeeded == result.succeeded,
+        (Outcome::Outline(outline), Outcome::Txn(result)) => outline.succeeded == result.succeeded,
         _ => response == effect,
     }
 }

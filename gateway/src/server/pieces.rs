@@ -1,58 +1,124 @@
-//! Encodes a large range piece by piece, as its caller reads. Encoding it in one turn would delay every other call,
-//! including lease renewals.
+//! Encodes a response with many pairs piece by piece, as its caller reads. Encoding it in one turn would delay every
+//! other call, including lease renewals.
 
-use std::vec;
+use std::collections::VecDeque;
+use std::mem::take;
 
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, message};
 
-use crate::api::{KeyValue, RangeResponse, Response};
+use crate::api::{DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, TxnResponse};
 use crate::call::Encoding;
 
-/// A range whose pairs hold up to this many bytes is encoded in one step.
+/// A response whose pairs hold up to this many bytes is encoded in one step.
 const MAX_WHOLE_BYTES: usize = 4 << 20;
 /// A piece ends with the pair that brings it to this many bytes.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// The rest of a large range. Its pieces are never empty, and together they equal the encoding of the whole range.
+/// A list of pairs in a response, with everything between it and the previous list.
 #[derive(Debug)]
-pub(super) struct Pieces {
-    encoding: Encoding,
-    /// The encoded fields before the pairs, until the first piece.
+struct Section {
     head: Vec<u8>,
-    pairs: vec::IntoIter<KeyValue>,
-    /// The encoded fields after the pairs, until the last piece.
+    pairs: VecDeque<KeyValue>,
+    /// The field number of the pairs in protobuf, or `None` in JSON.
+    field: Option<u32>,
+}
+
+/// The rest of a large response. Its pieces are never empty, and together they equal the encoding of the whole.
+#[derive(Debug, Default)]
+pub(super) struct Pieces {
+    sections: VecDeque<Section>,
+    /// The encoded fields after the last section, until the last piece.
     tail: Vec<u8>,
     held_bytes: usize,
 }
 
 impl Pieces {
-    /// Takes the content of `response` if it is a large range.
+    /// Takes the content of `response` if its pairs are large.
     pub(super) fn take(response: &mut Response, encoding: Encoding) -> Option<Self> {
-        let Response::Range(range) = response else { return None };
-        let held_bytes = range.kvs.iter().map(bytes_held_by).sum();
+        let mut held_bytes = 0;
+        for_each_list(response, &mut |pairs| held_bytes += pairs.iter().map(bytes_held_by).sum::<usize>());
         if held_bytes <= MAX_WHOLE_BYTES {
             return None;
         }
-        let pairs = std::mem::take(&mut range.kvs).into_iter();
-        let (head, tail) = match encoding {
-            Encoding::Grpc => {
-                let head = RangeResponse { header: range.header.take(), ..RangeResponse::default() };
-                (head.encode_to_vec(), range.encode_to_vec())
-            }
-            Encoding::Json => {
-                // One empty pair marks the place of the pairs. No other field is a list.
-                range.kvs.push(KeyValue::default());
-                let text = serde_json::to_string(range).expect("a range always serializes");
-                let (head, tail) = text.split_once("[{}]").expect("an empty pair has no fields");
-                (format!("{head}[").into_bytes(), format!("]{tail}").into_bytes())
-            }
-        };
-        Some(Self { encoding, head, pairs, tail, held_bytes })
+        let mut pieces = Self { held_bytes, ..Self::default() };
+        match (encoding, response) {
+            (Encoding::Json, response) => pieces.add_json(response),
+            (Encoding::Grpc, Response::Range(range)) => pieces.add_range(range),
+            (Encoding::Grpc, Response::DeleteRange(delete)) => pieces.add_delete(delete),
+            (Encoding::Grpc, Response::Txn(txn)) => pieces.add_txn(txn),
+            (Encoding::Grpc, _) => unreachable!("no other response has a list of pairs"),
+        }
+        Some(pieces)
     }
 
     /// Returns the memory held by the key-value pairs that are not encoded yet, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         self.held_bytes
+    }
+
+    fn add_pairs(&mut self, pairs: Vec<KeyValue>, field: Option<u32>) {
+        self.sections.push_back(Section { head: take(&mut self.tail), pairs: pairs.into(), field });
+    }
+
+    fn add_json(&mut self, response: &mut Response) {
+        // A pair that cannot exist marks the place of each list.
+        let marker = KeyValue { version: -1, ..KeyValue::default() };
+        let mut lists = Vec::new();
+        for_each_list(response, &mut |pairs| lists.push(std::mem::replace(pairs, vec![marker.clone()])));
+        let text = serde_json::to_string(response).expect("a response always serializes");
+        let marker = serde_json::to_string(&marker).expect("a pair always serializes");
+        let mut lists = lists.into_iter();
+        for between in text.split(&marker) {
+            self.tail = between.into();
+            lists.next().into_iter().for_each(|pairs| self.add_pairs(pairs, None));
+        }
+    }
+
+    // A protobuf message is the concatenation of its fields, so the methods below encode the fields before and
+    // after a list as messages of their own.
+
+    fn add_range(&mut self, range: &mut RangeResponse) {
+        let pairs = take(&mut range.kvs);
+        RangeResponse { header: range.header.take(), ..RangeResponse::default() }.encode_raw(&mut self.tail);
+        self.add_pairs(pairs, Some(2));
+        range.encode_raw(&mut self.tail);
+    }
+
+    fn add_put(&mut self, put: &mut PutResponse) {
+        let pairs = Vec::from_iter(put.prev_kv.take());
+        put.encode_raw(&mut self.tail);
+        self.add_pairs(pairs, Some(2));
+    }
+
+    fn add_delete(&mut self, delete: &mut DeleteRangeResponse) {
+        let pairs = take(&mut delete.prev_kvs);
+        delete.encode_raw(&mut self.tail);
+        self.add_pairs(pairs, Some(3));
+    }
+
+    fn add_txn(&mut self, txn: &mut TxnResponse) {
+        let responses = take(&mut txn.responses);
+        txn.encode_raw(&mut self.tail);
+        for mut op in responses {
+            self.begin_message(3, &op);
+            if let Some(range) = &mut op.response_range {
+                self.begin_message(1, range).add_range(range);
+            } else if let Some(put) = &mut op.response_put {
+                self.begin_message(2, put).add_put(put);
+            } else if let Some(delete) = &mut op.response_delete_range {
+                self.begin_message(3, delete).add_delete(delete);
+            } else if let Some(nested) = &mut op.response_txn {
+                self.begin_message(4, nested).add_txn(nested);
+            }
+        }
+    }
+
+    /// Adds the number and the length of a field that holds `message`.
+    fn begin_message(&mut self, field: u32, message: &impl Message) -> &mut Self {
+        encode_key(field, WireType::LengthDelimited, &mut self.tail);
+        encode_varint(message.encoded_len() as u64, &mut self.tail);
+        self
     }
 }
 
@@ -60,30 +126,59 @@ impl Iterator for Pieces {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
-        let mut piece = std::mem::take(&mut self.head);
-        let mut one_pair = RangeResponse::default();
+        let mut piece = Vec::new();
         while piece.len() < PIECE_BYTES {
-            let Some(pair) = self.pairs.next() else {
+            let Some(Section { head, pairs, field }) = self.sections.front_mut() else {
                 piece.append(&mut self.tail);
                 break;
             };
+            piece.append(head);
+            let Some(pair) = pairs.pop_front() else {
+                self.sections.pop_front();
+                continue;
+            };
             self.held_bytes -= bytes_held_by(&pair);
-            match self.encoding {
-                // Protobuf merges consecutive messages, and appends their repeated fields.
-                Encoding::Grpc => {
-                    one_pair.kvs.push(pair);
-                    one_pair.encode_raw(&mut piece);
-                    one_pair.kvs.clear();
-                }
-                Encoding::Json => {
+            match field {
+                Some(field) => message::encode(*field, &pair, &mut piece),
+                None => {
                     serde_json::to_writer(&mut piece, &pair).expect("a pair always serializes");
-                    if !self.pairs.as_slice().is_empty() {
-                        piece.push(b',');
-                    }
+                    piece.extend((!pairs.is_empty()).then_some(b','));
                 }
             }
         }
         (!piece.is_empty()).then_some(piece)
+    }
+}
+
+/// Calls `visit` with each list of pairs in `response` that is not empty, in the order of their encoding.
+fn for_each_list(response: &mut Response, visit: &mut dyn FnMut(&mut Vec<KeyValue>)) {
+    let visit = &mut |pairs: &mut Vec<KeyValue>| {
+        if !pairs.is_empty() {
+            visit(pairs);
+        }
+    };
+    match response {
+        Response::Range(range) => visit(&mut range.kvs),
+        Response::DeleteRange(delete) => visit(&mut delete.prev_kvs),
+        Response::Txn(txn) => for_each_list_in(txn, visit),
+        _ => {}
+    }
+}
+
+/// Calls `visit` with the pairs of each operation of `txn`. The previous pair of a put counts as a list.
+fn for_each_list_in(txn: &mut TxnResponse, visit: &mut dyn FnMut(&mut Vec<KeyValue>)) {
+    for op in &mut txn.responses {
+        if let Some(range) = &mut op.response_range {
+            visit(&mut range.kvs);
+        } else if let Some(put) = &mut op.response_put {
+            let mut pairs = Vec::from_iter(put.prev_kv.take());
+            visit(&mut pairs);
+            put.prev_kv = pairs.pop();
+        } else if let Some(delete) = &mut op.response_delete_range {
+            visit(&mut delete.prev_kvs);
+        } else if let Some(nested) = &mut op.response_txn {
+            for_each_list_in(nested, visit);
+        }
     }
 }
 

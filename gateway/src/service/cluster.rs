@@ -39,6 +39,7 @@ impl NodeRequest {
             Self::Other(
                 RequestBody::Status
                     | RequestBody::Range { stale: true, .. }
+                    | RequestBody::ResultPage { stale: true, .. }
                     | RequestBody::Read { stale: true, .. }
             )
         )
@@ -49,6 +50,7 @@ impl NodeRequest {
         match self {
             Self::Other(
                 RequestBody::Range { .. }
+                | RequestBody::ResultPage { .. }
                 | RequestBody::Read { .. }
                 | RequestBody::LeaseInfo { .. }
                 | RequestBody::ListLeases,

@@ -1,7 +1,7 @@
 //! Conversions of keys, pairs and errors between etcd's API and the client's.
 
 use bytes::Bytes;
-use kvstore::client::{self, Error, KeyRange, RangeEnd, Revision, StoreError, UnknownReason};
+use kvstore::client::{self, Error, KeyRange, RangeEnd, StoreError, UnknownReason};
 
 use crate::api::{Code, KeyValue, Status};
 
@@ -59,17 +59,22 @@ pub(super) fn status(error: &Error) -> Status {
         Error::NoSpace(_) => Status::NO_SPACE,
         Error::Forbidden(_) => Status::PERMISSION_DENIED,
         Error::Invalid(_) | Error::Malformed(_) => with_code(Code::INVALID_ARGUMENT),
-        // The driver rejects a large request before it starts (see `start_status`), so this is about results.
-        Error::TooLarge(_) => with_code(Code::RESOURCE_EXHAUSTED),
+        Error::TooLarge(_) => Status::REQUEST_TOO_LARGE,
         // The client's text would suggest a retry under the write's id, which etcd's API cannot express.
         Error::Unknown { reason, .. } => {
             Status::new(Code::UNAVAILABLE, format!("kvstore: outcome unknown: {reason}"))
         }
+        // The client's text is about a transaction, which the caller may not have sent.
+        Error::ResultsLost { revision, .. } => Status::new(
+            Code::UNAVAILABLE,
+            format!(
+                "kvstore: the write was applied at revision {revision}, but its results could not be read"
+            ),
+        ),
         Error::ClusterReplaced(_) => CLUSTER_REPLACED,
         // `Unauthenticated` is about the gateway's certificate, not the caller's.
         Error::Unauthenticated(_)
         | Error::DifferentClusters(_)
-        | Error::ResultsLost { .. }
         | Error::SessionExpired
         | Error::OutcomeForgotten
         | Error::TransferFailed(_) => with_code(Code::UNAVAILABLE),
@@ -77,21 +82,6 @@ pub(super) fn status(error: &Error) -> Status {
             with_code(Code::INTERNAL)
         }
     }
-}
-
-/// Returns the status for a delete that was applied at `revision`, but whose result is lost. The client's text is
-/// about a transaction, which the caller did not send.
-pub(super) fn previous_pairs_lost(revision: Revision) -> Status {
-    let message = format!(
-        "kvstore: the delete was applied at revision {revision}, but its result is too large or was compacted: \
-         read the deleted keys at the revision before it"
-    );
-    Status::new(Code::UNAVAILABLE, message)
-}
-
-/// Returns the status for a request that the driver would not start.
-pub(super) fn start_status(error: &Error) -> Status {
-    if matches!(error, Error::TooLarge(_)) { Status::REQUEST_TOO_LARGE } else { status(error) }
 }
 
 /// Returns the status for a response of a node that does not have the shape of its request.

@@ -1,5 +1,7 @@
 //! What each unary method asks of the nodes, and how it turns their response into its own.
 
+use std::ops::ControlFlow;
+
 use kvstore::client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
 use kvstore::client::{Error, LeaseId, NodeId, Op, OpResult, Operation, Outcome, Revision, Txn, TxnResult};
 
@@ -18,21 +20,25 @@ const MAX_RESULT_BYTES: usize = 1 << 30;
 ///
 /// Only [`on_result`](Self::on_result) changes it, so a read whose response was discarded can be repeated.
 pub(super) enum Handler {
-    Range {
-        pager: Box<Pager>,
+    /// A range or a read-only transaction.
+    Read {
+        pager: Pager,
         is_serializable: bool,
-    },
-    ReadOnlyTxn {
-        txn: Txn,
-        is_serializable: bool,
+        request_bytes: usize,
     },
     Write {
         method: WriteMethod,
         operation: Operation,
     },
+    /// A write that has been applied, and whose results take further requests.
+    Applied {
+        method: WriteMethod,
+        pager: Pager,
+        request_bytes: usize,
+    },
     LeaseTimeToLive {
         id: LeaseId,
-        keys: bool,
+        pager: Pager,
     },
     LeaseLeases,
     MemberList {
@@ -65,8 +71,12 @@ impl Handler {
         let write = |method, operation| Self::Write { method, operation };
         Ok(match request {
             Request::Range(request) => {
-                let is_serializable = request.serializable;
-                Self::Range { pager: Pager::range(kv::range(request)?).into(), is_serializable }
+                let (is_serializable, range) = (request.serializable, kv::range(request)?);
+                Self::Read {
+                    request_bytes: range.keys.payload_bytes(),
+                    pager: Pager::range(range),
+                    is_serializable,
+                }
             }
             Request::Put(request) => write(WriteMethod::Put, kv::put_operation(kv::put(&request)?)),
             Request::DeleteRange(request) => write(
@@ -76,7 +86,11 @@ impl Handler {
             Request::Txn(request) => {
                 let is_serializable = kv::is_serializable(&request);
                 match kv::txn(request)? {
-                    txn if txn.is_read_only() => Self::ReadOnlyTxn { txn, is_serializable },
+                    txn if txn.is_read_only() => Self::Read {
+                        request_bytes: txn_bytes(&txn),
+                        pager: Pager::read_only(txn),
+                        is_serializable,
+                    },
                     txn => write(WriteMethod::Txn, Operation::Txn(txn)),
                 }
             }
@@ -89,7 +103,8 @@ impl Handler {
                 write(WriteMethod::LeaseRevoke, Operation::RevokeLease { id: LeaseId(request.id) })
             }
             Request::LeaseTimeToLive(request) => {
-                Self::LeaseTimeToLive { id: LeaseId(request.id), keys: request.keys }
+                let id = LeaseId(request.id);
+                Self::LeaseTimeToLive { id, pager: Pager::lease(id, request.keys) }
             }
             Request::LeaseLeases(_) => Self::LeaseLeases,
             Request::MemberList(request) => Self::MemberList { is_serializable: !request.linearizable },
@@ -111,9 +126,9 @@ impl Handler {
     pub(super) fn request(&self, stale: bool) -> NodeRequest {
         NodeRequest::Other(match self {
             Self::Write { operation, .. } => return NodeRequest::Write(operation.clone()),
-            Self::Range { pager, .. } => pager.request(stale),
-            Self::ReadOnlyTxn { txn, .. } => RequestBody::Read { txn: txn.clone(), stale },
-            &Self::LeaseTimeToLive { id, keys } => RequestBody::LeaseInfo { id, keys },
+            Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
+                pager.request(stale)
+            }
             Self::LeaseLeases => RequestBody::ListLeases,
             Self::MemberList { .. } | Self::Status if stale => RequestBody::Status,
             Self::MemberList { .. } | Self::Status | Self::CheckTransferee(_) => RequestBody::Members,
@@ -125,9 +140,7 @@ impl Handler {
     /// Returns whether the caller accepts a response from a node that may be out of date.
     pub(super) fn is_serializable(&self) -> bool {
         match self {
-            Self::Range { is_serializable, .. }
-            | Self::ReadOnlyTxn { is_serializable, .. }
-            | Self::MemberList { is_serializable } => *is_serializable,
+            Self::Read { is_serializable, .. } | Self::MemberList { is_serializable } => *is_serializable,
             Self::Status => true,
             _ => false,
         }
@@ -146,10 +159,8 @@ impl Handler {
     /// Estimates the memory that the request takes, in bytes.
     pub(super) fn request_bytes(&self) -> usize {
         match self {
-            Self::Range { pager, .. } => pager.request(false).payload_bytes(),
-            Self::ReadOnlyTxn { txn, .. } | Self::Write { operation: Operation::Txn(txn), .. } => {
-                txn.payload_bytes() + txn.item_count() * size_of::<Op>()
-            }
+            Self::Read { request_bytes, .. } | Self::Applied { request_bytes, .. } => *request_bytes,
+            Self::Write { operation: Operation::Txn(txn), .. } => txn_bytes(txn),
             Self::Write { operation, .. } => operation.payload_bytes(),
             _ => 0,
         }
@@ -157,7 +168,19 @@ impl Handler {
 
     /// Returns the size of the part of the response that has been read so far, in bytes.
     pub(super) fn assembled_bytes(&self) -> usize {
-        if let Self::Range { pager, .. } = self { pager.held_bytes() } else { 0 }
+        match self {
+            Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
+                pager.held_bytes()
+            }
+            _ => 0,
+        }
+    }
+
+    /// Returns the status with which the call ends if it fails with `status`. Once a write has been applied, that
+    /// says so, because a caller takes most errors to mean that it was not.
+    pub(super) fn failure(&self, status: Status) -> Status {
+        let Self::Applied { pager, .. } = self else { return status };
+        pager.results_lost().map_or(status, |error| convert::status(&error))
     }
 
     /// Handles the result of [`request`](Self::request). Returns the response, or `None` if the call needs
@@ -168,29 +191,25 @@ impl Handler {
         cluster: &Cluster,
         gateways: &[String],
     ) -> Result<Option<Response>, Status> {
-        let Completion { value, revision, index, node, .. } = match (result, &mut *self) {
-            (result, Self::Range { pager, .. }) => match add_page(pager, result)? {
-                Some(reply) => reply,
-                None => return Ok(None),
-            },
-            (Ok(reply), _) => reply,
-            (
-                Err(Error::ResultsLost { revision, .. }),
-                Self::Write { method: WriteMethod::DeleteRange, .. },
-            ) => {
-                return Err(convert::previous_pairs_lost(revision));
+        let whole = self.assemble(result).map_err(|error| convert::status(&error))?;
+        let Some(Completion { value, revision, index, node, .. }) = whole else {
+            if self.assembled_bytes() <= MAX_RESULT_BYTES {
+                return Ok(None);
             }
-            (Err(error), _) => return Err(convert::status(&error)),
+            let message =
+                format!("kvstore: the result exceeds {MAX_RESULT_BYTES} bytes; read it with a limit");
+            return Err(self.failure(Status::new(Code::RESOURCE_EXHAUSTED, message)));
         };
         let header = cluster.header(revision);
         Ok(Some(match (&mut *self, value) {
-            (Self::Range { .. }, ResponseBody::Range(result)) => kv::range_response(header, result).into(),
-            (Self::ReadOnlyTxn { .. }, ResponseBody::Txn(result)) => {
+            (Self::Read { .. }, ResponseBody::Range(result)) => kv::range_response(header, result).into(),
+            (Self::Read { .. }, ResponseBody::Txn(result)) => {
                 kv::txn_response(header, revision, result).into()
             }
-            (Self::Write { method, .. }, ResponseBody::Written { outcome, .. }) => {
-                method.response(header, revision, outcome).ok_or_else(convert::unexpected_response)?
-            }
+            (
+                Self::Write { method, .. } | Self::Applied { method, .. },
+                ResponseBody::Written { outcome, .. },
+            ) => method.response(header, revision, outcome).ok_or_else(convert::unexpected_response)?,
             (Self::LeaseTimeToLive { id, .. }, ResponseBody::Lease(info)) => {
                 lease::time_to_live_response(header, *id, info).into()
             }
@@ -224,16 +243,28 @@ impl Handler {
             _ => return Err(convert::unexpected_response()),
         }))
     }
+
+    /// Returns the whole response that `result` completes, or `None` if it has further pages.
+    fn assemble(&mut self, result: Result<Completion, Error>) -> Result<Option<Completion>, Error> {
+        match self {
+            Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
+                pager.on_result(result)
+            }
+            &mut Self::Write { method, ref operation } => match Pager::after_write(operation, result?)? {
+                ControlFlow::Break(whole) => Ok(Some(whole)),
+                ControlFlow::Continue(pager) => {
+                    *self = Self::Applied { method, pager, request_bytes: self.request_bytes() };
+                    Ok(None)
+                }
+            },
+            _ => result.map(Some),
+        }
+    }
 }
 
-/// Passes `result` to `pager`, and returns the whole response if it is complete.
-fn add_page(pager: &mut Pager, result: Result<Completion, Error>) -> Result<Option<Completion>, Status> {
-    let reply = pager.on_result(result).map_err(|error| convert::status(&error))?;
-    if pager.held_bytes() > MAX_RESULT_BYTES {
-        let message = format!("kvstore: the result exceeds {MAX_RESULT_BYTES} bytes; read it with a limit");
-        return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
-    }
-    Ok(reply)
+/// Estimates the memory that a transaction takes, in bytes.
+fn txn_bytes(txn: &Txn) -> usize {
+    txn.payload_bytes() + txn.item_count() * size_of::<Op>()
 }
 
 impl WriteMethod {

@@ -35,7 +35,7 @@ use crate::call::{CallHead, CallKey, Input, Output};
 const MAX_CALLS: usize = 16_384;
 /// The maximum total size of their requests, in bytes.
 const MAX_REQUEST_BYTES: usize = 128 << 20;
-/// The maximum total size of the ranges that are being assembled, in bytes.
+/// The maximum total size of the results that are being assembled, in bytes.
 const MAX_ASSEMBLED_BYTES: usize = 3 << 29;
 /// A result of up to this many bytes is sent even to a caller that has no capacity. The transport's limit on
 /// calls also limits these.
@@ -77,7 +77,7 @@ impl Class {
             Self::Read => Lane::new(256, 128, 32),
             Self::LargeRead => Lane::new(8, 8, 8),
             Self::Write => Lane::new(512, 256, 512),
-            // A result has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more at most.
+            // A response has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more at most.
             Self::WriteWithPairs => Lane::new(128, 32, 128),
         }
     }
@@ -98,7 +98,7 @@ struct Call {
     handler: Handler,
     stage: Stage,
     class: Class,
-    /// When the call fails. If the caller gave no deadline, each page of a range moves it.
+    /// When the call fails. If the caller gave no deadline, each page of a result moves it.
     deadline: Instant,
     /// Whether the next request is served from one node's local state.
     is_stale: bool,
@@ -219,7 +219,7 @@ impl UnaryCalls {
             let mut call = self.take(key);
             self.lanes[call.class as usize].pass_turn(key, turn);
             if call.deadline <= now {
-                out.finish(key, Err(timeout_status(cluster.is_leaderless(now))));
+                out.finish(key, Err(call.handler.failure(timeout_status(cluster.is_leaderless(now)))));
                 continue;
             }
             let needs_capacity = matches!(call.class, Class::LargeRead | Class::WriteWithPairs);
@@ -241,7 +241,7 @@ impl UnaryCalls {
                     call.stage = Stage::Started(started);
                     self.put(key, call);
                 }
-                Err(error) => out.finish(key, Err(convert::start_status(&error))),
+                Err(error) => out.finish(key, Err(call.handler.failure(convert::status(&error)))),
             }
         }
     }
@@ -286,7 +286,7 @@ impl UnaryCalls {
         match call.handler.on_result(result, cluster, &self.advertise) {
             Ok(Some(response)) => respond(key, response, out),
             Ok(None) if self.usage.assembled_bytes + call.handler.assembled_bytes() > MAX_ASSEMBLED_BYTES => {
-                out.finish(key, Err(Status::TOO_MANY_REQUESTS));
+                out.finish(key, Err(call.handler.failure(Status::TOO_MANY_REQUESTS)));
             }
             Ok(None) => {
                 call.deadline = deadline(&call.head, now);
@@ -311,8 +311,11 @@ impl UnaryCalls {
             (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= now => Some(Status::TIMED_OUT),
             (_, false) => (call.deadline <= now).then(|| timeout_status(is_leaderless)),
         };
-        let failed: Vec<_> =
-            self.calls.iter().filter_map(|(key, call)| Some((*key, failure(call)?))).collect();
+        let failed: Vec<_> = self
+            .calls
+            .iter()
+            .filter_map(|(key, call)| Some((*key, call.handler.failure(failure(call)?))))
+            .collect();
         for (key, status) in failed {
             self.remove(key, cluster);
             out.finish(key, Err(status));

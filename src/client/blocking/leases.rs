@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::shared::State;
 use super::{Client, copy};
 use crate::client::core::session::CallId;
-use crate::client::core::{Error, Reply};
+use crate::client::core::{Error, Pager, Reply};
 use crate::types::LeaseId;
 use crate::wire::client::{LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, Txn};
 
@@ -57,8 +57,11 @@ impl Client {
 
     /// Returns the TTL and remaining time of a lease, or `None` if it does not exist. With `keys`, also lists
     /// its keys, which requires permission to read them.
+    ///
+    /// More than 3 MiB of keys take several requests. A key that is attached or detached meanwhile may or may not be
+    /// listed.
     pub fn lease_info(&self, id: LeaseId, keys: bool) -> Result<Reply<Option<LeaseInfo>>, Error> {
-        self.call(RequestBody::LeaseInfo { id, keys }, part!(ResponseBody::Lease(info) => info))
+        self.read_all(Pager::lease(id, keys))?.try_map(part!(ResponseBody::Lease(info) => info))
     }
 
     /// Lists the ids of all leases.

@@ -21,6 +21,7 @@ mod statuses;
 mod transactions;
 mod watches;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -259,7 +260,12 @@ impl Client {
     }
 
     fn write_under(&self, identity: Option<WriteId>, operation: Operation) -> Result<Reply<Outcome>, Error> {
-        let response = self.run(|driver, now, deadline| driver.write(now, deadline, operation, identity))?;
+        let response =
+            self.run(|driver, now, deadline| driver.write(now, deadline, operation.clone(), identity))?;
+        let response = match Pager::after_write(&operation, response)? {
+            ControlFlow::Break(response) => response,
+            ControlFlow::Continue(pager) => self.read_all(pager)?,
+        };
         Ok(reply(response, part!(ResponseBody::Written { outcome, .. } => outcome)))
     }
 

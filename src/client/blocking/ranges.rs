@@ -57,7 +57,7 @@ impl Client {
     /// Deletes all keys in `keys` at one revision, and returns how many there were.
     ///
     /// # Errors
-    /// After [`Error::Unknown`] the keys may have been deleted. After [`Error::ResultsLost`] they were.
+    /// After [`Error::Unknown`] the keys may have been deleted. After any other error they were not.
     pub fn delete_range(&self, keys: KeyRange) -> Result<Reply<u64>, Error> {
         let reply = self.txn(Txn::default().then(DeleteRange::new(keys)))?;
         reply.try_map(|result| match result.results[..] {
@@ -106,16 +106,14 @@ impl Scan<'_> {
     fn read(&mut self, pager: &mut RangePager) -> Result<Reply<RangeResult>, Error> {
         loop {
             let request = RequestBody::Range { range: pager.next_page(), stale: false };
-            match self.client.call(request, part!(ResponseBody::Range(page) => page)) {
-                Ok(reply) => {
-                    let revision = *self.revision.get_or_insert(reply.revision);
-                    let header = Reply { revision, ..reply.header() };
-                    pager.on_page(revision, reply.value)?;
-                    if pager.has_output() {
-                        return Ok(header.map(|()| pager.take()));
-                    }
-                }
-                Err(error) => pager.on_error(error)?,
+            let result = self.client.call(request, Some);
+            let header = result.as_ref().ok().map(|reply| Reply {
+                revision: *self.revision.get_or_insert(reply.revision),
+                ..reply.header()
+            });
+            pager.on_result(result)?;
+            if let Some(header) = header.filter(|_| pager.has_output()) {
+                return Ok(header.map(|()| pager.take()));
             }
         }
     }

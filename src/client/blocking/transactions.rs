@@ -1,14 +1,16 @@
 //! Transactions.
 
 use super::Client;
-use crate::client::core::{Error, Reply, WriteId};
-use crate::wire::client::{Operation, Outcome, RequestBody, ResponseBody, Txn, TxnResult};
+use crate::client::core::{Error, Pager, Reply, WriteId};
+use crate::wire::client::{Operation, Outcome, ResponseBody, Txn, TxnResult};
 
 /// Transactions.
 impl Client {
     /// Runs `txn` atomically: its `then` operations if all of its compares hold, and its `otherwise`
     /// operations if not. Like every write, it is applied at most once, however often it is retried. A
     /// transaction without writes is a linearizable read, and does not go through the log.
+    ///
+    /// The results may have any size. Above 3 MiB they take several requests, and the timeout applies to each.
     ///
     /// ```no_run
     /// # use kvstore::client::{Client, Compare, KeyRange, Options, Put, Range, Relation, Txn};
@@ -31,7 +33,7 @@ impl Client {
         if !txn.is_read_only() {
             return self.write(Operation::Txn(txn))?.try_map(part!(Outcome::Txn(result) => result));
         }
-        self.call(RequestBody::Read { txn, stale: false }, part!(ResponseBody::Txn(result) => result))
+        self.read_all(Pager::read_only(txn))?.try_map(part!(ResponseBody::Txn(result) => result))
     }
 
     /// Runs `txn` under a client id and sequence number that the caller chooses. If it was already applied,

@@ -125,8 +125,8 @@ pub enum Error {
     /// The store rejected the request, for example because of a compacted revision or an unknown lease.
     #[error("{0}")]
     Store(StoreError),
-    /// The transaction **was applied**, but its results cannot be returned: they do not fit in a response, or
-    /// this is a retry and the history from which they are recomputed has been compacted.
+    /// The transaction **was applied**, but its results cannot be returned. Either this is a retry and the history
+    /// from which they are recomputed has been compacted, or they took several requests and one of those failed.
     #[error(
         "applied at revision {revision} (the {} branch ran), but the results are lost: read the keys instead \
          of repeating the transaction",

@@ -46,7 +46,7 @@ impl Driver {
     }
 
     /// Returns the next call that has finished, with its result. A write that the store rejected is reported
-    /// as [`Error::Store`], and one whose results are lost as [`Error::ResultsLost`].
+    /// as [`Error::Store`].
     pub fn next_finished(&mut self) -> Option<(CallId, Result<Completion, Error>)> {
         self.finished.pop_front().map(|(call, result)| (call, result.and_then(check_outcome)))
     }
@@ -117,13 +117,10 @@ impl Driver {
     }
 }
 
-/// Converts the outcomes of a write that are not a success to errors.
+/// Converts the outcome of a failed write to an error.
 fn check_outcome(reply: Completion) -> Result<Completion, Error> {
     match reply.value {
         ResponseBody::Written { outcome: Outcome::Failed(error), .. } => Err(Error::Store(error)),
-        ResponseBody::Written { outcome: Outcome::ResultsLost { succeeded }, .. } => {
-            Err(Error::ResultsLost { succeeded, revision: reply.revision })
-        }
         _ => Ok(reply),
     }
 }

@@ -47,7 +47,10 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
 pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
     match body {
         RequestBody::Get { key, .. } => check_key(key),
-        RequestBody::Range { range, .. } => check_keys(&range.keys),
+        RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => check_keys(&range.keys),
+        RequestBody::LeaseInfo { keys_from: Some(start), .. } => {
+            check_size("range bound", start, MAX_BOUND_BYTES)
+        }
         RequestBody::Read { txn, .. } => check_txn(txn),
         RequestBody::ChangeMembers { change, .. } => check_change(change),
         RequestBody::Write(_) => Err(Error::Invalid("a write must be started with Driver::write".into())),

@@ -10,7 +10,7 @@ pub(super) use view::{Budget, PageLimits, View};
 
 use super::store::Store;
 use crate::types::{ClusterTime, LeaseId, Revision};
-use crate::wire::client::{Range, RangeResult, StoreError};
+use crate::wire::client::{Op, Range, RangeResult, StoreError, Txn};
 
 /// The keys and their history. Cloning takes constant time, and the clone does not see later changes.
 ///
@@ -87,6 +87,13 @@ impl Keyspace {
         page
     }
 
+    /// Returns a clone without the history before `oldest`, which must not be in the future.
+    fn since(&self, oldest: Revision) -> Self {
+        let mut clone = self.clone();
+        clone.history.compact(oldest.max(self.history.oldest()));
+        clone
+    }
+
     /// Returns the current keys at `revision`, with an empty history.
     pub(super) fn without_history(&self, revision: Revision) -> Self {
         Self {
@@ -96,27 +103,76 @@ impl Keyspace {
     }
 }
 
-/// The keys at one revision, which stay readable however the store changes or is compacted.
+/// The keys at one or a few revisions, which stay readable however the store changes or is compacted.
 ///
 /// It keeps every tree node alive that later writes replace, so hold it briefly and drop it in the background.
 #[derive(Clone)]
-pub struct PinnedKeys(pub(super) Keyspace);
+pub struct PinnedKeys {
+    newest: Keyspace,
+    /// The keys before the newest revision, if that has too many changes to undo them for each page.
+    earlier: Option<Box<Keyspace>>,
+}
 
 impl PinnedKeys {
-    /// Returns the revision of the keys.
-    #[must_use]
-    pub fn revision(&self) -> Revision {
-        self.0.revision()
+    /// Pins the current revision of `keyspace`.
+    pub(super) fn current(keyspace: &Keyspace) -> Self {
+        Self { newest: keyspace.without_history(keyspace.revision()), earlier: None }
     }
 
-    /// Returns the first page of `range`, whose revision must be 0 or [`PinnedKeys::revision`]. Adds the work
-    /// that this takes to `work_bytes`.
+    /// Pins every revision that the results of `txn` can come from. It has just run, and created the current
+    /// revision of `keyspace` if `changed` is set.
+    pub(super) fn for_results(keyspace: &Keyspace, txn: &Txn, changed: bool) -> Self {
+        let before = Revision(keyspace.revision().0 - u64::from(changed));
+        Self { newest: keyspace.since(oldest_read(txn, before)), earlier: None }
+    }
+
+    /// Serves all revisions except the newest from `before`, which must be the keyspace just before it.
+    pub(super) fn read_earlier_from(&mut self, before: &Keyspace) {
+        self.earlier = Some(Box::new(before.since(self.newest.history.oldest())));
+        self.newest = self.newest.without_history(self.revision());
+    }
+
+    /// Returns the newest revision of the keys.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.newest.revision()
+    }
+
+    /// Returns whether the keys can be read at `revision`.
+    #[must_use]
+    pub fn contains(&self, revision: Revision) -> bool {
+        (self.oldest()..=self.revision()).contains(&revision)
+    }
+
+    /// Returns whether reads could fail if they used `history` instead: it has dropped one of the revisions, or
+    /// they would have to undo a very large one.
+    #[must_use]
+    pub fn is_needed_beside(&self, history: &History) -> bool {
+        self.earlier.is_some() || self.oldest() < history.oldest()
+    }
+
+    /// Returns the first page of `range`, where revision 0 means [`PinnedKeys::revision`]. Adds the work that
+    /// this takes to `work_bytes`.
     ///
     /// # Errors
     /// As for [`StateMachine::range`](super::StateMachine::range).
     pub fn range(&self, range: &Range, work_bytes: &mut u64) -> Result<RangeResult, StoreError> {
-        self.0.range(range, work_bytes)
+        let is_earlier = (Revision::FIRST..self.revision()).contains(&range.revision);
+        self.earlier.as_deref().filter(|_| is_earlier).unwrap_or(&self.newest).range(range, work_bytes)
     }
+
+    fn oldest(&self) -> Revision {
+        self.earlier.as_deref().unwrap_or(&self.newest).history.oldest()
+    }
+}
+
+/// Returns the oldest revision that a range of `txn` names, or `current` if that is older.
+fn oldest_read(txn: &Txn, current: Revision) -> Revision {
+    txn.ops().fold(current, |oldest, op| match op {
+        Op::Range(range) if range.revision != Revision(0) => oldest.min(range.revision),
+        Op::Txn(nested) => oldest_read(nested, oldest),
+        _ => oldest,
+    })
 }
 
 impl std::fmt::Debug for PinnedKeys {

@@ -49,7 +49,7 @@ mod session;
 use std::sync::Arc;
 
 pub use limits::{Quota, SessionLimits};
-pub(super) use receipt::{Receipt, Summary};
+pub(super) use receipt::{MAX_TRACE_BYTES, Receipt, Summary};
 pub(super) use session::SessionState;
 
 use super::store::{Keyed, Leaves, Tree};

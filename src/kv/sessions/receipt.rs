@@ -4,12 +4,15 @@ use bytes::Bytes;
 
 use crate::kv::store::Hash64;
 use crate::types::{LeaseId, Revision};
-use crate::wire::client::{MAX_MISMATCH_BYTES, StoreError};
+use crate::wire::client::{MAX_MISMATCH_BYTES, MAX_TXN_ITEMS, StoreError};
 use crate::wire::layout::{Field, layout, to_bytes};
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// The maximum size of a summary's variable part, in bytes.
+/// The maximum size of the value that a summary keeps, in bytes.
 const MAX_KEPT_BYTES: usize = MAX_MISMATCH_BYTES;
+/// The maximum size of a trace, in bytes. It has at most one number per operation and one for the outermost
+/// transaction, and five bytes can count more keys than fit in memory.
+pub(crate) const MAX_TRACE_BYTES: usize = 5 * (MAX_TXN_ITEMS + 1);
 
 /// The compact result of an applied write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,8 +50,8 @@ layout! {
     enum Summary "result" {
         0 => Done,
         1 => NotFound,
-        2 => Mismatch { current: Option<Kept>, truncated },
-        3 => Txn { changed, trace: Kept },
+        2 => Mismatch { current: Option<Kept<MAX_KEPT_BYTES>>, truncated },
+        3 => Txn { changed, trace: Kept<MAX_TRACE_BYTES> },
         5 => LeaseGranted { id, ttl_ms },
         6 => Failed(error),
     }
@@ -59,15 +62,6 @@ impl Summary {
     pub(crate) fn mismatch(current: Option<&[u8]>) -> Self {
         let truncated = current.is_some_and(|value| value.len() > MAX_KEPT_BYTES);
         Self::Mismatch { current: current.map(cut), truncated }
-    }
-
-    /// Returns the summary as a session keeps it. A trace is cut off at 1 KiB, which only a nested transaction
-    /// with hundreds of operations can exceed. Its retry then learns only the outermost branch.
-    pub(crate) fn to_kept(&self) -> Self {
-        match self {
-            Self::Txn { changed, trace } => Self::Txn { changed: *changed, trace: cut(trace) },
-            other => other.clone(),
-        }
     }
 
     /// Returns the number of bytes that the summary holds outside itself.
@@ -97,16 +91,16 @@ fn cut(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&bytes[..bytes.len().min(MAX_KEPT_BYTES)])
 }
 
-/// The codec for a summary's variable part. Decoding copies it, because a slice would keep the whole snapshot
-/// buffer alive.
-struct Kept;
+/// The codec for a summary's variable part of up to `MAX` bytes. Decoding copies it, because a slice would keep the
+/// whole snapshot buffer alive.
+struct Kept<const MAX: usize>;
 
-impl Field<Bytes> for Kept {
+impl<const MAX: usize> Field<Bytes> for Kept<MAX> {
     fn put(value: &Bytes, out: &mut Writer) {
         out.byte_string(value);
     }
 
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Bytes, DecodeError> {
-        bytes.byte_string(name, MAX_KEPT_BYTES).map(|kept| cut(&kept))
+        bytes.byte_string(name, MAX).map(|kept| Bytes::copy_from_slice(&kept))
     }
 }

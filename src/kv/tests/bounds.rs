@@ -7,7 +7,7 @@ use crate::kv::{Applied, DEFAULT_HISTORY_BYTES, MAX_EXAMINED};
 use crate::types::Revision;
 use crate::wire::client::{
     Compare, CompareTarget, DeleteRange, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, OpResult, Operation,
-    Outcome, Put, Range, Relation, RequestError, SortTarget, StoreError, Txn, TxnResult,
+    Outcome, Put, Range, RangeResult, Relation, ResponseBody, SortTarget, StoreError, Txn, TxnResult,
 };
 use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
@@ -104,10 +104,15 @@ fn results_that_exceed_a_response_are_never_partial() {
     for key in ["a", "b", "c"] {
         driver.put(key, vec![0; MAX_VALUE_BYTES]);
     }
-    assert!(driver.state.read(&Txn::default().then(get("a")).then(get("b"))).is_ok());
+    assert!(matches!(
+        driver.state.read(&Txn::default().then(get("a")).then(get("b"))),
+        Ok(ResponseBody::Txn(_))
+    ));
     let txn = Txn::default().then(everything());
-    assert!(matches!(driver.state.read(&txn), Err(RequestError::TooLarge(_))));
-    assert_eq!(driver.txn(txn.then(Put::new("d", ""))), Outcome::ResultsLost { succeeded: true });
+    let mut outline = TxnResult { succeeded: true, results: vec![OpResult::Range(RangeResult::default())] };
+    assert_eq!(driver.state.read(&txn), Ok(ResponseBody::Outline(outline.clone())));
+    outline.results.push(OpResult::Put { previous: None });
+    assert_eq!(driver.txn(txn.then(Put::new("d", ""))), Outcome::Outline(outline));
     assert_eq!(driver.state.key_count(), 4);
 }
 
@@ -123,14 +128,30 @@ fn compares_that_examine_too_many_keys_fail_without_writing() {
 }
 
 #[test]
-fn session_keeps_at_most_1_kib_of_a_transaction() {
+fn retry_of_a_transaction_with_thousands_of_operations_gets_its_results() {
     let mut driver = Driver::new();
     let nested = Txn { then: vec![DeleteRange::new(KeyRange::key("k")).into(); 60], ..Txn::default() };
     let write = driver.next_write(Operation::Txn(Txn { then: vec![nested.into(); 60], ..Txn::default() }));
-    assert!(matches!(driver.apply(&write), Applied::Written { outcome: Outcome::Txn(_), .. }));
+    let Applied::Written { outcome: first @ Outcome::Txn(_), .. } = driver.apply(&write) else { panic!() };
     driver.restart();
-    assert_eq!(driver.state.kept_bytes(), 64 + 1024);
-    assert_eq!(driver.state.recorded(&write).unwrap().outcome, Outcome::ResultsLost { succeeded: true });
+    assert_eq!(driver.state.kept_bytes(), 64 + 1 + 60 + 60 * 60);
+    assert_eq!(driver.state.recorded(&write).unwrap().outcome, first);
+}
+
+#[test]
+fn pages_of_the_previous_pairs_of_a_large_delete_do_not_undo_it() {
+    let mut driver = filled();
+    driver.put("large", vec![0; MAX_VALUE_BYTES]);
+    let revision = driver.state.revision();
+    let delete = DeleteRange { keys: KeyRange::prefix(""), previous: true };
+    driver.run(Operation::SetHistoryLimit { max_bytes: 0 });
+    assert!(matches!(driver.txn(Txn::default().then(get("large")).then(delete)), Outcome::Outline(_)));
+    let (_, pinned) = driver.state.take_pinned().unwrap();
+    assert_eq!(driver.state.oldest_revision(), revision.next());
+    let mut work_bytes = 0;
+    let page = pinned.range(&Range { revision, limit: 10, ..everything() }, &mut work_bytes).unwrap();
+    assert_eq!((page.pairs.len(), page.count), (10, u64::from(KEYS) + 1));
+    assert!(work_bytes < u64::from(KEYS), "{work_bytes}");
 }
 
 #[test]
@@ -184,7 +205,7 @@ fn compares_and_ranges_of_a_transaction_share_one_limit() {
     let txn = Txn { compares: vec![compare; most], ..Txn::default() };
     assert!(driver.state.read(&txn).is_ok());
     let oldest = Range { sort: SortTarget::Create, limit: 1, ..everything() };
-    assert_eq!(driver.state.read(&txn.then(oldest)), Err(RequestError::Store(StoreError::TooExpensive)));
+    assert!(matches!(driver.state.read(&txn.then(oldest)), Ok(ResponseBody::Outline(_))));
 }
 
 #[test]

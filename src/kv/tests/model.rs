@@ -10,8 +10,8 @@ use crate::kv::{Applied, Recorded};
 use crate::types::{LeaseId, Revision};
 use crate::wire::client::{
     Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult, Operation,
-    Outcome, Put, Range, RangeResult, Relation, RequestError, RevisionBounds, SortTarget, StoreError, Txn,
-    TxnResult, Write,
+    Outcome, Put, Range, RangeResult, Relation, RequestError, ResponseBody, RevisionBounds, SortTarget,
+    StoreError, Txn, TxnResult, Write,
 };
 use bytes::Bytes;
 
@@ -382,7 +382,10 @@ impl Comparison {
                 let rejected = Applied::Rejected(RequestError::Store(StoreError::DuplicateKey));
                 return assert_eq!(self.driver.apply(&write), rejected);
             } else if txn.is_read_only() {
-                assert_eq!(self.driver.state.read(txn), self.model.txn(txn).map_err(RequestError::Store));
+                assert_eq!(
+                    self.driver.state.read(txn),
+                    self.model.txn(txn).map(ResponseBody::Txn).map_err(RequestError::Store)
+                );
             }
         }
         let bytes_before = self.driver.state.history().bytes;
@@ -413,8 +416,11 @@ impl Comparison {
         );
         assert_eq!(revision, first.revision);
         match (&outcome, &first.outcome, &write.operation) {
-            (Outcome::ResultsLost { succeeded }, Outcome::Txn(result), Operation::Txn(txn)) => {
-                assert_eq!(*succeeded, result.succeeded);
+            (Outcome::Outline(outline), Outcome::Txn(result), Operation::Txn(txn)) => {
+                assert_eq!(
+                    (outline.succeeded, outline.changed_key()),
+                    (result.succeeded, result.changed_key())
+                );
                 assert!(oldest_named(txn).unwrap_or(revision).min(revision) < self.model.oldest());
             }
             _ => assert_eq!(outcome, first.outcome),

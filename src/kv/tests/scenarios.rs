@@ -129,7 +129,11 @@ fn retry_after_compaction_loses_its_pairs_but_keeps_its_branch_and_counts() {
     driver.apply(&deleting);
     let revision = driver.put("later", "");
     driver.compact(revision);
-    assert_eq!(driver.state.recorded(&reading).unwrap().outcome, Outcome::ResultsLost { succeeded: false });
+    let results = vec![OpResult::Range(Default::default())];
+    assert_eq!(
+        driver.state.recorded(&reading).unwrap().outcome,
+        Outcome::Outline(TxnResult { succeeded: false, results })
+    );
     let results = vec![OpResult::Delete { deleted: 1, previous: Vec::new() }];
     assert_eq!(
         driver.state.recorded(&deleting).unwrap().outcome,

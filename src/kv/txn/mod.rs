@@ -3,13 +3,14 @@
 //! 1. [`Plan`] reads the state before the write. It evaluates all compares, finds every error, and lists the
 //!    changes. It depends only on replicated state, so every node decides alike.
 //! 2. The state machine performs the [`Step`]s, which cannot fail. So a write is never applied in part.
-//! 3. [`results`] reads the response from the history. A retry repeats only this phase.
+//! 3. [`results`] reads the response from the history. A retry repeats only this phase. If the pairs are too
+//!    many, the response is an outline without them, and the client reads them in pages.
 
 mod plan;
 mod results;
 
 pub(super) use plan::{Plan, Step};
-pub(super) use results::{ResultError, outcome, results};
+pub(super) use results::{outcome, results};
 
 use super::store::PAIR_WORK_BYTES;
 use crate::wire::client::Txn;

@@ -99,8 +99,10 @@ impl Plan {
         let budget = planner.budget;
         match planned {
             Ok(()) => {
-                let summary =
-                    Summary::Txn { changed: planner.plan.changes_keys(), trace: planner.trace.into() };
+                let summary = Summary::Txn {
+                    changed: planner.plan.changes_keys(),
+                    trace: Bytes::copy_from_slice(&planner.trace),
+                };
                 (Self { budget, ..planner.plan }, summary)
             }
             Err(error) => (Self { budget, ..Self::default() }, Summary::Failed(error)),

@@ -9,17 +9,12 @@ use crate::wire::client::{
     KeyRange, KeyValue, Op, OpResult, Operation, Outcome, Range, RangeResult, StoreError, Txn, TxnResult,
 };
 
-/// The reason why the complete results of a transaction are not available.
-pub(crate) enum ResultError {
-    /// The history that they need is gone, or reading it takes too long.
-    Store(StoreError),
-    /// The results do not fit in a response, or the trace did not fit in the session.
-    TooLarge,
-}
+/// The pairs of a result do not fit in a response, take too long to read, or are no longer in the history.
+struct Unavailable;
 
-impl From<StoreError> for ResultError {
-    fn from(error: StoreError) -> Self {
-        Self::Store(error)
+impl From<StoreError> for Unavailable {
+    fn from(_: StoreError) -> Self {
+        Self
     }
 }
 
@@ -37,16 +32,16 @@ pub(crate) fn outcome(
         Summary::LeaseGranted { id, ttl_ms } => Outcome::LeaseGranted { id, ttl_ms },
         Summary::Failed(error) => Outcome::Failed(error),
         Summary::Txn { changed, trace } => {
-            let lost = Outcome::ResultsLost { succeeded: trace.first() == Some(&1) };
             // A client can construct a different operation with the same fingerprint.
-            let Operation::Txn(txn) = operation else { return lost };
-            results(keyspace, txn, receipt.revision, changed, &trace, budget).map_or(lost, Outcome::Txn)
+            let Operation::Txn(txn) = operation else { return Outcome::Done };
+            results(keyspace, txn, receipt.revision, changed, &trace, budget)
+                .map_or_else(Outcome::Outline, Outcome::Txn)
         }
     }
 }
 
-/// Returns the results of `txn`, which left the store at `revision`. See [`Summary::Txn`] for `changed` and
-/// `trace`.
+/// Returns the results of `txn`, which left the store at `revision`, or as `Err` only their outline (see
+/// [`Outcome::Outline`]). See [`Summary::Txn`] for `changed` and `trace`.
 pub(crate) fn results(
     keyspace: &Keyspace,
     txn: &Txn,
@@ -54,11 +49,29 @@ pub(crate) fn results(
     changed: bool,
     trace: &[u8],
     budget: &mut Budget,
-) -> Result<TxnResult, ResultError> {
+) -> Result<TxnResult, TxnResult> {
     let next = if changed { revision } else { revision.next() };
     let (puts, free_bytes) = (Vec::new(), MAX_RESPONSE_BYTES);
-    let result = Replay { keyspace, revision, next, done: 0, puts, trace, free_bytes, budget }.txn(txn)?;
-    if result.payload_bytes() > MAX_RESPONSE_BYTES { Err(ResultError::TooLarge) } else { Ok(result) }
+    let mut result = outline(txn, &mut &*trace);
+    let replayed =
+        Replay { keyspace, revision, next, done: 0, puts, free_bytes, budget }.txn(txn, &mut result);
+    match replayed {
+        Ok(()) if result.payload_bytes() <= MAX_RESPONSE_BYTES => Ok(result),
+        _ => Err(outline(txn, &mut &*trace)),
+    }
+}
+
+/// Returns the results of `txn` without their pairs, and advances `trace` past them. Only the trace of a different
+/// transaction can be too short.
+fn outline(txn: &Txn, trace: &mut &[u8]) -> TxnResult {
+    let succeeded = take_varint(trace) == Some(1);
+    let results = txn.branch(succeeded).iter().map(|op| match op {
+        Op::Range(_) => OpResult::Range(RangeResult::default()),
+        Op::Put(_) => OpResult::Put { previous: None },
+        Op::Delete(_) => OpResult::Delete { deleted: take_varint(trace).unwrap_or(0), previous: Vec::new() },
+        Op::Txn(nested) => OpResult::Txn(outline(nested, trace)),
+    });
+    TxnResult { succeeded, results: results.collect() }
 }
 
 /// Follows a transaction's operations through the changes that they made.
@@ -71,51 +84,40 @@ struct Replay<'a> {
     /// The number of changes that the operations so far made, and the pairs that they put.
     done: usize,
     puts: Vec<Pair<'a>>,
-    /// The rest of the trace.
-    trace: &'a [u8],
     /// The bytes that further pairs may take. This stops an oversized result before it is built.
     free_bytes: usize,
     budget: &'a mut Budget,
 }
 
 impl<'a> Replay<'a> {
-    fn txn(&mut self, txn: &Txn) -> Result<TxnResult, ResultError> {
-        let succeeded = self.next_in_trace()? == 1;
-        let ops = if succeeded { &txn.then } else { &txn.otherwise };
-        Ok(TxnResult { succeeded, results: ops.iter().map(|op| self.op(op)).collect::<Result<_, _>>()? })
+    /// Adds the pairs to `outline`, which must be that of `txn`.
+    fn txn(&mut self, txn: &Txn, outline: &mut TxnResult) -> Result<(), Unavailable> {
+        let mut results = txn.branch(outline.succeeded).iter().zip(&mut outline.results);
+        results.try_for_each(|(op, result)| self.op(op, result))
     }
 
-    fn op(&mut self, op: &Op) -> Result<OpResult, ResultError> {
-        Ok(match op {
-            Op::Range(range) => OpResult::Range(self.range(range)?),
-            Op::Put(put) => {
-                let previous = if put.previous {
-                    self.previous_pairs(&KeyRange::key(put.key.clone()), 1)?.pop()
-                } else {
-                    None
-                };
+    fn op(&mut self, op: &Op, result: &mut OpResult) -> Result<(), Unavailable> {
+        match (op, result) {
+            (Op::Range(range), OpResult::Range(result)) => *result = self.range(range)?,
+            (Op::Put(put), OpResult::Put { previous }) => {
+                if put.previous {
+                    *previous = self.previous_pairs(&KeyRange::key(put.key.clone()), 1)?.pop();
+                }
                 // If the history is gone, any later range fails too and does not need this pair.
                 self.puts.extend(self.changes().ok().and_then(|mut changes| changes.next()?.pair()));
                 self.done += 1;
-                OpResult::Put { previous }
             }
-            Op::Delete(delete) => {
-                let deleted = self.next_in_trace()?;
-                let count = usize::try_from(deleted).map_err(|_| ResultError::TooLarge)?;
-                let previous = if delete.previous && count > 0 {
-                    self.previous_pairs(&delete.keys, count)?
-                } else {
-                    Vec::new()
-                };
+            (Op::Delete(delete), OpResult::Delete { deleted, previous }) => {
+                let count = usize::try_from(*deleted).map_err(|_| Unavailable)?;
+                if delete.previous && count > 0 {
+                    *previous = self.previous_pairs(&delete.keys, count)?;
+                }
                 self.done += count;
-                OpResult::Delete { deleted, previous }
             }
-            Op::Txn(nested) => OpResult::Txn(self.txn(nested)?),
-        })
-    }
-
-    fn next_in_trace(&mut self) -> Result<u64, ResultError> {
-        take_varint(&mut self.trace).ok_or(ResultError::TooLarge)
+            (Op::Txn(nested), OpResult::Txn(outline)) => self.txn(nested, outline)?,
+            _ => unreachable!("an outline has the shape of its transaction"),
+        }
+        Ok(())
     }
 
     /// Returns the changes from the current operation onwards.
@@ -128,13 +130,13 @@ impl<'a> Replay<'a> {
     ///
     /// Those changes are all in `keys`, unless a client forged a retry with the fingerprint of a different
     /// transaction. Its permissions were checked only for `keys`, so it must see no other pair.
-    fn previous_pairs(&mut self, keys: &KeyRange, count: usize) -> Result<Vec<KeyValue>, ResultError> {
+    fn previous_pairs(&mut self, keys: &KeyRange, count: usize) -> Result<Vec<KeyValue>, Unavailable> {
         let changes = self.changes()?.take(count).take_while(|change| keys.contains(change.key()));
         let pairs = changes.filter_map(|change| change.previous()).map(Pair::to_key_value);
         pairs.map(|pair| self.reserve(pair.payload_bytes()).map(|()| pair)).collect()
     }
 
-    fn range(&mut self, range: &Range) -> Result<RangeResult, ResultError> {
+    fn range(&mut self, range: &Range) -> Result<RangeResult, Unavailable> {
         let view = match range.revision {
             Revision(0) => {
                 self.keyspace.at(self.revision)?;
@@ -145,15 +147,15 @@ impl<'a> Replay<'a> {
         let pairs = self.free_bytes / KeyValue::default().payload_bytes() + 1;
         let result = view.range(range, PageLimits { pairs, bytes: self.free_bytes }, self.budget)?;
         if result.more && result.pairs.len() as u64 != range.limit {
-            return Err(ResultError::TooLarge);
+            return Err(Unavailable);
         }
         self.reserve(result.payload_bytes())?;
         Ok(result)
     }
 
-    fn reserve(&mut self, bytes: usize) -> Result<(), ResultError> {
+    fn reserve(&mut self, bytes: usize) -> Result<(), Unavailable> {
         self.budget.examine(bytes)?;
-        self.free_bytes = self.free_bytes.checked_sub(bytes).ok_or(ResultError::TooLarge)?;
+        self.free_bytes = self.free_bytes.checked_sub(bytes).ok_or(Unavailable)?;
         Ok(())
     }
 }

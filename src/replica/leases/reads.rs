@@ -8,52 +8,37 @@ use crate::types::{ClusterTime, LeaseId};
 use crate::wire::MAX_RESPONSE_BYTES;
 use crate::wire::client::{LeaseInfo, RequestError, ResponseBody, StoreError};
 
-/// The size of a key's length prefix in a response.
-const KEY_OVERHEAD_BYTES: usize = 4;
-
-/// Describes a lease at the cluster time `now`, with its keys if `with_keys` is set. Each identity in `caller`
-/// must be permitted to read them. Adds the size of the examined keys to `work_bytes`.
+/// Describes a lease at the cluster time `now`, with one page of its keys if `keys_from` is set. Each identity in
+/// `caller` must then be permitted to read all keys of the lease. Adds the size of the listed keys to `work_bytes`.
 pub(crate) fn lease_info<'a>(
     leases: &Leases,
     id: LeaseId,
-    with_keys: bool,
+    keys_from: Option<Bytes>,
     caller: impl Iterator<Item = &'a Identity>,
     now: ClusterTime,
     work_bytes: &mut u64,
 ) -> ResponseBody {
     let Some(lease) = leases.get(id) else { return ResponseBody::Lease(None) };
     let remaining_ms = lease.deadline.0.saturating_sub(now.0);
-    match if with_keys { keys(leases, id, caller, work_bytes) } else { Ok(Vec::new()) } {
-        Ok(keys) => ResponseBody::Lease(Some(LeaseInfo { id, ttl_ms: lease.ttl_ms, remaining_ms, keys })),
-        Err(error) => ResponseBody::Error(error),
-    }
-}
-
-/// Returns all keys of a lease, or an error if the caller may not read one or they exceed one response.
-fn keys<'a>(
-    leases: &Leases,
-    id: LeaseId,
-    caller: impl Iterator<Item = &'a Identity>,
-    work_bytes: &mut u64,
-) -> Result<Vec<Bytes>, RequestError> {
+    let mut info = LeaseInfo { id, ttl_ms: lease.ttl_ms, remaining_ms, keys: Vec::new(), more: false };
+    let Some(start) = keys_from else { return ResponseBody::Lease(Some(info)) };
     if !caller
         .filter_map(Identity::readable_prefixes)
         .all(|readable| leases.has_keys_only_within(id, &readable))
     {
-        return Err(RequestError::Store(StoreError::LeaseForbidden(id)));
+        return ResponseBody::Error(RequestError::Store(StoreError::LeaseForbidden(id)));
     }
-    let (mut keys, mut bytes) = (Vec::new(), 0);
-    for key in leases.keys(id) {
-        bytes += KEY_OVERHEAD_BYTES + key.len();
-        *work_bytes += (size_of::<Bytes>() + key.len()) as u64;
+    let mut bytes = 0;
+    for key in leases.keys_from(id, start) {
+        bytes += size_of::<Bytes>() + key.len();
         if bytes > MAX_RESPONSE_BYTES {
-            return Err(RequestError::TooLarge(format!(
-                "the keys of lease {id} exceed {MAX_RESPONSE_BYTES} bytes; scan the keys to see their leases"
-            )));
+            info.more = true;
+            break;
         }
-        keys.push(key.clone());
+        info.keys.push(key.clone());
     }
-    Ok(keys)
+    *work_bytes += bytes as u64;
+    ResponseBody::Lease(Some(info))
 }
 
 /// Lists the ids of all leases. The limit on their number ensures that they fit in one response.

@@ -57,11 +57,11 @@ impl PendingRequest {
     /// is a retry, and the results of a transaction are then computed again from the history.
     pub(crate) fn is_scan(&self) -> bool {
         match &self.request.body {
-            RequestBody::Range { range, .. } => {
+            RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
                 range.keys.end != RangeEnd::Single || range.revision != Revision(0)
             }
             RequestBody::Write(write) => matches!(write.operation, Operation::Txn(_)),
-            RequestBody::LeaseInfo { keys, .. } => *keys,
+            RequestBody::LeaseInfo { keys_from, .. } => keys_from.is_some(),
             RequestBody::ListLeases => true,
             RequestBody::Read { .. } => true,
             _ => false,

@@ -36,7 +36,9 @@ fn check_identity(identity: &Identity, body: &RequestBody) -> Result<(), Request
         RequestBody::Write(write) => return check_write(identity, write),
         RequestBody::Read { txn, .. } => return check_txn(identity, txn),
         RequestBody::Get { key, .. } => Permission::Read(key.as_ref().into()),
-        RequestBody::Range { range, .. } => Permission::Read(common_prefix(&range.keys).into()),
+        RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
+            Permission::Read(common_prefix(&range.keys).into())
+        }
         RequestBody::Watch { keys, .. } => Permission::Read(common_prefix(keys).into()),
         RequestBody::RenewLease { .. } => any_write(identity),
         RequestBody::LeaseInfo { .. } | RequestBody::ListLeases => any_read(identity),
@@ -219,7 +221,7 @@ mod tests {
             (0, RequestBody::WatchCredit { watch: 1, bytes: 1 }),
             (0, RequestBody::CancelWatch { watch: 1 }),
             (0, RequestBody::WatchProgress),
-            (1, RequestBody::LeaseInfo { id, keys: false }),
+            (1, RequestBody::LeaseInfo { id, keys_from: None }),
             (1, RequestBody::ListLeases),
             (2, RequestBody::RenewLease { id }),
             (2, logged(Operation::GrantLease { id, ttl_ms: 1_000 })),
@@ -251,6 +253,7 @@ mod tests {
                 let nested = empty().otherwise(op.clone());
                 [empty().then(op.clone()), empty().otherwise(op), empty().otherwise(nested)]
             };
+            requests.push((reads, RequestBody::ResultPage { range: range.clone(), stale: false }));
             let compares = [empty().when(compare.clone()), empty().then(empty().when(compare))];
             for txn in placed(range.clone().into()).into_iter().chain(compares) {
                 requests.push((writes, logged(Operation::Txn(txn.clone()))));

@@ -37,7 +37,7 @@ impl RequestCounts {
             },
             RequestBody::Get { .. } => 1,
             RequestBody::Range { range, .. } if range.keys.end == RangeEnd::Single => 1,
-            RequestBody::Range { .. } => 2,
+            RequestBody::Range { .. } | RequestBody::ResultPage { .. } => 2,
             RequestBody::Read { .. } => 3,
             RequestBody::RenewLease { .. } | RequestBody::LeaseInfo { .. } | RequestBody::ListLeases => 4,
             RequestBody::Watch { .. } => 5,
@@ -48,12 +48,18 @@ impl RequestCounts {
 
     /// Counts a response by its result.
     pub(crate) fn on_response(&mut self, body: &ResponseBody) {
-        use ResponseBody::{Error as No, Lease, Range, Txn, Value, Written};
+        use ResponseBody::{Error as No, Lease, Outline, Range, Txn, Value, Written};
         let result = match body {
             Value(None) | Written { outcome: Outcome::NotFound | Outcome::Mismatch { .. }, .. } => 1,
             Range(RangeResult { count: 0, .. }) => 1,
-            Txn(result) | Written { outcome: Outcome::Txn(result), .. } if !result.succeeded => 1,
-            Lease(None) | Written { outcome: Outcome::ResultsLost { succeeded: false }, .. } => 1,
+            Txn(result)
+            | Outline(result)
+            | Written { outcome: Outcome::Txn(result) | Outcome::Outline(result), .. }
+                if !result.succeeded =>
+            {
+                1
+            }
+            Lease(None) => 1,
             No(RequestError::Busy(_)) => 2,
             No(RequestError::NoSpace(_)) => 3,
             No(RequestError::NotLeader { .. }) => 4,

@@ -106,12 +106,10 @@ pub enum Outcome {
     },
     /// The transaction was applied, with these results.
     Txn(TxnResult),
-    /// The transaction was applied, but its results cannot be returned: they exceed a frame, or this is a
-    /// retry and the history needed to recompute them is gone.
-    ResultsLost {
-        /// Whether all compares held, so that the `then` branch ran.
-        succeeded: bool,
-    },
+    /// The transaction was applied, but its pairs exceed a response, take too long to compute, or are no longer
+    /// in the history. This outline has its branches and its numbers of deleted keys, but no pairs and no counts
+    /// of ranges. The client reads those with [`RequestBody::ResultPage`](super::RequestBody::ResultPage).
+    Outline(TxnResult),
     /// The lease was created.
     LeaseGranted {
         /// The id of the new lease.
@@ -166,7 +164,7 @@ impl Operation {
     pub fn changed_key(&self, outcome: &Outcome) -> bool {
         match outcome {
             Outcome::Done => self.key().is_some(),
-            Outcome::Txn(result) => result.changed_key(),
+            Outcome::Txn(result) | Outcome::Outline(result) => result.changed_key(),
             _ => false,
         }
     }
@@ -301,7 +299,7 @@ layout! {
         1 => NotFound,
         2 => Mismatch { current: Option<UpTo<MAX_MISMATCH_BYTES>>, truncated },
         3 => Txn(result),
-        4 => ResultsLost { succeeded },
+        4 => Outline(result),
         5 => LeaseGranted { id, ttl_ms },
         6 => Failed(error),
     }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::command::{Operation, Write};
-use super::range::{KeyRange, Range, detach};
+use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
 use super::txn::{Op, Txn};
 use super::{MemberChange, SeenMembers};
 use crate::types::identity::Identity;
 use crate::types::{LeaseId, NodeId, Revision, Term};
 use crate::wire::codec::{DecodeError, Reader, Writer};
 use crate::wire::entry::SnapshotId;
-use crate::wire::layout::{Field, Key, layout, put, take, take_whole};
+use crate::wire::layout::{Field, Key, UpTo, layout, put, take, take_whole};
 
 /// A request from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,6 +94,14 @@ pub enum RequestBody {
         /// Whether to respond immediately from the node's local state, which may be out of date.
         stale: bool,
     },
+    /// Reads one page of the pairs that an [outline](super::Outcome::Outline) omits. Unlike a
+    /// [`Range`](Self::Range), it may read a revision that the history has dropped, if the node has pinned it.
+    ResultPage {
+        /// The keys to read, with the revision, order and limit.
+        range: Range,
+        /// Whether to respond immediately from the node's local state, which may be out of date.
+        stale: bool,
+    },
     /// Requests the size, limit and oldest revision of the history.
     History,
     /// Restarts a lease's TTL. Only the leader accepts it. It needs no session, because repeating it is
@@ -106,8 +114,8 @@ pub enum RequestBody {
     LeaseInfo {
         /// The lease to describe.
         id: LeaseId,
-        /// Whether to list the keys that are attached to the lease.
-        keys: bool,
+        /// The key from which to list the keys that are attached to the lease, or `None` to list none.
+        keys_from: Option<Bytes>,
     },
     /// Lists the ids of all leases.
     ListLeases,
@@ -190,10 +198,11 @@ impl RequestBody {
         match self {
             RequestBody::Write(write) => write.operation.detach(),
             RequestBody::Get { key, .. } => detach(key),
-            RequestBody::Range { range: Range { keys, .. }, .. } | RequestBody::Watch { keys, .. } => {
-                keys.detach()
-            }
+            RequestBody::Range { range: Range { keys, .. }, .. }
+            | RequestBody::ResultPage { range: Range { keys, .. }, .. }
+            | RequestBody::Watch { keys, .. } => keys.detach(),
             RequestBody::Read { txn, .. } => txn.detach(),
+            RequestBody::LeaseInfo { keys_from, .. } => keys_from.iter_mut().for_each(detach),
             RequestBody::Forwarded { body, .. } => body.detach(),
             RequestBody::Status
             | RequestBody::Transfer { .. }
@@ -204,7 +213,6 @@ impl RequestBody {
             | RequestBody::ChangeMembers { .. }
             | RequestBody::History
             | RequestBody::RenewLease { .. }
-            | RequestBody::LeaseInfo { .. }
             | RequestBody::ListLeases
             | RequestBody::WatchCredit { .. }
             | RequestBody::CancelWatch { .. }
@@ -220,10 +228,11 @@ impl RequestBody {
             | RequestBody::Read { txn, .. } => txn.payload_bytes() + txn.item_count() * size_of::<Op>(),
             RequestBody::Write(write) => write.operation.payload_bytes(),
             RequestBody::Get { key, .. } => key.len(),
+            RequestBody::LeaseInfo { keys_from, .. } => keys_from.as_ref().map_or(0, Bytes::len),
             RequestBody::Forwarded { body, .. } => body.payload_bytes(),
-            RequestBody::Range { range: Range { keys, .. }, .. } | RequestBody::Watch { keys, .. } => {
-                keys.payload_bytes()
-            }
+            RequestBody::Range { range: Range { keys, .. }, .. }
+            | RequestBody::ResultPage { range: Range { keys, .. }, .. }
+            | RequestBody::Watch { keys, .. } => keys.payload_bytes(),
             RequestBody::Status
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
@@ -233,7 +242,6 @@ impl RequestBody {
             | RequestBody::ChangeMembers { .. }
             | RequestBody::History
             | RequestBody::RenewLease { .. }
-            | RequestBody::LeaseInfo { .. }
             | RequestBody::ListLeases
             | RequestBody::WatchCredit { .. }
             | RequestBody::CancelWatch { .. }
@@ -257,13 +265,14 @@ layout! {
         13 => Read { txn, stale },
         14 => History,
         15 => RenewLease { id },
-        16 => LeaseInfo { id, keys },
+        16 => LeaseInfo { id, keys_from: Option<UpTo<MAX_BOUND_BYTES>> },
         17 => ListLeases,
         18 => Watch { keys, from, previous, credit, resumed },
         19 => WatchCredit { watch, bytes },
         20 => CancelWatch { watch },
         21 => WatchProgress,
         22 => Forwarded { caller, body: NotForwarded },
+        24 => ResultPage { range, stale },
     }
 }
 

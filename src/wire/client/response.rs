@@ -76,6 +76,8 @@ pub enum ResponseBody {
     Range(RangeResult),
     /// The result of a read-only transaction.
     Txn(TxnResult),
+    /// The result of a read-only transaction without its pairs. See [`Outcome::Outline`].
+    Outline(TxnResult),
     /// The state of the history.
     History(HistoryInfo),
     /// The renewal is committed.
@@ -130,9 +132,11 @@ pub struct LeaseInfo {
     pub remaining_ms: u64,
     /// The attached keys in byte order, if the request asked for them.
     pub keys: Vec<Bytes>,
+    /// Whether further keys follow, because the response was full.
+    pub more: bool,
 }
 
-layout! { struct LeaseInfo { id, ttl_ms, remaining_ms, keys: Vec<Key> } }
+layout! { struct LeaseInfo { id, ttl_ms, remaining_ms, keys: Vec<Key>, more } }
 
 /// The reason why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -210,7 +214,9 @@ impl ResponseBody {
             ResponseBody::Sessions(sessions) => ITEM_BYTES * (1 + sessions.len()),
             ResponseBody::BackupChunk { chunk, .. } => ITEM_BYTES + chunk.len(),
             ResponseBody::Range(range) => range.payload_bytes(),
-            ResponseBody::Txn(result) | ResponseBody::Written { outcome: Outcome::Txn(result), .. } => {
+            ResponseBody::Txn(result)
+            | ResponseBody::Outline(result)
+            | ResponseBody::Written { outcome: Outcome::Txn(result) | Outcome::Outline(result), .. } => {
                 result.payload_bytes()
             }
             ResponseBody::Lease(Some(lease)) => {
@@ -246,6 +252,7 @@ layout! {
         19 => WatchCreated,
         20 => Events { events, complete },
         21 => WatchProgress { complete },
+        22 => Outline(result),
     }
 }
 

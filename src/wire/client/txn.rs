@@ -64,6 +64,12 @@ impl Txn {
         self.then.iter().chain(&self.otherwise)
     }
 
+    /// Returns the operations that run if all compares hold (`succeeded`), or those that run if one does not.
+    #[must_use]
+    pub fn branch(&self, succeeded: bool) -> &[Op] {
+        if succeeded { &self.then } else { &self.otherwise }
+    }
+
     /// Returns whether no branch, at any level, contains a put or a delete.
     #[must_use]
     pub fn is_read_only(&self) -> bool {

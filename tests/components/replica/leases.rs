@@ -346,12 +346,12 @@ fn renewals_outlast_deletes_on_a_full_disk_and_leases_outlast_renewals() {
 fn lease_info_has_the_remaining_time_and_keys() {
     let mut world = World::leased(3, 900);
     world.pass(250);
-    let info = |keys| LeaseInfo { id: LEASE, ttl_ms: 900, remaining_ms: 650, keys };
+    let info = |keys| LeaseInfo { id: LEASE, ttl_ms: 900, remaining_ms: 650, keys, more: false };
     for keys in [vec![], vec![Bytes::from("app/key")]] {
-        let request = RequestBody::LeaseInfo { id: LEASE, keys: !keys.is_empty() };
+        let request = RequestBody::LeaseInfo { id: LEASE, keys_from: keys.first().cloned() };
         assert_eq!(world.exchange(0, request), ResponseBody::Lease(Some(info(keys))));
     }
-    let unknown = RequestBody::LeaseInfo { id: LeaseId(8), keys: true };
+    let unknown = RequestBody::LeaseInfo { id: LeaseId(8), keys_from: Some(Bytes::new()) };
     assert_eq!(world.exchange(0, unknown), ResponseBody::Lease(None));
     assert_eq!(world.exchange(2, RequestBody::ListLeases), ResponseBody::Leases(vec![LEASE]));
 }
@@ -359,8 +359,10 @@ fn lease_info_has_the_remaining_time_and_keys() {
 #[test]
 fn lease_with_keys_outside_the_permissions_cannot_be_used_revoked_or_listed() {
     let mut world = World::leased(3, 900);
-    let (forbidden, list) =
-        (StoreError::LeaseForbidden(LEASE), RequestBody::LeaseInfo { id: LEASE, keys: true });
+    let (forbidden, list) = (
+        StoreError::LeaseForbidden(LEASE),
+        RequestBody::LeaseInfo { id: LEASE, keys_from: Some(Bytes::new()) },
+    );
     world.log_in_as("mallory?can=write:other/");
     assert_eq!(world.commit(attach(LEASE, ["other/key".to_owned()])), Outcome::Failed(forbidden));
     assert_eq!(world.exchange(0, list.clone()), store_error(forbidden));

@@ -1,6 +1,10 @@
 //! Tests ranges, transactions and compaction as a replica serves them: paged scans, and entries that take
 //! several turns to apply.
 
+use std::ops::ControlFlow;
+
+use kvstore::client::Reply;
+use kvstore::client::nonblocking::{Completion, Pager};
 use kvstore::types::Revision;
 
 use kvstore::wire::client::{
@@ -54,7 +58,21 @@ fn is_compacted(response: &Response) -> bool {
     matches!(response.body, ResponseBody::Error(RequestError::Store(StoreError::Compacted { .. })))
 }
 
+fn completion(Response { revision, index, term, body, .. }: Response) -> Completion {
+    Reply { value: body, revision, index, term, node: NodeId(1), attempts: 1, cached: false }
+}
+
 impl World {
+    /// Sends the requests of `pager` to `node`, and returns its response.
+    fn read_all(&mut self, node: usize, mut pager: Pager) -> ResponseBody {
+        loop {
+            let page = completion(self.call(node, pager.request(false)));
+            if let Some(whole) = pager.on_result(Ok(page)).unwrap() {
+                return whole.value;
+            }
+        }
+    }
+
     /// Keeps only the newest revision from now on, so that the size of a snapshot depends only on the keys.
     pub(crate) fn turn_off_history(&mut self) {
         let client = ClientId::Named(ClientName::new(b"history").unwrap());
@@ -230,6 +248,57 @@ fn scan_finishes_at_its_revision_after_the_history_has_dropped_it() {
     }
     assert_eq!(pairs.iter().map(|pair| pair.value[0]).collect::<Vec<_>>(), b"oooo");
     assert_eq!(world.used(0, "pinned_scans"), 0);
+}
+
+#[test]
+fn large_results_survive_a_compaction_and_a_failover() {
+    let mut world = World::bootstrapped(3);
+    world.put_pages(1, "o");
+    let revision = world.node(0).state().revision();
+    world.put_pages(5, "p");
+    let delete = DeleteRange { keys: KeyRange::prefix(""), previous: true };
+    let operation = Operation::Txn(Txn::default().then(Range { revision, ..everything() }).then(delete));
+    world.call(0, write(9, operation.clone()));
+    world.turn_off_history();
+    world.call(0, put(10, "a", "later"));
+    world.kill(0);
+    world.pass(30);
+    let leader = world.leader().expect("a survivor leads");
+    let retry = completion(world.call(leader, write(9, operation.clone())));
+    assert!(is_compacted(&world.call(leader, linearizable(Range { revision, ..everything() }))));
+
+    let Ok(ControlFlow::Continue(pager)) = Pager::after_write(&operation, retry) else {
+        panic!("no outline")
+    };
+    let follower = 3 - leader;
+    let ResponseBody::Written { outcome: Outcome::Txn(whole), cached: true } =
+        world.read_all(follower, pager)
+    else {
+        panic!("no results")
+    };
+    let letters = |result: &OpResult| result.pairs().iter().map(|pair| pair.value[0]).collect::<Vec<_>>();
+    assert_eq!(whole.results.iter().map(letters).collect::<Vec<_>>(), [b"oooo", b"pppp"]);
+}
+
+#[test]
+fn results_stay_pinned_while_another_identity_floods_the_pins_and_expire_later() {
+    let mut world = World::bootstrapped(1);
+    world.put_pages(1, "o");
+    let txn = Txn::default().then(everything()).then(everything());
+    let mut pager = Pager::read_only(txn.clone());
+    let outline = completion(world.call(0, pager.request(false)));
+    assert_eq!(pager.on_result(Ok(outline)), Ok(None));
+    world.overwrite_and_compact();
+    world.node(0).on_client_hello(CLIENT, Some("kvstore://prod/user/greedy".parse().unwrap()));
+    for _ in 0..20 {
+        world.call(0, RequestBody::Read { txn: txn.clone(), stale: false });
+    }
+    assert_eq!(world.used(0, "pinned_results"), 16);
+    let ResponseBody::Txn(whole) = world.read_all(0, pager) else { panic!("no results") };
+    assert!(whole.results.iter().flat_map(OpResult::pairs).map(|pair| pair.value[0]).eq([b'o'; 8]));
+    world.now += Duration::from_secs(30);
+    world.settle();
+    assert_eq!(world.used(0, "pinned_results"), 0);
 }
 
 #[test]

@@ -136,7 +136,7 @@ pub(super) fn store_operation() -> BoxedStrategy<Operation> {
 pub(super) fn store_outcome() -> BoxedStrategy<Outcome> {
     prop_oneof![
         txn_result(3).prop_map(Outcome::Txn),
-        any::<bool>().prop_map(|succeeded| Outcome::ResultsLost { succeeded }),
+        txn_result(3).prop_map(Outcome::Outline),
         (lease(), any::<u64>()).prop_map(|(id, ttl_ms)| Outcome::LeaseGranted { id, ttl_ms }),
         store_error().prop_map(Outcome::Failed),
     ]
@@ -149,7 +149,8 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
         (txn(3), any::<bool>()).prop_map(|(txn, stale)| RequestBody::Read { txn, stale }),
         select(vec![RequestBody::History, RequestBody::ListLeases, RequestBody::WatchProgress]),
         lease().prop_map(|id| RequestBody::RenewLease { id }),
-        (lease(), any::<bool>()).prop_map(|(id, keys)| RequestBody::LeaseInfo { id, keys }),
+        (lease(), option::of(key())).prop_map(|(id, keys_from)| RequestBody::LeaseInfo { id, keys_from }),
+        (range(), any::<bool>()).prop_map(|(range, stale)| RequestBody::ResultPage { range, stale }),
         (keys(), revision(), any::<(bool, u32, bool)>()).prop_map(
             |(keys, from, (previous, credit, resumed))| RequestBody::Watch {
                 keys,
@@ -168,13 +169,15 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
 pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
     let event = (select(vec![EventKind::Put, EventKind::Delete]), pair(), option::of(pair()))
         .prop_map(|(kind, pair, previous)| Event { kind, pair, previous });
-    let info = (lease(), any::<[u64; 2]>(), vec(key(), 0..3))
-        .prop_map(|(id, [ttl_ms, remaining_ms], keys)| LeaseInfo { id, ttl_ms, remaining_ms, keys });
+    let info = (lease(), any::<[u64; 2]>(), vec(key(), 0..3), any::<bool>()).prop_map(
+        |(id, [ttl_ms, remaining_ms], keys, more)| LeaseInfo { id, ttl_ms, remaining_ms, keys, more },
+    );
     let history = (revision(), any::<[u64; 3]>())
         .prop_map(|(oldest, [bytes, max_bytes, age_ms])| HistoryInfo { oldest, bytes, max_bytes, age_ms });
     prop_oneof![
         range_result().prop_map(ResponseBody::Range),
         txn_result(3).prop_map(ResponseBody::Txn),
+        txn_result(3).prop_map(ResponseBody::Outline),
         history.prop_map(ResponseBody::History),
         any::<u64>().prop_map(|ttl_ms| ResponseBody::LeaseRenewed { ttl_ms }),
         option::of(info).prop_map(ResponseBody::Lease),

@@ -5,6 +5,7 @@
 //! `DIFFERENTIAL_REQUESTS` sets the number of requests, and `DIFFERENTIAL_SEED` selects them.
 
 mod generator;
+mod large;
 mod rules;
 mod server;
 mod watches;

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use kv_gateway::api::{
-    Code, CompactionRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue, PutRequest,
+    CompactionRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyValue, PutRequest,
     RangeRequest, RequestOp, ResponseHeader, SortOrder, SortTarget, Status, TxnRequest,
 };
 
@@ -125,19 +125,6 @@ fn range_of_several_pages_has_the_same_semantics() -> Result<()> {
 }
 
 #[test]
-fn results_that_exceed_a_response_are_an_error_and_never_partial() -> Result<()> {
-    let (_cluster, _gateway, mut client) = start(1)?;
-    for key in ["a", "b", "c", "d"] {
-        client.call(&put(key, &"x".repeat(1 << 20)))?;
-    }
-    assert_eq!(client.call(&txn([range_op(get_all())])).unwrap_err().code, Code::RESOURCE_EXHAUSTED);
-    let lost = client.call(&delete("a", "z")).unwrap_err();
-    assert!(lost.code == Code::UNAVAILABLE && lost.message.contains("applied at revision 6"), "{lost}");
-    assert_eq!(client.call(&get_all())?.count, 0);
-    Ok(())
-}
-
-#[test]
 fn operations_see_earlier_writes_and_compares_do_not() -> Result<()> {
     let (_cluster, _gateway, mut client) = start(1)?;
     let is_absent = vec![version_is("k", CompareResult::Equal, 0)];
@@ -242,15 +229,17 @@ fn compaction_keeps_its_revision_and_drops_earlier_ones() -> Result<()> {
 }
 
 #[test]
-fn delete_whose_previous_pairs_do_not_fit_says_that_it_was_applied() -> Result<()> {
-    let (_cluster, _gateway, mut client) = start(1)?;
-    for key in ["a", "b", "c", "d"] {
-        client.call(&put(key, &"v".repeat(1 << 20)))?;
+fn delete_returns_previous_pairs_that_exceed_the_history() -> Result<()> {
+    let (cluster, _gateway, mut client) = start(1)?;
+    for key in ["a", "b", "c", "d", "e"] {
+        client.call(&put(key, &key.repeat(1 << 20)))?;
     }
-    let error = client.call(&delete("a", "e")).expect_err("the pairs exceed a response");
-    assert!(error.message.starts_with("kvstore: the delete was applied at revision 6, "), "{error:?}");
-    assert_eq!(client.call(&get_all())?.count, 0);
-    assert_eq!(client.call(&RangeRequest { revision: 5, ..get_all() })?.kvs.len(), 4);
+    cluster.client()?.set_history_limit(1 << 20)?;
+    let before = client.call(&get_all())?;
+    let response = client.call(&delete("a", "f"))?;
+    assert_eq!((revision(&response.header), response.deleted), (7, 5));
+    assert!(response.prev_kvs == before.kvs);
+    assert_eq!(client.call(&RangeRequest { revision: 6, ..get_all() }), Err(Status::COMPACTED));
     Ok(())
 }
 

@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::client::core::Error;
+use crate::client::core::session::Completion;
+use crate::client::core::{Error, Reply};
 use crate::types::Revision;
 use crate::wire::client::{
-    KeyRange, KeyValue, Range, RangeEnd, RangeResult, RevisionBounds, SortTarget, StoreError,
+    KeyRange, KeyValue, Range, RangeEnd, RangeResult, ResponseBody, RevisionBounds, SortTarget, StoreError,
 };
 
 /// Keys that are read at one revision.
@@ -48,12 +49,12 @@ pub(in crate::client) struct RangePager {
 impl RangePager {
     pub(in crate::client) fn new(range: Range) -> Self {
         let whole = Part { keys: range.keys.clone(), revision: range.revision };
-        Self::of_parts(range, vec![whole])
+        Self::of_parts(vec![whole], range)
     }
 
     /// Creates a pager that applies the options of `range` to the union of `parts`, which must be disjoint and in
     /// ascending order.
-    pub(super) fn of_parts(range: Range, mut parts: Vec<Part>) -> Self {
+    pub(super) fn of_parts(mut parts: Vec<Part>, range: Range) -> Self {
         if range.sort == SortTarget::Key && range.descending {
             parts.reverse();
         }
@@ -105,11 +106,19 @@ impl RangePager {
         page
     }
 
-    /// Handles the response to [`next_page`](Self::next_page), which a node sent at `revision`.
+    /// Handles the result of [`next_page`](Self::next_page).
     ///
     /// # Errors
-    /// Fails if the page is empty although more pairs follow.
-    pub(in crate::client) fn on_page(&mut self, revision: Revision, page: RangeResult) -> Result<(), Error> {
+    /// Returns the error of the request, unless the read can continue with requests that are cheaper for a node.
+    pub(in crate::client) fn on_result(&mut self, result: Result<Completion, Error>) -> Result<(), Error> {
+        match result {
+            Ok(Reply { value: ResponseBody::Range(page), revision, .. }) => self.on_page(revision, page),
+            Ok(_) => Err(Error::unexpected_result()),
+            Err(error) => self.on_error(error),
+        }
+    }
+
+    fn on_page(&mut self, revision: Revision, page: RangeResult) -> Result<(), Error> {
         let asked = self.next_page();
         let part = &mut self.parts[0];
         if part.revision == Revision(0) {
@@ -143,11 +152,7 @@ impl RangePager {
         Ok(())
     }
 
-    /// Handles the failure of [`next_page`](Self::next_page).
-    ///
-    /// # Errors
-    /// Returns `error`, unless the read can continue with requests that are cheaper for a node.
-    pub(in crate::client) fn on_error(&mut self, error: Error) -> Result<(), Error> {
+    fn on_error(&mut self, error: Error) -> Result<(), Error> {
         let Range { sort, create, modified, .. } = self.next_page();
         let is_plain = sort == SortTarget::Key && [create, modified] == [RevisionBounds::default(); 2];
         if is_plain || error != Error::Store(StoreError::TooExpensive) {

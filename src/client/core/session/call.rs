@@ -45,11 +45,13 @@ impl Call {
             | RequestBody::RenewLease { .. } => Route::Leader,
             RequestBody::Get { stale: true, .. }
             | RequestBody::Range { stale: true, .. }
+            | RequestBody::ResultPage { stale: true, .. }
             | RequestBody::Read { stale: true, .. }
             | RequestBody::Status
             | RequestBody::Snapshot => Route::Given,
             RequestBody::Get { .. }
             | RequestBody::Range { .. }
+            | RequestBody::ResultPage { .. }
             | RequestBody::Read { .. }
             | RequestBody::History
             | RequestBody::ListLeases
@@ -73,8 +75,10 @@ impl Call {
         match request {
             RequestBody::Write(_) => matches!(body, ResponseBody::Written { .. }),
             RequestBody::Get { .. } => matches!(body, ResponseBody::Value(_)),
-            RequestBody::Range { .. } => matches!(body, ResponseBody::Range(_)),
-            RequestBody::Read { .. } => matches!(body, ResponseBody::Txn(_)),
+            RequestBody::Range { .. } | RequestBody::ResultPage { .. } => {
+                matches!(body, ResponseBody::Range(_))
+            }
+            RequestBody::Read { .. } => matches!(body, ResponseBody::Txn(_) | ResponseBody::Outline(_)),
             RequestBody::History => matches!(body, ResponseBody::History(_)),
             RequestBody::RenewLease { .. } => matches!(body, ResponseBody::LeaseRenewed { .. }),
             RequestBody::LeaseInfo { .. } => matches!(body, ResponseBody::Lease(_)),
