@@ -185,6 +185,7 @@ impl<D: Disk> Replica<D> {
             applied: log.applied(),
             first_index: log.first_index(),
             last_index: log.last_index(),
+            cluster_time: self.state.cluster_time(),
             disk: self.space.disk_status(),
             security: SecurityStatus::default(), // Filled in by the transport.
             version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -376,6 +376,7 @@ impl Store {
             applied: LogIndex(11),
             first_index: LogIndex(1),
             last_index: LogIndex(13),
+            cluster_time: ClusterTime::ZERO,
             disk: DiskStatus { fsync: true, free_bytes: 3 << 30, reserve_bytes: 1 << 20 },
             security: SecurityStatus::default(),
             version: "0.1.0".into(),

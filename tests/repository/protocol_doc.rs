@@ -144,6 +144,7 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
         applied: LogIndex(45),
         first_index: LogIndex(1),
         last_index: LogIndex(46),
+        cluster_time: ClusterTime(60_000),
         disk: DiskStatus { fsync: true, free_bytes: 3 << 30, reserve_bytes: 100 << 20 },
         security: SecurityStatus::default(),
         version: "0.1.0".to_owned(),

@@ -24,7 +24,7 @@
 //! | `SequenceReused` | definite error | the same |
 //! | `SessionExpired`, unused id, generated | retry once in a new session, then definite error | the same |
 //! | `SessionExpired`, unused id, given | definite error | the same |
-//! | `SessionExpired` otherwise, generated | retry once in a new session, then definite error | unknown |
+//! | `SessionExpired` otherwise, generated | retry once in a new session, then definite error | the same if the attempts in flight are rejected too, otherwise unknown |
 //! | `SessionExpired` otherwise, given | unknown | unknown |
 //! | `OutcomeForgotten`, generated | definite error | unknown |
 //! | `OutcomeForgotten`, given | unknown | unknown |
@@ -44,7 +44,7 @@
 use super::error::{Error, UnknownReason, WriteId};
 use super::known_nodes::LinkId;
 use crate::time::{Duration, Instant};
-use crate::types::{ClusterTime, Term};
+use crate::types::Term;
 use crate::wire::client::RequestError;
 
 /// The source of a write's client id and sequence number.
@@ -65,8 +65,10 @@ pub(super) enum RetryDecision {
     RetryNow,
     /// Retry after a pause that lets the node drain its queue.
     RetryLater,
-    /// Retry in a new session, whose id is created from this cluster time.
-    Renew(ClusterTime),
+    /// Retry in a new session.
+    Renew,
+    /// Wait for the other attempts, and retry in a new session if none of them can have been applied.
+    RenewIfAllRejected,
     /// Fail the request with this error.
     Fail(Error),
 }
@@ -200,6 +202,7 @@ pub(super) fn meaning_of(
         true => unknown(UnknownReason::LaterRejection(error.to_string())),
         false => RetryDecision::Fail(error),
     };
+    let may_renew = named_by == NamedBy::Session && !renewed;
     let doubt_of_session = doubt || named_by == NamedBy::Caller;
     match rejection {
         RequestError::NotLeader { .. }
@@ -216,12 +219,13 @@ pub(super) fn meaning_of(
         RequestError::Forbidden(message) => definite(Error::Forbidden(message.clone())),
         RequestError::Store(error) => definite(Error::Store(*error)),
         RequestError::SequenceReused => RetryDecision::Fail(Error::SequenceReused),
+        RequestError::SessionExpired { unused: false, .. } if doubt && may_renew => {
+            RetryDecision::RenewIfAllRejected
+        }
         RequestError::SessionExpired { unused: false, .. } if doubt_of_session => {
             unknown(UnknownReason::SessionExpired)
         }
-        RequestError::SessionExpired { cluster_time, .. } if named_by == NamedBy::Session && !renewed => {
-            RetryDecision::Renew(*cluster_time)
-        }
+        RequestError::SessionExpired { .. } if may_renew => RetryDecision::Renew,
         RequestError::SessionExpired { .. } => RetryDecision::Fail(Error::SessionExpired),
         RequestError::OutcomeForgotten if doubt_of_session => unknown(UnknownReason::OutcomeForgotten),
         RequestError::OutcomeForgotten => RetryDecision::Fail(Error::OutcomeForgotten),
@@ -231,13 +235,15 @@ pub(super) fn meaning_of(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::ClusterTime;
 
     /// Returns a short label for the retry decision that `meaning_of` makes.
     fn row(rejection: &RequestError, named_by: NamedBy, doubt: bool, renewed: bool) -> &'static str {
         match meaning_of(rejection, named_by, doubt, renewed, None) {
             RetryDecision::RetryNow => "ask on",
             RetryDecision::RetryLater => "ask later",
-            RetryDecision::Renew(_) => "renew",
+            RetryDecision::Renew => "renew",
+            RetryDecision::RenewIfAllRejected => "wait",
             RetryDecision::Fail(error) if error.is_definite() => "definite",
             RetryDecision::Fail(_) => "unknown",
         }
@@ -263,7 +269,7 @@ mod tests {
             (RequestError::Forbidden(message()), ["definite", "unknown", "definite", "unknown"]),
             (RequestError::SequenceReused, ["definite"; 4]),
             (expired(true), ["renew", "renew", "definite", "definite"]),
-            (expired(false), ["renew", "unknown", "unknown", "unknown"]),
+            (expired(false), ["renew", "wait", "unknown", "unknown"]),
             (RequestError::OutcomeForgotten, ["definite", "unknown", "unknown", "unknown"]),
         ];
         for (error, expected) in rows {

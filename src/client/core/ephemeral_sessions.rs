@@ -9,11 +9,14 @@ use rand::rngs::StdRng;
 use super::error::{Error, WriteId};
 use crate::time::Duration;
 use crate::types::{ClientId, ClusterTime, Sequence};
-use crate::wire::client::SESSION_WINDOW;
+use crate::wire::client::{SESSION_GRACE, SESSION_WINDOW};
 
 /// How far the creation time of an unused client id may be from the current cluster time before a retry
 /// replaces the id.
 const MAX_ID_SKEW: Duration = Duration::from_secs(1);
+/// How long a session may be idle and still get a new write. The cluster may remove it after
+/// [`SESSION_GRACE`], and the write needs the rest of that time for its retries.
+const MAX_IDLE: Duration = Duration::from_secs(SESSION_GRACE.as_secs() / 2);
 
 /// Identifies one of a client's sessions. Keys ascend and are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,12 +27,17 @@ pub(super) struct SessionKey(u64);
 pub(super) struct Slot {
     pub(super) session: SessionKey,
     sequence: Sequence,
+    /// The cluster time of the assignment, which precedes every attempt of the write.
+    assigned_at: ClusterTime,
 }
 
 #[derive(Debug)]
 struct EphemeralSession {
     born: ClusterTime,
     nonce: u64,
+    /// When the latest successful write was assigned, or else `born`. The cluster counts the session's
+    /// lifetime from no earlier than this.
+    alive: ClusterTime,
     next: Sequence,
     /// The sequence numbers whose results the cluster must keep: those of unfinished writes, and those of
     /// writes with an unknown outcome.
@@ -57,6 +65,10 @@ struct EphemeralSession {
 /// block its session's window permanently, so the session is *retired*: its other writes finish normally, and
 /// new writes use another session.
 ///
+/// A session that has been idle for [`MAX_IDLE`] is retired too. Waiting for the cluster to reject it is not
+/// enough: if an attempt of the rejected write was lost in a failover, nothing shows that it was not applied
+/// before the session ended.
+///
 /// Invariants: a session assigns each sequence number once, in ascending order from 1. `available` holds
 /// exactly the sessions that are not retired and whose window is not full. A retired session is removed when
 /// its last write finishes.
@@ -73,6 +85,9 @@ impl EphemeralSessions {
     /// Assigns a sequence number to a new write. If no session has capacity, creates one whose id has the
     /// creation time `now`.
     pub(super) fn assign(&mut self, now: ClusterTime, rng: &mut StdRng) -> (Slot, WriteId) {
+        while let Some(&key) = self.available.first().filter(|key| self.sessions[key].is_stale(now)) {
+            self.update(key, |session| session.is_retired = true);
+        }
         let key = self.available.first().copied().unwrap_or_else(|| self.create(now, rng));
         let session = self.sessions.get_mut(&key).expect("an available session exists");
         let id = session.next_id();
@@ -80,7 +95,7 @@ impl EphemeralSessions {
         session.unacknowledged.insert(id.sequence);
         session.writes += 1;
         self.update(key, |_| {});
-        (Slot { session: key, sequence: id.sequence }, id)
+        (Slot { session: key, sequence: id.sequence, assigned_at: now }, id)
     }
 
     fn create(&mut self, born: ClusterTime, rng: &mut StdRng) -> SessionKey {
@@ -89,6 +104,7 @@ impl EphemeralSessions {
         let session = EphemeralSession {
             born,
             nonce: rng.next_u64(),
+            alive: born,
             next: Sequence(1),
             unacknowledged: BTreeSet::new(),
             writes: 0,
@@ -106,19 +122,19 @@ impl EphemeralSessions {
         self.sessions[&slot.session].lowest_unacknowledged()
     }
 
-    /// Frees `slot` and retires its session if no write has opened the session yet and its id does not match
-    /// the cluster time `now`. Returns whether it did. The id's time may have come from a node that had only
-    /// just joined, and the other nodes would reject it.
+    /// Frees `slot` and retires its session if the cluster might reject it at the cluster time `now`. Returns
+    /// whether it did. That is the case if the session has been idle for too long, or if no write has opened it
+    /// and its id does not match `now`. The id's time may have come from a node that had only just joined.
     ///
     /// Call this only if no attempt of the write can be applied.
-    pub(super) fn release_if_skewed(&mut self, slot: Slot, now: ClusterTime) -> bool {
-        let EphemeralSession { born, is_open, .. } = self.sessions[&slot.session];
-        let is_skewed = !is_open && MAX_ID_SKEW < now.max(born).since(now.min(born));
-        if is_skewed {
+    pub(super) fn release_if_stale(&mut self, slot: Slot, now: ClusterTime) -> bool {
+        let session = &self.sessions[&slot.session];
+        let is_stale = session.is_stale(now) || !session.is_open && MAX_ID_SKEW < distance(now, session.born);
+        if is_stale {
             self.update(slot.session, |session| session.is_retired = true);
             self.release(slot);
         }
-        is_skewed
+        is_stale
     }
 
     /// Records that the cluster has rejected a session as expired. Retires all sessions, because the others
@@ -137,7 +153,7 @@ impl EphemeralSessions {
     /// Records the end of the write in `slot`, which failed if there is an `error`.
     pub(super) fn on_finished(&mut self, slot: Slot, error: Option<&Error>) {
         self.update(slot.session, |session| match error {
-            None => session.is_open = true,
+            None => (session.is_open, session.alive) = (true, session.alive.max(slot.assigned_at)),
             Some(Error::SessionExpired | Error::OutcomeForgotten | Error::Unknown { .. }) => {
                 session.is_retired = true;
             }
@@ -195,7 +211,16 @@ impl EphemeralSessions {
     }
 }
 
+/// Returns the time between two cluster times in either order. The client's estimate can be corrected backwards.
+fn distance(one: ClusterTime, other: ClusterTime) -> Duration {
+    one.max(other).since(one.min(other))
+}
+
 impl EphemeralSession {
+    fn is_stale(&self, now: ClusterTime) -> bool {
+        MAX_IDLE < distance(now, self.alive)
+    }
+
     fn next_id(&self) -> WriteId {
         WriteId { client: ClientId::Ephemeral { born: self.born, nonce: self.nonce }, sequence: self.next }
     }

@@ -1,12 +1,13 @@
 //! The sans-IO client. It has no sockets, threads or clock, so the simulator can run it unchanged.
 //!
 //! [`session`] is the state machine that decides where to send each request and when to retry. It keeps its
-//! view of the cluster in `known_nodes`, takes sequence numbers from `ephemeral_sessions`, and uses
-//! `attempts` to decide whether a failed write may have been applied. `watches` tracks the position of each
-//! watch, so that it can resume on another node. `leases` schedules the renewals of leases. `pager` assembles
-//! the results that take several requests.
+//! view of the cluster in `known_nodes`, takes sequence numbers from `ephemeral_sessions`, whose age
+//! `cluster_clock` measures, and uses `attempts` to decide whether a failed write may have been applied.
+//! `watches` tracks the position of each watch, so that it can resume on another node. `leases` schedules the
+//! renewals of leases. `pager` assembles the results that take several requests.
 
 mod attempts;
+mod cluster_clock;
 mod ephemeral_sessions;
 mod error;
 mod known_nodes;

@@ -2,7 +2,7 @@
 
 use crate::time::Duration;
 use crate::types::{ClientId, ClusterTime};
-use crate::wire::client::SESSION_WINDOW;
+use crate::wire::client::{SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW};
 
 /// Limits on sessions.
 ///
@@ -41,8 +41,8 @@ impl SessionLimits {
     /// A full table takes 140 MiB of memory if each client wrote once, or 32 MiB if each closed its session.
     /// The named quota is small enough for the list of all named sessions to fit in one response.
     pub const STANDARD: SessionLimits = SessionLimits {
-        lifetime: Duration::from_secs(600),
-        grace: Duration::from_secs(30),
+        lifetime: SESSION_LIFETIME,
+        grace: SESSION_GRACE,
         window: SESSION_WINDOW,
         ephemeral: Quota { sessions: 1 << 19, kept_bytes: 64 << 20 },
         named: Quota { sessions: 1 << 14, kept_bytes: 64 << 20 },

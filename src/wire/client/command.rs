@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::range::detach;
 use super::store_error::StoreError;
 use super::txn::{Op, Txn, TxnResult};
+use crate::time::Duration;
 use crate::types::account::Account;
 use crate::types::identity::Identity;
 use crate::types::{ClientId, LeaseId, Revision, Sequence};
@@ -20,6 +21,11 @@ pub const MAX_MISMATCH_BYTES: usize = 1 << 10;
 /// The number of write results that a session keeps. A client must not send a sequence number that is this far
 /// or further above one whose result it still needs.
 pub const SESSION_WINDOW: usize = 256;
+/// How long an ephemeral session lives after its last write, in cluster time, unless it is evicted.
+pub const SESSION_LIFETIME: Duration = Duration::from_secs(600);
+/// How long a new ephemeral id can open a session, and how long a session is safe from eviction after its last
+/// write, in cluster time.
+pub const SESSION_GRACE: Duration = Duration::from_secs(30);
 
 /// A write operation, with the client id and sequence number that ensure it is applied only once.
 #[derive(Clone, Debug, PartialEq, Eq)]

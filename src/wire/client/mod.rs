@@ -19,7 +19,9 @@ mod status;
 mod store_error;
 mod txn;
 
-pub use command::{Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_WINDOW, Write};
+pub use command::{
+    Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW, Write,
+};
 pub use limits::{MAX_LEASE_TTL_MS, MAX_LEASES, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MAX_TXN_OPS, MIN_LEASE_TTL_MS};
 pub use members::{MemberChange, MemberInfo, MemberList, SeenMembers};
 pub use range::{

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::types::{ClientName, ClusterId, LogIndex, NodeId, Revision, Sequence, Term};
+use crate::types::{ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
 use crate::wire::hello::MemberAddress;
 use crate::wire::layout::{Line, layout};
 
@@ -42,6 +42,8 @@ pub struct NodeStatus {
     pub first_index: LogIndex,
     /// The index of the last log entry.
     pub last_index: LogIndex,
+    /// The timestamp of the last applied entry.
+    pub cluster_time: ClusterTime,
     /// The node's sync setting and disk space.
     pub disk: DiskStatus,
     /// Whether the node accepts plain-text connections from other machines, and when its certificates expire.
@@ -166,8 +168,8 @@ impl NodeStatus {
 
 layout! {
     struct NodeStatus {
-        id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index, last_index, disk,
-        security, version, members, resources,
+        id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index, last_index,
+        cluster_time, disk, security, version, members, resources,
     }
 }
 layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }

@@ -80,6 +80,7 @@ fn status_without_members() -> NodeStatus {
         applied: index,
         first_index: index,
         last_index: index,
+        cluster_time: ClusterTime(1),
         disk: DiskStatus { fsync: true, free_bytes: 1, reserve_bytes: 1 },
         security: SecurityStatus::default(),
         version: String::new(),

@@ -307,6 +307,7 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
             applied,
             first_index,
             last_index,
+            cluster_time: ClusterTime(!applied.0),
             disk: DiskStatus { fsync, free_bytes, reserve_bytes },
             security: SecurityStatus {
                 insecure: fsync,

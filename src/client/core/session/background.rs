@@ -97,11 +97,12 @@ impl Session {
         }
     }
 
-    /// Records the end of a refresh, with the response if there was one.
-    pub(super) fn on_member_refresh(&mut self, response: Option<ResponseBody>) {
+    /// Records the end of the refresh that `began` at this time, with the response if there was one.
+    pub(super) fn on_member_refresh(&mut self, began: Instant, response: Option<ResponseBody>) {
         self.member_refresh.is_running = false;
         if let Some(ResponseBody::Status(status)) = response {
             self.known.learn(&status.members);
+            self.cluster_clock.on_log_time(began, status.cluster_time);
         }
     }
 }

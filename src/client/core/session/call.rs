@@ -130,6 +130,9 @@ pub(super) struct Pending {
     pub(super) fan_out: bool,
     /// When the call tries the nodes again, or `None` if it is not pausing before a retry.
     pub(super) pause_until: Option<Instant>,
+    /// Whether a node has rejected the write's session as expired, and the write waits for the responses to its
+    /// other attempts.
+    pub(super) has_expired_session: bool,
     /// Whether this call has already replaced an expired session, which it may do only once.
     pub(super) renewed: bool,
     /// The latest error that led to a retry. It is reported if the deadline passes.
@@ -167,6 +170,7 @@ impl Pending {
             round,
             fan_out: false,
             pause_until: None,
+            has_expired_session: false,
             renewed: false,
             rejection: None,
             revision_before: Revision(0),
@@ -243,7 +247,7 @@ impl Pending {
         }
     }
 
-    fn unknown(&self, reason: UnknownReason) -> Error {
+    pub(super) fn unknown(&self, reason: UnknownReason) -> Error {
         Error::Unknown { identity: self.identity.clone(), reason }
     }
 

@@ -89,6 +89,7 @@ use rand::rngs::StdRng;
 use self::background::MemberRefresh;
 use self::call::{Call, Pending};
 use self::calls::{Calls, Wake};
+use super::cluster_clock::ClusterClock;
 use super::ephemeral_sessions::{EphemeralSessions, SessionKey};
 use super::error::{Error, WriteId};
 use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER};
@@ -97,7 +98,7 @@ use super::reply::Reply;
 use super::watches::{Changes, WatchOptions, Watches};
 use crate::time::{Duration, Instant};
 use crate::types::identity::Identity;
-use crate::types::{ClusterTime, NodeId, Revision};
+use crate::types::{NodeId, Revision};
 use crate::wire::client::{Operation, Request, RequestBody, Response, ResponseBody, Write};
 use crate::wire::hello::{MemberAddress, ServerHello};
 
@@ -230,8 +231,7 @@ pub struct Session {
     finished: VecDeque<Action>,
     /// The actions that belong to no call, and that the driver has not pulled yet.
     link_actions: VecDeque<Action>,
-    /// The latest cluster time that a node reported, and the local time when it arrived.
-    cluster_time: Option<(ClusterTime, Instant)>,
+    cluster_clock: ClusterClock,
     /// The highest revision that any node has reported.
     revision: Revision,
     /// When to connect to one more node in advance of a failover, and the minimum delay before the connection
@@ -260,7 +260,7 @@ impl Session {
             in_flight: BTreeMap::new(),
             finished: VecDeque::new(),
             link_actions: VecDeque::new(),
-            cluster_time: None,
+            cluster_clock: ClusterClock::default(),
             revision: Revision(0),
             next_spare: (Instant::MAX, SPARE_PAUSE_MIN),
             usual: Duration::ZERO,
@@ -375,21 +375,8 @@ impl Session {
         if self.next_spare.0 == Instant::MAX {
             self.schedule_spare(now);
         }
-        // Prefer the leader's cluster time, which is current. A follower knows only the time of the last
-        // entry in its log.
-        if server_hello.leader == Some(server_hello.node)
-            || self.cluster_time_at(now) < Some(server_hello.cluster_time)
-        {
-            self.cluster_time = Some((server_hello.cluster_time, now));
-        }
+        self.cluster_clock.on_hello(now, server_hello);
         self.revision = self.revision.max(server_hello.revision);
-    }
-
-    /// Estimates the current cluster time, from which new client ids are created, as the last reported time
-    /// plus the time elapsed since. The estimate is too high if the cluster's clock stood still. That costs
-    /// only a retry: the cluster rejects an id that is too old or too new, and reports the correct time.
-    fn cluster_time_at(&self, now: Instant) -> Option<ClusterTime> {
-        self.cluster_time.map(|(time, heard)| time.plus(now.since(heard)))
     }
 
     /// Reports that a dial failed or a connection was lost.

@@ -9,7 +9,7 @@ use super::{
     SPARE_PAUSE_MAX, Session,
 };
 use crate::client::core::attempts::Attempt;
-use crate::client::core::error::{Error, WriteId};
+use crate::client::core::error::{Error, UnknownReason, WriteId};
 use crate::client::core::known_nodes::{KnownNode, LinkState, Route};
 use crate::time::{Duration, Instant};
 use crate::types::Sequence;
@@ -46,6 +46,9 @@ impl Session {
         if pending.ends_at(now) <= now {
             return Step::Fail(pending.error_at_deadline(&self.known));
         }
+        if let Some(step) = self.replace_expired_session(pending) {
+            return step;
+        }
         if let Some(step) = self.check_endpoints(pending, now) {
             return step;
         }
@@ -76,6 +79,23 @@ impl Session {
             None if !within_hedge_delay => self.end_round(pending, now),
             _ => self.wait(pending, now),
         }
+    }
+
+    /// Moves a write whose session has expired to a new one, once all of its attempts have been rejected.
+    /// Returns the call's next step, or `None` if the write may be sent.
+    fn replace_expired_session(&mut self, pending: &mut Pending) -> Option<Step> {
+        if !pending.has_expired_session {
+            return None;
+        }
+        if !pending.attempts.in_flight().is_empty() {
+            let at = pending.attempts.next_due().min(pending.deadline);
+            return Some(Step::Wait(Wake { at, on_link_change: false }));
+        }
+        if pending.is_in_doubt() {
+            return Some(Step::Fail(pending.unknown(UnknownReason::SessionExpired)));
+        }
+        self.renew(pending);
+        None
     }
 
     /// Handles a call that has no node left to try in this round: waits for a recent dial, pauses before the
@@ -231,10 +251,11 @@ impl Session {
             Call::MemberRefresh => return RequestBody::Status,
             Call::Write(operation) => operation.clone(),
         };
-        let cluster_time = self.cluster_time_at(now).expect("a server hello has reported the cluster time");
+        let cluster_time =
+            self.cluster_clock.read(now).expect("a server hello has reported the cluster time");
         if let Some(slot) = pending.slot
             && !pending.is_in_doubt()
-            && self.ephemeral.release_if_skewed(slot, cluster_time)
+            && self.ephemeral.release_if_stale(slot, cluster_time)
         {
             pending.identity = None;
         }

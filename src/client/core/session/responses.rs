@@ -8,7 +8,6 @@ use crate::client::core::error::Error;
 use crate::client::core::known_nodes::{NO_CLUSTER, Route, WRONG_NODE};
 use crate::client::core::watches::StreamId;
 use crate::time::Instant;
-use crate::types::ClusterTime;
 use crate::wire::client::{RequestBody, RequestError, Response, ResponseBody};
 
 impl Session {
@@ -138,7 +137,8 @@ impl Session {
             RetryDecision::RetryNow if node.given => self.try_again_for_leader(pending, index),
             RetryDecision::RetryNow => {}
             RetryDecision::RetryLater => self.pause(pending, now, BUSY_FACTOR),
-            RetryDecision::Renew(cluster_time) => self.renew(pending, now, cluster_time),
+            RetryDecision::Renew => self.renew(pending),
+            RetryDecision::RenewIfAllRejected => pending.has_expired_session = true,
             // Only this node's disk is full, so try the remaining nodes before failing with `NoSpace`.
             RetryDecision::Fail(error @ Error::NoSpace(_)) if route == Route::Any && has_untried_node => {
                 pending.rejection = Some(error);
@@ -178,7 +178,8 @@ impl Session {
                     self.on_new_leader();
                 }
             }
-            RequestError::SessionExpired { .. } => {
+            RequestError::SessionExpired { cluster_time, .. } => {
+                self.cluster_clock.on_leader_time(now, *cluster_time);
                 pending.slot.into_iter().for_each(|slot| self.ephemeral.on_expired(slot.session));
             }
             _ => {}
@@ -220,12 +221,11 @@ impl Session {
 
     /// Restarts a write in a new session. Call this only when it is certain that the write was not and cannot
     /// be applied in the old session.
-    fn renew(&mut self, pending: &mut Pending, now: Instant, cluster_time: ClusterTime) {
+    pub(super) fn renew(&mut self, pending: &mut Pending) {
         self.ephemeral.release(pending.slot.take().expect("only a generated id is renewed"));
-        self.cluster_time = Some((cluster_time, now));
         self.stop_awaiting(pending);
         pending.identity = None;
-        pending.renewed = true;
+        (pending.has_expired_session, pending.renewed) = (false, true);
         pending.attempts.on_all_void();
         pending.round = self.known.begin_round(|_| false);
     }
@@ -239,7 +239,7 @@ impl Session {
                 self.leases.on_finished(pending.id, pending.began, result.map(|reply| reply.value));
             }
             (_, result) if matches!(pending.asked, Call::MemberRefresh) => {
-                self.on_member_refresh(result.ok().map(|reply| reply.value));
+                self.on_member_refresh(pending.began, result.ok().map(|reply| reply.value));
             }
             (_, result) => self.finished.push_back(Action::Finished { call: pending.id, result }),
         }

@@ -150,6 +150,20 @@ fn expired_sessions_are_replaced_together() {
 }
 
 #[test]
+fn no_session_of_a_burst_is_reused_after_a_calm_period() {
+    let (mut script, burst) = Script::with_puts_at_leader(400);
+    burst.iter().for_each(|attempt| script.apply(attempt));
+    for _ in 0..64 {
+        script.advance(10_000);
+        let attempt = script.next_put();
+        script.apply(&attempt);
+    }
+    (0..400).for_each(|_| script.put());
+    let (idle, sent) = (&write(&burst[399]).client, script.batch().sent);
+    assert!(sent.len() == 400 && sent.iter().all(|attempt| write(attempt).client != *idle));
+}
+
+#[test]
 fn connection_is_not_closed_while_another_write_awaits_its_response() {
     let mut script = Script::new(&[A]);
     script.leader = None;

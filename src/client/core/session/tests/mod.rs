@@ -10,6 +10,7 @@ use crate::wire::client::{Outcome, RequestError};
 use crate::wire::hello::{Reject, RejectReason};
 
 mod endpoint_check;
+mod idle;
 mod leader;
 mod many_calls;
 mod nodes;
