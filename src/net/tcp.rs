@@ -30,6 +30,8 @@ const BACKLOG: i32 = 1024;
 /// The minimum file descriptor numbers that `above_connections` tries for the listener, in order. It uses the
 /// first one that the open file limit allows.
 const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
+/// The `TCP_NOTSENT_LOWAT` that `limit_unsent` sets, in bytes.
+const UNSENT_BYTES: u32 = 128 << 10;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const KEEPALIVE_PROBES: u32 = 3;
@@ -139,6 +141,15 @@ impl TcpSocket {
     /// The attempt can fail immediately, with the same errors as `finish_connect`.
     pub fn connect(registry: &Registry, token: Token, address: SocketAddr) -> io::Result<Self> {
         Self::register(registry, token, TcpStream::connect(address)?)
+    }
+
+    /// Makes writes block while the kernel holds 128 KiB that it has not transmitted, instead of several MiB.
+    /// The writer then sees the progress of a slow connection, and closing it discards the rest.
+    ///
+    /// # Errors
+    /// Fails if the operating system rejects the option.
+    pub fn limit_unsent(&self) -> io::Result<()> {
+        SockRef::from(&self.stream).set_tcp_notsent_lowat(UNSENT_BYTES)
     }
 
     fn register(registry: &Registry, token: Token, mut stream: TcpStream) -> io::Result<Self> {

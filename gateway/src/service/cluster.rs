@@ -114,7 +114,9 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new([driver, reader]: [Driver; 2], now: Instant) -> Self {
+    pub(super) fn new([mut driver, reader]: [Driver; 2], now: Instant) -> Self {
+        // etcd's API has no way to retry a write under its id.
+        driver.discard_unknown_writes();
         Self {
             driver,
             reader,
@@ -194,6 +196,14 @@ impl Cluster {
     /// Abandons a request, as [`Driver::cancel`] does.
     pub(super) fn cancel(&mut self, RequestId(route, call): RequestId) {
         self.driver_for(route).cancel(call);
+    }
+
+    /// Returns whether a node may still be working on a request that has failed or was cancelled.
+    pub(super) fn is_abandoned(&self, RequestId(route, call): RequestId) -> bool {
+        match route {
+            Route::Main => self.driver.has_abandoned_attempts(call),
+            Route::Reader => self.reader.has_abandoned_attempts(call),
+        }
     }
 
     /// Records a poll event for the next turn. Each driver ignores the tokens of the other.

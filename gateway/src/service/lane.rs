@@ -6,7 +6,7 @@ use crate::call::CallKey;
 
 /// No call starts while the results that a lane is waiting for are expected to exceed this many bytes.
 const MAX_EXPECTED_BYTES: usize = 8 << 20;
-/// No call starts while a lane's requests at the nodes exceed this many bytes, which a renewal may wait behind.
+/// No call starts while a lane's requests at the nodes exceed this many bytes.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// The result size that a new lane expects, in bytes. It allows 32 calls at first.
 const FIRST_RESULT_BYTES: usize = MAX_EXPECTED_BYTES / 32;

@@ -159,6 +159,7 @@ impl Service {
         }
         let mut due = self.cluster.turn(now);
         self.dispatch_results(now, out);
+        self.unary.release_abandoned(&self.cluster);
         // Until the cluster id is known, the watches can only report that there is no leader.
         if self.cluster.is_identified() || self.cluster.is_leaderless(now) {
             due = due.min(self.watches.turn(now, &mut self.cluster, out));

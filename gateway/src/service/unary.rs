@@ -6,6 +6,9 @@
 //! their results are large. A sudden burst of large reads can still delay other reads, but nothing else, because
 //! reads have their own connections to the nodes.
 //!
+//! A call that times out or is cancelled keeps its place in the lane until the nodes have responded. Otherwise a
+//! caller could give them unlimited work by cancelling each call.
+//!
 //! # Callers that do not read
 //!
 //! The size of a result is unknown until it arrives. If a large one arrives for a caller that has no capacity, it
@@ -105,6 +108,14 @@ struct Call {
     request_bytes: usize,
 }
 
+/// A call that has ended, but whose request a node may still be working on.
+struct Abandoned {
+    id: RequestId,
+    key: CallKey,
+    class: Class,
+    request_bytes: usize,
+}
+
 /// What the calls in [`UnaryCalls::calls`] hold in total.
 #[derive(Default)]
 struct Usage {
@@ -114,13 +125,15 @@ struct Usage {
 
 /// All open unary calls. To change a call, [`take`](Self::take) it out and [`put`](Self::put) it back.
 ///
-/// Invariant: `lanes`, `started` and `usage` describe exactly the calls in `calls`.
+/// Invariant: `lanes`, `started` and `usage` describe exactly the calls in `calls`, except that `lanes` also counts
+/// `abandoned` as started.
 pub(super) struct UnaryCalls {
     /// The calls whose request has not arrived yet, with their deadlines.
     opened: BTreeMap<CallKey, (CallHead, Instant)>,
     calls: BTreeMap<CallKey, Box<Call>>,
     lanes: [Lane; Class::ALL.len()],
     started: BTreeMap<RequestId, CallKey>,
+    abandoned: Vec<Abandoned>,
     usage: Usage,
     /// The URLs of all gateways.
     advertise: Vec<String>,
@@ -133,6 +146,7 @@ impl UnaryCalls {
             calls: BTreeMap::new(),
             lanes: Class::ALL.map(Class::new_lane),
             started: BTreeMap::new(),
+            abandoned: Vec::new(),
             usage: Usage::default(),
             advertise,
         }
@@ -263,6 +277,9 @@ impl UnaryCalls {
         let key = self.started[&id];
         let mut call = self.take(key);
         let Stage::Started(started) = call.stage else { unreachable!("`started` lists only started calls") };
+        if result.is_err() {
+            self.abandon(id, key, &call);
+        }
         match &result {
             Ok(reply) => {
                 cluster.on_success(now, started, reply);
@@ -332,10 +349,26 @@ impl UnaryCalls {
 
     /// Forgets a call, and stops retrying its request.
     fn remove(&mut self, key: CallKey, cluster: &mut Cluster) {
-        if self.opened.remove(&key).is_none()
-            && let Stage::Started(started) = self.take(key).stage
-        {
+        if self.opened.remove(&key).is_some() {
+            return;
+        }
+        let call = self.take(key);
+        if let Stage::Started(started) = call.stage {
             cluster.cancel(started.id);
+            self.abandon(started.id, key, &call);
+        }
+    }
+
+    /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned) finds it finished.
+    fn abandon(&mut self, id: RequestId, key: CallKey, &Call { class, request_bytes, .. }: &Call) {
+        self.lanes[class as usize].add_started(key, request_bytes);
+        self.abandoned.push(Abandoned { id, key, class, request_bytes });
+    }
+
+    /// Frees the places of the ended calls that no node is working on any more.
+    pub(super) fn release_abandoned(&mut self, cluster: &Cluster) {
+        for call in self.abandoned.extract_if(.., |call| !cluster.is_abandoned(call.id)) {
+            self.lanes[call.class as usize].remove_started(call.key, call.request_bytes);
         }
     }
 

@@ -5,6 +5,7 @@
 //! `cluster_clock` measures, and uses `attempts` to decide whether a failed write may have been applied.
 //! `watches` tracks the position of each watch, so that it can resume on another node. `leases` schedules the
 //! renewals of leases. `pager` assembles the results that take several requests.
+//! `send_queue` limits the bytes on each connection.
 
 mod attempts;
 mod cluster_clock;
@@ -15,6 +16,7 @@ mod last_error;
 mod leases;
 mod pager;
 mod reply;
+mod send_queue;
 pub mod session;
 mod watches;
 

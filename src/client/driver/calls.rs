@@ -39,10 +39,26 @@ impl Driver {
         Ok(self.session.begin(now, deadline, body))
     }
 
-    /// Abandons a call, so that it is not retried and reports no result. A write may still be applied. Does
-    /// nothing if the call has finished, in which case [`next_finished`](Self::next_finished) still reports it.
+    /// Abandons a call, so that it is not retried and reports no result. Attempts that have not been sent are
+    /// discarded, but a write may still be applied. Does nothing if the call has finished, in which case
+    /// [`next_finished`](Self::next_finished) still reports it.
     pub fn cancel(&mut self, call: CallId) {
         self.session.cancel(call);
+    }
+
+    /// Returns whether a node may still be receiving or serving an attempt of `call`, which has failed or was
+    /// cancelled. An owner that limits its calls should count such a call until this is false. A turn makes it
+    /// false when the responses arrive or their connections time out.
+    #[must_use]
+    pub fn has_abandoned_attempts(&self, call: CallId) -> bool {
+        self.session.has_abandoned_attempts(call)
+    }
+
+    /// Lets the cluster discard the results of writes that fail with [`Error::Unknown`]. Call this if such
+    /// writes are never retried under their ids. By default, each one leaves its session behind for ten minutes
+    /// to keep the result, and later writes open a new one.
+    pub fn discard_unknown_writes(&mut self) {
+        self.session.discard_unknown_writes();
     }
 
     /// Returns the next call that has finished, with its result. A write that the store rejected is reported

@@ -34,7 +34,9 @@ impl<S: SocketIo + Debug + Send> ClientSocket for S {}
 
 impl Network for Registry {
     fn connect(&self, token: Token, address: SocketAddr) -> io::Result<Box<dyn ClientSocket>> {
-        Ok(Box::new(TcpSocket::connect(self, token, address)?))
+        let socket = TcpSocket::connect(self, token, address)?;
+        socket.limit_unsent()?;
+        Ok(Box::new(socket))
     }
 
     fn register_lookup(&self, token: Token, signal: &mut UnixStream) -> io::Result<()> {

@@ -257,6 +257,23 @@ fn flood_of_calls_is_limited_and_does_not_delay_a_renewal() -> Result<()> {
 }
 
 #[test]
+fn cancelled_calls_keep_their_place_until_the_node_has_responded() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    // No poll event reaches the service in this loop, so it sees no response, and its time stands still.
+    let now = fixture.clock.now();
+    for _ in 0..600 {
+        let call = fixture.call(put("k", ""));
+        fixture.service.turn(now, &mut fixture.callers);
+        fixture.input(call, Input::Cancelled);
+    }
+    let last = fixture.call(put("k", ""));
+    fixture.wait_for(last)??;
+    let writes = fixture.native.get("k")?.revision.0 - 1;
+    assert!(writes <= 256 + 1, "one connection had {writes} writes at the node");
+    Ok(())
+}
+
+#[test]
 fn read_overtakes_the_queued_reads_of_other_connections() -> Result<()> {
     let mut fixture = Fixture::start()?;
     fixture.fill()?;

@@ -65,6 +65,20 @@ impl Call {
         }
     }
 
+    /// Returns the size of the request's keys and values, in bytes.
+    fn payload_bytes(&self) -> usize {
+        match self {
+            Call::Write(operation) => operation.payload_bytes(),
+            Call::Other(RequestBody::Get { key, .. }) => key.len(),
+            Call::Other(RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. }) => {
+                range.keys.payload_bytes()
+            }
+            Call::Other(RequestBody::Read { txn, .. }) => txn.payload_bytes(),
+            Call::Other(RequestBody::Watch { keys, .. }) => keys.payload_bytes(),
+            Call::Other(_) | Call::MemberRefresh => 0,
+        }
+    }
+
     /// Returns whether `body` is the type of response that this request gets if it succeeds.
     pub(super) fn is_answered_by(&self, body: &ResponseBody) -> bool {
         let request = match self {
@@ -112,6 +126,8 @@ impl Call {
 pub(super) struct Pending {
     pub(super) id: CallId,
     pub(super) asked: Call,
+    /// The size of the request's keys and values, in bytes.
+    pub(super) payload_bytes: u64,
     /// The identity on whose behalf every attempt is sent, if any.
     pub(super) caller: Option<Arc<Identity>>,
     pub(super) named_by: NamedBy,
@@ -158,6 +174,7 @@ impl Pending {
         };
         Self {
             id,
+            payload_bytes: asked.payload_bytes() as u64,
             asked,
             caller: None,
             named_by,

@@ -46,6 +46,14 @@
 //! [`PROBING_CALLS`] calls are pausing, their pauses grow with their number, and together they retry about as
 //! often as twice that many calls would. The first success cuts every pause back to its usual length.
 //!
+//! # Slow connections
+//!
+//! Only about 100 ms' worth of requests, and at most 4 MiB per size class, is written to a connection ahead of
+//! the node's responses. Further attempts wait in the session, where small ones overtake large ones, and are
+//! discarded if their call ends. The hedge delay and [`GIVE_UP`] are extended by the time that the connection
+//! needs for the bytes ahead. A request of more than 32 KiB never fans out: it goes to one more node each time
+//! that an attempt is overdue.
+//!
 //! # Endpoints of different clusters
 //!
 //! A node that restarts without its data may bootstrap a cluster that lists none of the other members. So
@@ -76,6 +84,7 @@
 mod background;
 mod call;
 mod calls;
+mod flow;
 mod requests;
 mod responses;
 mod watching;
@@ -95,6 +104,7 @@ use super::error::{Error, WriteId};
 use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER};
 use super::leases::Leases;
 use super::reply::Reply;
+use super::send_queue::SendQueue;
 use super::watches::{Changes, WatchOptions, Watches};
 use crate::time::{Duration, Instant};
 use crate::types::identity::Identity;
@@ -214,6 +224,7 @@ struct InFlight {
 /// - Every call finishes by its deadline.
 /// - All attempts of a write have the same id, unless none can have been applied.
 /// - Every attempt that a call awaits is in `in_flight`, and its connection is open.
+/// - `queues` has an entry for exactly the open connections. An attempt that waits in one is awaited by its call.
 /// - Once a server hello has named a cluster, only connections to nodes of that cluster are kept.
 #[derive(Debug)]
 pub struct Session {
@@ -227,6 +238,9 @@ pub struct Session {
     member_refresh: MemberRefresh,
     /// The attempts without a response, by connection and request id.
     in_flight: BTreeMap<(LinkId, u64), InFlight>,
+    queues: BTreeMap<LinkId, SendQueue>,
+    /// Whether the caller may retry a write with an unknown outcome, so that the cluster must keep its result.
+    keeps_unknown_writes: bool,
     /// The results that the driver has not pulled yet.
     finished: VecDeque<Action>,
     /// The actions that belong to no call, and that the driver has not pulled yet.
@@ -258,6 +272,8 @@ impl Session {
             leases: Leases::default(),
             member_refresh: MemberRefresh::NEVER,
             in_flight: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            keeps_unknown_writes: true,
             finished: VecDeque::new(),
             link_actions: VecDeque::new(),
             cluster_clock: ClusterClock::default(),
@@ -331,8 +347,15 @@ impl Session {
     /// nothing if the call has already finished.
     pub fn cancel(&mut self, call: CallId) {
         if let Some(pending) = self.calls.take(call) {
-            self.release(&pending, Some(&pending.error_at_deadline(&self.known)));
+            self.release(&pending, true);
+            // The caller never learns the write's id, so it cannot ask for the result.
+            pending.slot.into_iter().for_each(|slot| self.ephemeral.release(slot));
         }
+    }
+
+    /// Lets the cluster discard the results of writes that fail with [`Error::Unknown`].
+    pub(in crate::client) fn discard_unknown_writes(&mut self) {
+        self.keeps_unknown_writes = false;
     }
 
     /// Returns a request that closes one ephemeral session, and the connection to send it on. The caller need
@@ -362,6 +385,7 @@ impl Session {
                 None => self.on_empty_node(now, index),
             };
         };
+        self.queues.entry(link).or_insert_with(SendQueue::new);
         if server_hello.cluster.is_some() {
             for link in self.known.links_without_cluster().collect::<Vec<_>>() {
                 self.give_up(now, link, NO_CLUSTER);
@@ -385,6 +409,9 @@ impl Session {
         if matches!(self.known.node(index).link, LinkState::Up { .. }) {
             self.next_spare.1 = SPARE_PAUSE_MIN;
             self.schedule_spare(now);
+        }
+        for request in self.queues.remove(&link).into_iter().flat_map(SendQueue::into_waiting) {
+            self.on_not_sent(now, link, request);
         }
         for (_, InFlight { call, session }) in
             self.in_flight.extract_if((link, 0)..=(link, u64::MAX), |_, _| true)
@@ -443,6 +470,7 @@ impl Session {
             return self.on_stream_frame(now, index, link, response);
         };
         self.known.on_response(index, response.id, now);
+        self.queue(link).on_response(now, sent.call, response.id);
         let is_awaited = |pending: &&Pending| pending.attempts.is_in_flight(response.id);
         let asked = self.calls.get(sent.call).filter(is_awaited).map(|pending| &pending.asked);
         let settles = match (&response.body, asked) {
@@ -478,7 +506,14 @@ impl Session {
                 return action;
             }
             let Some(pending) = self.calls.take_due(now) else {
-                let until = self.calls.next_due().min(self.known.next_dial_timeout());
+                // Waiting attempts come last, so that those of calls that are ending now are not sent.
+                if let Some(action) = self.next_queued(now) {
+                    return action;
+                }
+                if self.close_stalled_link(now) {
+                    continue;
+                }
+                let until = self.calls.next_due().min(self.known.next_dial_timeout()).min(self.next_stall());
                 return Action::Wait {
                     until: until.min(self.watches.next_due()).min(self.next_background_call()),
                 };

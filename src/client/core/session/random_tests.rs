@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::types::{ClientId, ClusterId, LogIndex, NodeId, Sequence, Term};
+use crate::types::{ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Sequence, Term};
 use crate::wire::client::{Outcome, RequestError, Write};
 
 const NODES: u64 = 3;

@@ -11,6 +11,7 @@ use super::{
 use crate::client::core::attempts::Attempt;
 use crate::client::core::error::{Error, UnknownReason, WriteId};
 use crate::client::core::known_nodes::{KnownNode, LinkState, Route};
+use crate::client::core::send_queue::SizeClass;
 use crate::time::{Duration, Instant};
 use crate::types::Sequence;
 use crate::wire::client::{Request, RequestBody, Write};
@@ -44,6 +45,7 @@ impl Session {
 
     fn next_step(&mut self, pending: &mut Pending, now: Instant) -> Step {
         if pending.ends_at(now) <= now {
+            self.withdraw_waiting(pending);
             return Step::Fail(pending.error_at_deadline(&self.known));
         }
         if let Some(step) = self.replace_expired_session(pending) {
@@ -72,8 +74,10 @@ impl Session {
         let is_untried_leader = |index: usize| {
             to_leader && self.known.is_leader(index) && !self.known.leaders().any(|node| pending.awaits(node))
         };
+        // Parallel attempts of a large request would compete for the bandwidth that may be delaying it.
+        let is_parallel = fan_out && SizeClass::of(pending.payload_bytes) != SizeClass::Large;
         match pending.next_node(&self.known, now, fan_out) {
-            Some(index) if !within_hedge_delay || fan_out || is_untried_leader(index) => {
+            Some(index) if !within_hedge_delay || is_parallel || is_untried_leader(index) => {
                 self.send_or_dial(pending, index, now)
             }
             None if !within_hedge_delay => self.end_round(pending, now),
@@ -141,7 +145,11 @@ impl Session {
     fn send_or_dial(&mut self, pending: &mut Pending, index: usize, now: Instant) -> Step {
         match self.known.node(index).link {
             LinkState::Up { link } => {
-                Step::Act(Action::Send { link, request: self.next_attempt(pending, index, link, now) })
+                let request = self.next_attempt(pending, index, link, now);
+                match self.queue(link).push(now, request, pending.payload_bytes) {
+                    Some(request) => Step::Act(Action::Send { link, request }),
+                    None => Step::Wait(Wake::NOW),
+                }
             }
             LinkState::Down => self.dial(index, now),
             LinkState::Dialling { .. } => self.wait(pending, now),
@@ -275,24 +283,32 @@ impl Session {
         // not yet overdue.
         pending.fan_out |=
             !pending.attempts.is_within_hedge_delay() && self.known.has_slow_dial(now, pending.began);
+        // Hedging a control request costs nothing, and finds a new leader for the calls that wait longer.
+        let is_control = SizeClass::of(pending.payload_bytes) == SizeClass::Control;
         let mut stalled = None;
         for attempt in pending.attempts.in_flight_mut().iter_mut().filter(|attempt| attempt.hedge_at <= now) {
             let index = self.known.by_link(attempt.link).expect("a lost link has no attempts in flight");
             let KnownNode { last_response: (request, answered_at), progress_at, .. } =
                 *self.known.node(index);
-            // A node that is still working through earlier requests is busy, not unresponsive.
-            if !attempt.overdue && request < attempt.request {
-                attempt.hedge_at = attempt.hedge_at.max(answered_at + attempt.hedge_delay);
+            let delivery = self.queues[&attempt.link].delivery_time(attempt.request);
+            // A node that is still receiving or working through earlier requests is busy, not unresponsive.
+            let is_behind = request < attempt.request || delivery.is_some();
+            let delivery = delivery.unwrap_or_default();
+            let busy_until = attempt.sent_at.max(progress_at) + attempt.hedge_delay + delivery;
+            if !attempt.overdue && is_behind {
+                let until = if is_control { answered_at + attempt.hedge_delay } else { busy_until };
+                attempt.hedge_at = attempt.hedge_at.max(until);
             }
             if !attempt.overdue && attempt.hedge_at <= now {
                 attempt.overdue = true;
                 pending.fan_out = true;
                 // If the node has responded to a later request, the delay concerns only this call.
-                if request < attempt.request {
+                if is_behind && busy_until <= now {
                     self.known.on_unresponsive(attempt.link, now);
                 }
             }
-            attempt.give_up_at = attempt.give_up_at.max(attempt.hedge_at.max(progress_at) + GIVE_UP);
+            attempt.give_up_at =
+                attempt.give_up_at.max(attempt.hedge_at.max(progress_at) + GIVE_UP + delivery * 2);
             if attempt.give_up_at <= now {
                 stalled = Some(attempt.link);
             }

@@ -40,7 +40,7 @@ impl Session {
                 }
                 match self.watch_of(pending.id) {
                     Some(watch) => {
-                        self.release(&pending, None);
+                        self.release(&pending, false);
                         let stream = StreamId { link: attempt.link, request: response.id };
                         self.watches.on_created(now, watch, stream, response.revision);
                     }
@@ -223,7 +223,7 @@ impl Session {
     /// be applied in the old session.
     pub(super) fn renew(&mut self, pending: &mut Pending) {
         self.ephemeral.release(pending.slot.take().expect("only a generated id is renewed"));
-        self.stop_awaiting(pending);
+        self.stop_awaiting(pending, false);
         pending.identity = None;
         (pending.has_expired_session, pending.renewed) = (false, true);
         pending.attempts.on_all_void();
@@ -232,7 +232,14 @@ impl Session {
 
     /// Ends a call that has been taken out of `calls`, and reports its result.
     pub(super) fn finish(&mut self, pending: &Pending, result: Result<Completion, Error>) {
-        self.release(pending, result.as_ref().err());
+        self.release(pending, result.is_err());
+        match (pending.slot, result.as_ref().err()) {
+            (Some(slot), Some(Error::Unknown { .. })) if !self.keeps_unknown_writes => {
+                self.ephemeral.release(slot)
+            }
+            (Some(slot), error) => self.ephemeral.on_finished(slot, error),
+            (None, _) => {}
+        }
         match (self.watch_of(pending.id), result) {
             (Some(watch), Err(error)) => self.watches.on_call_failed(watch, error),
             (_, result) if self.leases.is_renewal(pending.id) => {
@@ -245,16 +252,10 @@ impl Session {
         }
     }
 
-    /// Frees what an ended call holds in the state that all calls share.
-    pub(super) fn release(&mut self, pending: &Pending, error: Option<&Error>) {
-        self.stop_awaiting(pending);
+    /// Frees what an ended call holds in the state that all calls share, except for its sequence number. A call
+    /// `is_abandoned` if it has failed or was cancelled.
+    pub(super) fn release(&mut self, pending: &Pending, is_abandoned: bool) {
+        self.stop_awaiting(pending, is_abandoned);
         self.pausing.remove(&pending.id);
-        if let Some(slot) = pending.slot {
-            self.ephemeral.on_finished(slot, error);
-        }
-    }
-
-    fn stop_awaiting(&mut self, pending: &Pending) {
-        pending.attempts.in_flight().iter().for_each(|attempt| self.known.on_not_awaited(attempt.link));
     }
 }

@@ -242,9 +242,12 @@ fn response_leaves_the_other_calls_asleep() {
 }
 
 #[test]
-fn cancelled_write_reports_nothing_and_keeps_its_session_open() {
+fn cancelled_write_reports_nothing_and_its_session_is_reused() {
     let (mut script, sent) = Script::with_puts_at_leader(1);
     script.session.cancel(CallId(1));
+    assert!(script.session.has_abandoned_attempts(CallId(1)) && script.session.close_request().is_none());
     script.apply(&sent[0]);
-    assert!(script.batch().results.is_empty() && script.session.close_request().is_none());
+    assert!(script.batch().results.is_empty() && !script.session.has_abandoned_attempts(CallId(1)));
+    let next = script.next_put();
+    assert_eq!((&write(&next).client, write(&next).acknowledged), (&write(&sent[0]).client, Sequence(2)));
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::client::core::error::UnknownReason;
-use crate::types::{ClientId, ClientName, ClusterId, LogIndex, NodeId, Sequence, Term};
+use crate::types::{ClientId, ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Sequence, Term};
 use crate::wire::client::{Outcome, RequestError};
 use crate::wire::hello::{Reject, RejectReason};
 
@@ -16,6 +16,7 @@ mod many_calls;
 mod nodes;
 mod outcomes;
 mod replacement;
+mod slow_link;
 
 /// Drives a session step by step and renders its actions as text. Times are in milliseconds since the start.
 struct Script {
