@@ -6,6 +6,7 @@
 //!
 //! All calls share this view. Each call remembers in a [`Round`] which nodes it has tried.
 
+mod recheck;
 mod replacement;
 mod round;
 
@@ -85,6 +86,10 @@ pub(super) struct KnownNode {
     /// caller gave the address but the cluster's member list does not contain it.
     needs_check: bool,
     demoted_until: Instant,
+    /// Whether the node has reported that it knows no leader, and has not shown otherwise since.
+    lacks_leader: bool,
+    /// When to check whether a node that has failed or lacks a leader can serve reads again.
+    recheck_at: Instant,
     closing: Option<Closing>,
     /// The value of `KnownNodes::failed_dials` after the last failed dial to this node, and its time.
     failed_dial: Option<(u64, Instant)>,
@@ -165,13 +170,14 @@ impl KnownNodes {
     }
 
     /// Returns the sort key that decides which node is tried first; lower is better. Prefers nodes that have
-    /// not failed recently. For a leader-only request, it then prefers the leader, and then connected nodes.
-    fn rank(&self, index: usize, route: Route, now: Instant) -> (bool, bool, bool, usize) {
+    /// not failed recently. For a leader-only request, it then prefers the leader. Next come the nodes that are
+    /// not avoided and, for a leader-only request, those that are connected.
+    fn rank(&self, index: usize, route: Route, now: Instant) -> (bool, bool, bool, bool, usize) {
         let node = &self.nodes[index];
         let to_leader = route == Route::Leader;
         let is_leader = to_leader && self.is_leader(index);
         let needs_dial = to_leader && !matches!(node.link, LinkState::Up { .. });
-        (node.is_demoted(now), !is_leader, needs_dial, index)
+        (node.is_demoted(now), !is_leader, node.is_avoided(route), needs_dial, index)
     }
 
     /// Returns the error to fail the request with if trying the nodes again cannot help. That is the case if
@@ -260,6 +266,7 @@ impl KnownNodes {
         self.next_link += 1;
         assert_eq!(self.nodes[index].link, LinkState::Down, "a node has at most one connection");
         self.nodes[index].link = LinkState::Dialling { link, since: now };
+        self.nodes[index].recheck_at = now + DEMOTION;
         link
     }
 
@@ -309,6 +316,7 @@ impl KnownNodes {
         node.id = Some(server_hello.node);
         node.named_cluster = server_hello.cluster.is_some();
         node.follows = server_hello.leader;
+        node.lacks_leader = node.named_cluster && server_hello.leader.is_none();
         node.hides.take_if(|hidden| *hidden == server_hello.node);
         node.failed_dial = None;
         self.on_heard(index);
@@ -501,8 +509,9 @@ impl KnownNodes {
     }
 
     /// Records that node `from` knows no leader.
-    pub(super) fn on_no_leader(&mut self, from: usize) {
+    pub(super) fn on_no_leader(&mut self, from: usize, now: Instant) {
         self.nodes[from].follows = None;
+        (self.nodes[from].lacks_leader, self.nodes[from].recheck_at) = (true, now + DEMOTION);
     }
 
     /// Records that node `from` is in no cluster, and demotes it so that other nodes are tried first.
@@ -623,6 +632,8 @@ impl KnownNodes {
                 named_cluster: false,
                 needs_check: false,
                 demoted_until: Instant::ZERO,
+                lacks_leader: false,
+                recheck_at: Instant::ZERO,
                 closing: None,
                 failed_dial: None,
                 awaited: 0,
@@ -670,7 +681,7 @@ impl KnownNode {
     }
 
     fn demote(&mut self, now: Instant, why: impl Into<LastError>) {
-        self.demoted_until = now + DEMOTION;
+        (self.demoted_until, self.recheck_at) = (now + DEMOTION, now + DEMOTION);
         self.last_error = Some(why.into());
     }
 

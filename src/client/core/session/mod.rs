@@ -29,6 +29,7 @@
 //! | a connection breaks, or the leader cannot be dialled | fan out, and report the leader as unresponsive |
 //! | the leader does not respond within [`LEADER_HEDGE_DELAY`], or twice its recent latency | the same; a late response is still accepted |
 //! | a follower does not respond within [`PARKED_HEDGE_DELAY`], or [`READ_HEDGE_DELAY`] for a read | fan out |
+//! | a node knows no leader, or has failed | send reads elsewhere, and check every 5 s whether it can serve them again |
 //! | a node reached through an alias names a leader that cannot be dialled | redial the alias, which may be a load balancer |
 //! | the session has been in use for [`SPARE_PAUSE_MIN`] or longer | connect to the other nodes, one at a time |
 //! | no node is usable, and a certificate was rejected | fail, because redialling would not help |
@@ -338,9 +339,14 @@ impl Session {
     /// Dials the first endpoint once, without waiting for a call that needs it.
     pub fn connect(&mut self, now: Instant) {
         if self.known.node(0).link == LinkState::Down {
-            let (link, address) = (self.known.dial(0, now), self.known.node(0).address.clone());
-            self.link_actions.push_back(Action::Dial { link, address });
+            self.queue_dial(0, now);
         }
+    }
+
+    /// Dials node `index` without a call that waits for the connection.
+    fn queue_dial(&mut self, index: usize, now: Instant) {
+        let (link, address) = (self.known.dial(index, now), self.known.node(index).address.clone());
+        self.link_actions.push_back(Action::Dial { link, address });
     }
 
     /// Abandons a call, so that it is not retried and reports no result. A write may still be applied. Does
@@ -366,9 +372,14 @@ impl Session {
         let WriteId { client, sequence } = self.ephemeral.take_to_close()?;
         let operation = Operation::CloseSession { client: client.clone() };
         let body = RequestBody::Write(Write { client, sequence, acknowledged: sequence, operation });
+        Some((link, self.tracked_request(link, body)))
+    }
+
+    /// Builds a request that is never retried, but whose response on `link` counts as a sign of life.
+    fn tracked_request(&mut self, link: LinkId, body: RequestBody) -> Request {
         let request = self.untracked_request(body);
         self.in_flight.insert((link, request.id), InFlight { call: self.calls.take_id(), session: None });
-        Some((link, request))
+        request
     }
 
     /// Builds a request that belongs to no call, and is therefore never retried.
@@ -471,6 +482,10 @@ impl Session {
         };
         self.known.on_response(index, response.id, now);
         self.queue(link).on_response(now, sent.call, response.id);
+        // A recheck has no call that would handle its response.
+        if matches!(response.body, ResponseBody::History(_)) {
+            self.known.on_has_leader(index);
+        }
         let is_awaited = |pending: &&Pending| pending.attempts.is_in_flight(response.id);
         let asked = self.calls.get(sent.call).filter(is_awaited).map(|pending| &pending.asked);
         let settles = match (&response.body, asked) {

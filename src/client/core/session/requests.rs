@@ -145,6 +145,9 @@ impl Session {
     fn send_or_dial(&mut self, pending: &mut Pending, index: usize, now: Instant) -> Step {
         match self.known.node(index).link {
             LinkState::Up { link } => {
+                if pending.asked.route() == Route::Any {
+                    self.recheck_preferred(index, now);
+                }
                 let request = self.next_attempt(pending, index, link, now);
                 match self.queue(link).push(now, request, pending.payload_bytes) {
                     Some(request) => Step::Act(Action::Send { link, request }),
@@ -159,6 +162,23 @@ impl Session {
     fn dial(&mut self, index: usize, now: Instant) -> Step {
         let link = self.known.dial(index, now);
         Step::Act(Action::Dial { link, address: self.known.node(index).address.clone() })
+    }
+
+    /// Checks whether a node that reads would prefer to node `used` can serve them again, if a check is due. No
+    /// call waits for the result.
+    fn recheck_preferred(&mut self, used: usize, now: Instant) {
+        let Some(index) = self.known.take_recheck(used, now) else { return };
+        match self.known.node(index).link {
+            LinkState::Up { link } => {
+                // This is the cheapest linearizable read that every certificate permits.
+                let request = self.tracked_request(link, RequestBody::History);
+                let call = self.in_flight[&(link, request.id)].call;
+                self.queue(link).abandon(call, request.id, now + GIVE_UP);
+                self.link_actions.push_back(Action::Send { link, request });
+            }
+            LinkState::Down => self.queue_dial(index, now),
+            LinkState::Dialling { .. } => {}
+        }
     }
 
     /// Schedules the next spare connection (one opened in advance of a failover), and doubles the delay for

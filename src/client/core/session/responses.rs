@@ -30,12 +30,14 @@ impl Session {
             ResponseBody::Status(status)
                 if matches!(pending.asked, Call::MemberRefresh) && status.leader.is_none() =>
             {
+                self.known.on_no_leader(index, now);
                 self.calls.put(pending, Wake::NOW);
             }
             _ if settles => {
                 self.note_leader(&pending, now, index, &attempt);
                 // A status request or stale read succeeds even during an outage.
                 if pending.asked.route() != Route::Given {
+                    self.known.on_has_leader(index);
                     self.shorten_pauses();
                 }
                 match self.watch_of(pending.id) {
@@ -169,7 +171,7 @@ impl Session {
             _ => pending.rejection = Some(Error::NoLeader),
         }
         match rejection {
-            RequestError::NoLeader => self.known.on_no_leader(index),
+            RequestError::NoLeader => self.known.on_no_leader(index, now),
             RequestError::NoCluster(_) => self.known.on_no_cluster(index, now),
             RequestError::NotLeader { term, leader } => {
                 let is_news = self.known.on_not_leader(index, *term, leader.clone());

@@ -141,9 +141,6 @@ fn only_known_node_without_a_leader_is_redialled_to_learn_members() {
     script.advance(20);
     assert!(script.pull().starts_with("dial a, "));
     script.server_hello(A);
-    assert!(script.pull().starts_with("ask a, "));
-    script.advance(150);
-    script.rejected(A, RequestError::NoLeader);
     assert!(script.pull().starts_with("dial b, "), "the client has learned the other members");
 }
 

@@ -9,6 +9,7 @@ use crate::types::{ClientId, ClientName, ClusterId, ClusterTime, LogIndex, NodeI
 use crate::wire::client::{Outcome, RequestError};
 use crate::wire::hello::{Reject, RejectReason};
 
+mod cut_off;
 mod endpoint_check;
 mod idle;
 mod leader;

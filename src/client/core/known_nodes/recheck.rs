@@ -1,0 +1,34 @@
+//! Keeps reads away from a node that cannot serve them, until a check in the background shows that it can.
+//!
+//! A node that is cut off from its peers still responds, but only after holding each request for 150 ms. Demoting
+//! it would not help, because its rejection ends the demotion. And if a demotion simply ran out, one read would
+//! wait for a frozen node every few seconds.
+
+use super::{DEMOTION, KnownNode, KnownNodes, Route};
+use crate::time::Instant;
+
+impl KnownNodes {
+    /// Records that node `index` has served a request that needs a leader.
+    pub(in crate::client::core) fn on_has_leader(&mut self, index: usize) {
+        self.nodes[index].lacks_leader = false;
+    }
+
+    /// Returns an avoided node that reads would prefer to node `used`, if its check is due. Schedules its next one.
+    pub(in crate::client::core) fn take_recheck(&mut self, used: usize, now: Instant) -> Option<usize> {
+        let is_due = |node: &KnownNode| node.is_avoided(Route::Any) && node.recheck_at <= now;
+        let index = self.nodes[..used].iter().position(is_due)?;
+        self.nodes[index].recheck_at = now + DEMOTION;
+        Some(index)
+    }
+}
+
+impl KnownNode {
+    /// Returns whether requests with this route prefer other nodes, however long ago this one failed.
+    pub(super) fn is_avoided(&self, route: Route) -> bool {
+        match route {
+            Route::Any => self.lacks_leader || self.last_error.is_some(),
+            Route::Leader => self.lacks_leader,
+            Route::Given => false,
+        }
+    }
+}
