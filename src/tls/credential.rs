@@ -2,17 +2,18 @@
 //! identify peers.
 
 mod files;
+mod source;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::Path;
+use std::sync::Arc;
 
-use log::warn;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::NoServerSessionStorage;
 use rustls::{
     ClientConfig, ConfigBuilder, ConfigSide, RootCertStore, ServerConfig, WantsVerifier, WantsVersions,
@@ -20,12 +21,13 @@ use rustls::{
 use thiserror::Error;
 
 pub use self::files::CredentialFiles;
+use self::source::CredentialSource;
+pub use self::source::RELOAD_PERIOD;
 use super::certificate::{Certificate, CertificateError, CertificateKind, check_intermediate, day};
 use super::chain::{Chain, ChainCertificate};
 use super::pem::{self, PemError};
-use super::rejection::{self, seconds};
 use super::verifier::{self, PolicyVerifier};
-use super::{Local, NODE_PROTOCOL, Revoked, Tls};
+use super::{Local, NODE_PROTOCOL, Revoked, Tls, rejection};
 use crate::types::identity::{Identity, Principal};
 
 /// The file names in a credential directory. They match those of a Kubernetes TLS secret.
@@ -51,9 +53,11 @@ pub struct Credential {
     revoked: Arc<Revoked>,
     dialling: Arc<ClientConfig>,
     accepting: Arc<ServerConfig>,
-    /// The files to reload before each new connection. Only [`Credential::read`] sets this field. A node uses
-    /// [`CredentialFiles`] instead, which keeps disk reads off its event loop.
-    source: Option<Arc<Mutex<CredentialSource>>>,
+    /// The verifier in `dialling`.
+    nodes: Arc<dyn ServerCertVerifier>,
+    /// The files that a client reloads. Only [`Credential::read`] sets this field. A node uses
+    /// [`CredentialFiles`] instead, which never reads the disk on its event loop.
+    source: Option<Arc<CredentialSource>>,
 }
 
 /// The first certificate in a chain to expire.
@@ -145,8 +149,8 @@ impl Credential {
     /// directory, only the CAs in `ca.crt` are trusted. Also reads the revocation list in the same directory,
     /// if there is one.
     ///
-    /// [`Credential::dial`] reads the files again, so a long-running client picks up a renewed certificate.
-    /// The other methods describe the files as they were at this call.
+    /// A client reads the files again for each new connection, and every two seconds on a thread. It switches
+    /// to a renewed certificate, and disconnects from a node that is no longer trusted.
     ///
     /// # Errors
     /// See [`CredentialError`].
@@ -155,9 +159,8 @@ impl Credential {
         let credential = texts.parse()?;
         // Reload only regular files and directories, because a pipe can be read only once.
         let path = std::path::absolute(path).ok().filter(|path| path.is_file() || path.is_dir());
-        let source =
-            path.map(|path| CredentialSource { path, texts, credential: credential.clone(), error: None });
-        Ok(Self { source: source.map(|source| Arc::new(Mutex::new(source))), ..credential })
+        let source = path.map(|path| Arc::new(CredentialSource::new(path, texts, credential.clone())));
+        Ok(Self { source, ..credential })
     }
 
     /// Parses PEM text that holds a private key, its certificate and CAs. Every CA in it is trusted unless it
@@ -209,7 +212,7 @@ impl Credential {
         let clients = verifier::of_clients(trusted.clone(), rules.clone(), &provider).map_err(unfit)?;
         let mut dialling = versions(ClientConfig::builder_with_provider(provider.clone()))
             .dangerous() // safe: our verifier wraps the standard `rustls` verifier
-            .with_custom_certificate_verifier(nodes)
+            .with_custom_certificate_verifier(nodes.clone())
             .with_client_auth_cert(presented(&chain), key.clone_key())
             .map_err(of_key)?;
         // Disable TLS session resumption. A resumed session would skip the certificate check, a ticket is
@@ -230,6 +233,7 @@ impl Credential {
             revoked: rules.revoked.clone(),
             dialling: Arc::new(dialling),
             accepting: Arc::new(accepting),
+            nodes,
             source: None,
         })
     }
@@ -291,10 +295,16 @@ impl Credential {
         let Some(source) = &self.source else {
             return Tls::dial(&self.dialling, Vec::new()).presenting(self.local(None));
         };
-        let mut source = source.lock().unwrap_or_else(PoisonError::into_inner);
-        source.refresh();
-        let CredentialSource { credential, error, .. } = &*source;
-        Tls::dial(&credential.dialling, Vec::new()).presenting(credential.local(error.clone()))
+        source.keep_reloading();
+        let loaded = source.reload();
+        Tls::dial(&loaded.credential.dialling, Vec::new())
+            .presenting(loaded.credential.local(loaded.error.clone()))
+    }
+
+    /// Returns the credential as its files were at their last reload, without reading them.
+    #[must_use]
+    pub(crate) fn latest(&self) -> Self {
+        self.source.as_ref().map_or_else(|| self.clone(), |source| source.loaded().credential.clone())
     }
 
     /// Starts TLS on a connection from this node to another node. The TLS `ClientHello` announces through
@@ -357,58 +367,14 @@ impl Credential {
         }
     }
 
-    fn local(&self, reload_error: Option<Arc<str>>) -> Local {
-        Local { chain: self.chain.clone(), reload_error }
+    pub(super) fn local(&self, reload_error: Option<Arc<str>>) -> Local {
+        Local { chain: self.chain.clone(), nodes: self.nodes.clone(), reload_error }
     }
 
     /// Returns an error if peers would reject the chain as expired or not valid yet at `now`, in seconds
     /// since 1970.
     fn check_time(&self, now: i64) -> Result<(), CredentialError> {
         self.chain.validity_error(now).map_or(Ok(()), |why| Err(CredentialError::Rejected(why)))
-    }
-}
-
-/// The location and contents of a client's credential files, kept so that they can be reloaded.
-///
-/// Invariant: `credential` was parsed from `texts`, the last usable contents of the files.
-#[derive(Debug)]
-struct CredentialSource {
-    path: PathBuf,
-    texts: FileContents,
-    credential: Credential,
-    /// Why the current contents of the files cannot be used, or `None` if they are in use.
-    error: Option<Arc<str>>,
-}
-
-impl CredentialSource {
-    /// Reloads the certificate files and the revocation list separately, so that damage to one does not block
-    /// an update of the other.
-    fn refresh(&mut self) {
-        let pem = FileContents::read_pem(&self.path)
-            .and_then(|pem| self.replace(FileContents { pem, revoked: self.texts.revoked.clone() }));
-        let list = FileContents::read_list(&self.path).and_then(|list| {
-            // Keep the previous revocation list if the file was deleted, so that revoked nodes do not become
-            // trusted again.
-            let revoked = list.or_else(|| self.texts.revoked.clone());
-            self.replace(FileContents { pem: self.texts.pem.clone(), revoked })
-        });
-        let error =
-            pem.and(list).err().map(|error| format!("cannot reload {}: {error}", self.path.display()));
-        if let Some(error) = error.as_deref().filter(|error| self.error.as_deref() != Some(error)) {
-            warn!("{error}");
-        }
-        self.error = error.map(Arc::from);
-    }
-
-    fn replace(&mut self, texts: FileContents) -> Result<(), CredentialError> {
-        if texts != self.texts {
-            let credential = texts.parse()?;
-            if texts.pem != self.texts.pem {
-                credential.check_time(seconds(UnixTime::now()))?;
-            }
-            (self.texts, self.credential) = (texts, credential);
-        }
-        Ok(())
     }
 }
 

@@ -19,6 +19,7 @@ use std::io::{self, BufRead, Write};
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::{Accepted, AcceptedAlert, Acceptor, ServerConfig};
 use rustls::{AlertDescription, ClientConfig, ClientConnection, Connection, InvalidMessage, IoState};
@@ -26,7 +27,9 @@ use thiserror::Error;
 
 pub use self::certificate::{Certificate, CertificateError, NOTICE_SECONDS, day};
 use self::chain::Chain;
-pub use self::credential::{Credential, CredentialError, CredentialFiles, Expiry, is_split_credential};
+pub use self::credential::{
+    Credential, CredentialError, CredentialFiles, Expiry, RELOAD_PERIOD, is_split_credential,
+};
 pub use self::pem::PemError;
 pub use self::records::MAX_RECORD_BYTES;
 use self::records::Records;
@@ -115,6 +118,8 @@ fn describe_alert(alert: AlertDescription) -> &'static str {
 #[derive(Debug)]
 struct Local {
     chain: Arc<Chain>,
+    /// The verifier that has last accepted the peer of a dialled connection.
+    nodes: Arc<dyn ServerCertVerifier>,
     /// Why the credential files could not be reloaded, if that failed.
     reload_error: Option<Arc<str>>,
 }
@@ -386,6 +391,36 @@ impl Tls {
     #[must_use]
     pub fn peer(&self) -> Option<&Result<Certificate, CertificateError>> {
         self.peer.as_ref()
+    }
+
+    /// Checks that `credential` would still accept the node at the other end of this dialled connection. The
+    /// chain is verified again only if the credential has changed or the node's certificate has expired.
+    ///
+    /// # Errors
+    /// Returns the error that a new handshake would have.
+    pub(crate) fn recheck_node(&mut self, credential: &Credential) -> Result<(), TlsError> {
+        self.recheck_node_at(credential, UnixTime::now())
+    }
+
+    fn recheck_node_at(&mut self, credential: &Credential, now: UnixTime) -> Result<(), TlsError> {
+        let (HandshakeState::Open(connection), Some(Ok(peer)), Some(local)) =
+            (&self.state, &self.peer, &mut self.local)
+        else {
+            return Ok(());
+        };
+        let nodes = credential.local(None).nodes;
+        if (!Arc::ptr_eq(&nodes, &local.nodes) || peer.expires < rejection::seconds(now))
+            && let Some([leaf, between @ ..]) = connection.peer_certificates()
+        {
+            nodes.verify_server_cert(leaf, between, &node_name(), &[], now)?;
+            local.nodes = nodes;
+        }
+        Ok(())
+    }
+
+    /// Returns whether this side has presented another certificate than that of `credential`.
+    pub(crate) fn presents_other_than(&self, credential: &Credential) -> bool {
+        self.local.as_ref().is_some_and(|local| local.chain.leaf() != credential.local(None).chain.leaf())
     }
 }
 

@@ -14,6 +14,7 @@ use kv_gateway::api::{
 };
 use kv_gateway::grpc_client::{GrpcClient, Stream, TlsFiles};
 use kv_gateway::server::limits::MAX_UNAUTHENTICATED;
+use kvstore::client::Credential;
 use kvstore::client::nonblocking::RequestBody;
 use kvstore::local_cluster::{Cluster, list_of_others};
 use kvstore::wire::Writer;
@@ -71,6 +72,8 @@ struct Secured {
     gateway: Gateway,
     cluster: Cluster,
     certificates: Certificates,
+    /// The directory of the gateway's `--tls` file.
+    own_files: TempDir,
 }
 
 impl Secured {
@@ -83,14 +86,17 @@ impl Secured {
         let since = Instant::now();
         cluster.start(0)?;
         cluster.wait_for(since, |line| line.text.contains("elected leader"))?;
-        let gateway = Gateway::start_with(&cluster, &["--listen-tls", &file, "--tls", &file])?;
-        Ok(Self { gateway, cluster, certificates })
+        let own_files = TempDir::new()?;
+        let own = own_files.path().join("gateway.pem").display().to_string();
+        fs::copy(&file, &own)?;
+        let gateway = Gateway::start_with(&cluster, &["--listen-tls", &file, "--tls", &own])?;
+        Ok(Self { gateway, cluster, certificates, own_files })
     }
 
     fn with_plain_text_node() -> Result<Self> {
         let (certificates, cluster) = (Certificates::new()?, setup::bootstrapped(1)?);
         let gateway = Gateway::start_with(&cluster, &["--listen-tls", &certificates.pem("gateway")])?;
-        Ok(Self { gateway, cluster, certificates })
+        Ok(Self { gateway, cluster, certificates, own_files: TempDir::new()? })
     }
 
     fn url(&self) -> String {
@@ -339,6 +345,25 @@ fn replaced_certificate_is_used_without_a_restart() -> Result<()> {
     // A renewal keeps the hosts of the certificate that was issued under this name.
     certificates.issue("renew gateway")?;
     eventually("the renewed certificate", || is_served().then_some(()))
+}
+
+#[test]
+fn gateway_follows_its_files_on_open_connections_to_the_nodes() -> Result<()> {
+    let secured = Secured::start()?;
+    let mut alice = secured.client("alice")?;
+    ensure!(put(&mut alice, "private/a", 0).is_err_and(|status| status.code == Code::PERMISSION_DENIED));
+    // The old certificate is not revoked, so the node has no reason to close the gateway's connections.
+    secured.certificates.issue("user wider --can write:private/")?;
+    fs::rename(secured.certificates.pem("wider"), secured.own_files.path().join("gateway.pem"))?;
+    eventually("the new permission", || put(&mut alice, "private/a", 0).ok())?;
+
+    // Only the gateway gets the list, as the holder of a stolen key would not install it.
+    let serial = Credential::read(secured.certificates.pem("node-1").as_ref())?.certificate().serial.clone();
+    fs::write(secured.own_files.path().join("revoked"), format!("{serial}\n"))?;
+    eventually("a failed put", || put(&mut alice, "private/a", 0).err())?;
+    eventually("a failed get", || get(&mut alice, "private/a").err())?;
+    ensure!(put(&mut alice, "private/a", 0).is_err());
+    Ok(())
 }
 
 #[test]

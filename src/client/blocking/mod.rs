@@ -137,9 +137,9 @@ impl Client {
         self.timeout = timeout;
     }
 
-    /// Uses `credential` for new connections, also those of clones. Open connections stay open. A credential
-    /// from [`Credential::read`] reloads its files for each new connection, so this call is not needed after
-    /// those files are overwritten with renewed ones.
+    /// Uses `credential` from now on, also for clones. Connections with another certificate are replaced once
+    /// their calls have finished. A credential from [`Credential::read`] reloads its files, so this call is not
+    /// needed after those files are overwritten with renewed ones.
     pub fn set_tls(&self, credential: Credential) {
         self.shared().lock().driver.set_tls(credential);
     }

@@ -19,7 +19,7 @@ use super::{ClientSocket, Registration};
 use crate::client::core::DIAL_LIMIT;
 use crate::net::{Readiness, Stream, resolve};
 use crate::time::{Duration, Instant};
-use crate::tls::Credential;
+use crate::tls::{Credential, Tls};
 use crate::wire::client::Request;
 
 /// The size of the read buffer.
@@ -167,6 +167,14 @@ impl Link {
         match &self.stage {
             Stage::Open(open) => open.connection.stream.unsent(),
             Stage::Resolving { .. } => 0,
+        }
+    }
+
+    /// Returns the TLS session, if one has been started.
+    pub(super) fn tls(&mut self) -> Option<&mut Tls> {
+        match &mut self.stage {
+            Stage::Open(open) => open.connection.stream.tls_mut(),
+            Stage::Resolving { .. } => None,
         }
     }
 

@@ -12,6 +12,7 @@ mod lookups;
 mod network;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
 use mio::Token;
@@ -36,6 +37,8 @@ pub const TOKENS_PER_DRIVER: usize = 1 << 32;
 pub const MEMBER_REFRESH: Duration = Duration::from_secs(10);
 /// The shortest interval between two requests for the current members.
 const MIN_MEMBER_REFRESH: Duration = Duration::from_millis(10);
+/// How often the certificates of open connections are compared with the credential.
+const CERTIFICATE_CHECK: Duration = Duration::from_millis(500);
 
 /// Where a [`Driver`] registers its sockets.
 #[derive(Clone, Debug)]
@@ -60,6 +63,8 @@ pub struct Driver {
     /// Invariant: holds exactly the links that the session has dialled and that are not closed or lost.
     links: BTreeMap<LinkId, Link>,
     finished: VecDeque<(CallId, Result<Completion, Error>)>,
+    /// When to check the certificates next. No turn is due for that, because a connection is used only in turns.
+    next_certificate_check: Instant,
 }
 
 impl Driver {
@@ -107,7 +112,13 @@ impl Driver {
     #[must_use]
     pub fn new(session: Session, tls: Option<Credential>, registration: Registration) -> Self {
         let dialler = Dialler::new(registration, tls);
-        Self { session, dialler, links: BTreeMap::new(), finished: VecDeque::new() }
+        Self {
+            session,
+            dialler,
+            links: BTreeMap::new(),
+            finished: VecDeque::new(),
+            next_certificate_check: Instant::ZERO,
+        }
     }
 
     /// Returns the session that this driver runs.
@@ -129,9 +140,11 @@ impl Driver {
         self.dialler.tls.as_ref()
     }
 
-    /// Uses `credential` for new connections.
+    /// Uses `credential` from now on. Connections with another certificate are replaced once their calls have
+    /// finished, and those to nodes that `credential` does not trust are closed.
     pub fn set_tls(&mut self, credential: Credential) {
         self.dialler.tls = Some(credential);
+        self.next_certificate_check = Instant::ZERO;
     }
 
     /// Returns the number of bytes of encoded requests that wait to be written to a socket.
@@ -159,6 +172,9 @@ impl Driver {
     /// A turn reads each connection only once, so a node that never stops sending cannot delay the timers or
     /// the owner's other work. If input is left, the next turn is due immediately.
     pub fn turn(&mut self, now: Instant) -> Instant {
+        if self.next_certificate_check <= now {
+            self.check_certificates(now);
+        }
         self.receive(now);
         let until = loop {
             let until = self.perform_actions(now);
@@ -176,6 +192,25 @@ impl Driver {
             self.send(link, &request);
         }
         self.flush(now);
+    }
+
+    /// Closes the connections to nodes that are no longer trusted, and starts to replace those that were opened
+    /// with an earlier certificate, whose permissions may differ.
+    fn check_certificates(&mut self, now: Instant) {
+        self.next_certificate_check = now + CERTIFICATE_CHECK;
+        let Some(credential) = self.dialler.tls.as_ref().map(Credential::latest) else { return };
+        self.links.retain(|&id, link| {
+            let Some(tls) = link.tls() else { return true };
+            if let Err(error) = tls.recheck_node(&credential) {
+                log::warn!("closing a connection to a node: {error}");
+                self.session.on_lost(now, id, &io::Error::new(ErrorKind::InvalidData, error));
+                return false;
+            }
+            if tls.presents_other_than(&credential) {
+                self.session.replace_connection(id, "the client's certificate was replaced");
+            }
+            true
+        });
     }
 
     /// Passes the events of all links to the session, and removes the links that are lost.

@@ -97,6 +97,10 @@ impl<S: SocketIo> Stream<S> {
         self.secured.as_ref().map(|secured| &secured.tls)
     }
 
+    pub(crate) fn tls_mut(&mut self) -> Option<&mut Tls> {
+        self.secured.as_mut().map(|secured| &mut secured.tls)
+    }
+
     /// Returns the underlying socket. With TLS and no pending output, first sends a `close_notify` alert to
     /// signal a clean shutdown.
     pub fn into_socket(mut self) -> S {

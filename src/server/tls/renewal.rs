@@ -7,11 +7,9 @@ use std::sync::Arc;
 use log::{info, warn};
 
 use crate::time::{Duration, Instant};
-use crate::tls::{Credential, CredentialError, CredentialFiles, Expiry, NOTICE_SECONDS, day};
+use crate::tls::{Credential, CredentialError, CredentialFiles, Expiry, NOTICE_SECONDS, RELOAD_PERIOD, day};
 use crate::worker::{Wake, Worker};
 
-/// How often the `--tls` files are read to check for changes.
-const PERIOD: Duration = Duration::from_secs(2);
 /// The number of consecutive failed reloads before the error is logged. A single failure may only mean that a
 /// file is still being copied.
 const TRIES: u32 = 3;
@@ -47,7 +45,7 @@ impl Renewal {
         let (last_error, next_error_log) = (String::new(), now);
         Ok(Self {
             reader,
-            next_read: now + PERIOD,
+            next_read: now + RELOAD_PERIOD,
             failures: 0,
             next_reminder: now,
             last_error,
@@ -67,7 +65,7 @@ impl Renewal {
             }
             // If the previous read is still waiting for a slow disk, skip this one.
             _ = self.reader.submit(unix_now);
-            self.next_read = now + PERIOD;
+            self.next_read = now + RELOAD_PERIOD;
         }
         self.next_read
     }

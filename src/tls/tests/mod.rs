@@ -431,6 +431,28 @@ fn client_rejects_a_node_with_a_revoked_certificate() {
 }
 
 #[test]
+fn open_connection_fails_its_recheck_once_a_new_one_would_be_rejected() {
+    let (ca, other_ca) = (TestCa::new(), TestCa::new());
+    let (alice, node) = (ca.issue(ALICE), credential(&ca.issue(NODE_1)));
+    let first = credential(&alice);
+    let mut ends = [first.dial(), node.accept()];
+    shake_hands(&mut ends, usize::MAX).unwrap();
+    let [client, _] = &mut ends;
+    let revoking = |serial: &str| {
+        Credential::from_pem(alice.as_bytes(), Revoked::parse(&format!("{serial}\n")).unwrap()).unwrap()
+    };
+    assert_eq!(client.recheck_node(&revoking("0badc0de")), Ok(()));
+    let revoked = client.recheck_node(&revoking(&node.certificate().serial)).unwrap_err();
+    assert_eq!(revoked.to_string(), "the certificate of node 1 was revoked: replace it with a new one");
+    assert!(client.recheck_node(&credential(&other_ca.issue(ALICE))).is_err());
+
+    assert_eq!(client.recheck_node(&first), Ok(()));
+    let after_expiry = std::time::Duration::from_secs(node.certificate().expires.unsigned_abs() + 1);
+    assert!(client.recheck_node_at(&first, UnixTime::since_unix_epoch(after_expiry)).is_err());
+    assert!(!client.presents_other_than(&first) && client.presents_other_than(&credential(&ca.issue(ALICE))));
+}
+
+#[test]
 fn certificate_from_a_revoked_ca_is_rejected() {
     let root = TestCa::new();
     let mut params = CertificateParams::default();

@@ -442,6 +442,13 @@ impl Session {
         }
     }
 
+    /// Sends no more attempts on an established connection, and closes it once no call awaits a response there.
+    pub(in crate::client) fn replace_connection(&mut self, link: LinkId, why: &'static str) {
+        if let Some(index) = self.known.by_link(link).filter(|_| self.queues.contains_key(&link)) {
+            self.known.drain(index, why);
+        }
+    }
+
     /// Treats a connection as lost, and queues an [`Action::Close`] for it.
     fn give_up(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
         self.on_lost(now, link, why);
