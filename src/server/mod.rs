@@ -57,6 +57,7 @@ use signal_hook_mio::v1_0::Signals;
 
 use self::config::ServerConfig;
 use self::conn::Limits;
+pub use self::conn::RateLimitedLog;
 use self::message_bus::MessageBus;
 use self::metrics::ElectionSteps;
 use self::node::Node;

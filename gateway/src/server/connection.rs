@@ -1,11 +1,11 @@
 //! One caller's connection: moves bytes between its socket and its protocol.
 
 use std::io;
-use std::net::{Shutdown, TcpStream};
+use std::net::{IpAddr, Shutdown, TcpStream};
 use std::os::fd::AsFd;
 use std::rc::Rc;
 
-use kvstore::net::{Readiness, Stream, TcpSocket};
+use kvstore::net::{Readiness, Socket, Stream, TcpSocket};
 use kvstore::time::{Duration, Instant};
 use kvstore::tls::{Credential, Tls};
 
@@ -52,6 +52,11 @@ impl Connection {
         }
         let phase = Phase::Detecting { until: now + FIRST_BYTES_TIMEOUT };
         Self { stream, phase, has_more_output: false, is_authenticated: false }
+    }
+
+    /// Returns the caller's address, unless it has reset the connection.
+    pub(super) fn address(&self) -> Option<IpAddr> {
+        Some(self.stream.socket().peer_address()?.ip().to_canonical())
     }
 
     pub(super) fn is_authenticated(&self) -> bool {

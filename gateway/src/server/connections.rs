@@ -5,9 +5,10 @@ use std::io;
 use std::rc::Rc;
 
 use kvstore::net::{Readiness, TcpSocket};
+use kvstore::server::RateLimitedLog;
 use kvstore::time::Instant;
 use kvstore::timer_wheel::{TimerKey, TimerWheel};
-use kvstore::tls::Credential;
+use kvstore::tls::{Credential, TlsError};
 
 use super::connection::Connection;
 use super::limits::{
@@ -73,6 +74,7 @@ pub(super) struct Connections {
     /// The calls of closed connections, which have not been reported to the service yet.
     cancelled: VecDeque<CallKey>,
     evicted: u64,
+    log: RateLimitedLog,
     read_buffer: Vec<u8>,
 }
 
@@ -93,6 +95,7 @@ impl Connections {
             starved: BTreeSet::new(),
             cancelled: VecDeque::new(),
             evicted: 0,
+            log: RateLimitedLog::default(),
             read_buffer: vec![0; READ_BYTES],
         }
     }
@@ -103,10 +106,13 @@ impl Connections {
             && let Some(&oldest) = self.unauthenticated.first()
         {
             self.evicted += 1;
+            self.log_rejection(now, oldest, "too many connections have not shown an accepted certificate");
             self.close(now, oldest);
         }
         if self.entries.len() >= self.max_connections {
             self.evicted += 1;
+            let limit = self.max_connections;
+            self.log.warn(now, format!("at the limit of {limit} connections: closing an idle or a new one"));
             let Some(&(_, oldest)) = self.idle.first() else { return };
             self.close(now, oldest);
         }
@@ -234,6 +240,11 @@ impl Connections {
     /// Writes the output of the whole turn, and then enforces the memory budget.
     pub(super) fn end_turn(&mut self, now: Instant) {
         for id in std::mem::take(&mut self.scheduled) {
+            if let Some(reason) =
+                self.entries.get_mut(&id).and_then(|entry| entry.connection.protocol()?.take_rejection())
+            {
+                self.log_rejection(now, id, &reason);
+            }
             let Some(entry) = self.entries.get_mut(&id) else { continue };
             entry.is_scheduled = false;
             let mut cancelled = Vec::new();
@@ -305,8 +316,28 @@ impl Connections {
 
     fn close_after_error(&mut self, now: Instant, id: u64, result: io::Result<()>) {
         if let Err(error) = result {
-            log::debug!("closing connection {id}: {error}");
+            match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+                // The error's own text gives advice for the client of a node.
+                Some(TlsError::Plain) => {
+                    self.log_rejection(now, id, "it does not use TLS: use an https:// URL")
+                }
+                Some(error) => self.log_rejection(now, id, &format!("TLS failed: {error}")),
+                None => log::debug!("closing connection {id}: {error}"),
+            }
             self.close(now, id);
+        }
+    }
+
+    /// Logs why a connection or one of its requests was rejected. The line omits the caller's port, so that the rate
+    /// limit recognises a caller that reconnects.
+    fn log_rejection(&mut self, now: Instant, id: u64, reason: &str) {
+        let Some(Entry { connection, .. }) = self.entries.get(&id).map(Box::as_ref) else { return };
+        let caller =
+            connection.address().map_or("an unknown address".to_owned(), |address| address.to_string());
+        let line = format!("rejected a caller at {caller}: {}", reason.replace(char::is_control, " "));
+        match connection.is_authenticated() {
+            true => self.log.warn(now, line),
+            false => self.log.warn_of_unauthenticated(now, line),
         }
     }
 

@@ -23,6 +23,8 @@ pub const MAX_RESETS_PER_SECOND: u32 = 10_000;
 
 /// The largest header section of a request, in bytes.
 pub const MAX_HEAD_BYTES: usize = 16 << 10;
+/// The largest size of the HTTP/2 frames that carry one header section, in bytes. Above it, the connection is closed.
+pub const MAX_HEADER_BLOCK_BYTES: usize = 4 * MAX_HEAD_BYTES;
 /// The largest protobuf request of a unary call, in bytes. It equals etcd's default.
 pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
 /// The largest JSON request of a unary call, in bytes. It can hold [`MAX_MESSAGE_BYTES`] in base64.

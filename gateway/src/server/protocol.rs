@@ -85,6 +85,10 @@ pub trait Protocol {
     /// Tells the caller to go elsewhere, and closes once the open calls have ended.
     fn shut_down(&mut self, now: Instant);
 
+    /// Returns, for the log, why a request or the whole connection was rejected since the last call. If there were
+    /// several reasons, returns one of them.
+    fn take_rejection(&mut self) -> Option<String>;
+
     /// Returns whether the connection must be closed once the remaining output has been sent.
     fn is_closed(&self) -> bool;
 

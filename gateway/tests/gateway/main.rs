@@ -1,6 +1,5 @@
 //! Tests the `kv_gateway` binary in front of real nodes, with etcd's own clients as the judges.
 
-mod authority;
 mod clients;
 mod differential;
 mod first_bytes;

@@ -22,3 +22,4 @@ pub(super) use self::connection_map::ConnectionMap;
 pub(super) use self::connections::EVICTIONS_PER_TURN;
 pub(super) use self::connections::{ConnectionTimer, Connections, HANDSHAKE_TIMEOUT};
 pub(super) use self::decode::{decode_all, malformed};
+pub use self::rate_limited_log::RateLimitedLog;

@@ -17,7 +17,7 @@ const MAX_LINES: usize = 64;
 /// Rate-limits warnings. Warnings about unauthenticated peers have a separate limit, so that a flood of them
 /// cannot suppress a warning about this node or its cluster.
 #[derive(Debug, Default)]
-pub(super) struct RateLimitedLog {
+pub struct RateLimitedLog {
     local: Lines,
     unauthenticated: Lines,
     passing: Passing,
@@ -25,7 +25,7 @@ pub(super) struct RateLimitedLog {
 
 impl RateLimitedLog {
     /// Logs a warning, unless the same line or too many other lines were logged recently.
-    pub(super) fn warn(&mut self, now: Instant, line: String) {
+    pub fn warn(&mut self, now: Instant, line: String) {
         self.local.warn(now, line);
     }
 
@@ -37,7 +37,7 @@ impl RateLimitedLog {
     }
 
     /// Logs a warning that an unauthenticated peer can cause, under a separate rate limit.
-    pub(super) fn warn_of_unauthenticated(&mut self, now: Instant, line: String) {
+    pub fn warn_of_unauthenticated(&mut self, now: Instant, line: String) {
         self.unauthenticated.warn(now, line);
     }
 }

@@ -7,6 +7,7 @@ mod authority;
 mod call;
 mod calls;
 mod pipe;
+mod violations;
 mod wire;
 
 use std::cell::RefCell;
@@ -20,12 +21,13 @@ use h2::{Reason, RecvStream};
 use http::StatusCode;
 use kvstore::time::{Duration, Instant};
 
-use self::authority::AuthorityEraser;
+use self::authority::AuthorityFilter;
 use self::calls::Calls;
 use self::pipe::{Buffers, CountedBuffer, Pipe};
-use super::limits::{MAX_HEAD_BYTES, MAX_STREAMS};
+use super::limits::{MAX_HEAD_BYTES, MAX_RESETS_PER_SECOND, MAX_STREAMS};
 use super::pages::Reply;
 use super::protocol::{Event, Protocol, Shared};
+use super::routes;
 use super::tls::Authentication;
 use crate::api::{Method, Response, Status};
 
@@ -48,11 +50,13 @@ pub(super) struct GrpcProtocol {
     shared: Rc<Shared>,
     caller: Option<Authentication>,
     buffers: Rc<RefCell<Buffers>>,
-    authority: AuthorityEraser,
+    /// `None` after an error, when all further input is discarded.
+    filter: Option<AuthorityFilter>,
     calls: Calls,
     state: State,
     /// During a shutdown, the next time at which to close the connection if it is idle.
     close_at: Instant,
+    rejection: Option<String>,
 }
 
 impl GrpcProtocol {
@@ -71,35 +75,46 @@ impl GrpcProtocol {
             shared,
             caller,
             buffers,
-            authority: AuthorityEraser::default(),
+            filter: Some(AuthorityFilter::new()),
             calls,
             state,
             close_at: Instant::MAX,
+            rejection: None,
         }
     }
 
     /// Lets `h2` read and write as much as it can, and accepts the new calls.
     fn drive(&mut self, now: Instant) {
+        if let Some(violation) = violations::observe(|| self.poll(now)) {
+            self.rejection = Some(format!("invalid HTTP/2: {}", routes::shorten(&violation)));
+        }
+    }
+
+    fn poll(&mut self, now: Instant) {
         let context = &mut Context::from_waker(Waker::noop());
         loop {
             match &mut self.state {
                 State::Handshake(handshake) => match Pin::new(&mut **handshake).poll(context) {
                     Poll::Ready(Ok(connection)) => self.state = State::Open(Box::new(connection)),
-                    Poll::Ready(Err(_)) => self.state = State::Closed,
+                    Poll::Ready(Err(error)) => self.on_error(&error),
                     Poll::Pending => return,
                 },
                 State::Open(connection) => match connection.poll_accept(context) {
                     Poll::Ready(Some(Ok((request, responder)))) => self.accept(now, request, responder),
-                    Poll::Ready(Some(Err(error))) => {
-                        log::debug!("closing an HTTP/2 connection: {error}");
-                        self.state = State::Closed;
-                    }
+                    Poll::Ready(Some(Err(error))) => self.on_error(&error),
                     Poll::Ready(None) => self.state = State::Closed,
                     Poll::Pending => return,
                 },
                 State::Closed => return,
             }
         }
+    }
+
+    fn on_error(&mut self, error: &h2::Error) {
+        if error.is_library() {
+            self.rejection.get_or_insert_with(|| format!("invalid HTTP/2: {error}"));
+        }
+        self.state = State::Closed;
     }
 
     fn accept(
@@ -120,6 +135,7 @@ impl GrpcProtocol {
         _ = responder.send_response(wire::response_head(status, wire::trailers(Some(&error))), true);
         self.calls.unsent_trailers += 1;
         self.shared.counts.record(None, Some(error.code));
+        self.rejection = Some(error.message.into_owned());
     }
 
     /// Sends a final GOAWAY frame, and then closes.
@@ -136,10 +152,14 @@ impl Protocol for GrpcProtocol {
         self.buffers.borrow().input.is_empty()
     }
 
-    fn receive(&mut self, now: Instant, mut bytes: BytesMut) {
-        self.authority.apply(&mut bytes);
-        self.buffers.borrow_mut().input.unsplit(bytes);
+    fn receive(&mut self, now: Instant, bytes: BytesMut) {
+        let Some(filter) = &mut self.filter else { return };
+        let result = filter.apply(bytes, &mut self.buffers.borrow_mut().input);
         self.drive(now);
+        if let Err((reason, description)) = result {
+            (self.filter, self.rejection) = (None, Some(format!("invalid HTTP/2: {description}")));
+            self.close(reason);
+        }
         // The connection may have been accepted before the shutdown, but have sent its preface after it.
         if self.shared.is_stopping.get() && self.close_at == Instant::MAX {
             self.shut_down(now);
@@ -149,6 +169,8 @@ impl Protocol for GrpcProtocol {
     fn next_event(&mut self, now: Instant) -> Option<Event> {
         let input = self.calls.next_input(now);
         if input.is_none() && self.calls.is_flooded() {
+            self.rejection =
+                Some(format!("it cancelled more than {MAX_RESETS_PER_SECOND} calls in a second"));
             self.close(Reason::ENHANCE_YOUR_CALM);
         }
         input.map(|(number, input)| Event::Call(number, input))
@@ -212,6 +234,10 @@ impl Protocol for GrpcProtocol {
         }
     }
 
+    fn take_rejection(&mut self) -> Option<String> {
+        self.rejection.take()
+    }
+
     fn is_closed(&self) -> bool {
         matches!(self.state, State::Closed)
     }
@@ -222,7 +248,8 @@ impl Protocol for GrpcProtocol {
 
     fn held_bytes(&self) -> usize {
         let buffers = self.buffers.borrow();
-        self.calls.held_bytes() + buffers.input.len() + buffers.output.len()
+        let filtered = self.filter.as_ref().map_or(0, AuthorityFilter::held_bytes);
+        self.calls.held_bytes() + filtered + buffers.input.len() + buffers.output.len()
     }
 
     fn abort(self: Box<Self>) -> Vec<u64> {

@@ -74,6 +74,7 @@ pub(super) struct JsonProtocol {
     /// Whether anything has changed since `next_event` last returned `None`.
     has_work: bool,
     is_closed: bool,
+    rejection: Option<String>,
 }
 
 impl JsonProtocol {
@@ -89,6 +90,7 @@ impl JsonProtocol {
             deadline: Instant::MAX,
             has_work: false,
             is_closed: false,
+            rejection: None,
         }
     }
 
@@ -103,6 +105,7 @@ impl JsonProtocol {
         };
         let target = self.route(&head).unwrap_or_else(|error| {
             self.shared.counts.record(None, Some(error.code));
+            self.rejection = Some(error.message.to_string());
             Target::Rejected(response::failure(&error))
         });
         let call = match target {
@@ -332,6 +335,7 @@ impl Protocol for JsonProtocol {
                     Err(status) => {
                         let responder = Responder { closes: true, ..Responder::default() };
                         responder.reply(&response::plain(status), &mut self.output);
+                        self.rejection = Some(format!("invalid HTTP/1.1: {status}"));
                         self.is_closed = true;
                     }
                 }
@@ -428,6 +432,10 @@ impl Protocol for JsonProtocol {
 
     fn shut_down(&mut self, _: Instant) {
         self.is_closed |= self.exchange.is_none() && self.input.is_empty();
+    }
+
+    fn take_rejection(&mut self) -> Option<String> {
+        self.rejection.take()
     }
 
     fn is_closed(&self) -> bool {

@@ -1,5 +1,6 @@
 //! Tests the transports: the protocols on plain bytes with a simulated clock, and the process on real sockets.
 
+mod authority;
 mod command_line;
 mod floods;
 mod frames;
