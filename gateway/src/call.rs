@@ -41,6 +41,8 @@ pub struct CallHead {
     pub deadline: Option<Instant>,
     /// Whether the caller sent the `hasleader` metadata, and so wants an error if the cluster has no leader.
     pub requires_leader: bool,
+    /// Whether the call is a watch stream whose client accepts progress notifications that it did not ask for.
+    pub accepts_progress: bool,
 }
 
 /// What a transport reports to the service. The first input of every call is [`Input::Opened`].

@@ -49,6 +49,10 @@ pub struct Flags {
     /// An extra plain-text address for probes and Prometheus that serves only /livez, /readyz and /metrics
     #[arg(long, value_name = "ADDR:PORT")]
     http: Option<String>,
+    /// Send progress notifications only to watches that ask for them. The idle watches of Go and Java clients can
+    /// then end as compacted when they reconnect
+    #[arg(long)]
+    no_unrequested_progress: bool,
 }
 
 /// Everything that a gateway needs to start.
@@ -61,6 +65,8 @@ pub struct Config {
     pub http: Option<SocketAddr>,
     /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
+    /// Whether only the watches that ask for progress notifications get them.
+    pub no_unrequested_progress: bool,
     /// How to reach the cluster.
     pub service: ServiceConfig,
 }
@@ -99,7 +105,14 @@ impl Flags {
         });
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && listen_tls.is_none()).then_some(hosts);
-        Ok(Config { listen, listen_tls: listen_tls.transpose()?, http, hosts, service })
+        Ok(Config {
+            listen,
+            listen_tls: listen_tls.transpose()?,
+            http,
+            hosts,
+            no_unrequested_progress: self.no_unrequested_progress,
+            service,
+        })
     }
 
     fn credential(&self) -> anyhow::Result<Option<Credential>> {

@@ -151,7 +151,10 @@ impl<D: Disk> Replica<D> {
             RequestBody::WatchCredit { watch, bytes } => self.watches.add_credit(waiter.client, watch, bytes),
             RequestBody::CancelWatch { watch } => _ = self.watches.cancel(waiter.client, watch),
             _ if self.watches.request_progress(waiter) => {}
-            _ => self.respond(waiter, ResponseBody::WatchProgress { complete: self.state.revision() }),
+            _ => {
+                let (complete, horizon) = (self.state.revision(), self.state.changes().horizon());
+                self.respond(waiter, ResponseBody::WatchProgress { complete, horizon });
+            }
         }
         Ok(())
     }

@@ -651,7 +651,7 @@ impl<D: Disk> Replica<D> {
             leases: self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
             announcements: self.membership.status_deadline(self.space.disk_space(), &self.raft),
             snapshot: self.snapshots.deadline(now),
-            watches: self.watches.deadline(),
+            watches: self.watches.deadline(self.state.changes()),
         });
     }
 }

@@ -89,7 +89,11 @@ impl Server {
             );
         }
 
-        let shared = Rc::new(Shared { hosts: config.hosts, ..Shared::default() });
+        let shared = Rc::new(Shared {
+            hosts: config.hosts,
+            no_unrequested_progress: config.no_unrequested_progress,
+            ..Shared::default()
+        });
         let max_connections = MAX_CONNECTIONS.min(for_callers as usize);
         let registry = Arc::new(poll.registry().try_clone()?);
         let registration = Registration { registry, first_token: SERVICE_TOKENS };

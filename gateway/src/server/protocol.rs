@@ -23,6 +23,8 @@ pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub struct Shared {
     /// The names that the `Host` header may hold besides loopback names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
+    /// Whether only the watches that ask for progress notifications get them.
+    pub no_unrequested_progress: bool,
     /// Whether the gateway is shutting down, and so rejects new streaming calls.
     pub is_stopping: Cell<bool>,
     /// The calls that have ended.

@@ -10,7 +10,7 @@ use kv_gateway::api::RangeRequest;
 use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
 use kvstore::local_cluster::{Cluster, Port, TIMEOUT, free_ports, has_ended};
 use kvstore::wire::client::RoleName;
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::setup::{self, ChildGuard, eventually};
 
@@ -40,7 +40,17 @@ impl Gateway {
         options: &[&str],
         open_files: Option<u32>,
     ) -> Result<Self> {
-        let port = free_ports(1)?.remove(0);
+        Self::start_on(free_ports(1)?.remove(0), cluster, options, open_files)
+    }
+
+    /// Stops the gateway with `signal`, and starts one without options on the same port.
+    pub(crate) fn restart(mut self, cluster: &Cluster, signal: Signal) -> Result<Self> {
+        kill_process(self.pid(), signal)?;
+        self.wait_for_exit()?;
+        Self::start_on(self.port, cluster, &[], None)
+    }
+
+    fn start_on(port: Port, cluster: &Cluster, options: &[&str], open_files: Option<u32>) -> Result<Self> {
         let nodes: Vec<String> = nodes(cluster).map(|node| cluster.port(node).to_string()).collect();
         let address = format!("127.0.0.1:{}", port.number());
         let mut command = Command::new(GATEWAY);

@@ -8,6 +8,7 @@ use super::check::{check_keys, check_operation, check_request};
 use crate::client::core::session::{CallId, Completion, WatchId, WatchStatus};
 use crate::client::core::{Changes, Error, WatchOptions, WriteId};
 use crate::time::Instant;
+use crate::types::Revision;
 use crate::wire::client::{KeyRange, Operation, Outcome, RequestBody, ResponseBody};
 
 /// Calls. They may take effect in any order, and each finishes by its deadline.
@@ -119,6 +120,14 @@ impl Driver {
     #[must_use]
     pub fn watch_status(&self, watch: WatchId) -> WatchStatus {
         self.session.watch_status(watch)
+    }
+
+    /// Returns the revision before which the history has been dropped or lies in the older half of its size limit, or
+    /// 0 before the first progress notice. Nodes report it only while a watch is open. A consumer that keeps a watch's
+    /// position outside this process should store it again once it is below this revision.
+    #[must_use]
+    pub fn watch_horizon(&self) -> Revision {
+        self.session.watch_horizon()
     }
 
     /// Asks the watch's node up to which revision it has sent all events. The watch is reported as updated

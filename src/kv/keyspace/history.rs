@@ -308,16 +308,36 @@ impl History {
         if self.bytes() <= self.max_bytes || self.oldest() == self.newest {
             return None;
         }
-        let target = self.max_bytes - self.max_bytes / SLACK_DIVISOR;
-        let (mut low, mut high) = (self.oldest().0 + 1, self.newest.0);
+        Some(self.oldest_within(self.max_bytes - self.max_bytes / SLACK_DIVISOR))
+    }
+
+    /// Returns the oldest revision from which the changes take at most half of the size limit, or else the newest
+    /// revision. A watch that would resume before it is close to being compacted.
+    pub(crate) fn horizon(&self) -> Revision {
+        self.oldest_within(self.max_bytes / 2)
+    }
+
+    /// Returns whether an earlier [`History::horizon`] has been compacted, or is an eighth of the size limit behind.
+    pub(crate) fn has_outgrown(&self, horizon: Revision) -> bool {
+        horizon < self.oldest() || horizon < self.newest && self.bytes_from(horizon) > self.max_bytes / 8 * 5
+    }
+
+    /// Returns the size of the changes from `revision` onwards, in bytes.
+    fn bytes_from(&self, revision: Revision) -> u64 {
+        self.appended.bytes - self.sums_before(revision).bytes
+    }
+
+    /// Returns the oldest revision from which the changes take at most `bytes`, or else the newest revision.
+    fn oldest_within(&self, bytes: u64) -> Revision {
+        let (mut low, mut high) = (self.oldest().0, self.newest.0);
         while low < high {
             let middle = low.midpoint(high);
-            match self.appended.bytes - self.sums_before(Revision(middle)).bytes <= target {
+            match self.bytes_from(Revision(middle)) <= bytes {
                 true => high = middle,
                 false => low = middle + 1,
             }
         }
-        Some(Revision(low))
+        Revision(low)
     }
 
     /// Drops the changes before `revision`, which must be between the oldest and the newest revision.

@@ -21,7 +21,9 @@
 //!    the revision after it. A connection with watches gets a notice with id 0 every 100 ms, even if nothing
 //!    has changed, so a longer silence means that the node or the network has failed. A `WatchProgress`
 //!    request gets one response, which does not wait for credit. While a watch without credit holds these
-//!    notices back, the connection's idle watches get an empty `Events` frame every 500 ms.
+//!    notices back, the connection's idle watches get an empty `Events` frame after every fifth. Notices
+//!    come early, up to every 20 ms, if the history moves fast or is compacted, so that the revision at which a
+//!    client would resume is still in the history. Each carries the history's `horizon`.
 //! 5. **End.** An error with the watch's id is its last frame, and may come in the middle of a revision.
 //!    `Compacted` is final. After `NoLeader` (the node is cut off or does not keep up with the leader) or
 //!    `NotLeader` (it was removed), the client resumes on another node. An election alone ends no watch.
@@ -72,6 +74,8 @@ const MAX_WATCHES: usize = 1 << 16;
 const MAX_KEY_BYTES: usize = 32 << 20;
 /// The interval between a connection's progress notices.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
+/// The shortest interval between notices, which applies once the history has outgrown the last horizon.
+const EARLY_NOTICE_INTERVAL: Duration = Duration::from_millis(20);
 /// The work that one call to `deliver` spends on newly woken watches, and again on watches that are behind.
 /// Each amounts to about 2,000 small frames or 2 MiB of events.
 const WORK: usize = 1 << 16;
@@ -120,6 +124,9 @@ pub(super) struct Watches {
     retained: Retained,
     leader_check: LeaderCheck,
     next_tick: Instant,
+    next_early_tick: Instant,
+    /// The history's horizon at the last tick.
+    horizon: Revision,
     count: Usage,
     key_bytes: Usage,
     counters: WatchCounters,
@@ -227,7 +234,10 @@ impl Watches {
     }
 
     /// Returns when `tick` is next due, or `None` if there are neither watches nor retained changes.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(super) fn deadline(&self, history: &History) -> Option<Instant> {
+        if !self.is_empty() && history.has_outgrown(self.horizon) {
+            return Some(self.next_early_tick);
+        }
         (!self.is_empty() || !self.retained.is_empty()).then_some(self.next_tick)
     }
 
@@ -251,10 +261,11 @@ impl Watches {
     /// Does the periodic work: checks that this node still receives commits, releases dropped changes, and
     /// makes the progress notices due.
     pub(super) fn tick(&mut self, now: Instant, history: &History, raft: &mut Raft) {
-        if self.deadline().is_none_or(|deadline| now < deadline) {
+        if self.deadline(history).is_none_or(|deadline| now < deadline) {
             return;
         }
-        self.next_tick = now + NOTICE_INTERVAL;
+        (self.next_tick, self.next_early_tick) = (now + NOTICE_INTERVAL, now + EARLY_NOTICE_INTERVAL);
+        self.horizon = history.horizon();
         if !self.is_empty() && self.leader_check.has_failed(now, raft) {
             self.end_all(&RequestError::NoLeader);
         }
@@ -374,7 +385,7 @@ impl Watches {
             (Some(id), Some(Ending::Failed(error))) => self.fail(client, id, error, out),
         }
         let subscriber = subscriber_of(&mut self.subscribers, client);
-        subscriber.send_progress(self.matched, self.matched == Position::end_of(live), out);
+        subscriber.send_progress(self.matched, self.matched == Position::end_of(live), self.horizon, out);
         if subscriber.is_empty() {
             self.subscribers.remove(&client);
             self.ready.remove(client);

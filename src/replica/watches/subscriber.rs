@@ -11,8 +11,8 @@ use crate::types::account::Account;
 use crate::wire::client::{RequestError, ResponseBody};
 
 /// A progress notice covers all watches of a connection, so one lagging watch keeps it from advancing. Once per
-/// this many such notices, the node then sends each idle watch its own progress. Otherwise a failover could make
-/// those watches resume from a compacted revision.
+/// this many such notices, or sooner if the history's horizon passes them, the node then sends each idle watch its
+/// own progress. Otherwise a failover could make those watches resume from a compacted revision.
 const NOTICES_PER_SWEEP: u32 = 5;
 /// The number of watches that one step of such a sweep visits.
 const SWEEP_STEP: usize = 64;
@@ -47,6 +47,8 @@ pub(super) struct Subscriber {
     late_notices: u32,
     /// The lowest id that the current sweep over the idle watches has not visited.
     sweep_from: Option<u64>,
+    /// The progress of the idle watches when the last sweep began.
+    swept_at: Revision,
 }
 
 impl Subscriber {
@@ -62,6 +64,7 @@ impl Subscriber {
             progress_requests: Vec::new(),
             late_notices: 0,
             sweep_from: None,
+            swept_at: Revision(0),
         }
     }
 
@@ -175,18 +178,20 @@ impl Subscriber {
         &mut self,
         matched: Position,
         is_current: bool,
+        horizon: Revision,
         out: &mut Output<impl Transport>,
     ) {
         let complete = self.progress(matched).complete();
         if self.is_notice_due || self.is_empty() || is_current && self.runnable.is_empty() {
             for request in std::mem::take(&mut self.progress_requests) {
-                out.reply(self.client, request, ResponseBody::WatchProgress { complete });
+                out.reply(self.client, request, ResponseBody::WatchProgress { complete, horizon });
             }
         }
         if std::mem::take(&mut self.is_notice_due) && !self.is_empty() {
-            out.stream(self.client, 0, ResponseBody::WatchProgress { complete });
+            out.stream(self.client, 0, ResponseBody::WatchProgress { complete, horizon });
             self.late_notices = if complete < matched.complete() { self.late_notices + 1 } else { 0 };
-            if self.late_notices == NOTICES_PER_SWEEP {
+            if self.late_notices == NOTICES_PER_SWEEP || complete.max(self.swept_at) < horizon {
+                self.swept_at = matched.complete();
                 (self.late_notices, self.sweep_from) = (0, self.sweep_from.or(Some(0)));
             }
         }

@@ -103,6 +103,9 @@ pub enum ResponseBody {
     WatchProgress {
         /// Every watch that has started has been sent all its events up to and including this revision.
         complete: Revision,
+        /// The history before this revision has been dropped, or lies in the older half of its size limit. A
+        /// client that would resume a watch there should record its progress now.
+        horizon: Revision,
     },
 }
 
@@ -251,7 +254,7 @@ layout! {
         18 => Leases(ids),
         19 => WatchCreated,
         20 => Events { events, complete },
-        21 => WatchProgress { complete },
+        21 => WatchProgress { complete, horizon },
         22 => Outline(result),
     }
 }

@@ -106,7 +106,7 @@ impl World {
         let (mut received, mut covered) = (Received::default(), Revision(0));
         for (_, response) in &self.network.responses {
             match &response.body {
-                ResponseBody::WatchProgress { complete } => covered = covered.max(*complete),
+                ResponseBody::WatchProgress { complete, .. } => covered = covered.max(*complete),
                 _ if response.id != id => {}
                 body if received.error.is_some() => panic!("{body:?} follows the end of the watch"),
                 ResponseBody::Events { events, complete } => {
@@ -140,7 +140,7 @@ impl World {
 }
 
 fn progress_in(response: Response) -> u64 {
-    let ResponseBody::WatchProgress { complete } = response.body else { panic!("{response:?}") };
+    let ResponseBody::WatchProgress { complete, .. } = response.body else { panic!("{response:?}") };
     complete.0
 }
 
@@ -506,6 +506,43 @@ fn idle_watch_gets_progress_while_a_stalled_one_holds_back_the_notices() {
     assert_eq!(world.received(WATCH).frames, [(0, 4)]);
     assert_eq!(world.received(OTHER_WATCH).frames, []);
     assert_eq!(world.notices().last(), Some(&1));
+}
+
+#[test]
+fn notices_come_early_when_the_history_moves_fast_or_is_compacted() {
+    let mut world = World::bootstrapped(1);
+    world.change(Operation::SetHistoryLimit { max_bytes: 100_000 });
+    world.open_watch(0, WATCH, watch("a", 0));
+    world.pass(100);
+    let mut last_notice = None;
+    // Each put takes a fifth of the history, so the regular notices would come only as the history is replaced.
+    for step in 0..21 {
+        let revision = world.change(if step < 20 { put_of("b", &"x".repeat(10_000)) } else { compact(21) });
+        world.pass(20);
+        last_notice = std::iter::from_fn(|| world.response(0)).last().or(last_notice);
+        let Some((_, Response { body: ResponseBody::WatchProgress { complete, horizon }, .. })) = last_notice
+        else {
+            continue;
+        };
+        if step >= 3 {
+            assert!(revision - complete.0 <= 1, "{complete} at revision {revision}");
+            assert_eq!(horizon.0, if step < 20 { complete.0 - 1 } else { 21 });
+        }
+    }
+    assert!(last_notice.is_some());
+    world.pass(1_000);
+    assert!(world.notices().len() <= 10, "an idle history causes no early notices");
+}
+
+#[test]
+fn idle_watch_gets_progress_as_soon_as_a_stalled_one_holds_the_notices_behind_the_horizon() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch("a", 0));
+    world.open_watch(0, OTHER_WATCH, watch_with("b", 0, 0));
+    (0..3).for_each(|_| _ = world.change(put_of("b", "")));
+    world.change(compact(4));
+    world.pass(200);
+    assert_eq!(world.received(WATCH).frames, [(0, 4)]);
 }
 
 #[test]

@@ -185,7 +185,8 @@ pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
         Just(ResponseBody::WatchCreated),
         (vec(event, 0..3), revision())
             .prop_map(|(events, complete)| ResponseBody::Events { events, complete }),
-        revision().prop_map(|complete| ResponseBody::WatchProgress { complete }),
+        (revision(), revision())
+            .prop_map(|(complete, horizon)| ResponseBody::WatchProgress { complete, horizon }),
     ]
     .boxed()
 }

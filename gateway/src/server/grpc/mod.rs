@@ -127,7 +127,10 @@ impl GrpcProtocol {
         let identity = self.caller.clone().transpose();
         let error = match identity.and_then(|identity| wire::read_head(now, &request, identity)) {
             Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => Status::STOPPED,
-            Ok(head) => return self.calls.add(head, body, responder),
+            Ok(mut head) => {
+                head.accepts_progress &= !self.shared.no_unrequested_progress;
+                return self.calls.add(head, body, responder);
+            }
             Err(error) => error,
         };
         let status =

@@ -119,6 +119,7 @@ impl JsonProtocol {
                     .expect("`route` rejects the calls of such a caller"),
                 deadline: None,
                 requires_leader: head.requires_leader,
+                accepts_progress: false,
             }),
             _ => None,
         };

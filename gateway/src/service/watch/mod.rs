@@ -9,6 +9,13 @@
 //! too high therefore loses events, and one that is too low repeats them. [`stream`] describes how the response to a
 //! progress request, which applies to all watches of its stream, avoids both.
 //!
+//! # Idle watches
+//!
+//! A watch whose keys do not change keeps the revision at which its client would resume, until the history drops that
+//! revision. The loss of the gateway would then end the watch as compacted. So the nodes report the history's
+//! *horizon*, which is half of its size limit back, and a watch that would resume before it is sent its progress. That
+//! is one response per idle watch for each half of the history, however quickly or slowly it fills.
+//!
 //! # Slow readers
 //!
 //! Changes are taken from the driver as soon as they arrive. If they were left there, every watch could buffer
@@ -25,6 +32,7 @@ mod stream;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kvstore::client::Revision;
 use kvstore::client::nonblocking::{Instant, WatchId};
 
 use self::stream::Stream;
@@ -38,6 +46,10 @@ const NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
 /// watch has reached a revision.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The pause after a search for watches behind the horizon, for each watch of the gateway. It is several times the
+/// cost of a notification, so that frequent compactions cannot occupy the event loop.
+const REFRESH_PAUSE_PER_WATCH: Duration = Duration::from_micros(10);
+
 /// All watch streams. A turn visits only the streams for which something has happened.
 ///
 /// Invariant: every call in `requiring_leader` and `shared` is in `streams`.
@@ -48,6 +60,8 @@ pub(super) struct Watches {
     shared: Shared,
     next_check: Instant,
     next_notify: Instant,
+    /// The earliest time for the next search for watches behind the horizon.
+    next_refresh: Instant,
 }
 
 /// The indexes and totals that all streams update.
@@ -63,6 +77,8 @@ struct Shared {
     key_bytes: usize,
     /// The bytes of the responses that wait to be sent, summed over all streams.
     queued_bytes: usize,
+    /// No watch that accepts progress notifications would resume below this revision. `None` if there is no such watch.
+    lowest_resume: Option<Revision>,
     /// Whether a watch of the driver has been opened since the driver's last turn, so that its request is unsent.
     has_opened: bool,
 }
@@ -82,6 +98,7 @@ impl Watches {
             shared: Shared::default(),
             next_check: now,
             next_notify: now + NOTIFY_INTERVAL,
+            next_refresh: now,
         }
     }
 
@@ -134,6 +151,10 @@ impl Watches {
             let context = &mut Context { cluster, out, shared: &mut self.shared };
             self.streams.values_mut().for_each(|stream| stream.notify_idle_watches(context));
         }
+        // This needs no timer, because the nodes' notices cause a turn every 100 ms.
+        if self.next_refresh <= now && self.refresh_idle_watches(cluster, out) {
+            self.next_refresh = now + REFRESH_PAUSE_PER_WATCH * self.shared.watches as u32;
+        }
         if self.shared.has_opened {
             now
         } else if self.requiring_leader.is_empty() && self.shared.awaiting_progress.is_empty() {
@@ -143,8 +164,21 @@ impl Watches {
         }
     }
 
+    /// Sends their progress to the watches that would resume before the horizon. Returns whether it had to search.
+    fn refresh_idle_watches(&mut self, cluster: &mut Cluster, out: &mut dyn Output) -> bool {
+        let horizon = cluster.driver.watch_horizon();
+        if self.shared.lowest_resume.is_none_or(|lowest| horizon <= lowest) {
+            return false;
+        }
+        let context = &mut Context { cluster, out, shared: &mut self.shared };
+        let lowest = self.streams.values_mut().filter_map(|stream| stream.refresh(horizon, context)).min();
+        self.shared.lowest_resume = lowest;
+        true
+    }
+
     /// Ends all streams with `status`.
     pub(super) fn end_all(&mut self, status: Status, cluster: &mut Cluster, out: &mut dyn Output) {
+        self.refresh_idle_watches(cluster, out);
         while let Some((&call, _)) = self.streams.first_key_value() {
             self.end(call, Err(status.clone()), cluster, out);
         }

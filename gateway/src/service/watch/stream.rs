@@ -82,6 +82,9 @@ struct Watch {
     source: Source,
     /// Whether nothing has been sent since the last round of progress notifications.
     is_idle: bool,
+    /// The lowest revision at which a client would resume after the responses so far. After a progress notification,
+    /// that is the notification's own revision for Go clients up to 3.4, and the next one for later versions.
+    resumes_at: Revision,
 }
 
 #[derive(Clone, Copy)]
@@ -171,10 +174,28 @@ impl Stream {
             let position = watch.position(context);
             // A client would resume from a revision below the start, and get events that it did not ask for.
             if watch.is_idle && position >= watch.selection.start && self.outbox.has_capacity(context) {
-                self.outbox.push(position, WatchResponse { watch_id, ..WatchResponse::default() }, context);
+                watch.notify(watch_id, position, &mut self.outbox, context);
             }
             watch.is_idle = true;
         }
+    }
+
+    /// Sends their progress to the watches that accept it, would resume before `horizon`, and have reached it. Returns
+    /// the lowest revision at which a watch that accepts progress would then resume.
+    pub(super) fn refresh(&mut self, horizon: Revision, context: &mut Context) -> Option<Revision> {
+        let accepting = self.watches.iter_mut().filter(|(_, watch)| watch.accepts_progress(&self.head));
+        let refreshed = accepting.map(|(&id, watch)| {
+            // The notification is then above the watch's start and its last event, so no client repeats an event.
+            if watch.resumes_at < horizon
+                && let position = watch.position(context)
+                && position >= horizon
+                && self.outbox.has_capacity(context)
+            {
+                watch.notify(id, position, &mut self.outbox, context);
+            }
+            watch.resumes_at
+        });
+        refreshed.min()
     }
 
     /// Releases all that the stream holds in the driver and in the totals.
@@ -298,7 +319,13 @@ impl Stream {
             WatchResponse { watch_id: id, created: true, ..Default::default() },
             context,
         );
-        self.watches.insert(id, Watch { selection, source: Source::Open(source), is_idle: false });
+        let resumes_at = if selection.start == Revision(0) { revision } else { selection.start };
+        let watch = Watch { selection, source: Source::Open(source), is_idle: false, resumes_at };
+        if watch.accepts_progress(&self.head) {
+            let lowest = context.shared.lowest_resume.get_or_insert(resumes_at);
+            *lowest = resumes_at.min(*lowest);
+        }
+        self.watches.insert(id, watch);
         self.forward_changes(id, context);
         true
     }
@@ -410,7 +437,7 @@ impl Stream {
     fn push_batch(&mut self, id: i64, batch: Batch, context: &mut Context) {
         let Some(revision) = batch.last else { return };
         let watch = self.watch_mut(id);
-        watch.is_idle = false;
+        (watch.is_idle, watch.resumes_at) = (false, revision.next());
         for response in batch.into_responses(id, watch.selection.may_fragment) {
             self.outbox.push(revision, response, context);
         }
@@ -503,6 +530,16 @@ impl Stream {
 }
 
 impl Watch {
+    fn accepts_progress(&self, head: &CallHead) -> bool {
+        self.selection.with_progress || head.accepts_progress
+    }
+
+    /// Pushes a progress notification. `position` must be the watch's [position](Self::position).
+    fn notify(&mut self, watch_id: i64, position: Revision, outbox: &mut Outbox, context: &mut Context) {
+        outbox.push(position, WatchResponse { watch_id, ..WatchResponse::default() }, context);
+        self.resumes_at = self.resumes_at.max(position);
+    }
+
     /// Returns the revision up to which all events of this watch have been pushed to the outbox.
     fn position(&self, context: &Context) -> Revision {
         match self.source {

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use kv_gateway::api::{WatchCreateRequest, WatchRequest};
 use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -179,6 +180,50 @@ fn etcdctl_elect_keeps_its_leader_until_it_resigns() -> Result<()> {
     first.finish()?;
     second.wait_for("second")?;
     observer.wait_for("second").map(drop)
+}
+
+#[test]
+fn idle_etcdctl_watch_lock_and_election_survive_their_gateway_after_the_history_has_moved_on() -> Result<()> {
+    if !is_installed("etcdctl") {
+        return Ok(());
+    }
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    client.set_history_limit(64 << 10)?;
+    client.put("job/holder", "")?;
+    client.put("primary/leader", "")?;
+    let mut etcdctl = Etcdctl::new(&cluster)?;
+    let mut watch = etcdctl.start("watch idle")?;
+    let mut waiter = etcdctl.start("lock job --ttl=600")?;
+    let mut standby = etcdctl.start("elect primary standby")?;
+    for signal in [Signal::TERM, Signal::KILL] {
+        eventually("three watches", || {
+            let resources = cluster.status(0).ok()?.resources;
+            resources.iter().any(|resource| resource.name == "watches" && resource.used == 3).then_some(())
+        })?;
+        // A watch that starts in the past is created in two steps. When a later one is ready, those three are too.
+        let start_revision = client.put("other", "")?.revision.0.cast_signed();
+        let create = WatchCreateRequest { key: "later".into(), start_revision, ..Default::default() };
+        let mut grpc = etcdctl.0.client()?;
+        let mut stream = grpc.open()?;
+        grpc.send(&mut stream, &WatchRequest { create_request: Some(create), ..Default::default() })?;
+        grpc.receive(&mut stream)?;
+        drop((stream, grpc));
+
+        client.put("large", vec![0; 128 << 10])?;
+        let last = client.put("other", "")?.revision;
+        assert_eq!(client.history()?.value.oldest, last);
+        watch.wait_for(&format!("progress notify: {last}"))?;
+        // The other two were notified in the same turn, which is over when this call returns.
+        etcdctl.output("get idle")?;
+        etcdctl = Etcdctl(etcdctl.0.restart(&cluster, signal)?);
+    }
+    client.put("idle", "changed")?;
+    watch.wait_for("changed")?;
+    client.delete("job/holder")?;
+    waiter.wait_for("job/")?;
+    client.delete("primary/leader")?;
+    standby.wait_for("standby").map(drop)
 }
 
 #[test]

@@ -109,6 +109,7 @@ impl Fixture {
         let call = CallKey { connection: self.connection, number: self.calls };
         let (deadline, requires_leader) = (Some(self.clock.now() + self.timeout), self.requires_leader);
         let head = CallHead {
+            accepts_progress: false,
             method: R::METHOD,
             encoding: Encoding::Grpc,
             identity: None,

@@ -7,6 +7,7 @@ use super::{Action, Changes, LinkId, Session, WatchId, WatchOptions, WatchStatus
 use crate::client::core::error::Error;
 use crate::client::core::watches::StreamId;
 use crate::time::Instant;
+use crate::types::Revision;
 use crate::types::identity::Identity;
 use crate::wire::client::{KeyRange, RequestBody, RequestError, Response, ResponseBody};
 
@@ -58,6 +59,12 @@ impl Session {
     #[must_use]
     pub fn watch_status(&self, watch: WatchId) -> WatchStatus {
         self.watches.status(watch)
+    }
+
+    /// Returns the `horizon` of the last progress notice, or 0 if there was none.
+    #[must_use]
+    pub fn watch_horizon(&self) -> Revision {
+        self.watches.horizon()
     }
 
     /// Asks the watch's node up to which revision it has sent all events.

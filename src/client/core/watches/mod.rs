@@ -101,6 +101,8 @@ pub(super) struct Watches {
     outbox: VecDeque<(WatchId, LinkId, RequestBody)>,
     /// The watches that have something new for their consumer.
     updated: BTreeSet<WatchId>,
+    /// The horizon in the last progress notice from any node.
+    horizon: Revision,
 }
 
 /// The consumer's side.
@@ -172,6 +174,10 @@ impl Watches {
             awaits_progress: watch.awaits_progress,
             error: if let Source::Failed(error) = &watch.source { Some(error.clone()) } else { None },
         }
+    }
+
+    pub(super) fn horizon(&self) -> Revision {
+        self.horizon
     }
 
     pub(super) fn next_updated(&mut self) -> Option<WatchId> {
@@ -299,7 +305,8 @@ impl Watches {
     /// Handles a frame that belongs to no call. Returns `true` if a stream has ended because its node cannot
     /// serve it, so that the session should prefer other nodes.
     pub(super) fn on_frame(&mut self, stream: StreamId, body: ResponseBody) -> bool {
-        if let ResponseBody::WatchProgress { complete } = body {
+        if let ResponseBody::WatchProgress { complete, horizon } = body {
+            self.horizon = horizon;
             self.on_progress(stream, complete);
             return false;
         }

@@ -42,7 +42,7 @@ impl Script {
     }
 
     fn progress(&mut self, request: u64, complete: u64) {
-        let body = ResponseBody::WatchProgress { complete: Revision(complete) };
+        let body = ResponseBody::WatchProgress { complete: Revision(complete), horizon: Revision::FIRST };
         self.watches.on_frame(StreamId { request, ..A }, body);
     }
 
