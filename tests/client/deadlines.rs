@@ -89,14 +89,14 @@ fn write_without_a_response_is_unknown_at_its_deadline() {
 #[test]
 fn write_meets_its_deadline_when_the_socket_is_full() {
     let node = FakeNode::alone(Box::new(|_| Reaction::StopReading));
-    // The timeout is too short for the client to reconnect, so all five writes use one connection. Together
-    // they exceed the kernel's socket buffers.
+    // The timeout is too short for the client to reconnect, so all five writes use one connection. The first
+    // fills its window, so the others are never sent.
     let timeout = Duration::from_millis(700);
     let client = Client::connect(Options::new([node.address]).with_timeout(timeout)).unwrap();
     let largest = vec![0; 1 << 20];
-    for _ in 0..5 {
+    for write in 0..5 {
         let error = in_time(timeout, || client.compare_and_set("k", Some(&largest), &largest).unwrap_err());
-        assert!(!error.is_definite(), "{error}");
+        assert_eq!(error.is_definite(), write > 0, "{error}");
     }
 }
 
