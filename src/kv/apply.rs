@@ -7,7 +7,7 @@ use super::sessions::{Receipt, SessionCheck, Summary};
 use super::txn::{self, Plan, Step};
 use super::{Applied, History, PinnedKeys, Retired, StateMachine, check_write};
 use crate::types::account::Account;
-use crate::types::{ClusterTime, LeaseId, LogIndex, Revision};
+use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use crate::wire::client::{Command, Operation, Outcome, RequestError, Write};
 
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
@@ -92,7 +92,16 @@ impl StateMachine {
         applied
     }
 
-    /// Advances the index and the cluster time past an entry without a command (a no-op or a configuration).
+    /// Applies a configuration entry of the cluster `cluster`.
+    ///
+    /// # Panics
+    /// Under the same conditions as [`StateMachine::apply`].
+    pub fn apply_configuration(&mut self, index: LogIndex, timestamp: ClusterTime, cluster: ClusterId) {
+        self.advance(index, timestamp);
+        self.cluster = cluster;
+    }
+
+    /// Advances the index and the cluster time past an entry that changes nothing else, such as a no-op.
     ///
     /// # Panics
     /// Under the same conditions as [`StateMachine::apply`].
@@ -220,15 +229,12 @@ impl StateMachine {
                 done(Step::CloseSession(client.clone()))
             }
             Operation::Delete { .. } | Operation::CloseSession { .. } => unchanged(Summary::NotFound),
-            &Operation::GrantLease { id, ttl_ms } => {
-                match self.leases.new_id(id, [self.index.0, self.revision().0]) {
-                    Ok(id) => (
-                        Plan::of(Step::GrantLease { id, ttl_ms, account }),
-                        Summary::LeaseGranted { id, ttl_ms },
-                    ),
-                    Err(error) => unchanged(Summary::Failed(error)),
+            &Operation::GrantLease { id, ttl_ms } => match self.leases.new_id(id, self.cluster, self.index) {
+                Ok(id) => {
+                    (Plan::of(Step::GrantLease { id, ttl_ms, account }), Summary::LeaseGranted { id, ttl_ms })
                 }
-            }
+                Err(error) => unchanged(Summary::Failed(error)),
+            },
             &Operation::RevokeLease { id } => match self.leases.check_access(id, writable) {
                 Ok(()) => (Plan::end_lease(&self.leases, id), Summary::Done),
                 Err(error) => unchanged(Summary::Failed(error)),

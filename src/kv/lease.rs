@@ -17,7 +17,7 @@ use bytes::Bytes;
 use super::store::{Hash64, Keyed, Leaves, Tree};
 use crate::time::Duration;
 use crate::types::account::Account;
-use crate::types::{ClusterTime, LeaseId};
+use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex};
 use crate::wire::client::{MAX_LEASES, RequestError, ResourceUsage, StoreError};
 use crate::wire::layout::layout;
 
@@ -168,9 +168,14 @@ impl Leases {
 
     /// Returns the id for a new lease: `requested`, or an unused positive id if that is [`LeaseId::NONE`].
     ///
-    /// `seed` must differ between grants. The id is a hash of it rather than a counter, so that it is
-    /// unlikely to equal an id that a client chose or still remembers from before a restore.
-    pub(super) fn new_id(&self, requested: LeaseId, seed: [u64; 2]) -> Result<LeaseId, StoreError> {
+    /// The id is a hash of the cluster and the log index of the grant. A client that outlives its cluster
+    /// therefore never renews a lease that another client holds in the next one.
+    pub(super) fn new_id(
+        &self,
+        requested: LeaseId,
+        cluster: ClusterId,
+        index: LogIndex,
+    ) -> Result<LeaseId, StoreError> {
         if requested != LeaseId::NONE {
             return if self.contains(requested) {
                 Err(StoreError::LeaseExists(requested))
@@ -178,7 +183,7 @@ impl Leases {
                 Ok(requested)
             };
         }
-        let hash = Hash64::new(LEASE_ID_DOMAIN).number(seed[0]).number(seed[1]);
+        let hash = Hash64::new(LEASE_ID_DOMAIN).bytes(&cluster.0.to_le_bytes()).number(index.0);
         let mut ids = (0..).map(|attempt| LeaseId((hash.number(attempt).finish() >> 1).cast_signed()));
         Ok(ids.find(|id| *id != LeaseId::NONE && !self.contains(*id)).expect("most ids are unused"))
     }
@@ -345,7 +350,7 @@ mod tests {
     fn generated_id_is_positive_and_skips_an_id_in_use() {
         let mut leases = Leases::default();
         for _ in 0..20 {
-            let id = leases.new_id(LeaseId::NONE, [7, 9]).unwrap();
+            let id = leases.new_id(LeaseId::NONE, ClusterId(7), LogIndex(9)).unwrap();
             assert!(id.0 > 0);
             leases.grant(id, 500, Account::ANONYMOUS, ClusterTime::ZERO);
         }

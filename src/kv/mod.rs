@@ -57,7 +57,7 @@ pub use sessions::{Quota, SessionLimits};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
 
 use crate::types::account::Account;
-use crate::types::{ClusterTime, LeaseId, LogIndex, Revision};
+use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use crate::wire::client::{
     HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage, ResponseBody,
     SessionInfo, StoreError, Txn, Write,
@@ -70,8 +70,6 @@ use txn::Plan;
 
 /// The seed for the digest of the whole state. Each kind of hashed object has a different seed (domain).
 const STATE_DOMAIN: u64 = 5;
-/// A restore raises the revision by at least this much, which exceeds the writes that a backup can lack.
-const RESTORE_REVISION_GAP: u64 = 1 << 32;
 
 /// The result of applying a command. For a write, it becomes the response to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,6 +137,8 @@ impl fmt::Debug for Retired {
 /// - `cluster_time` is the timestamp of the last entry, and never decreases.
 #[derive(Clone)]
 pub struct StateMachine {
+    /// The cluster's id, or 0 before the first configuration. It makes lease ids differ between clusters.
+    cluster: ClusterId,
     index: LogIndex,
     cluster_time: ClusterTime,
     keyspace: Keyspace,
@@ -163,6 +163,7 @@ impl StateMachine {
     #[must_use]
     pub fn new(limits: SessionLimits) -> Self {
         Self {
+            cluster: ClusterId(0),
             index: LogIndex(0),
             cluster_time: ClusterTime::ZERO,
             keyspace: Keyspace::default(),
@@ -176,16 +177,15 @@ impl StateMachine {
         }
     }
 
-    /// Returns the state with which a cluster starts when it is restored from this one at the Unix time
-    /// `unix_micros`.
+    /// Returns the state with which the new cluster `cluster` starts when it is restored from this one. It has no
+    /// history, and is at `revision`.
     ///
-    /// It has no history, and its revision is far above any that the old cluster can have reached. So no
-    /// cache mistakes new data for old. Using the time ensures that restoring the same backup twice repeats
-    /// no revision, and so no fencing token.
+    /// # Panics
+    /// If `revision` is not above the current one.
     #[must_use]
-    pub fn into_restored(self, unix_micros: u64) -> Self {
-        let revision = Revision(self.revision().0.saturating_add(RESTORE_REVISION_GAP).max(unix_micros));
-        Self { keyspace: self.keyspace.without_history(revision), ..self }
+    pub fn into_restored(self, cluster: ClusterId, revision: Revision) -> Self {
+        assert!(revision > self.revision(), "a restore must raise the revision");
+        Self { cluster, keyspace: self.keyspace.without_history(revision), ..self }
     }
 
     /// Returns the index of the last applied log entry.
@@ -406,11 +406,12 @@ impl StateMachine {
         self.sessions.next_expiry().map_or(idle, |expiry| expiry.min(idle))
     }
 
-    /// Returns a hash of the data, history, leases, sessions, index and cluster time. It is maintained incrementally,
-    /// so comparing nodes after every entry is cheap.
+    /// Returns a hash of the whole replicated state. It is maintained incrementally, so
+    /// comparing nodes after every entry is cheap.
     #[must_use]
     pub fn digest(&self) -> u64 {
         Hash64::new(STATE_DOMAIN)
+            .bytes(&self.cluster.0.to_le_bytes())
             .number(self.index.0)
             .number(self.cluster_time.0)
             .number(self.keyspace.store.digest())

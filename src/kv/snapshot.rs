@@ -5,7 +5,7 @@
 //! snapshot:  item | item | ... | end
 //! item:      length of type and content u32 | type u8 | content
 //!   type 1   header   format version u32 | index u64 | cluster time u64 | forgotten u64 | revision u64
-//!                     | compacted revision u64 | history limit u64
+//!                     | compacted revision u64 | history limit u64 | cluster id u128
 //!   type 2   pair     see `store/pair.rs`
 //!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64
 //!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, receipt)
@@ -38,7 +38,7 @@ use crate::wire::layout::{put, take};
 use crate::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 
 /// The version of the snapshot's state format.
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 /// The maximum size of one item in a snapshot: a session that keeps the maximum number of the largest results.
 const MAX_ITEM_BYTES: usize = SESSION_WINDOW * (MAX_TRACE_BYTES + 64) + (1 << 10);
 // A change with two of the largest key-value pairs is smaller.
@@ -91,6 +91,7 @@ impl SnapshotWriter {
             out.u64(state.revision().0);
             out.u64(state.changes().compacted().0);
             out.u64(state.changes().max_bytes());
+            put(&state.cluster, out);
         });
         let mut sessions: Vec<SessionLeaves> = state.sessions.into_leaves().into();
         sessions.reverse();
@@ -346,6 +347,7 @@ impl SnapshotReader {
             return Err(SnapshotError::Contradiction("its revision is before the start of its history"));
         }
         self.state.keyspace.history = History::new(compacted, revision, item.u64()?);
+        self.state.cluster = take(item, "cluster id")?;
         self.is_begun = true;
         Ok(item.clone().finish()?)
     }

@@ -479,7 +479,7 @@ impl<D: Disk> Replica<D> {
                 }
             }
             Payload::Configuration(configuration) => {
-                self.state.advance(index, entry.timestamp);
+                self.state.apply_configuration(index, entry.timestamp, configuration.cluster);
                 self.membership.forget_removed(index, &configuration, &self.raft, &mut self.storage);
                 for waiter in self.requests.take_waiters(index, entry.term) {
                     let description = self.membership.finish_change(waiter).unwrap_or_default();

@@ -93,7 +93,7 @@ pub fn whole_state(
         let configuration = whole.take().map(|whole| whole.configuration);
         let configuration = match payload {
             Payload::Configuration(next) => {
-                state.advance(index, timestamp);
+                state.apply_configuration(index, timestamp, next.cluster);
                 Some(next)
             }
             Payload::NoOp { .. } => {

@@ -80,7 +80,10 @@ fn restored_cluster_has_all_data_and_sessions_whichever_node_was_restored() -> R
         cluster.start(first)?;
         check_nothing_is_lost(&cluster, first, &before)?;
         let read = kv(&cluster, first, "get named --json")?;
-        ensure!(read.json()["revision"].as_u64() > Some(1 << 50), "the revision is the Unix time: {read:?}");
+        ensure!(
+            read.json()["revision"].as_u64() > Some(1 << 40),
+            "the revision comes from the clock: {read:?}"
+        );
         for node in (0..3).filter(|node| *node != first) {
             cluster.start(node)?;
             let added = kv(&cluster, first, &format!("member add {} --wait", node + 1))?;
@@ -214,14 +217,19 @@ fn restored_cluster_keeps_its_leases_and_repeats_no_revision() -> Result<()> {
     let file = directory.path().join("leases.backup");
     ensure!(backup(&old, 0, &file, &[])?.status == 0);
     let mut revision = inspect(&file, &["--json"])?.json()["revision"].as_u64().context("a revision")?;
-    revision += (1 << 32) - 1;
-    for _ in 0..2 {
+    let (second, mut granted) = (directory.path().join("restored.backup"), vec![lease.clone()]);
+    // The first backup twice, and then a backup of a restored cluster twice.
+    for file in [&file, &file, &second, &second] {
         let mut cluster = prepared(1)?;
-        ensure!(restore(&cluster, 0, &file)?.status == 0);
+        ensure!(restore(&cluster, 0, file)?.status == 0);
         cluster.start(0)?;
         cluster.wait_until_whole()?;
         let read = kv(&cluster, 0, "get leased --json")?.json();
         ensure!(read["lease"] == *lease && read["revision"].as_u64() > Some(revision), "{read}");
+        ensure!(second.exists() || backup(&cluster, 0, &second, &[])?.status == 0);
+        let new_lease = kv(&cluster, 0, "lease grant --ttl 60m")?.text().trim_end().to_owned();
+        ensure!(!granted.contains(&new_lease), "{new_lease} is in {granted:?}");
+        granted.push(new_lease);
         let past = kv(&cluster, 0, "get leased --revision 2 --json")?.json();
         ensure!(past["error"] == "compacted" && past["oldest_revision"] == read["revision"], "{past}");
         ensure!(kv(&cluster, 0, &format!("lease keep-alive {lease} --once"))?.status == 0);
@@ -229,7 +237,39 @@ fn restored_cluster_keeps_its_leases_and_repeats_no_revision() -> Result<()> {
         let gone = kv(&cluster, 0, "get leased")?;
         ensure!(gone.status == 1, "{gone:?}");
         revision = read["revision"].as_u64().context("a revision")? + 1;
+        ensure!(revision < 10_u64.pow(14), "Lua's JSON encoder would round {revision}");
     }
+    Ok(())
+}
+
+#[test]
+fn restore_starts_at_a_given_revision_and_never_below_the_backup() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let file = directory.path().join("ahead.backup");
+    let restore_at = |cluster: &Cluster, revision: u64| {
+        let mut command = Command::new(program());
+        command.arg("restore").arg(&file).args(cluster.command(0).get_args());
+        command.args(["--revision", &revision.to_string()]);
+        run(command, b"")
+    };
+    ensure!(backup(&bootstrapped(1)?, 0, &file, &[])?.status == 0);
+    let mut ahead = prepared(1)?;
+    ensure!(restore_at(&ahead, 1 << 60)?.status == 0);
+    ahead.start(0)?;
+    ahead.wait_until_whole()?;
+    ensure!(backup(&ahead, 0, &file, &["--force"])?.status == 0);
+    let cluster = prepared(1)?;
+    for rejected in [restore(&cluster, 0, &file)?, restore_at(&cluster, 1 << 60)?] {
+        ensure!(rejected.status == 1 && rejected.stderr.contains("pass --revision"), "{rejected:?}");
+    }
+    ensure!(restore_at(&cluster, (1 << 60) + 1)?.status == 0);
+    Ok(())
+}
+
+#[test]
+fn recreated_cluster_grants_other_lease_ids() -> Result<()> {
+    let first_id = || Ok::<_, anyhow::Error>(bootstrapped(1)?.client()?.grant_lease(TIMEOUT)?.value);
+    ensure!(first_id()? != first_id()?);
     Ok(())
 }
 

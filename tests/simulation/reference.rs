@@ -155,7 +155,10 @@ impl Reference {
 pub(crate) fn apply(state: &mut StateMachine, entry: &Entry) -> Option<(Write, Outcome)> {
     let index = entry.index;
     let Payload::Command(command) = &entry.payload else {
-        state.advance(index, entry.timestamp);
+        match &entry.payload {
+            Payload::Configuration(next) => state.apply_configuration(index, entry.timestamp, next.cluster),
+            _ => state.advance(index, entry.timestamp),
+        }
         return None;
     };
     let command = Command::decode(command.clone()).expect("committed commands can be read");

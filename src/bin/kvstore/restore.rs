@@ -6,9 +6,9 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory};
 use kvstore::kv::{SessionLimits, SnapshotWriter, StateMachine};
@@ -19,13 +19,19 @@ use kvstore::storage::{
     salvage,
 };
 use kvstore::terminal::{ignore_broken_pipe, print_error, shell_word, stdout};
-use kvstore::types::{ClusterId, Incarnation};
+use kvstore::types::{ClusterId, Incarnation, Revision};
 use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore::wire::cluster_version::VersionRange;
 use kvstore::wire::entry::{Configuration, Member, Snapshot};
 
 use crate::inspect::{Backup, STDIN_PATH, rejection, watch_reading};
 use crate::{Cli, wrong_usage};
+
+/// The time from which [`revision_at`] counts: the start of 2026, in Unix time.
+const REVISION_EPOCH: Duration = Duration::from_secs(1_767_225_600);
+/// The time in which [`revision_at`] rises by one. It reaches 10^14 in 2057. Lua's JSON encoder, which APISIX
+/// uses, rounds numbers from there on.
+const REVISION_TICK: Duration = Duration::from_micros(10);
 
 /// The arguments of `kvstore restore`: the source, and the options of the new node.
 #[derive(Debug, Args)]
@@ -38,6 +44,10 @@ pub(crate) struct RestoreFlags {
     /// damage costs no data.
     #[arg(long)]
     up_to_damage: bool,
+    /// The revision at which the new cluster starts. It must be above every revision that an earlier cluster
+    /// has reached. By default it is derived from the clock.
+    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(..1 << 62))]
+    revision: Option<u64>,
     #[command(flatten)]
     node: Flags,
 }
@@ -64,9 +74,20 @@ enum DamageError {
     NothingLeft(Damage),
 }
 
+/// The new cluster would start at a revision that the old one has already used.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the data is at revision {old}, so the new cluster cannot start at revision {new}. Nothing was restored. Check \
+     this machine's clock, or pass --revision with a number above every revision that the old cluster has reached"
+)]
+struct RevisionError {
+    old: Revision,
+    new: Revision,
+}
+
 /// Verifies the source, creates the data directory, and prints the commands to run next.
 pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
-    let RestoreFlags { file, up_to_damage, node } = flags;
+    let RestoreFlags { file, up_to_damage, revision, node } = flags;
     let config = match ServerConfig::check(node) {
         Ok(config) => config,
         Err(error) => return wrong_usage(&error.to_string()),
@@ -78,9 +99,13 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     let typed = Cli::command().get_matches();
     let typed = typed.subcommand_matches("restore").expect("the subcommand is `restore`");
     let made = found.and_then(|((snapshot, state), notes)| {
-        let found = (snapshot, state.into_restored(unix_micros()));
+        let (old, new) =
+            (state.revision(), revision.map_or_else(|| revision_at(SystemTime::now()), Revision));
+        ensure!(old < new, RevisionError { old, new });
+        let cluster = ClusterId(rand::random());
+        let found = (snapshot, state.into_restored(cluster, new));
         let report = summary(&found, &notes, &config, &start_command(typed, &config.data_dir));
-        make(found, &config).map(|()| report)
+        make(found, cluster, &config).map(|()| report)
     });
     match made {
         Ok(report) => {
@@ -94,16 +119,22 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            let why = if error.is::<DamageError>() { error.to_string() } else { rejection(&file, &error) };
+            let is_complete = error.is::<DamageError>() || error.is::<RevisionError>();
+            let why = if is_complete { error.to_string() } else { rejection(&file, &error) };
             print_error(format_args!("kvstore: {why}"));
             ExitCode::FAILURE
         }
     }
 }
 
-/// Returns the Unix time in microseconds, or 0 if the clock is set to a time before 1970.
-fn unix_micros() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().ok().and_then(|time| time.as_micros().try_into().ok()).unwrap_or(0)
+/// Returns the revision at which a cluster starts if it is restored at `time`.
+///
+/// A backup does not say how far its cluster went on, or whether it has been restored before. But a cluster that
+/// averages less than one revision per [`REVISION_TICK`] stays below this function for all its life. So a restored
+/// cluster repeats no revision, and therefore no fencing token, of any earlier one.
+fn revision_at(time: SystemTime) -> Revision {
+    let elapsed = time.duration_since(SystemTime::UNIX_EPOCH + REVISION_EPOCH).unwrap_or_default();
+    Revision((elapsed.as_micros() / REVISION_TICK.as_micros()) as u64)
 }
 
 /// Reads a stopped node's snapshot and log, including uncommitted entries. Also returns text for the final
@@ -158,12 +189,11 @@ fn describe_loss(Loss { damage: Damage { path, offset }, last_kept, last_known }
 
 /// Writes the new data directory from a source that has been fully verified. On failure, removes the
 /// directory if this call created it, unless a concurrent restore filled it first.
-fn make((snapshot, state): RestoredState, config: &ServerConfig) -> anyhow::Result<()> {
+fn make((snapshot, state): RestoredState, cluster: ClusterId, config: &ServerConfig) -> anyhow::Result<()> {
     reject_directories_in(&config.data_dir)?;
     let member = Member { id: config.node, incarnation: Incarnation(rand::random()) };
     let voter = (member, config.advertise.clone());
-    let configuration =
-        Configuration::bootstrap(ClusterId(rand::random()), VersionRange::SUPPORTED.highest, [voter]);
+    let configuration = Configuration::bootstrap(cluster, VersionRange::SUPPORTED.highest, [voter]);
     let configuration = configuration.context("cannot create a single-member configuration")?;
     let snapshot = Snapshot { configuration, ..snapshot };
     let is_new = !config.data_dir.exists();
@@ -239,5 +269,12 @@ mod tests {
             start_command(&reported, Path::new("data/node-2")),
             line.replace("--host", "--join --host")
         );
+    }
+
+    #[test]
+    fn restored_revisions_have_14_digits_until_2057() {
+        let start_of_2057 = SystemTime::UNIX_EPOCH + Duration::from_secs(2_745_532_800);
+        assert!(revision_at(start_of_2057).0 < 10_u64.pow(14));
+        assert_eq!(revision_at(SystemTime::UNIX_EPOCH), Revision(0));
     }
 }

@@ -151,13 +151,27 @@ fn restored_lease_keeps_its_keys_and_its_remaining_time() {
     applier.grant(LEASE, 500);
     applier.attach(LEASE, "key");
     let before = *applier.machine.leases().get(LEASE).unwrap();
-    applier.machine = applier.machine.clone().into_restored(0);
+    applier.machine = applier.machine.clone().into_restored(ClusterId(2), Revision(100));
     let mut applier = applier.restored();
     assert_eq!(applier.machine.leases().get(LEASE), Some(&before));
     let (index, revision) = (applier.machine.index().next(), applier.machine.revision());
     let expired = applier.machine.apply(index, ClusterTime(before.deadline.0 + 1), Command::ExpireLeases);
     assert_eq!(expired, Applied::LeaseExpired(Some(LEASE)));
     assert_eq!((applier.machine.key_count(), applier.machine.revision()), (0, revision.next()));
+}
+
+#[test]
+fn generated_lease_ids_depend_on_the_cluster_also_after_a_snapshot() {
+    let first_id = |cluster, is_restarted| {
+        let mut applier = Applier::new();
+        applier.machine.apply_configuration(LogIndex(1), ClusterTime::ZERO, ClusterId(cluster));
+        if is_restarted {
+            applier = applier.restored();
+        }
+        applier.outcome(Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 500 })
+    };
+    assert_ne!(first_id(1, false), first_id(2, false));
+    assert_eq!(first_id(1, false), first_id(1, true));
 }
 
 #[test]

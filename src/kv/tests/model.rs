@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::driver::Driver;
 use crate::kv::{Applied, Recorded};
-use crate::types::{LeaseId, Revision};
+use crate::types::{ClusterId, LeaseId, Revision};
 use crate::wire::client::{
     Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult, Operation,
     Outcome, Put, Range, RangeResult, Relation, RequestError, ResponseBody, RevisionBounds, SortTarget,
@@ -437,8 +437,9 @@ impl Comparison {
             Action::Retry(index) => self.retry(index),
             Action::Snapshot => self.driver.restart(),
             Action::Restore => {
-                self.driver.state = self.driver.state.clone().into_restored(0);
                 self.model.revision.0 += 1 << 32;
+                self.driver.state =
+                    self.driver.state.clone().into_restored(ClusterId(2), self.model.revision);
                 self.model.compacted = self.model.revision;
             }
         }

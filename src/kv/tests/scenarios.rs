@@ -3,7 +3,7 @@
 use super::driver::{Driver, everything, get};
 use crate::kv::keyspace::Budget;
 use crate::kv::{check_txn, txn};
-use crate::types::{LeaseId, Revision};
+use crate::types::{ClusterId, LeaseId, Revision};
 use crate::wire::MAX_REQUEST_BYTES;
 use crate::wire::client::{
     Compare, DeleteRange, EventKind, KeyRange, Op, OpResult, Operation, Outcome, Put, Range, Relation,
@@ -71,10 +71,9 @@ fn restore_jumps_past_every_revision_of_the_old_cluster() {
     let backed_up = driver.put("k", "v");
     let backup = driver.state.clone();
     let lost = driver.put("k", "lost");
-    assert_eq!(backup.clone().into_restored(1 << 50).revision(), Revision(1 << 50));
-    driver.state = backup.into_restored(0);
+    let oldest = Revision(100);
+    driver.state = backup.into_restored(ClusterId(2), oldest);
     driver.restart();
-    let oldest = Revision(backed_up.0 + (1 << 32));
     assert_eq!((driver.state.revision(), driver.events(Revision(0))), (oldest, Vec::new()));
     assert_eq!(
         driver.state.range(&Range { revision: lost, ..get("k") }),
