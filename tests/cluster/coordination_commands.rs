@@ -219,8 +219,22 @@ fn repeated_put_with_ttl_is_applied_once_and_leaves_one_lease() -> Result<()> {
         &json!({}),
     )?;
     expect(&cluster, once, 0, &again)?;
-    check(&cluster, "lease list => 0")?;
+    // That run granted the lease again, and cannot know whether an overlapping run has attached the key to it.
+    expect(&cluster, "lease|list", 0, &json!({ "lease": first["lease"] }))?;
     check(&cluster, "get k => 1")
+}
+
+#[test]
+fn overlapping_runs_of_one_put_with_ttl_keep_the_key() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    for number in 1..=10 {
+        let put = format!("--client-id job --seq {number} put k{number} v --ttl 1h");
+        for run in [(); 4].map(|()| Background::kv(&cluster, 0, &put)) {
+            run?.expect_exit(0)?;
+        }
+        check(&cluster, &format!("get k{number} => 0 v$"))?;
+    }
+    Ok(())
 }
 
 #[test]

@@ -50,17 +50,18 @@ impl Runner<'_> {
         value: Vec<u8>,
         ttl: Duration,
     ) -> Result<u8, Failure> {
-        let granted = match self.arguments.identity()? {
-            Some(identity) => self.grant_repeatably(&identity, &key, ttl),
-            None => self.client.grant_lease(ttl).map(|reply| (reply.value, true)),
+        let identity = self.arguments.identity()?;
+        let granted = match &identity {
+            Some(identity) => self.grant_repeatably(identity, &key, ttl),
+            None => self.client.grant_lease(ttl).map(|reply| reply.value),
         };
-        let (lease, is_new) = granted.map_err(|error| Failure::before("the key was not written", error))?;
+        let lease = granted.map_err(|error| Failure::before("the key was not written", error))?;
         let result = self.transact(Txn::default().then(Put::new(key, value).with_lease(lease)));
-        let is_unused = match &result {
-            Ok(reply) => reply.cached,
-            Err(error) => error.is_definite() && !error.is_transient(),
-        };
-        if is_new && is_unused {
+        // All runs with the same write id share one lease. Whichever of them granted it, another may have attached
+        // the key, so that lease is left to expire.
+        if identity.is_none()
+            && result.as_ref().is_err_and(|error| error.is_definite() && !error.is_transient())
+        {
             // If this fails, the lease expires by itself.
             _ = self.client.revoke_lease(lease);
         }
@@ -71,8 +72,8 @@ impl Runner<'_> {
     }
 
     /// Grants a lease whose id is derived from the arguments, because a repeated `put --ttl` counts as the
-    /// same write only if it names the same lease. Returns the id, and whether the lease is new.
-    fn grant_repeatably(&self, write: &WriteId, key: &[u8], ttl: Duration) -> Result<(LeaseId, bool), Error> {
+    /// same write only if it names the same lease.
+    fn grant_repeatably(&self, write: &WriteId, key: &[u8], ttl: Duration) -> Result<LeaseId, Error> {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let prefix = format!("{} {} {ttl_ms} ", write.client, write.sequence);
         // FNV-1a, which unlike the standard library's hash is the same in every release.
@@ -82,12 +83,12 @@ impl Runner<'_> {
         loop {
             match self.client.write(Operation::GrantLease { id, ttl_ms }) {
                 Err(Error::Store(StoreError::LeaseExists(_))) => {}
-                granted => return granted.map(|_| (id, true)),
+                granted => return granted.map(|_| id),
             }
             // The earlier command may have failed before its put, and the key must still get its full TTL.
             match self.client.renew_lease(id) {
                 Err(Error::Store(StoreError::LeaseNotFound(_))) => {}
-                renewed => return renewed.map(|_| (id, false)),
+                renewed => return renewed.map(|_| id),
             }
         }
     }
