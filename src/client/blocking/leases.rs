@@ -140,29 +140,9 @@ impl Lease {
         self.end()
     }
 
-    /// Waits until at least half of the TTL is left before the deadline. That takes time only if the renewals
-    /// are overdue, as they are after an outage.
-    ///
-    /// # Errors
-    /// [`Error::LockLost`] if the lease has ended, or the error of a renewal that retrying does not fix.
-    pub(super) fn wait_until_fresh(&self) -> Result<(), Error> {
-        let check = |state: &mut State| match state.driver.session().lease_status(self.renewal) {
-            status if status.is_stopped => Some(Err(match &status.error {
-                Some(error @ Error::ClusterReplaced(_)) => error.clone(),
-                _ => Error::LockLost,
-            })),
-            status if state.now() + self.ttl / 2 < status.deadline => Some(Ok(())),
-            status => status.error.clone().filter(|error| !error.is_transient()).map(Err),
-        };
-        self.client
-            .shared()
-            .wait(&[self.renewal], crate::time::Instant::MAX, check)
-            .expect("the wait has no time limit")
-    }
-
-    /// Returns the id under which the session reports on this lease.
-    pub(super) fn renewal(&self) -> CallId {
-        self.renewal
+    /// Returns the id under which the session reports on this lease, and its TTL.
+    pub(super) fn renewal(&self) -> (CallId, Duration) {
+        (self.renewal, self.ttl)
     }
 
     fn end(&mut self) -> Result<(), Error> {

@@ -312,7 +312,7 @@ impl State {
     }
 
     /// Gives the driver a turn, and wakes the threads that it concerns.
-    fn turn(&mut self) {
+    pub(super) fn turn(&mut self) {
         self.turns += 1;
         self.next_turn = self.driver.turn(self.clock.now());
         while let Some((call, result)) = self.driver.next_finished() {

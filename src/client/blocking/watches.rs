@@ -40,7 +40,8 @@ impl Client {
 
     /// Starts watching the changes to `keys` after `revision`, without waiting for a node.
     pub(super) fn watch_after(&self, keys: KeyRange, revision: Revision) -> Watcher {
-        let id = self.shared().update(|driver, _| driver.session_mut().watch(keys, after(revision), None));
+        let options = WatchOptions { from: revision.next(), previous: false };
+        let id = self.shared().update(|driver, _| driver.session_mut().watch(keys, options, None));
         Watcher { client: self.clone(), id, has_failed: false }
     }
 }
@@ -131,9 +132,4 @@ impl Drop for Watcher {
             self.client.shared().update(|driver, _| driver.cancel_watch(self.id));
         }
     }
-}
-
-/// Returns the options for a watch of the changes after `revision`.
-pub(super) fn after(revision: Revision) -> WatchOptions {
-    WatchOptions { from: revision.next(), previous: false }
 }

@@ -24,13 +24,13 @@ const MAX_RENEWING: usize = 512;
 
 /// The state of a lease that is kept alive.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::client) struct LeaseStatus {
+pub struct LeaseStatus {
     /// The time before which the lease cannot expire.
-    pub(in crate::client) deadline: Instant,
+    pub deadline: Instant,
     /// Whether renewals have stopped, because the lease or its cluster is gone, or it is no longer wanted.
-    pub(in crate::client) is_stopped: bool,
+    pub is_stopped: bool,
     /// Why the latest renewal failed, if it did.
-    pub(in crate::client) error: Option<Error>,
+    pub error: Option<Error>,
 }
 
 #[derive(Debug)]

@@ -15,7 +15,8 @@ use crate::checker::violated;
 #[derive(Default)]
 pub(crate) struct Guarantees {
     clock_error_ppm: u64,
-    jumps: Duration,
+    /// The world time and the size of each jump.
+    jumps: Vec<(Instant, Duration)>,
     /// The time until which each lease must live: its TTL after the last successful renewal was first sent.
     promised: BTreeMap<LeaseId, Instant>,
     expired: BTreeMap<LeaseId, Instant>,
@@ -30,16 +31,19 @@ impl Guarantees {
     }
 
     /// Reads the fastest clock at world time `now`.
-    pub(crate) fn clock(&self, now: Instant) -> Instant {
-        now + Duration::from_nanos(now.as_nanos() / 1_000 * self.clock_error_ppm / 1_000) + self.jumps
+    fn clock(&self, now: Instant) -> Instant {
+        let jumps: Duration = self.jumps.iter().filter(|(at, _)| *at < now).map(|(_, by)| *by).sum();
+        now + Duration::from_nanos(now.as_nanos() / 1_000 * self.clock_error_ppm / 1_000) + jumps
     }
 
-    pub(crate) fn on_clock_jump(&mut self, by: Duration) {
-        self.jumps += by;
+    pub(crate) fn on_clock_jump(&mut self, now: Instant, by: Duration) {
+        self.jumps.push((now, by));
     }
 
-    /// Records a successful grant or renewal. Its response may arrive after the lease has expired.
-    pub(crate) fn on_promise(&mut self, lease: LeaseId, until: Instant) {
+    /// Records a successful grant or renewal that was first sent at world time `sent`. Its response may arrive after
+    /// the lease has expired.
+    pub(crate) fn on_promise(&mut self, lease: LeaseId, sent: Instant, ttl: Duration) {
+        let until = self.clock(sent) + ttl;
         let promised = self.promised.entry(lease).or_insert(until);
         *promised = until.max(*promised);
         self.check_expiry(lease);

@@ -5,6 +5,7 @@
 mod coordinator;
 mod counts;
 mod guarantees;
+mod locker;
 mod model;
 mod requests;
 mod watcher;
@@ -12,6 +13,7 @@ mod watcher;
 pub(crate) use coordinator::Coordinator;
 pub(crate) use counts::{Counter, Counts};
 pub(crate) use guarantees::Guarantees;
+pub(crate) use locker::Locker;
 pub(crate) use model::Model;
 pub(crate) use requests::Requests;
 pub(crate) use watcher::Watcher;

@@ -238,6 +238,12 @@ fn read(range: &Range, pairs: &Pairs) -> RangeResult {
     if range.sort == SortTarget::Create {
         pairs.sort_by_key(|pair| pair.create_revision);
     }
+    if range.descending {
+        pairs.reverse();
+    }
+    if range.keys_only {
+        pairs.iter_mut().for_each(|pair| pair.value.clear());
+    }
     let more = range.limit > 0 && count > range.limit;
     pairs.truncate(if more { range.limit as usize } else { usize::MAX });
     RangeResult { pairs, more, count }

@@ -76,6 +76,7 @@ impl World {
                         self.on_finished(client, &result);
                     }
                 }
+                Action::Wait { .. } if self.advance_locker(client) => {}
                 Action::Wait { until } => {
                     if until < Instant::MAX {
                         self.wake_client(client, until.max(self.now + Duration::from_nanos(1)));

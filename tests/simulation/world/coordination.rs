@@ -15,7 +15,7 @@ use crate::operations::Asked;
 
 /// The mean time between two bursts of a client's requests.
 const MEAN_PAUSE: Duration = Duration::from_millis(150);
-/// The maximum number of calls that a client has in flight, besides one of the single-key workload.
+/// The maximum number of calls that a client has in flight, besides those of the lock and the single-key workload.
 const MAX_CALLS: usize = 4;
 /// The maximum number of watches per client.
 const MAX_WATCHES: usize = 2;
@@ -31,15 +31,16 @@ impl World {
     /// Starts a few calls at once, and sometimes opens or cancels a watch.
     pub(super) fn on_burst(&mut self, client: usize) {
         self.grant_credit(client);
+        self.use_lock(client);
         if self.phase == Phase::Calm {
-            if !self.clients.all[client].coordinator.slow_streams.is_empty() {
-                self.pull(client);
+            let coordinator = &self.clients.all[client].coordinator;
+            if !coordinator.slow_streams.is_empty() || !coordinator.locker.is_idle() {
                 self.schedule_burst(client);
             }
-            return;
+            return self.pull(client);
         }
         for _ in 0..self.clients.requests.rng.between(1, 3) {
-            self.begin_call(client);
+            self.draw_call(client);
         }
         let (this, requests) = (&mut self.clients.all[client], &mut self.clients.requests);
         if requests.rng.chance(100_000) {
@@ -55,19 +56,38 @@ impl World {
         self.schedule_burst(client);
     }
 
-    fn begin_call(&mut self, client: usize) {
+    /// Lets the client take its next step with the lock. Once the cluster is calm, a holder releases it.
+    fn use_lock(&mut self, client: usize) {
+        let (this, requests) = (&mut self.clients.all[client], &mut self.clients.requests);
+        let is_calm = self.phase == Phase::Calm;
+        if let Some(operation) =
+            this.coordinator.locker.draw(&mut this.session, requests, is_calm, &mut self.guarantees)
+        {
+            self.begin_call(client, Asked::Write(operation));
+        }
+    }
+
+    /// Passes the news of the client's session to its locker. Returns whether the session may have new actions.
+    pub(super) fn advance_locker(&mut self, client: usize) -> bool {
+        let (this, counts) = (&mut self.clients.all[client], &mut self.stats.coordination);
+        this.coordinator.locker.advance(&mut this.session, self.now, &mut self.guarantees, counts)
+    }
+
+    fn draw_call(&mut self, client: usize) {
         let coordinator = &mut self.clients.all[client].coordinator;
-        if coordinator.calls.len() == MAX_CALLS {
+        if coordinator.calls.len() >= MAX_CALLS {
             return;
         }
-        let model = self.checker.reference.model();
-        let Some(asked) = coordinator.draw(&mut self.clients.requests, model, &mut self.guarantees) else {
+        let Some(asked) = coordinator.draw(&mut self.clients.requests, self.checker.reference.model()) else {
             return;
         };
         // An attempt is attributed to its call by its content, so writes in flight must differ.
-        if matches!(&asked, Asked::Write(operation) if self.call_that_writes(client, operation).is_some()) {
-            return;
+        if !matches!(&asked, Asked::Write(operation) if self.call_that_writes(client, operation).is_some()) {
+            self.begin_call(client, asked);
         }
+    }
+
+    fn begin_call(&mut self, client: usize, asked: Asked) {
         let number = self.operations.begin(self.now, client, asked.clone());
         self.trace.line(self.now, || format!("client {client} asks {number}: {asked:?}"));
         let (this, deadline) = (&mut self.clients.all[client], self.now + self.clients.workload.timeout());
@@ -78,7 +98,7 @@ impl World {
         if !this.coordinator.calls.is_empty() {
             self.stats.coordination.count(Counter::ConcurrentCalls);
         }
-        this.coordinator.calls.insert(call, (number, self.guarantees.clock(self.now)));
+        this.coordinator.calls.insert(call, (number, self.now));
     }
 
     /// Returns the operation number of the client's coordination call that writes `operation`.
@@ -96,13 +116,21 @@ impl World {
         call: CallId,
         result: &Result<Completion, Error>,
     ) -> bool {
-        let coordinator = &mut self.clients.all[client].coordinator;
-        let Some((number, began)) = coordinator.calls.remove(&call) else { return false };
+        let this = &mut self.clients.all[client];
+        let coordinator = &mut this.coordinator;
+        let Some((number, began)) = coordinator.calls.remove(&call) else {
+            return coordinator.locker.on_read(call, result);
+        };
         self.trace.line(self.now, || format!("client {client} ends {number}: {result:?}"));
         self.trace.note(self.now, &[4, client as u64, number as u64, u64::from(result.is_ok())]);
         self.operations.end(self.now, number, result, &self.checker.reference);
         let (asked, counts) = (&self.operations.record(number).asked, &mut self.stats.coordination);
-        coordinator.on_result((began, self.now), asked, result, &mut self.guarantees, counts);
+        coordinator.on_result(began, asked, result, &mut self.guarantees, counts);
+        if matches!(asked, Asked::Write(operation) if coordinator.locker.awaits(operation))
+            && let Some(next) = coordinator.locker.on_written(&mut this.session, began, result, counts)
+        {
+            self.begin_call(client, Asked::Write(next));
+        }
         true
     }
 
@@ -196,6 +224,9 @@ impl World {
                 violated!("every request is answered", "client {client} awaits {:?}", this.coordinator.calls);
             }
             if self.knows_any(client, &members) {
+                if !this.coordinator.locker.is_idle() {
+                    violated!("every waiter gets the lock", "client {client}: {:?}", this.coordinator.locker);
+                }
                 this.coordinator.watchers.iter().for_each(|watcher| watcher.check_caught_up(model));
             }
         }

@@ -188,7 +188,7 @@ impl World {
     fn jump_clock(&mut self, node: usize, by: Duration) {
         if let Some(process) = &mut self.nodes[node].process {
             process.clock.jump(by);
-            self.guarantees.on_clock_jump(by);
+            self.guarantees.on_clock_jump(self.now, by);
             self.schedule_turn(node, self.now);
         }
     }

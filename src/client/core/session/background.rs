@@ -59,13 +59,15 @@ impl Session {
 
     /// Starts renewing a lease whose grant was first sent at `sent`. The returned id identifies the lease to
     /// the methods below, until [`forget_lease`](Self::forget_lease).
-    pub(in crate::client) fn keep_lease(&mut self, id: LeaseId, ttl: Duration, sent: Instant) -> CallId {
+    pub fn keep_lease(&mut self, id: LeaseId, ttl: Duration, sent: Instant) -> CallId {
         let call = self.calls.take_id();
         self.leases.insert(call, id, ttl, sent);
         call
     }
 
-    pub(in crate::client) fn lease_status(&self, lease: CallId) -> &LeaseStatus {
+    /// Returns the deadline and the state of the renewals of a lease.
+    #[must_use]
+    pub fn lease_status(&self, lease: CallId) -> &LeaseStatus {
         self.leases.status(lease)
     }
 
@@ -75,13 +77,13 @@ impl Session {
     }
 
     /// Stops renewing a lease, and keeps its status.
-    pub(in crate::client) fn stop_renewing(&mut self, lease: CallId) {
+    pub(super) fn stop_renewing(&mut self, lease: CallId) {
         self.cancel(lease);
         self.leases.stop(lease);
     }
 
     /// Stops renewing a lease, and discards its status.
-    pub(in crate::client) fn forget_lease(&mut self, lease: CallId) {
+    pub fn forget_lease(&mut self, lease: CallId) {
         self.cancel(lease);
         self.leases.remove(lease);
     }

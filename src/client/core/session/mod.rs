@@ -86,6 +86,7 @@ mod background;
 mod call;
 mod calls;
 mod flow;
+mod locks;
 mod requests;
 mod responses;
 mod watching;
@@ -114,8 +115,10 @@ use crate::wire::client::{Operation, Request, RequestBody, Response, ResponseBod
 use crate::wire::hello::{MemberAddress, ServerHello};
 
 pub use self::call::CallId;
+pub use self::locks::{Contender, LockRequest, Standing};
 pub use super::known_nodes::{LinkId, REPLACEMENT_DELAY};
 pub use super::last_error::LastError;
+pub use super::leases::LeaseStatus;
 pub use super::watches::{WatchId, WatchStatus};
 
 /// The minimum time to wait for the leader before also sending the request to other nodes.
@@ -320,19 +323,8 @@ impl Session {
         }
     }
 
-    /// Returns an id for [`begin_as`](Self::begin_as) that no other call has.
-    pub(in crate::client) fn reserve_call_id(&mut self) -> CallId {
-        self.calls.take_id()
-    }
-
     /// Starts a request other than a write, under an id that no call in progress has.
-    pub(in crate::client) fn begin_as(
-        &mut self,
-        id: CallId,
-        now: Instant,
-        deadline: Instant,
-        body: RequestBody,
-    ) {
+    fn begin_as(&mut self, id: CallId, now: Instant, deadline: Instant, body: RequestBody) {
         self.begin_call_as(id, now, deadline, Call::Other(body), None);
     }
 

@@ -78,12 +78,6 @@ impl Session {
         self.watches.close(watch);
     }
 
-    /// Replaces a watch with a new one that has the same id and no time limit.
-    pub(in crate::client) fn reopen_watch(&mut self, watch: WatchId, keys: KeyRange, options: WatchOptions) {
-        self.cancel_watch(watch);
-        self.watches.open(watch, keys, options, None);
-    }
-
     /// Moves watches away from silent nodes, queues their requests, and starts the calls that are due.
     pub(super) fn advance_watches(&mut self, now: Instant) {
         while let Some(link) = self.watches.take_silent_link(now) {

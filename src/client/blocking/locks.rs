@@ -1,30 +1,22 @@
-//! Locks and elections, built on leases, transactions and watches.
-//!
-//! Each contender for `NAME` creates the key `NAME/<lease id in hex>`, attached to its lease. The key with
-//! the lowest `create_revision` holds the lock. This is etcd's layout, so etcd's clients can contend for the
-//! same lock.
-
-mod key_watch;
+//! The blocking side of locks and elections. [`Contender`] has the recipe.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use self::key_watch::{KeyWatch, QueuedKey};
 use super::leases::Lease;
 use super::shared::State;
 use super::watches::Watcher;
 use super::{Client, copy};
+use crate::client::core::session::{Contender, LockRequest, Standing};
 use crate::client::core::{Changes, Error};
 use crate::types::{LeaseId, Revision};
-use crate::wire::client::{
-    Compare, EventKind, KeyRange, KeyValue, OpResult, Put, Range, Relation, RevisionBounds, SortTarget,
-    StoreError, Txn,
-};
+use crate::wire::client::{Compare, EventKind, KeyRange, KeyValue, Range, StoreError};
 
-/// The pause before a waiter or an observer repeats a read that failed. It only matters for errors that are
-/// returned immediately, since a call retries by itself until its timeout.
+/// The pause before an observer repeats a read that failed. It only matters for errors that are returned
+/// immediately, since a call retries by itself until its timeout.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Locks and elections.
@@ -57,8 +49,9 @@ impl Client {
     /// Takes the lock `name` if it is free, and returns `None` if it is held.
     pub fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>, Error> {
         let prefix = prefix_of(name.as_ref())?;
-        let (contender, position) = Contender::join(self, self.lease(ttl)?, prefix, b"")?;
-        position.predecessor.is_none().then(|| contender.wait(position)).transpose()
+        let lock = Lock::join(self, self.lease(ttl)?, prefix, b"")?;
+        let is_first = *lock.queued.contender().standing() != Standing::Queued;
+        is_first.then(|| lock.wait()).transpose()
     }
 
     /// Waits to be elected leader of `name`. This is [`Client::lock`], except that it also publishes `value`,
@@ -81,8 +74,7 @@ impl Client {
         name: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
     ) -> Result<Lock, Error> {
-        let (contender, position) = Contender::join(self, lease, prefix_of(name.as_ref())?, value.as_ref())?;
-        contender.wait(position)
+        Lock::join(self, lease, prefix_of(name.as_ref())?, value.as_ref())?.wait()
     }
 
     /// Returns an iterator over the leaders of the election `name`, starting with the current one.
@@ -108,101 +100,41 @@ fn prefix_of(name: &[u8]) -> Result<Bytes, Error> {
     Ok([name, b"/"].concat().into())
 }
 
-/// A client's key in the queue for a lock.
+/// A contender that is stopped when it is dropped.
 #[derive(Debug)]
-struct Contender {
+struct Queued {
     client: Client,
-    lease: Lease,
-    queue: KeyRange,
-    key: QueuedKey,
+    /// A thread that also needs the client's lock takes that one first.
+    contender: Mutex<Contender>,
 }
 
-/// A contender's position in the queue, read at a revision at which its key existed.
-struct Position {
-    /// The newest key that is older than the contender's, or `None` if the contender holds the lock.
-    predecessor: Option<QueuedKey>,
-    revision: Revision,
-}
-
-impl Contender {
-    /// Creates the contender's key at the end of the queue.
-    fn join(client: &Client, lease: Lease, prefix: Bytes, value: &[u8]) -> Result<(Self, Position), Error> {
-        let key = Bytes::from([&prefix, lease.id().to_string().as_bytes()].concat());
-        let queue = KeyRange::prefix(prefix);
-        let txn = Txn::default()
-            .when(Compare::version(key.clone(), Relation::Equal, 0))
-            .then(newest(&queue, RevisionBounds::default()))
-            .then(Put::new(key.clone(), copy(value)).with_lease(lease.id()));
-        let reply = client.txn(txn)?;
-        if !reply.value.succeeded {
-            return Err(Error::Invalid(format!(
-                "the key {} already exists: use a new lease",
-                key.escape_ascii()
-            )));
-        }
-        let position = Position::of(&reply.value.results, reply.revision)?;
-        let key = QueuedKey { key, create_revision: reply.revision };
-        Ok((Self { client: client.clone(), lease, queue, key }, position))
+impl Queued {
+    fn contender(&self) -> MutexGuard<'_, Contender> {
+        self.contender.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until no older key is left. Watching only the predecessor means that a release wakes one waiter.
-    fn wait(self, mut position: Position) -> Result<Lock, Error> {
-        let watch = KeyWatch::start(&self.client, self.key.clone(), position.revision);
-        while let Some(predecessor) = position.predecessor {
-            let predecessor = KeyWatch::start(&self.client, predecessor, position.revision);
-            let check = |state: &mut State| watch.poll(state).or_else(|| predecessor.poll(state));
-            let ids = [watch.ids(), predecessor.ids()];
-            let deleted = self.client.shared().wait(ids.as_flattened(), crate::time::Instant::MAX, check);
-            deleted.expect("the wait has no time limit")?;
-            position = self.wait_for_position()?;
-        }
-        self.lease.wait_until_fresh()?;
-        Ok(Lock { watch, contender: self })
-    }
-
-    /// Reads the contender's position. Having no predecessor is not enough to hold the lock: the contender's
-    /// lease may have expired while it waited, and a later contender would then have no predecessor either.
-    fn position(&self) -> Result<Position, Error> {
-        let older = RevisionBounds {
-            max: Revision(self.key.create_revision.0.saturating_sub(1)),
-            ..RevisionBounds::default()
-        };
-        let reply =
-            self.client.txn(Txn::default().when(self.key.exists()).then(newest(&self.queue, older)))?;
-        if !reply.value.succeeded {
-            return Err(Error::LockLost);
-        }
-        Position::of(&reply.value.results, reply.revision)
-    }
-
-    /// Reads the contender's position, and retries for as long as the cluster is unavailable.
-    fn wait_for_position(&self) -> Result<Position, Error> {
-        loop {
-            match self.position() {
-                Err(error) if error.is_transient() => {
-                    if self.lease.wait_ended(RETRY_PAUSE) {
-                        return Err(Error::LockLost);
-                    }
-                }
-                result => return result,
+    /// Advances the contender until its standing satisfies `is_wanted`, or returns `None` at `until`.
+    fn wait(&self, until: crate::time::Instant, is_wanted: fn(&Standing) -> bool) -> Option<Standing> {
+        let ids = self.contender().ids();
+        self.client.shared().wait(&ids, until, |state: &mut State| {
+            let mut contender = self.contender();
+            let (now, read) = (state.now(), state.take_result(contender.read_id()));
+            if contender.advance(state.driver.session_mut(), now, read) {
+                state.turn();
             }
+            Some(contender.standing()).filter(|standing| is_wanted(standing)).cloned()
+        })
+    }
+}
+
+impl Drop for Queued {
+    fn drop(&mut self) {
+        let (shared, contender) = (self.client.shared(), self.contender.get_mut());
+        if let (false, Ok(contender)) = (shared.is_poisoned(), contender) {
+            shared.update(|driver, _| contender.stop(driver.session_mut()));
+            shared.lock().take_result(contender.read_id());
         }
     }
-}
-
-impl Position {
-    /// Extracts the position from transaction results that start with those of [`newest`].
-    fn of(results: &[OpResult], revision: Revision) -> Result<Self, Error> {
-        // A missing result must not be read as an empty queue, which would grant the lock.
-        let Some(OpResult::Range(newest)) = results.first() else { return Err(Error::unexpected_result()) };
-        Ok(Self { predecessor: newest.pairs.first().map(QueuedKey::of), revision })
-    }
-}
-
-/// Returns a range that selects the newest key in `queue` among those created within `create`.
-fn newest(queue: &KeyRange, create: RevisionBounds) -> Range {
-    let all = Range::new(queue.clone());
-    Range { sort: SortTarget::Create, descending: true, limit: 1, keys_only: true, create, ..all }
 }
 
 /// A lock that this client holds, or an election that it has won. Dropping it releases the lock.
@@ -214,42 +146,64 @@ fn newest(queue: &KeyRange, create: RevisionBounds) -> Range {
 #[derive(Debug)]
 #[must_use = "dropping a lock releases it"]
 pub struct Lock {
-    /// Watches the holder's key. Declared first, so that it is cancelled before the key is deleted.
-    watch: KeyWatch,
-    contender: Contender,
+    /// Declared first, so that its watch is cancelled before the key is deleted.
+    queued: Queued,
+    lease: Lease,
+    key: Bytes,
 }
 
 impl Lock {
+    /// Creates a key at the end of the queue. The caller may use the result only after [`wait`](Self::wait).
+    fn join(client: &Client, lease: Lease, prefix: Bytes, value: &[u8]) -> Result<Self, Error> {
+        let request = LockRequest::new(prefix, lease.id());
+        let reply = client.txn(request.txn(copy(value)))?;
+        let contender = client
+            .shared()
+            .update(|driver, _| request.into_contender(driver.session_mut(), lease.renewal(), &reply))?;
+        let key = contender.key().clone();
+        Ok(Self { queued: Queued { client: client.clone(), contender: Mutex::new(contender) }, lease, key })
+    }
+
+    /// Waits until the lock is held.
+    fn wait(self) -> Result<Self, Error> {
+        let has_ended = |standing: &Standing| matches!(standing, Standing::Holding | Standing::Lost(_));
+        match self.queued.wait(crate::time::Instant::MAX, has_ended) {
+            Some(Standing::Lost(error)) => Err(error),
+            Some(_) => Ok(self),
+            None => unreachable!("the wait has no time limit"),
+        }
+    }
+
     /// Returns the fencing token, which is higher than that of every earlier holder. A resource that rejects
     /// tokens below the highest it has seen is safe from a holder that has lost the lock without noticing.
     #[must_use]
     pub fn token(&self) -> Revision {
-        self.contender.key.create_revision
+        self.queued.contender().token()
     }
 
     /// Returns the key that represents this holder: `NAME/<lease id in hex>`.
     #[must_use]
     pub fn key(&self) -> &Bytes {
-        &self.contender.key.key
+        &self.key
     }
 
     /// Returns the id of the lease that the holder's key is attached to.
     #[must_use]
     pub fn lease(&self) -> LeaseId {
-        self.contender.lease.id()
+        self.lease.id()
     }
 
     /// Returns a transaction condition that is true only while this lock is held.
     #[must_use]
     pub fn is_held(&self) -> Compare {
-        self.contender.key.exists()
+        self.queued.contender().exists()
     }
 
     /// Returns the time at which the lock counts as lost unless another renewal succeeds. The lease cannot
     /// expire before then; see [`Lease::deadline`].
     #[must_use]
     pub fn deadline(&self) -> Instant {
-        self.contender.lease.deadline()
+        self.lease.deadline()
     }
 
     /// Returns whether the holder's key was deleted or the [deadline](Lock::deadline) has passed. Once this
@@ -263,12 +217,11 @@ impl Lock {
     /// forever.
     #[must_use]
     pub fn wait_lost(&self, timeout: Duration) -> bool {
-        let (client, renewal) = (&self.contender.client, self.contender.lease.renewal());
-        let ([watch, read], until) = (self.watch.ids(), client.now() + timeout);
+        let (client, (renewal, _)) = (&self.queued.client, self.lease.renewal());
+        let until = client.now() + timeout;
         loop {
             let deadline = client.shared().lock().driver.session().lease_status(renewal).deadline;
-            let check = |state: &mut State| self.check_lost(state).then_some(());
-            if client.shared().wait(&[watch, read, renewal], until.min(deadline), check).is_some() {
+            if self.queued.wait(until.min(deadline), |standing| *standing != Standing::Holding).is_some() {
                 return true;
             }
             if until < deadline {
@@ -283,26 +236,11 @@ impl Lock {
     /// [`Error::LockLost`] if the lease had already ended. After any other error the lock is released when
     /// its lease expires.
     pub fn release(self) -> Result<(), Error> {
-        drop(self.watch);
-        self.contender.lease.revoke().map_err(|error| match error {
+        drop(self.queued);
+        self.lease.revoke().map_err(|error| match error {
             Error::Store(StoreError::LeaseNotFound(_)) => Error::LockLost,
             error => error,
         })
-    }
-
-    /// Returns whether the lock is lost. If so, stops the renewals, which also makes the loss permanent. A key
-    /// that can no longer be watched counts as deleted, since a delete would go unnoticed.
-    fn check_lost(&self, state: &mut State) -> bool {
-        let renewal = self.contender.lease.renewal();
-        let status = state.driver.session().lease_status(renewal);
-        if status.is_stopped {
-            return true;
-        }
-        let is_lost = status.deadline <= state.now() || self.watch.poll(state).is_some();
-        if is_lost {
-            state.change(|driver, _| driver.session_mut().stop_renewing(renewal));
-        }
-        is_lost
     }
 }
 

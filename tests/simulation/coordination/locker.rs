@@ -1,0 +1,135 @@
+//! One client's use of the library's lock, and of the lease that the library renews for it.
+
+use kvstore::client::session::{CallId, Completion, Contender, LockRequest, Session, Standing};
+use kvstore::client::{Bytes, Error};
+use kvstore::time::{Duration, Instant};
+use kvstore::types::LeaseId;
+use kvstore::wire::client::{Operation, Outcome, ResponseBody};
+
+use super::{Counter, Counts, Guarantees, Requests};
+
+/// A client's attempts to get the lock, one at a time. Each has its own lease.
+#[derive(Debug, Default)]
+pub(crate) struct Locker {
+    /// The grant, or the transaction that joins the queue, while it is in flight.
+    write: Option<Operation>,
+    lease: Option<KeptLease>,
+    contender: Option<Contender>,
+    /// The result of the contender's read, until the next `advance`.
+    read: Option<Result<Completion, Error>>,
+    has_acquired: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct KeptLease {
+    id: LeaseId,
+    renewal: CallId,
+    ttl: Duration,
+}
+
+impl Locker {
+    pub(crate) fn is_idle(&self) -> bool {
+        self.write.is_none() && self.lease.is_none()
+    }
+
+    pub(crate) fn awaits(&self, operation: &Operation) -> bool {
+        self.write.as_ref() == Some(operation)
+    }
+
+    /// Sometimes starts an attempt, or ends one by revoking or abandoning its lease. Returns the write to send.
+    pub(crate) fn draw(
+        &mut self,
+        session: &mut Session,
+        requests: &mut Requests,
+        is_calm: bool,
+        guarantees: &mut Guarantees,
+    ) -> Option<Operation> {
+        if self.is_idle() && !is_calm && requests.rng.chance(300_000) {
+            self.write = Some(requests.grant_with_id());
+            return self.write.clone();
+        }
+        let ends = match self.contender.as_ref()?.standing() {
+            Standing::Queued | Standing::AwaitingRenewal => !is_calm && requests.rng.chance(10_000),
+            Standing::Holding => is_calm || requests.rng.chance(200_000),
+            Standing::Lost(_) => true,
+        };
+        let id = ends.then(|| self.abandon(session))??;
+        // An abandoned lock counts as held for as long as its lease is valid.
+        (is_calm || requests.rng.chance(800_000)).then(|| {
+            guarantees.on_released(id);
+            Operation::RevokeLease { id }
+        })
+    }
+
+    /// Handles the result of the awaited write, which began at `began`. Returns the next write to send.
+    pub(crate) fn on_written(
+        &mut self,
+        session: &mut Session,
+        began: Instant,
+        result: &Result<Completion, Error>,
+        counts: &mut Counts,
+    ) -> Option<Operation> {
+        self.write = None;
+        let request = |lease| LockRequest::new(Bytes::from("lock/"), lease);
+        match (result.as_ref().map(|reply| (reply, &reply.value)), self.lease) {
+            (Ok((_, &ResponseBody::Written { outcome: Outcome::LeaseGranted { id, ttl_ms }, .. })), None) => {
+                let ttl = Duration::from_millis(ttl_ms);
+                self.lease = Some(KeptLease { id, renewal: session.keep_lease(id, ttl, began), ttl });
+                self.write = Some(Operation::Txn(request(id).txn(Bytes::new())));
+            }
+            (Ok((reply, ResponseBody::Written { outcome: Outcome::Txn(result), .. })), Some(lease)) => {
+                let reply = reply.clone().map(|_| result.clone());
+                let contender = request(lease.id).into_contender(session, (lease.renewal, lease.ttl), &reply);
+                let contender = self.contender.insert(contender.expect("the lease is new"));
+                if *contender.standing() == Standing::Queued {
+                    counts.count(Counter::LockWaits);
+                }
+            }
+            _ => _ = self.abandon(session),
+        }
+        self.write.clone()
+    }
+
+    /// Keeps `result` if `call` is the contender's read, and returns whether it is.
+    pub(crate) fn on_read(&mut self, call: CallId, result: &Result<Completion, Error>) -> bool {
+        let is_read = self.contender.as_ref().is_some_and(|contender| contender.read_id() == call);
+        if is_read {
+            self.read = Some(result.clone());
+        }
+        is_read
+    }
+
+    /// Advances the contender, and checks what the library claims. Returns whether the session may have new actions.
+    pub(crate) fn advance(
+        &mut self,
+        session: &mut Session,
+        now: Instant,
+        guarantees: &mut Guarantees,
+        counts: &mut Counts,
+    ) -> bool {
+        let (Some(contender), Some(lease)) = (&mut self.contender, self.lease) else { return false };
+        let has_acted = contender.advance(session, now, self.read.take());
+        // The library promises 95% of the TTL from when it sent the last successful renewal.
+        let deadline = session.lease_status(lease.renewal).deadline;
+        let sent = Instant::ZERO + (deadline.since(Instant::ZERO) - (lease.ttl - lease.ttl / 20));
+        guarantees.on_promise(lease.id, sent, lease.ttl);
+        // A node's clock may jump or drift by more than the library's margin.
+        if *contender.standing() == Standing::Holding
+            && !self.has_acquired
+            && guarantees.is_valid(now, lease.id)
+        {
+            self.has_acquired = true;
+            guarantees.on_acquired(now, lease.id, contender.token());
+            counts.count(Counter::LocksAcquired);
+        }
+        has_acted
+    }
+
+    /// Stops the attempt and its renewals, and returns its lease.
+    fn abandon(&mut self, session: &mut Session) -> Option<LeaseId> {
+        let Self { contender, lease, .. } = std::mem::take(self);
+        contender.inspect(|contender| contender.stop(session));
+        session.forget_lease(lease?.renewal);
+        Some(lease?.id)
+    }
+}
