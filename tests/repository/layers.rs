@@ -37,7 +37,10 @@ const IO: &[(&str, &str)] = &[
         "local_cluster/ storage/disk/ tls/credential.rs server/startup/ server/metrics/process.rs terminal/generate.rs",
     ),
     ("std::net", "local_cluster/ net/ server/ client/driver/ wire/address.rs"),
-    ("std::thread", "local_cluster/ worker.rs storage/disk/ tls/credential/source.rs client/driver/ client/blocking/ terminal/"),
+    (
+        "std::thread",
+        "local_cluster/ worker.rs storage/disk/ tls/credential/source.rs client/driver/ client/blocking/ terminal/",
+    ),
     (
         "crate::time::Clock",
         "server/mod.rs server/startup/ client/driver/ client/blocking/ client/nonblocking.rs",

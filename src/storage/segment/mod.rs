@@ -6,7 +6,7 @@
 //! header page, 4096 bytes            record, a multiple of 8 bytes
 //! offset bytes                       offset bytes
 //!    0    8  magic "KVSTLOG\n"          0    4  checksum of this header
-//!    8    4  version, 5                 4    4  checksum of the previous record
+//!    8    4  version, 7                 4    4  checksum of the previous record
 //!   12    4  zero                       8    8  number, the previous record's plus 1
 //!   16    8  segment number            16    8  synced up to this number
 //!   24    8  file size                 24    4  payload length
@@ -56,7 +56,7 @@ pub(super) const PAGE_BYTES: usize = 4096;
 /// The size of the fixed header that precedes a record's payload.
 pub(super) const RECORD_HEADER_BYTES: usize = 40;
 /// The format version of segments and their records.
-pub(super) const VERSION: u32 = 6;
+pub(super) const VERSION: u32 = 7;
 
 const MAGIC: [u8; 8] = *b"KVSTLOG\n";
 const CHECKSUM_AT: usize = PAGE_BYTES - 4;

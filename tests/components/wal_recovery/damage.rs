@@ -294,8 +294,8 @@ fn damage_error_has_file_offset_and_hint() {
 
 #[test]
 fn unknown_segment_version_is_rejected_and_the_directory_is_left_untouched() {
-    // Version 5 is the last one in which revisions were log indexes.
-    for version in [5, 7] {
+    // Replaying a log of version 6 would generate other lease ids.
+    for version in [6, 8] {
         let node = marked();
         let mut content = node.disk.content(SEGMENTS[0]);
         content[8] = version;
