@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use kvstore::client::{Client, KeyValue, LeaseId, Options, Revision};
+use kvstore::client::{Client, Error, KeyValue, LeaseId, Options, Revision};
 use kvstore::wire::client::{
     OpResult, Operation, Outcome, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, TxnResult,
 };
@@ -35,6 +35,16 @@ fn grant(operation: &Operation) -> Reaction {
         _ => return written(50),
     };
     Reaction::Respond(11, ResponseBody::Written { outcome, cached: false })
+}
+
+#[test]
+fn lease_of_another_client_is_rejected() {
+    let node = FakeNode::alone(Box::new(|request| match &request.body {
+        RequestBody::Write(write) => grant(&write.operation),
+        _ => Reaction::Ignore,
+    }));
+    let lease = client_of(&node).lease(LONG).unwrap();
+    assert!(matches!(client_of(&node).campaign_with(lease, "job", ""), Err(Error::Invalid(_))));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Leases: the single requests, and a [`Lease`] that renews itself.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::shared::State;
@@ -138,6 +139,10 @@ impl Lease {
     /// The same as [`Client::revoke_lease`]. The lease is no longer renewed, so it expires in any case.
     pub fn revoke(mut self) -> Result<(), Error> {
         self.end()
+    }
+
+    pub(super) fn is_renewed_by(&self, client: &Client) -> bool {
+        Arc::ptr_eq(self.client.shared(), client.shared())
     }
 
     /// Returns the id under which the session reports on this lease, and its TTL.

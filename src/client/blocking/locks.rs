@@ -68,6 +68,10 @@ impl Client {
 
     /// Does the same as [`Client::campaign`] with an existing lease, which ends when the lock is released.
     /// Other keys of that lease therefore exist only until then.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if `lease` is not from this client or a clone of it. Otherwise the same as
+    /// [`Client::lock`].
     pub fn campaign_with(
         &self,
         lease: Lease,
@@ -155,6 +159,11 @@ pub struct Lock {
 impl Lock {
     /// Creates a key at the end of the queue. The caller may use the result only after [`wait`](Self::wait).
     fn join(client: &Client, lease: Lease, prefix: Bytes, value: &[u8]) -> Result<Self, Error> {
+        if !lease.is_renewed_by(client) {
+            return Err(Error::Invalid(
+                "the lease belongs to another client: use that client, or a clone of it".into(),
+            ));
+        }
         let request = LockRequest::new(prefix, lease.id());
         let reply = client.txn(request.txn(copy(value)))?;
         let contender = client
