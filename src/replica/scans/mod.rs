@@ -10,7 +10,7 @@
 
 mod results;
 
-use self::results::PinnedResults;
+use self::results::{MAX_RESULT_PINS, PinnedResults};
 use super::transport::{ClientConnection, Waiter};
 use crate::kv::{PinnedKeys, StateMachine};
 use crate::storage::{Disk, Storage};
@@ -19,7 +19,7 @@ use crate::types::Revision;
 use crate::types::account::Account;
 use crate::wire::client::{Range, RangeResult, StoreError};
 
-/// The maximum number of pins for scans, and of pins for transactions. Without one, pages come from the history.
+/// The maximum number of pins for scans. Without one, pages come from the history.
 const MAX_PINS: usize = 16;
 /// A pin is released if its scan requests no page for this long.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
@@ -148,7 +148,7 @@ impl Scans {
 
     /// Returns the name, current usage and maximum of each limit on pinned states.
     pub(super) fn limits(&self) -> [(&'static str, usize, usize); 2] {
-        [("pinned_scans", self.pins.len(), MAX_PINS), ("pinned_results", self.results.len(), MAX_PINS)]
+        [("pinned_scans", self.pins.len(), MAX_PINS), ("pinned_results", self.results.len(), MAX_RESULT_PINS)]
     }
 }
 

@@ -10,11 +10,15 @@
 
 use std::cmp::Reverse;
 
-use super::{Lifetime, MAX_PINS};
+use super::Lifetime;
 use crate::kv::{History, PinnedKeys, StateMachine};
 use crate::time::Instant;
 use crate::types::account::Account;
 use crate::wire::client::{Range, RangeResult, StoreError};
+
+/// The maximum number of pins. A gateway can have 128 such transactions in flight, and all of them may be applied
+/// before the first page is read. Pins that follow each other closely share almost all of their memory.
+pub(super) const MAX_RESULT_PINS: usize = 256;
 
 #[derive(Debug)]
 struct Pin {
@@ -25,7 +29,7 @@ struct Pin {
 
 /// The pinned revisions of transactions.
 ///
-/// Invariant: `pins` has at most [`MAX_PINS`] elements, in the order of their creation.
+/// Invariant: `pins` has at most [`MAX_RESULT_PINS`] elements, in the order of their creation.
 #[derive(Debug, Default)]
 pub(super) struct PinnedResults {
     pins: Vec<Pin>,
@@ -46,7 +50,7 @@ impl PinnedResults {
         history: &History,
     ) -> Option<PinnedKeys> {
         self.pins.push(Pin { account, keys, lifetime: Lifetime::new(now) });
-        if self.pins.len() <= MAX_PINS {
+        if self.pins.len() <= MAX_RESULT_PINS {
             return None;
         }
         let (at, _) = self.pins.iter().enumerate().max_by_key(|(at, pin)| {

@@ -290,10 +290,10 @@ fn results_stay_pinned_while_another_identity_floods_the_pins_and_expire_later()
     assert_eq!(pager.on_result(Ok(outline)), Ok(None));
     world.overwrite_and_compact();
     world.node(0).on_client_hello(CLIENT, Some("kvstore://prod/user/greedy".parse().unwrap()));
-    for _ in 0..20 {
+    for _ in 0..260 {
         world.call(0, RequestBody::Read { txn: txn.clone(), stale: false });
     }
-    assert_eq!(world.used(0, "pinned_results"), 16);
+    assert_eq!(world.used(0, "pinned_results"), 256);
     let ResponseBody::Txn(whole) = world.read_all(0, pager) else { panic!("no results") };
     assert!(whole.results.iter().flat_map(OpResult::pairs).map(|pair| pair.value[0]).eq([b'o'; 8]));
     world.now += Duration::from_secs(30);
