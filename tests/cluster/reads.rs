@@ -1,16 +1,38 @@
-//! Checks on every node that a read which starts after a write was acknowledged sees that write.
+//! Checks which node serves a read, and that a read which starts after a write was acknowledged sees that write.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::Client;
-use kvstore::local_cluster::TIMEOUT;
-use testkit::setup::{bootstrapped, client_of};
+use kvstore::client::{Client, NodeId};
+use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
+use kvstore::local_cluster::{Cluster, TIMEOUT};
+use testkit::setup::{CALM, bootstrapped, client_of, eventually, program, with_options};
 
 const WRITES: u64 = 300;
 /// The minimum number of reads per node. The writer continues until every reader has made this many.
 const READS: u64 = 10;
+
+#[test]
+fn reads_avoid_the_first_endpoint_while_it_is_cut_off_and_then_return() -> Result<()> {
+    let mesh = Mesh::new(3)?;
+    let mut cluster = Cluster::new(program(), 3, |node, _| with_options(mesh.options(node), &CALM))?;
+    mesh.connect(|node| cluster.endpoint(node))?;
+    (0..3).try_for_each(|node| cluster.start(node))?;
+    cluster.wait_until_whole()?;
+    let client = client_of(&cluster, &[2, 1], TIMEOUT)?;
+    let served_directly = || client.get("k").ok().filter(|reply| reply.attempts == 1).map(|reply| reply.node);
+    eventually("a read from node 3", || served_directly().filter(|node| *node == NodeId(3)))?;
+
+    mesh.set_around(2, LinkConditions::cut());
+    eventually("node 3 without a leader", || {
+        cluster.status(2).ok().filter(|status| status.leader.is_none())
+    })?;
+    eventually("a read that skips node 3", served_directly)?;
+    mesh.set_around(2, LinkConditions::default());
+    eventually("a read from node 3 again", || served_directly().filter(|node| *node == NodeId(3)))?;
+    Ok(())
+}
 
 #[test]
 fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
