@@ -2,8 +2,8 @@
 //! direction.
 //!
 //! Each node advertises the address of its proxy. The proxy reads the first frame of a connection to learn
-//! which node dialled, and applies the faults for that pair of nodes. Connections from clients and browsers
-//! are relayed without faults.
+//! which node dialled, and applies the faults for that pair of nodes. All clients and browsers share one more
+//! link to each node.
 //!
 //! Used by `kvstore demo`, and by the tests and benchmarks that run real processes.
 
@@ -189,13 +189,13 @@ pub struct Mesh {
     links: ProxyLinks,
 }
 
-/// The links, indexed by the dialling node and then by the accepting node.
+/// The links, indexed by the dialling node and then by the accepting node. The last dialler is the clients.
 type ProxyLinks = Vec<Vec<Arc<ProxyLink>>>;
 
 impl Mesh {
     /// Reserves a proxy port for each of `nodes` nodes. Nothing is relayed until [`Mesh::connect`] is called.
     pub fn new(nodes: usize) -> Result<Self> {
-        let links = (0..nodes).map(|_| (0..nodes).map(|_| Arc::default()).collect()).collect();
+        let links = (0..=nodes).map(|_| (0..nodes).map(|_| Arc::default()).collect()).collect();
         let listeners = (0..nodes).map(|_| Arc::default()).collect();
         Ok(Self { ports: free_ports(nodes)?, listeners, links })
     }
@@ -231,6 +231,14 @@ impl Mesh {
         self.listeners[to].set(others.all(|other| self.links[other][to].lock().forth.refuses));
     }
 
+    /// Sets the faults for the data that clients send to `node`, and for the data that it sends back. This affects
+    /// only clients that use the address of the node's proxy.
+    pub fn set_for_clients(&self, node: usize, requests: LinkConditions, responses: LinkConditions) {
+        let link = &self.links[self.ports.len()][node];
+        link.set(Direction::Forward, requests);
+        link.set(Direction::Backward, responses);
+    }
+
     /// Sets the faults for all data to and from `node`.
     pub fn set_around(&self, node: usize, conditions: LinkConditions) {
         for other in (0..self.ports.len()).filter(|other| *other != node) {
@@ -264,9 +272,10 @@ fn relay(
             thread::spawn(move || {
                 let (dialler, first) = identify_dialler(&inbound);
                 let place = dialler.and_then(|NodeId(id)| usize::try_from(id).ok()?.checked_sub(1));
-                let link = place.and_then(|place| links.get(place)).cloned().unwrap_or_default();
+                let (of_clients, of_nodes) = links.split_last().expect("clients have a link");
+                let link = place.and_then(|place| of_nodes.get(place)).unwrap_or(of_clients);
                 // If the target refuses the connection, the proxy closes the inbound one.
-                let _ = join(inbound, first, &target, &link);
+                let _ = join(inbound, first, &target, link);
             });
         }
     });

@@ -1,5 +1,5 @@
-//! Routes each client request: responds to it, redirects it to the leader, proposes it, or parks it until a
-//! leader is known.
+//! Routes each client request: responds to it, redirects or relays it to the leader, proposes it, or parks it
+//! until a leader is known.
 //!
 //! Each handler either responds, passes the request to the part of the replica where it waits, or returns the
 //! error to send to the client.
@@ -19,6 +19,8 @@ use crate::wire::client::{
     Command, Operation, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, UnresponsiveLeader,
     Write,
 };
+use crate::wire::entry::Member;
+use crate::wire::peer::RelayRequest;
 
 /// The maximum number of reads that one call to `respond_to_reads` serves. The rest wait for the next call,
 /// which keeps each turn of the event loop short.
@@ -60,6 +62,9 @@ impl<D: Disk> Replica<D> {
     /// Picks the handler for a request. The order of the match arms matters: a request that an `if` guard
     /// catches never reaches the arms below it.
     fn route(&mut self, now: Instant, waiter: Waiter, pending: PendingRequest) -> Result<(), RequestError> {
+        if let Some(leader) = self.relay_target(&pending) {
+            return self.relay.send_request(now, leader, pending);
+        }
         match &pending.request.body {
             RequestBody::Forwarded { .. } => unreachable!("a pending request has been unwrapped"),
             RequestBody::Status => {
@@ -129,6 +134,34 @@ impl<D: Disk> Replica<D> {
                 self.on_write(now, waiter, pending, write)
             }
         }
+    }
+
+    /// Returns the leader if the client asks for its request to be relayed there, and this node can do that.
+    fn relay_target(&self, pending: &PendingRequest) -> Option<Member> {
+        let reported = pending.request.unresponsive_leader.filter(|reported| reported.relay)?;
+        self.leader().filter(|leader| {
+            (leader.id, self.raft.term()) == (reported.id, reported.term)
+                && !self.raft.is_leader()
+                && self.membership.is_linked(*leader)
+                && pending.request.body.is_for_leader()
+        })
+    }
+
+    /// Serves a request that `from` has relayed. Only a current member may vouch for a client: a removed node can
+    /// keep its link for a while, but has lost its permissions.
+    pub(super) fn on_relay_request(&mut self, now: Instant, from: Member, request: RelayRequest) {
+        let pending = self.relay.on_request(now, from, request);
+        match self.configuration().is_some_and(|configuration| configuration.member(from.id) == Some(from)) {
+            true => self.serve(now, pending),
+            false => self.reject(pending.waiter(), RequestError::NoLeader),
+        }
+    }
+
+    /// Stops waiting for the requests that were relayed to a leader for which `is_lost` holds. They may still be
+    /// applied.
+    pub(super) fn reject_relayed(&mut self, is_lost: impl Fn(Member) -> bool) {
+        let waiters = self.relay.take_lost(is_lost);
+        self.reject_lost(waiters);
     }
 
     /// Returns whether this node knows a better leader than the one that the client reported as unresponsive:
@@ -364,12 +397,13 @@ impl<D: Disk> Replica<D> {
         self.reject_lost(writes);
         let renewals = self.leases.take_waiters();
         self.reject_lost(renewals);
+        self.reject_relayed(|_| true);
         let parked = self.requests.take_parked(&mut self.timers);
         for pending in parked.into_iter().chain(self.leases.take_arrivals()).chain(self.requests.take_reads())
         {
             self.reject(pending.waiter(), self.not_leader());
         }
-        self.responses.send(transport);
+        self.send_responses(transport);
         self.watches.end_all(&self.not_leader());
         while self.watches.has_work(self.state.changes()) {
             self.send_to_clients(transport);

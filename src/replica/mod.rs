@@ -13,6 +13,7 @@
 //! | folder | owns |
 //! |---|---|
 //! | `leases/` | grants and renewals that wait for a timestamp or a log entry; proposing lease expiry |
+//! | `relay/` | requests that a follower passes to the leader for a client that cannot reach it |
 //! | `requests/` | reads, writes and parked requests that wait for a response |
 //! | `scans/` | the pinned keys of scans that take several pages |
 //! | `watches/` | open watches, and the delivery of their events |
@@ -32,6 +33,7 @@ mod leases;
 mod membership;
 mod queries;
 mod recovered;
+mod relay;
 mod requests;
 mod scans;
 mod snapshots;
@@ -59,6 +61,7 @@ use crate::wire::peer::{AppendEntries, JoinRequest, Message};
 use event_log::EventLog;
 use leases::LeaseKeeper;
 use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
+use relay::Relay;
 use requests::Requests;
 use scans::Scans;
 use snapshots::Snapshots;
@@ -101,6 +104,7 @@ pub struct Replica<D: Disk> {
 
     requests: Requests,
     responses: Responses,
+    relay: Relay,
     scans: Scans,
     watches: Watches,
     membership: Membership,
@@ -167,6 +171,7 @@ impl<D: Disk> Replica<D> {
             storage,
             requests: Requests::default(),
             responses: Responses::default(),
+            relay: Relay::new(recovered.boot),
             scans: Scans::default(),
             watches: Watches::default(),
             membership: Membership::new(
@@ -206,6 +211,8 @@ impl<D: Disk> Replica<D> {
                 self.on_join_request(now, join_request)
             }
             Message::JoinRequest(_) => {}
+            Message::RelayRequest(request) => self.on_relay_request(now, from, *request),
+            Message::RelayResponse(response) => self.relay.on_response(from, *response, &mut self.responses),
             Message::PeerStatus(status) => {
                 self.membership.on_peer_status(from, &status, &self.raft, &mut self.space)
             }
@@ -263,6 +270,8 @@ impl<D: Disk> Replica<D> {
         self.space.on_link_up(peer);
         self.raft.on_link_up(now, peer);
         self.snapshots.on_link_up(now, peer);
+        // The new link may replace one that was carrying relayed requests.
+        self.reject_relayed(|leader| leader == peer);
         self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
     }
 
@@ -272,6 +281,7 @@ impl<D: Disk> Replica<D> {
         self.membership.on_link_down(peer);
         self.space.on_link_down(now, peer);
         self.raft.on_link_down(now, peer);
+        self.reject_relayed(|leader| leader == peer);
     }
 
     /// Handles evidence that a disconnected peer's process is dead: reconnecting was refused, or reached a
@@ -435,11 +445,17 @@ impl<D: Disk> Replica<D> {
     /// Sends the queued responses, and then events. In this order, `WatchCreated` precedes a watch's events,
     /// and the response to a write does not wait for the watches that the write wakes.
     fn send_to_clients(&mut self, transport: &mut impl Transport) {
-        self.responses.send(transport);
+        self.send_responses(transport);
         self.watches.deliver(self.state.changes(), self.header(), transport);
         if let Some(released) = self.watches.take_released() {
             self.storage.drop_in_background(released);
         }
+    }
+
+    /// Sends the queued responses, each to its client or to the follower that relayed its request.
+    fn send_responses(&mut self, transport: &mut impl Transport) {
+        self.relay.send(&mut self.responses, transport);
+        self.responses.send(transport);
     }
 
     /// Applies at most `most` committed entries, responds to the clients that wait for them, and serves the
@@ -549,6 +565,12 @@ impl<D: Disk> Replica<D> {
         }
         let lost = self.leases.take_lost(&self.raft);
         self.reject_lost(lost);
+        if is_new {
+            let current = self.leader();
+            self.reject_relayed(|leader| Some(leader) != current);
+        }
+        let expired = self.relay.take_expired(now);
+        self.reject_lost(expired);
         let was_transferring = self.leadership_transfer.note_transfer(self.raft.transferring_to());
         self.leadership_transfer.respond_to_transfers(&self.raft, &mut self.responses.at(self.header()));
         if was_transferring {

@@ -52,6 +52,7 @@ impl<D: Disk> Replica<D> {
             || self.requests.has_work(log.applied())
             || self.leases.has_arrivals()
             || !self.responses.is_empty()
+            || self.relay.has_work()
             || self.watches.has_work(self.state.changes())
             || self.has_snapshot_work(now)
             || self.raft.has_ready(now)
@@ -204,6 +205,7 @@ impl<D: Disk> Replica<D> {
         let limits = raft
             .into_iter()
             .chain(self.requests.limits())
+            .chain(self.relay.limits())
             .chain(self.watches.limits())
             .chain([self.leases.limit(), self.snapshots.backup_limit()])
             .chain(self.scans.limits());

@@ -35,7 +35,10 @@ fn write_is_retried_with_the_same_id_when_the_leader_dies() {
     let at_leader = nodes[0].requests.recv().unwrap();
     let at_other = nodes[1].requests.recv().unwrap();
     assert_eq!(at_leader.unresponsive_leader, None);
-    assert_eq!(at_other.unresponsive_leader, Some(UnresponsiveLeader { id: NodeId(1), term: Term(5) }));
+    assert_eq!(
+        at_other.unresponsive_leader,
+        Some(UnresponsiveLeader { id: NodeId(1), term: Term(5), relay: false })
+    );
     assert_eq!(write_of(at_leader), write_of(at_other));
 }
 

@@ -110,7 +110,7 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
     let compare = Request {
         id: 3,
         time_left_ms: 1200,
-        unresponsive_leader: Some(UnresponsiveLeader { id: NodeId(1), term: Term(3) }),
+        unresponsive_leader: Some(UnresponsiveLeader { id: NodeId(1), term: Term(3), relay: false }),
         body: write(ClientId::Named(billing()), 7, 0, compare),
     };
     vec![

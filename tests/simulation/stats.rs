@@ -11,8 +11,9 @@ use super::plan::Fault;
 use super::transfers::SnapshotCounts;
 
 /// The number of peer message types.
-const MESSAGE_TYPES: usize = 16;
-/// The type of `JoinRequest`, which occurs only in runs with member changes.
+const MESSAGE_TYPES: usize = 18;
+/// The type of `JoinRequest`, which occurs only in runs with member changes. The later types, for relaying, also
+/// need a long run.
 const JOIN_REQUEST: usize = 16;
 
 /// After this number of runs, every kind of snapshot event must have occurred.
@@ -119,7 +120,7 @@ impl Stats {
     pub(crate) fn shortcomings(&self, mode: Mode) -> Vec<String> {
         let mut found = Vec::new();
         let seconds = self.simulated.as_secs();
-        let is_due = |kind: &usize| *kind != JOIN_REQUEST || self.members.counted >= TIME_WITH_ALL_OF_MEMBERS;
+        let is_due = |kind: &usize| *kind < JOIN_REQUEST || self.members.counted >= TIME_WITH_ALL_OF_MEMBERS;
         let types = (1..=MESSAGE_TYPES).filter(is_due);
         let missing: Vec<usize> = types.filter(|kind| self.messages[*kind] == 0).collect();
         if !missing.is_empty() {

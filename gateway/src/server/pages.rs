@@ -13,7 +13,7 @@ pub enum Page {
     Health,
     /// `/livez`: whether the gateway runs.
     Live,
-    /// `/readyz`: whether the cluster serves requests.
+    /// `/readyz`: whether requests reach the leader, directly or by way of a follower.
     Ready,
     /// `/metrics`: the metrics, in Prometheus' text format.
     Metrics,

@@ -32,17 +32,12 @@ pub(super) enum NodeRequest {
 }
 
 impl NodeRequest {
-    /// Returns whether the request can succeed only if the cluster has a leader.
-    fn needs_leader(&self) -> bool {
-        !matches!(
-            self,
-            Self::Other(
-                RequestBody::Status
-                    | RequestBody::Range { stale: true, .. }
-                    | RequestBody::ResultPage { stale: true, .. }
-                    | RequestBody::Read { stale: true, .. }
-            )
-        )
+    /// Returns whether the request must reach the leader, as a write must.
+    fn is_for_leader(&self) -> bool {
+        match self {
+            Self::Write(_) => true,
+            Self::Other(body) => body.is_for_leader(),
+        }
     }
 
     /// Returns the driver that the request must use.
@@ -78,13 +73,13 @@ pub(super) struct RequestId(Route, CallId);
 #[derive(Clone, Copy)]
 pub(super) struct Started {
     pub(super) id: RequestId,
-    /// Whether a success shows that the cluster has a leader.
-    needs_leader: bool,
+    /// Whether a success shows that requests reach the leader. A read does not, because a follower can serve it.
+    is_for_leader: bool,
 }
 
 /// The state of the periodic request that shows whether the cluster is available.
 enum Probe {
-    Due(Instant),
+    Due(Instant, RequestBody),
     Running(Started),
 }
 
@@ -106,7 +101,7 @@ pub(super) struct Cluster {
     revision: Revision,
     history_bytes: u64,
     probe: Probe,
-    /// When a request that needs a leader last succeeded.
+    /// When the leader last served a request.
     last_success: Option<Instant>,
     /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
     /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
@@ -125,7 +120,7 @@ impl Cluster {
             term: Term::ZERO,
             revision: Revision::FIRST,
             history_bytes: 0,
-            probe: Probe::Due(now),
+            probe: Probe::Due(now, RequestBody::Status),
             last_success: None,
             failing_since: None,
         }
@@ -161,7 +156,7 @@ impl Cluster {
         self.id.is_some()
     }
 
-    /// Returns whether a request that needs a leader has succeeded within [`LEADERLESS_AFTER`].
+    /// Returns whether the leader has served a request within [`LEADERLESS_AFTER`].
     pub(super) fn is_ready(&self, now: Instant) -> bool {
         self.last_success.is_some_and(|success| now.since(success) < LEADERLESS_AFTER)
     }
@@ -183,14 +178,14 @@ impl Cluster {
         caller: Option<Arc<Identity>>,
         request: NodeRequest,
     ) -> Result<Started, Error> {
-        let needs_leader = request.needs_leader();
+        let is_for_leader = request.is_for_leader();
         let route = request.route();
         let driver = self.driver_for(route).on_behalf_of(caller);
         let id = match request {
             NodeRequest::Write(operation) => driver.write(now, deadline, operation, None),
             NodeRequest::Other(body) => driver.request(now, deadline, body),
         }?;
-        Ok(Started { id: RequestId(route, id), needs_leader })
+        Ok(Started { id: RequestId(route, id), is_for_leader })
     }
 
     /// Abandons a request, as [`Driver::cancel`] does.
@@ -245,7 +240,7 @@ impl Cluster {
             }
             _ => {}
         }
-        if request.needs_leader {
+        if request.is_for_leader {
             self.last_success = Some(now);
             if self.failing_since.take().is_some() {
                 log::info!("the cluster is available");
@@ -253,11 +248,12 @@ impl Cluster {
         }
     }
 
-    /// Starts a probe if one is due. It asks for the cluster id until that is known, and after that makes the
-    /// cheapest linearizable read that every certificate permits.
+    /// Starts a probe if one is due.
     pub(super) fn start_probe(&mut self, now: Instant) {
-        if self.next_probe() <= now {
-            let body = if self.is_identified() { RequestBody::History } else { RequestBody::Status };
+        if let Probe::Due(at, body) = &self.probe
+            && *at <= now
+        {
+            let body = body.clone();
             let started = self.start(now, now + PROBE_TIMEOUT, None, NodeRequest::Other(body));
             self.probe = Probe::Running(started.expect("a probe has no arguments that could be invalid"));
         }
@@ -266,7 +262,7 @@ impl Cluster {
     /// Returns when the next probe is due.
     pub(super) fn next_probe(&self) -> Instant {
         match self.probe {
-            Probe::Due(at) => at,
+            Probe::Due(at, _) => at,
             Probe::Running(_) => Instant::MAX,
         }
     }
@@ -280,21 +276,24 @@ impl Cluster {
     }
 
     /// Records the result of the probe, and schedules the next one.
+    ///
+    /// Probes ask for the cluster id until that is known. After that they ask for the members, which takes the
+    /// same path as a write and needs no permission. Each success is followed by a request for the history's size.
     pub(super) fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
         let was_identified = self.is_identified();
         match result {
             Ok(reply) => self.on_success(now, probe, reply),
             Err(error) => self.on_probe_failed(now, error),
         }
-        let pause = match (was_identified, self.is_identified()) {
-            (true, _) => PROBE_PAUSE,
-            (false, true) => Duration::ZERO,
+        self.probe = match (was_identified, self.is_identified()) {
+            (true, _) if probe.is_for_leader && result.is_ok() => Probe::Due(now, RequestBody::History),
+            (true, _) => Probe::Due(now + PROBE_PAUSE, RequestBody::Members),
+            (false, true) => Probe::Due(now, RequestBody::Members),
             (false, false) => {
                 self.on_probe_failed(now, &Error::NoCluster("the node has not joined one".into()));
-                FIRST_PROBE_PAUSE
+                Probe::Due(now + FIRST_PROBE_PAUSE, RequestBody::Status)
             }
         };
-        self.probe = Probe::Due(now + pause);
     }
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {

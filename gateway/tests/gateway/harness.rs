@@ -40,25 +40,29 @@ impl Gateway {
         options: &[&str],
         open_files: Option<u32>,
     ) -> Result<Self> {
-        Self::start_on(free_ports(1)?.remove(0), cluster, options, open_files)
+        Self::start_on(free_ports(1)?.remove(0), &endpoints(cluster), options, open_files)
+    }
+
+    /// Like [`start`](Self::start), for the nodes at these `HOST:PORT` addresses.
+    pub(crate) fn start_for(endpoints: &[String]) -> Result<Self> {
+        Self::start_on(free_ports(1)?.remove(0), endpoints, &[], None)
     }
 
     /// Stops the gateway with `signal`, and starts one without options on the same port.
     pub(crate) fn restart(mut self, cluster: &Cluster, signal: Signal) -> Result<Self> {
         kill_process(self.pid(), signal)?;
         self.wait_for_exit()?;
-        Self::start_on(self.port, cluster, &[], None)
+        Self::start_on(self.port, &endpoints(cluster), &[], None)
     }
 
-    fn start_on(port: Port, cluster: &Cluster, options: &[&str], open_files: Option<u32>) -> Result<Self> {
-        let nodes: Vec<String> = nodes(cluster).map(|node| cluster.port(node).to_string()).collect();
+    fn start_on(port: Port, endpoints: &[String], options: &[&str], open_files: Option<u32>) -> Result<Self> {
         let address = format!("127.0.0.1:{}", port.number());
         let mut command = Command::new(GATEWAY);
         if let Some(limit) = open_files {
             command = Command::new("sh");
             command.args(["-c", &format!("ulimit -n {limit}; exec \"$@\""), "sh", GATEWAY]);
         }
-        command.args(["--port", &nodes.join(","), "--listen", &address]).args(options);
+        command.args(["--endpoints", &endpoints.join(","), "--listen", &address]).args(options);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = ChildGuard(command.spawn().context("cannot start the gateway")?);
 
@@ -97,6 +101,10 @@ impl Gateway {
         ensure!(has_ended(self.pid(), TIMEOUT)?, "the gateway is still running after {TIMEOUT:?}");
         Ok(self.process.0.wait()?)
     }
+}
+
+fn endpoints(cluster: &Cluster) -> Vec<String> {
+    nodes(cluster).map(|node| cluster.endpoint(node)).collect()
 }
 
 /// Returns the indexes of the nodes that have been started at least once.

@@ -11,6 +11,9 @@
 //! | its connection was lost or abandoned | yes |
 //! | still waiting for a response | yes |
 //!
+//! A follower that relays an attempt responds with the leader's response, or with `LeadershipLost` if that does
+//! not arrive. So the same rules hold for relayed attempts.
+//!
 //! The second table shows what the response to one attempt means for a write, depending on the *other*
 //! attempts. A write's id is "generated" if the session assigned it. It is "given" if the caller supplied it,
 //! in which case another process may have sent the write before.
@@ -44,8 +47,8 @@
 use super::error::{Error, UnknownReason, WriteId};
 use super::known_nodes::LinkId;
 use crate::time::{Duration, Instant};
-use crate::types::Term;
-use crate::wire::client::RequestError;
+use crate::types::{NodeId, Term};
+use crate::wire::client::{RequestError, UnresponsiveLeader};
 
 /// The source of a write's client id and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +84,8 @@ pub(super) struct Attempt {
     pub(super) sent_at: Instant,
     /// Whether the attempt went to the node that the client considered the leader.
     pub(super) to_leader: bool,
+    /// The leader that the attempt reported as unresponsive, if any.
+    pub(super) reported: Option<UnresponsiveLeader>,
     /// The term of the newest known leader when the attempt was sent.
     pub(super) leader_term: Term,
     /// How long the node may take to respond, once it has responded to the requests before this one.
@@ -93,6 +98,14 @@ pub(super) struct Attempt {
     pub(super) give_up_at: Instant,
     /// Whether `hedge_at` has passed without a response, so that other nodes are tried too.
     pub(super) overdue: bool,
+}
+
+impl Attempt {
+    /// Returns the leader that produced a response with this `term`, if the node relayed the attempt. A node that
+    /// serves such an attempt itself has been elected since, so it responds with a later term.
+    pub(super) fn relayed_to(&self, term: Term) -> Option<NodeId> {
+        self.reported.filter(|leader| leader.relay && term <= leader.term).map(|leader| leader.id)
+    }
 }
 
 /// The attempts of one request.
@@ -288,6 +301,7 @@ mod tests {
             link: LinkId(request),
             sent_at: Instant::ZERO,
             to_leader: true,
+            reported: None,
             leader_term: Term(1),
             hedge_delay: Duration::ZERO,
             hedge_at: Instant::ZERO,

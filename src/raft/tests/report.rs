@@ -165,6 +165,7 @@ pub(super) fn message(message: &Message) -> String {
         Message::JoinAccept(_) => "Admit".to_owned(),
         Message::JoinRequest(_) => "Knock".to_owned(),
         Message::PeerStatus(_) => "PeerStatus".to_owned(),
+        Message::RelayRequest(_) | Message::RelayResponse(_) => unreachable!("Raft relays nothing"),
     }
 }
 

@@ -111,6 +111,11 @@ impl Membership {
         self.join_record().is_some() && self.join.is_heard(peer, raft)
     }
 
+    /// Returns whether this node has a link to `peer`.
+    pub(super) fn is_linked(&self, peer: Member) -> bool {
+        self.members.is_linked(peer)
+    }
+
     /// Handles a notification that the configuration at `index` does not contain this node.
     pub(super) fn on_removed(
         &mut self,

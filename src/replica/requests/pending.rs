@@ -30,7 +30,7 @@ pub(crate) struct PendingRequest {
 }
 
 impl PendingRequest {
-    pub(super) fn new(
+    pub(crate) fn new(
         now: Instant,
         client: ClientConnection,
         account: Account,
@@ -46,6 +46,15 @@ impl PendingRequest {
         // time. A client that times out cannot know that its request had no effect.
         let may_wait = time_left - time_left / 4;
         Self { client, account, identity, caller, leave_at: now + may_wait.min(PARKING_TIME), request }
+    }
+
+    /// Returns the sender's identity, and the request as the sender sent it.
+    pub(crate) fn into_original(self) -> (Option<Arc<Identity>>, Request) {
+        let Self { identity, caller, mut request, .. } = self;
+        if let Some(caller) = caller {
+            request.body = RequestBody::Forwarded { caller, body: Box::new(request.body) };
+        }
+        (identity, request)
     }
 
     /// Returns the identities that must each permit the request.

@@ -13,11 +13,20 @@ use crate::wire::peer::Message;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientConnection(pub u64);
 
+impl ClientConnection {
+    /// The source of all requests that followers relay to this node. The server never assigns this id.
+    pub(super) const RELAY: Self = Self(u64::MAX);
+}
+
 /// Sends a replica's peer messages and client responses. The server and the simulator each implement it.
 pub trait Transport {
     /// Queues a message to a member. If there is no link to the member, the message is dropped and Raft
     /// resends it later.
     fn send(&mut self, to: Member, message: &Message);
+    /// Returns how many bytes are queued for a member but not yet written to its link. The default is 0.
+    fn unsent(&self, _to: Member) -> usize {
+        0
+    }
     /// Queues a response. If the connection is closed, the response is dropped and the client retries.
     fn reply(&mut self, client: ClientConnection, response: &Response);
     /// Queues a frame that does not finish a request: a watch's events or its end, or a progress notice.

@@ -48,6 +48,16 @@ impl Responses {
         Responder { queue: &mut self.queue, header }
     }
 
+    /// Queues a response that another node produced.
+    pub(crate) fn push(&mut self, client: ClientConnection, response: Response) {
+        self.queue.push((client, response));
+    }
+
+    /// Removes and returns the queued responses of one connection.
+    pub(crate) fn take_of(&mut self, client: ClientConnection) -> impl Iterator<Item = Response> {
+        self.queue.extract_if(.., move |(to, _)| *to == client).map(|(_, response)| response)
+    }
+
     /// Sends all queued responses. Fills in the parts of status and no-cluster responses that only the
     /// transport knows.
     pub(crate) fn send(&mut self, transport: &mut impl Transport) {

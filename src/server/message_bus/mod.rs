@@ -586,6 +586,10 @@ impl<S: Socket> Transport for MessageBus<S> {
         self.links.send(&mut self.connections, &mut self.steps, to, message);
     }
 
+    fn unsent(&self, to: Member) -> usize {
+        self.links.link(to).and_then(|id| self.connections.get(id)).map_or(0, |link| link.stream.unsent())
+    }
+
     fn reply(&mut self, client: ClientConnection, response: &Response) {
         self.clients.respond(&mut self.connections, ConnectionId::from_u64(client.0), response);
     }

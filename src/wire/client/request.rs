@@ -34,6 +34,9 @@ pub struct UnresponsiveLeader {
     pub id: NodeId,
     /// The term in which that node was the leader.
     pub term: Term,
+    /// Whether the client has concluded that only its link to this leader is at fault. A follower of this leader
+    /// then relays the request, instead of holding it until another leader is elected.
+    pub relay: bool,
 }
 
 /// The type of a request, with its arguments.
@@ -182,13 +185,27 @@ impl Request {
 }
 
 layout! { struct Request { id, time_left_ms, unresponsive_leader, body } }
-layout! { struct UnresponsiveLeader { id, term } }
+layout! { struct UnresponsiveLeader { id, term, relay } }
 
 impl RequestBody {
     /// Returns the request inside a [`Forwarded`](Self::Forwarded), and any other request as it is.
     #[must_use]
     pub fn unwrapped(&self) -> &Self {
         if let RequestBody::Forwarded { body, .. } = self { body } else { self }
+    }
+
+    /// Returns whether only the leader can serve this request.
+    #[must_use]
+    pub fn is_for_leader(&self) -> bool {
+        matches!(
+            self.unwrapped(),
+            RequestBody::Write(_)
+                | RequestBody::Transfer { .. }
+                | RequestBody::Members
+                | RequestBody::ChangeMembers { .. }
+                | RequestBody::LeaseInfo { .. }
+                | RequestBody::RenewLease { .. }
+        )
     }
 
     /// Copies the request's keys and values into separate allocations. A decoded request holds slices of its

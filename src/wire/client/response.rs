@@ -173,7 +173,8 @@ pub enum RequestError {
     /// earlier one may have been.
     OutcomeForgotten,
     /// The node lost leadership after it accepted the write, which may still be applied. For a leadership
-    /// transfer, the target was asked to take over and may still do so.
+    /// transfer, the target was asked to take over and may still do so. For a relayed request, the leader's
+    /// response did not reach the follower.
     LeadershipLost,
     /// The leadership transfer failed, and this request will have no later effect.
     TransferFailed(String),

@@ -17,8 +17,10 @@
 //! | JoinAccept | a member | a node that does not yet know that it is a member | - |
 //! | JoinRequest | a member | its leader | - |
 //! | PeerStatus | every member | every other member | - |
+//! | RelayRequest | follower | leader | RelayResponse, when a client would get its response |
 
 mod join;
+mod relay;
 mod status;
 
 use bytes::Bytes;
@@ -29,6 +31,7 @@ use super::layout::{UpTo, formats, layout};
 use crate::types::{LogIndex, Term};
 
 pub use join::{JoinAccept, JoinRequest};
+pub use relay::{RelayRequest, RelayResponse};
 pub use status::{DiskSpace, PeerStatus, SpaceLevel};
 
 /// A message from one member to another.
@@ -69,6 +72,10 @@ pub enum Message {
     /// Reports the sender's disk space, its connections, and the furthest progress that it knows for each
     /// member. This message has no response.
     PeerStatus(PeerStatus),
+    /// Passes a request to the leader for a client that cannot reach it.
+    RelayRequest(Box<RelayRequest>),
+    /// The response to a relayed request.
+    RelayResponse(Box<RelayResponse>),
 }
 
 /// A request to find out whether the sender could win an election.
@@ -267,7 +274,9 @@ impl Message {
             Message::PreVote(_)
             | Message::JoinAccept(_)
             | Message::JoinRequest(_)
-            | Message::PeerStatus(_) => None,
+            | Message::PeerStatus(_)
+            | Message::RelayRequest(_)
+            | Message::RelayResponse(_) => None,
             Message::PreVoteResponse(m) if m.vote_granted => None,
             Message::PreVoteResponse(m) => Some(m.term),
             Message::RequestVote(m) => Some(m.term),
@@ -303,6 +312,8 @@ layout! {
         14 => InstallSnapshotResponse(fields),
         15 => PeerStatus(fields),
         16 => JoinRequest(fields),
+        17 => RelayRequest(fields),
+        18 => RelayResponse(fields),
     }
 }
 formats! { whole Message }

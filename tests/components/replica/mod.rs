@@ -35,6 +35,7 @@ mod peer_status;
 mod quorum;
 mod ranges;
 mod rejoining;
+mod relay;
 mod space;
 mod taking_snapshots;
 mod waiting;
@@ -62,6 +63,8 @@ struct Network {
     responses: Vec<(usize, Response)>,
     /// The connections that cannot take more frames of watches.
     full: BTreeSet<ClientConnection>,
+    /// The nodes whose links have a lot of unsent output.
+    congested: BTreeSet<NodeId>,
     /// The number of calls to `resources`.
     looked_up: Cell<usize>,
 }
@@ -69,6 +72,10 @@ struct Network {
 impl Transport for Network {
     fn send(&mut self, to: Member, message: &Message) {
         self.queue.push_back((self.sender, to.id, message.clone()));
+    }
+
+    fn unsent(&self, to: Member) -> usize {
+        if self.congested.contains(&to.id) { 1 << 20 } else { 0 }
     }
 
     fn reply(&mut self, _: ClientConnection, response: &Response) {
@@ -433,7 +440,7 @@ fn request_parked_until_a_leader_is_elected_is_served() {
 #[test]
 fn request_that_reports_the_leader_as_unresponsive_is_parked() {
     let mut world = World::bootstrapped(3);
-    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) });
+    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
     let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
@@ -632,7 +639,7 @@ fn parked_requests_are_limited_by_their_bytes_too() {
 #[test]
 fn request_that_reports_an_unresponsive_leader_of_a_later_term_is_parked() {
     let mut world = World::bootstrapped(3);
-    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(3), term: Term(7) });
+    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(3), term: Term(7), relay: false });
     let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);

@@ -62,7 +62,7 @@ fn parked_request_is_rejected_well_before_its_client_gives_up() {
 #[test]
 fn request_parked_a_second_time_gains_no_time() {
     let mut world = World::bootstrapped(3);
-    world.ask_within(1, 1, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(7) }));
+    world.ask_within(1, 1, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(7), relay: false }));
     world.pass(100);
     let now = world.now;
     world.node(1).on_message(now, member(3), heartbeat(2));
@@ -634,18 +634,18 @@ fn request_that_reports_the_leader_in_an_earlier_term_is_parked_unless_it_is_res
     let mut world = World::bootstrapped(3);
     let now = world.now;
     world.node(1).on_message(now, member(3), heartbeat(2));
-    world.ask_within(1, 3, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(1) }));
+    world.ask_within(1, 3, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(1), relay: false }));
     world.turn(1);
     let referred = world.response(3).expect("it leads again").1.body;
     assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
     world.now += Duration::from_millis(60);
-    world.ask_within(1, 1, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(1) }));
+    world.ask_within(1, 1, 5_000, Some(UnresponsiveLeader { id: NodeId(3), term: Term(1), relay: false }));
     world.turn(1);
     assert!(
         world.response(1).is_none(),
         "a later term of the same leader is no reason to redirect the client"
     );
-    world.ask_within(1, 2, 5_000, Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) }));
+    world.ask_within(1, 2, 5_000, Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false }));
     world.turn(1);
     let referred = world.response(2).expect("the client does not know that node 3 leads").1.body;
     assert!(matches!(referred, ResponseBody::Error(RequestError::NotLeader { .. })), "{referred:?}");
@@ -654,7 +654,7 @@ fn request_that_reports_the_leader_in_an_earlier_term_is_parked_unless_it_is_res
 #[test]
 fn read_that_reports_an_unresponsive_leader_is_not_parked() {
     let mut world = World::bootstrapped(3);
-    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) });
+    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
     let now = world.now;
     world.node(1).on_request(
         now,

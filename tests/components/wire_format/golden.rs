@@ -151,6 +151,40 @@ fn snapshot_chunk_and_its_response() {
 }
 
 #[test]
+fn relayed_request_and_its_response() {
+    let relayed = |body| {
+        let identity = Some(std::sync::Arc::new("kvstore://p/node/4".parse().unwrap()));
+        let request = Request { id: 7, time_left_ms: 5000, unresponsive_leader: None, body };
+        Message::RelayRequest(Box::new(RelayRequest { boot: BootNumber(2), identity, request }))
+    };
+    assert_bytes(
+        &relayed(RequestBody::Members),
+        "11  type: relay request
+         02 00 00 00 00 00 00 00  boot: 2
+         01 12 00 00 00  an identity of 18 bytes
+         6B 76 73 74 6F 72 65 3A 2F 2F 70 2F 6E 6F 64 65 2F 34  kvstore://p/node/4
+         07 00 00 00 00 00 00 00  request id: 7
+         88 13 00 00  time left: 5000 ms
+         00  no unresponsive leader
+         0A  type: members",
+    );
+    assert!(Message::decode(relayed(RequestBody::Snapshot).encoded()).is_err(), "any node serves it");
+
+    let (revision, index, term) = (Revision(5), LogIndex(6), Term(3));
+    let response = Response { id: 7, revision, index, term, body: ResponseBody::Transferred };
+    assert_bytes(
+        &Message::RelayResponse(Box::new(RelayResponse { boot: BootNumber(2), response })),
+        "12  type: relay response
+         02 00 00 00 00 00 00 00  boot: 2
+         07 00 00 00 00 00 00 00  request id: 7
+         05 00 00 00 00 00 00 00  revision: 5
+         06 00 00 00 00 00 00 00  index: 6
+         03 00 00 00 00 00 00 00  term: 3
+         05  type: transferred",
+    );
+}
+
+#[test]
 fn peer_status_with_a_high_water_mark() {
     let space = DiskSpace { free_bytes: 0x0302, reserve_bytes: 0x0303, level: SpaceLevel::Low };
     let high_water_mark = HighWaterMark { boot: BootNumber(4), before: LogIndex(7), index: LogIndex(258) };

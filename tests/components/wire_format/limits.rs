@@ -23,7 +23,7 @@ fn put(key_bytes: usize, value_bytes: usize) -> Operation {
 pub(super) fn write_of(operation: Operation) -> Request {
     let client = ClientId::Named(ClientName::new(&[b'n'; ClientName::MAX_BYTES]).unwrap());
     let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
-    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1) });
+    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
     Request { id: 7, time_left_ms: 5000, unresponsive_leader, body: RequestBody::Write(write) }
 }
 

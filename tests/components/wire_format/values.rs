@@ -1,5 +1,7 @@
 //! Proptest strategies for each wire type. The values are small enough to flip every bit.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kvstore::types::account::Account;
 use kvstore::types::{
@@ -230,11 +232,25 @@ pub(super) fn message() -> impl Strategy<Value = Message> {
         }),
         1 => (any::<u64>(), configuration())
             .prop_map(|(index, configuration)| Message::JoinAccept(JoinAccept { index: LogIndex(index), configuration })),
+        2 => relay_request().prop_map(|request| Message::RelayRequest(Box::new(request))),
+        2 => (any::<u64>(), response()).prop_map(|(boot, response)| {
+            Message::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
+        }),
         1 => (member(), text()).prop_map(|(member, address)| Message::JoinRequest(JoinRequest { member, address })),
         1 => (disk_space(), vec((member(), high_water_mark()), 0..5), vec(member(), 0..5), text()).prop_map(
             |(space, high_water_mark, links, version)| Message::PeerStatus(PeerStatus { disk_space: space, high_water_mark, links, version }),
         ),
     ]
+}
+
+fn relay_request() -> impl Strategy<Value = RelayRequest> {
+    let identity = Arc::new("kvstore://prod/user/alice?can=read".parse().expect("a valid identity"));
+    let request = request().prop_filter("any node serves it", |request| request.body.is_for_leader());
+    (any::<u64>(), option::of(Just(identity)), request).prop_map(|(boot, identity, request)| RelayRequest {
+        boot: BootNumber(boot),
+        identity,
+        request,
+    })
 }
 
 fn request_body() -> impl Strategy<Value = RequestBody> {
@@ -252,10 +268,13 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
 }
 
 pub(super) fn request() -> impl Strategy<Value = Request> {
-    (any::<(u64, u32)>(), option::of(any::<(u64, u64)>()), request_body()).prop_map(
+    (any::<(u64, u32)>(), option::of(any::<(u64, u64, bool)>()), request_body()).prop_map(
         |((id, time_left_ms), unresponsive, body)| {
-            let unresponsive_leader =
-                unresponsive.map(|(id, term)| UnresponsiveLeader { id: NodeId(id), term: Term(term) });
+            let unresponsive_leader = unresponsive.map(|(id, term, relay)| UnresponsiveLeader {
+                id: NodeId(id),
+                term: Term(term),
+                relay,
+            });
             Request { id, time_left_ms, unresponsive_leader, body }
         },
     )

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::entry::Member;
+use kvstore::wire::peer::Message;
 
 use super::{SimEvent, World};
 use crate::handshake::Hello;
@@ -132,11 +133,20 @@ impl World {
     }
 
     /// Sends a message over the sender's link. The receiver accepts it only if it still has the same link.
-    pub(super) fn send_to_peer(&mut self, node: usize, to: Member, bytes: Bytes, depart: Instant) {
+    pub(super) fn send_to_peer(
+        &mut self,
+        node: usize,
+        to: Member,
+        message: &Message,
+        bytes: Bytes,
+        depart: Instant,
+    ) {
         let to = index_of(to.id);
         let Some(connection) = self.link_between(node, to) else { return };
         let Some(process) = self.process_number(to) else { return };
-        for at in self.network.send(node, to, depart).into_iter().flatten() {
+        // Duplicates stand for resent messages, and a relayed request is never resent.
+        let most = if matches!(message, Message::RelayRequest(_)) { 1 } else { 2 };
+        for at in self.network.send(node, to, depart).into_iter().flatten().take(most) {
             let input = Input::Peer { from: node, connection, bytes: bytes.clone() };
             self.queue.add(at, SimEvent::Arrive { node: to, process, input, other: 0 });
         }

@@ -290,9 +290,9 @@ impl World {
                 continue;
             }
             if let Some(bytes) = self.network.trim(message) {
-                self.send_to_peer(node, *to, bytes, depart);
+                self.send_to_peer(node, *to, message, bytes, depart);
             }
-            self.send_to_peer(node, *to, bytes.clone(), depart);
+            self.send_to_peer(node, *to, message, bytes.clone(), depart);
         }
         for Sent { what: (connection, response), syncs, bytes, .. } in &effects.replies {
             self.trace.note_bytes(bytes);

@@ -6,9 +6,12 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
-    Code, LeaseKeepAliveRequest, MemberListRequest, PutRequest, RangeRequest, Status, StatusRequest,
+    Code, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, MemberListRequest, PutRequest, RangeRequest, Status,
+    StatusRequest,
 };
 use kv_gateway::grpc_client::GrpcClient;
+use kvstore::local_cluster::Cluster;
+use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
 use testkit::setup::{eventually, program, run, running};
 
 use super::{get, grant, kill, put, revision, start};
@@ -60,6 +63,39 @@ fn no_call_fails_and_no_write_repeats_when_leaders_are_killed_and_frozen() -> Re
     revisions.sort_unstable();
     let last = revision(&client.call(&get("a"))?.header);
     assert!(revisions.into_iter().eq(2..=last), "every revision belongs to exactly one put");
+    Ok(())
+}
+
+#[test]
+fn no_call_fails_when_only_the_link_to_the_leader_is_cut() -> Result<()> {
+    let mesh = Mesh::new(3)?;
+    let mut cluster = Cluster::new(program(), 3, |node, _| mesh.options(node))?;
+    mesh.connect(|node| cluster.endpoint(node))?;
+    (0..3).try_for_each(|node| cluster.start(node))?;
+    let proxies = (0..3).map(|node| mesh.listener(node)).collect::<Vec<_>>();
+    let (open, cut) = (LinkConditions::default(), LinkConditions::cut());
+    let resets = LinkConditions { resets: true, ..open };
+
+    let faults = [(cut, cut, true), (resets, resets, true), (cut, open, false), (open, cut, false)];
+    for (lease, (requests, responses, from_start)) in (1..).zip(faults) {
+        let leader = cluster.wait_until_whole()?;
+        if from_start {
+            mesh.set_for_clients(leader, requests, responses);
+        }
+        let gateway = Gateway::start_for(&proxies)?;
+        let mut client = gateway.client()?;
+        let granted = revision(&client.call(&grant(lease, 600))?.header);
+        mesh.set_for_clients(leader, requests, responses);
+
+        let written = client.call(&PutRequest { lease, ..put("k", "v") })?;
+        assert_eq!(revision(&written.header), granted + 1, "the put is applied once");
+        let mut renewals = client.open()?;
+        client.send(&mut renewals, &LeaseKeepAliveRequest { id: lease })?;
+        assert_eq!(client.receive(&mut renewals)?.context("the stream ended")?.ttl, 600);
+        assert_eq!(client.call(&LeaseTimeToLiveRequest { id: lease, keys: true })?.keys, ["k"]);
+        assert_eq!(client.call(&MemberListRequest { linearizable: true })?.members.len(), 3);
+        mesh.set_for_clients(leader, open, open);
+    }
     Ok(())
 }
 

@@ -6,10 +6,12 @@
 //!
 //! All calls share this view. Each call remembers in a [`Round`] which nodes it has tried.
 
+mod detour;
 mod recheck;
 mod replacement;
 mod round;
 
+use self::detour::Detour;
 pub use self::replacement::REPLACEMENT_DELAY;
 pub(super) use self::round::Round;
 use super::error::Error;
@@ -122,6 +124,8 @@ pub(super) struct KnownNodes {
     /// Whether `leader_term` is only a lower bound on the leader's term. That is the case if the leader was
     /// inferred from a successful response, which does not say in which term the node led.
     term_is_least: bool,
+    /// Set while `leader` is known to be alive, but has not responded to this client.
+    detour: Option<Detour>,
     /// The cluster id in the first server hello that had one, and the address of the node that sent it. The
     /// client uses only nodes of this cluster.
     cluster: Option<(ClusterId, String)>,
@@ -146,6 +150,7 @@ impl KnownNodes {
             leader: None,
             leader_term: Term::ZERO,
             term_is_least: false,
+            detour: None,
             cluster: None,
             lone_leader: None,
             conflict: None,
@@ -172,12 +177,14 @@ impl KnownNodes {
     /// Returns the sort key that decides which node is tried first; lower is better. Prefers nodes that have
     /// not failed recently. For a leader-only request, it then prefers the leader. Next come the nodes that are
     /// not avoided and, for a leader-only request, those that are connected.
-    fn rank(&self, index: usize, route: Route, now: Instant) -> (bool, bool, bool, bool, usize) {
+    /// During a detour, the leader comes last.
+    fn rank(&self, index: usize, route: Route, now: Instant) -> (bool, bool, bool, bool, bool, usize) {
         let node = &self.nodes[index];
         let to_leader = route == Route::Leader;
         let is_leader = to_leader && self.is_leader(index);
         let needs_dial = to_leader && !matches!(node.link, LinkState::Up { .. });
-        (node.is_demoted(now), !is_leader, node.is_avoided(route), needs_dial, index)
+        let is_cut_off = self.detour.is_some() && self.is_leader(index);
+        (is_cut_off, node.is_demoted(now), !is_leader, node.is_avoided(route), needs_dial, index)
     }
 
     /// Returns the error to fail the request with if trying the nodes again cannot help. That is the case if
@@ -243,12 +250,13 @@ impl KnownNodes {
     /// its addresses.
     pub(super) fn leader_is_demoted(&self, now: Instant) -> bool {
         let responds = |node: &KnownNode| matches!(node.link, LinkState::Up { .. }) && !node.is_demoted(now);
-        self.leaders().any(|node| node.is_demoted(now)) && !self.leaders().any(responds)
+        self.detour.is_some()
+            || self.leaders().any(|node| node.is_demoted(now)) && !self.leaders().any(responds)
     }
 
     /// Returns the known leader's id and term, for a request that reports the leader as unresponsive.
-    pub(super) fn leader_as_unresponsive(&self) -> Option<UnresponsiveLeader> {
-        self.leader.map(|id| UnresponsiveLeader { id, term: self.leader_term })
+    pub(super) fn leader_as_unresponsive(&self, now: Instant) -> Option<UnresponsiveLeader> {
+        self.leader.map(|id| UnresponsiveLeader { id, term: self.leader_term, relay: self.is_relaying(now) })
     }
 
     /// Returns the index of a node worth connecting to in advance: one that has not failed recently and is
@@ -364,6 +372,9 @@ impl KnownNodes {
     /// Marks a node as healthy because a message from it has arrived: clears its last error, and stops trying
     /// it after the other nodes.
     fn on_heard(&mut self, index: usize) {
+        if self.is_leader(index) {
+            self.detour = None;
+        }
         let node = &mut self.nodes[index];
         node.demoted_until = Instant::ZERO;
         node.last_error = None;
@@ -461,7 +472,7 @@ impl KnownNodes {
     }
 
     /// Returns the connection to the leader, if one is open.
-    pub(super) fn leader_link(&self) -> Option<LinkId> {
+    fn leader_link(&self) -> Option<LinkId> {
         let up = |node: &KnownNode| if let LinkState::Up { link } = node.link { Some(link) } else { None };
         self.leaders().find_map(up)
     }
@@ -497,7 +508,7 @@ impl KnownNodes {
     /// each other cannot cause a busy loop.
     pub(super) fn on_not_leader(&mut self, from: usize, term: Term, leader: Option<MemberAddress>) -> bool {
         if self.is_leader(from) {
-            self.leader = None;
+            (self.leader, self.detour) = (None, None);
         }
         self.nodes[from].follows = leader.as_ref().map(|leader| leader.id);
         let hidden = leader.as_ref().filter(|leader| self.nodes[from].has_address_of(leader));
@@ -555,6 +566,7 @@ impl KnownNodes {
         let is_news = term > self.leader_term && !was_seen_to_lead;
         (self.leader, self.leader_term, self.term_is_least) = (Some(leader), term, false);
         if is_news {
+            self.detour = None;
             // Try the new leader first, even if it failed recently. The exception is a node that has not
             // responded to an attempt in flight: it is still tried last, whatever other nodes report about
             // it.
@@ -579,7 +591,7 @@ impl KnownNodes {
             // Saturate, because the term came from a node and a bogus value must not panic the client.
             self.leader_term = Term(self.leader_term.0.saturating_add(1));
         }
-        (self.leader, self.term_is_least) = (Some(leader), true);
+        (self.leader, self.term_is_least, self.detour) = (Some(leader), true, None);
         true
     }
 

@@ -28,6 +28,7 @@
 //! | a redirect names a leader with a higher term | send to that leader immediately |
 //! | a connection breaks, or the leader cannot be dialled | fan out, and report the leader as unresponsive |
 //! | the leader does not respond within [`LEADER_HEDGE_DELAY`], or twice its recent latency | the same; a late response is still accepted |
+//! | a follower redirects to the leader that was reported as unresponsive | unless the leader responds to a status request, ask one follower to relay, and redial the leader every second |
 //! | a follower does not respond within [`PARKED_HEDGE_DELAY`], or [`READ_HEDGE_DELAY`] for a read | fan out |
 //! | a node knows no leader, or has failed | send reads elsewhere, and check every 5 s whether it can serve them again |
 //! | a node reached through an alias names a leader that cannot be dialled | redial the alias, which may be a load balancer |
@@ -357,14 +358,14 @@ impl Session {
     }
 
     /// Returns a request that closes one ephemeral session, and the connection to send it on. The caller need
-    /// not wait for the response. Returns `None` if no session is left that is safe to close, or if the leader
-    /// is not connected.
+    /// not wait for the response. Returns `None` if no session is left that is safe to close, or if no open
+    /// connection leads to the leader.
     pub fn close_request(&mut self) -> Option<(LinkId, Request)> {
-        let link = self.known.leader_link()?;
+        let (link, unresponsive_leader) = self.known.path_to_leader()?;
         let WriteId { client, sequence } = self.ephemeral.take_to_close()?;
         let operation = Operation::CloseSession { client: client.clone() };
         let body = RequestBody::Write(Write { client, sequence, acknowledged: sequence, operation });
-        Some((link, self.tracked_request(link, body)))
+        Some((link, Request { unresponsive_leader, ..self.tracked_request(link, body) }))
     }
 
     /// Builds a request that is never retried, but whose response on `link` counts as a sign of life.
@@ -513,6 +514,10 @@ impl Session {
         loop {
             while let Some((link, why)) = self.known.next_to_close(now) {
                 self.give_up(now, link, why);
+            }
+            // This sets no timer, because a client without calls has no need for the leader.
+            if self.calls.next_due() <= now {
+                self.check_leader(now);
             }
             self.advance_watches(now);
             self.begin_background_calls(now);

@@ -66,6 +66,10 @@ impl Cluster {
             }
             Action::Send { link, request } => {
                 assert!(self.links.contains_key(&link), "sent over a link that is not up");
+                // The session checks whether an unresponsive leader is only busy. This one never says so.
+                if request.body == RequestBody::Status {
+                    return;
+                }
                 let RequestBody::Write(write) = request.body else { panic!("not a write") };
                 let Operation::Put { key, .. } = &write.operation else { panic!("not a put") };
                 self.sent.entry(key.clone()).or_default().insert(name(&write));

@@ -70,9 +70,16 @@ impl Session {
         }
         let to_leader = pending.asked.route() == Route::Leader;
         let within_hedge_delay = pending.attempts.is_within_hedge_delay();
-        let fan_out = pending.fan_out || to_leader && self.known.leader_is_demoted(now);
+        // Every follower would relay its attempt, so a detour uses one at a time unless it is overdue.
+        let fan_out = match to_leader && self.known.is_relaying(now) {
+            true => pending.fan_out && !within_hedge_delay,
+            false => pending.fan_out || to_leader && self.known.leader_is_demoted(now),
+        };
         let is_untried_leader = |index: usize| {
-            to_leader && self.known.is_leader(index) && !self.known.leaders().any(|node| pending.awaits(node))
+            to_leader
+                && self.known.is_leader(index)
+                && !self.known.is_relaying(now)
+                && !self.known.leaders().any(|node| pending.awaits(node))
         };
         // Parallel attempts of a large request would compete for the bandwidth that may be delaying it.
         let is_parallel = fan_out && SizeClass::of(pending.payload_bytes) != SizeClass::Large;
@@ -168,10 +175,23 @@ impl Session {
     /// call waits for the result.
     fn recheck_preferred(&mut self, used: usize, now: Instant) {
         let Some(index) = self.known.take_recheck(used, now) else { return };
+        // This is the cheapest linearizable read that every certificate permits.
+        self.check_node(index, RequestBody::History, now);
+    }
+
+    /// Tries to reach the leader directly, if a detour is in progress and a try is due.
+    pub(super) fn check_leader(&mut self, now: Instant) {
+        for index in self.known.take_leader_checks(now) {
+            self.check_node(index, RequestBody::Status, now);
+        }
+    }
+
+    /// Sends `body` to node `index` without a call that waits for it, or dials the node if it is not connected.
+    /// The connection is closed if no response arrives.
+    fn check_node(&mut self, index: usize, body: RequestBody, now: Instant) {
         match self.known.node(index).link {
             LinkState::Up { link } => {
-                // This is the cheapest linearizable read that every certificate permits.
-                let request = self.tracked_request(link, RequestBody::History);
+                let request = self.tracked_request(link, body);
                 let call = self.in_flight[&(link, request.id)].call;
                 self.queue(link).abandon(call, request.id, now + GIVE_UP);
                 self.link_actions.push_back(Action::Send { link, request });
@@ -247,12 +267,18 @@ impl Session {
         if pending.attempts.sent() == 0 {
             pending.revision_before = self.revision;
         }
-        let hedge_delay = pending.hedge_delay(leads, self.usual);
+        let reported = self.known.leader_as_unresponsive(now).filter(|_| reports_leader);
+        let is_relayed = reported.is_some_and(|leader| leader.relay);
+        let hedge_delay = match is_relayed {
+            true => pending.hedge_delay(true, self.usual).max(pending.hedge_delay(false, self.usual)),
+            false => pending.hedge_delay(leads, self.usual),
+        };
         pending.attempts.on_sent(Attempt {
             request: id,
             link,
             sent_at: now,
             to_leader: leads,
+            reported,
             leader_term: self.known.leader_term(),
             hedge_delay,
             hedge_at: now + hedge_delay,
@@ -268,7 +294,7 @@ impl Session {
         Request {
             id,
             time_left_ms: u32::try_from(time_left).unwrap_or(u32::MAX),
-            unresponsive_leader: self.known.leader_as_unresponsive().filter(|_| reports_leader),
+            unresponsive_leader: reported,
             body,
         }
     }

@@ -8,6 +8,7 @@ use crate::client::core::error::Error;
 use crate::client::core::known_nodes::{NO_CLUSTER, Route, WRONG_NODE};
 use crate::client::core::watches::StreamId;
 use crate::time::Instant;
+use crate::types::NodeId;
 use crate::wire::client::{RequestBody, RequestError, Response, ResponseBody};
 
 impl Session {
@@ -22,10 +23,13 @@ impl Session {
         response: Response,
     ) {
         match response.body {
-            ResponseBody::Error(error) => match self.on_error_response(&mut pending, now, index, &error) {
-                Some(error) => self.finish(&pending, Err(error)),
-                None => self.calls.put(pending, Wake::NOW),
-            },
+            ResponseBody::Error(error) => {
+                self.note_living_leader(now, &attempt, &error);
+                match self.on_error_response(&mut pending, now, index, &error) {
+                    Some(error) => self.finish(&pending, Err(error)),
+                    None => self.calls.put(pending, Wake::NOW),
+                }
+            }
             // A node without a leader may be cut off, and its member list out of date.
             ResponseBody::Status(status)
                 if matches!(pending.asked, Call::MemberRefresh) && status.leader.is_none() =>
@@ -34,7 +38,15 @@ impl Session {
                 self.calls.put(pending, Wake::NOW);
             }
             _ if settles => {
-                self.note_leader(&pending, now, index, &attempt);
+                let relayed_to = attempt.relayed_to(response.term);
+                let node =
+                    relayed_to.or(self.known.node(index).id).expect("the server hello gave the node's id");
+                self.note_leader(&pending, node, &attempt);
+                // An attempt that a follower served itself is not a latency sample, because its duration includes
+                // the election that made that node the leader.
+                if matches!(pending.asked, Call::Write(_)) && (attempt.to_leader || relayed_to.is_some()) {
+                    self.usual = (self.usual * 3 + now.since(attempt.sent_at)) / 4;
+                }
                 // A status request or stale read succeeds even during an outage.
                 if pending.asked.route() != Route::Given {
                     self.known.on_has_leader(index);
@@ -46,7 +58,7 @@ impl Session {
                         let stream = StreamId { link: attempt.link, request: response.id };
                         self.watches.on_created(now, watch, stream, response.revision);
                     }
-                    None => self.on_result(&pending, index, response),
+                    None => self.on_result(&pending, node, response),
                 }
             }
             _ => {
@@ -56,23 +68,26 @@ impl Session {
         }
     }
 
-    /// Records the leader and its write latency after a successful leader-only request. An attempt that was
-    /// sent to a follower is not a latency sample, because its duration includes the election that made that
-    /// node the leader.
-    fn note_leader(&mut self, pending: &Pending, now: Instant, index: usize, attempt: &Attempt) {
+    /// Records that the leader is alive, if a follower redirects to the leader that the attempt reported.
+    fn note_living_leader(&mut self, now: Instant, attempt: &Attempt, rejection: &RequestError) {
+        if let RequestError::NotLeader { leader: Some(leader), .. } = rejection
+            && attempt.reported.is_some_and(|reported| reported.id == leader.id)
+            && self.leader() == Some(leader.id)
+        {
+            self.known.on_leader_alive(now);
+        }
+    }
+
+    /// Records the leader after `node` has served a leader-only request.
+    fn note_leader(&mut self, pending: &Pending, node: NodeId, attempt: &Attempt) {
         let leader = match &pending.asked {
             // The response to a leadership transfer comes from the old leader, so the new leader is the
             // transfer's target, not the responding node.
-            Call::Other(RequestBody::Transfer { to }) => Some(*to),
-            _ => self.known.node(index).id,
+            Call::Other(RequestBody::Transfer { to }) => *to,
+            _ => node,
         };
-        if let Some(leader) = leader.filter(|_| pending.asked.route() == Route::Leader)
-            && self.known.on_led(leader, attempt.leader_term)
-        {
+        if pending.asked.route() == Route::Leader && self.known.on_led(leader, attempt.leader_term) {
             self.on_new_leader();
-        }
-        if matches!(pending.asked, Call::Write(_)) && attempt.to_leader {
-            self.usual = (self.usual * 3 + now.since(attempt.sent_at)) / 4;
         }
     }
 
@@ -82,7 +97,7 @@ impl Session {
         self.calls.wake_all(|pending| pending.on_new_leader(&self.known));
     }
 
-    fn on_result(&mut self, pending: &Pending, index: usize, response: Response) {
+    fn on_result(&mut self, pending: &Pending, node: NodeId, response: Response) {
         let Response { revision, index: applied, term, body, .. } = response;
         // A write that changes no key creates no revision, so this call's first attempt may have been applied
         // at `revision_before` itself.
@@ -99,7 +114,7 @@ impl Session {
             revision,
             index: applied,
             term,
-            node: self.known.node(index).id.expect("the server hello gave the node's id"),
+            node,
             attempts: pending.attempts.sent(),
             cached: matches!(body, ResponseBody::Written { cached: true, .. }) && known_before,
             value: body,

@@ -10,6 +10,7 @@ use crate::wire::client::{Outcome, RequestError};
 use crate::wire::hello::{Reject, RejectReason};
 
 mod cut_off;
+mod detour;
 mod endpoint_check;
 mod idle;
 mod leader;
@@ -152,9 +153,9 @@ impl Script {
             }
             _ => format!("ask {}", &NAMES[node][..1]),
         };
-        let unresponsive = request
-            .unresponsive_leader
-            .map(|unresponsive| format!(" silent {}@{}", unresponsive.id, unresponsive.term));
+        let unresponsive = request.unresponsive_leader.map(|leader| {
+            format!(" {} {}@{}", if leader.relay { "relay" } else { "silent" }, leader.id, leader.term)
+        });
         self.sent[node] = Some(request);
         words + &unresponsive.unwrap_or_default()
     }

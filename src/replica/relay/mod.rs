@@ -1,0 +1,183 @@
+//! Relaying: a follower passes a request to the leader for a client that cannot reach the leader itself.
+//!
+//! ```text
+//! client ── Request ──▶ follower ── RelayRequest ──▶ leader
+//! client ◀─ Response ── follower ◀─ RelayResponse ── leader
+//! ```
+//!
+//! The leader serves a relayed request like any other, under the client's identity. So duplicate detection, the
+//! timestamps of leases and each identity's shares need no special case. It trusts the follower for that identity
+//! and for the permission check, as Raft trusts every member with the log.
+//!
+//! A follower sends each request at most once. If it loses the link or the leader before the response arrives, it
+//! reports `LeadershipLost`, which the client treats as an attempt that may have been applied.
+
+mod outbox;
+
+use std::collections::BTreeMap;
+
+use super::requests::PendingRequest;
+use super::transport::{ClientConnection, Responses, Transport, Waiter, busy};
+use crate::time::{Duration, Instant};
+use crate::types::BootNumber;
+use crate::types::account::{Account, Usage};
+use crate::wire::client::{Request, RequestError, Response, ResponseBody};
+use crate::wire::entry::Member;
+use crate::wire::peer::{Message, RelayRequest, RelayResponse};
+use outbox::Outbox;
+
+/// The maximum number of requests for which a follower awaits the leader's response.
+const MAX_SENT: usize = 4096;
+/// How long a follower awaits the leader's response. The client has sent other attempts long before that.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A request that this node has relayed.
+#[derive(Debug)]
+struct Sent {
+    waiter: Waiter,
+    leader: Member,
+    expires_at: Instant,
+}
+
+/// A request that a follower has relayed to this node.
+#[derive(Debug)]
+struct Received {
+    follower: Member,
+    boot: BootNumber,
+    /// The id that the follower gave the request.
+    request: u64,
+    account: Account,
+}
+
+/// The relayed requests that have no response yet, in both roles.
+///
+/// Invariants:
+/// - Ids increase, so the first request in `sent` expires first. `usage` counts `sent`.
+/// - Each request in `received` waits elsewhere in the replica as a request of [`ClientConnection::RELAY`], under
+///   its key as the request id. The limits of those places therefore limit `received`.
+#[derive(Debug)]
+pub(super) struct Relay {
+    boot: BootNumber,
+    last_id: u64,
+    sent: BTreeMap<u64, Sent>,
+    usage: Usage,
+    received: BTreeMap<u64, Received>,
+    outbox: Outbox,
+}
+
+// The follower's side.
+impl Relay {
+    /// Queues a client's request for `leader`, or rejects it if its identity has used its share of a limit.
+    pub(super) fn send_request(
+        &mut self,
+        now: Instant,
+        leader: Member,
+        pending: PendingRequest,
+    ) -> Result<(), RequestError> {
+        let (waiter, id) = (pending.waiter(), self.take_id());
+        let (identity, request) = pending.into_original();
+        // Without a report of an unresponsive leader, the receiver cannot relay the request again.
+        let mut request = Request { id, unresponsive_leader: None, ..request };
+        request.body.detach();
+        let message = Message::RelayRequest(Box::new(RelayRequest { boot: self.boot, identity, request }));
+        if !(self.usage.allows(waiter.account, 1, MAX_SENT)
+            && self.outbox.push(leader, waiter.account, message))
+        {
+            return Err(busy("too many requests are being relayed to the leader"));
+        }
+        self.usage.add(waiter.account, 1);
+        self.sent.insert(id, Sent { waiter, leader, expires_at: now + RESPONSE_TIMEOUT });
+        Ok(())
+    }
+
+    /// Passes the leader's response to the client, if the client still awaits it.
+    pub(super) fn on_response(&mut self, from: Member, relayed: RelayResponse, responses: &mut Responses) {
+        let RelayResponse { boot, response } = relayed;
+        if boot == self.boot && self.sent.get(&response.id).is_some_and(|sent| sent.leader == from) {
+            let waiter = self.finish(response.id);
+            responses.push(waiter.client, Response { id: waiter.request, ..response });
+        }
+    }
+
+    /// Stops awaiting the leaders for which `is_lost` holds, and returns the clients of their requests.
+    pub(super) fn take_lost(&mut self, is_lost: impl Fn(Member) -> bool) -> Vec<Waiter> {
+        let lost = self.sent.iter().filter(|(_, sent)| is_lost(sent.leader));
+        let ids: Vec<u64> = lost.map(|(id, _)| *id).collect();
+        ids.into_iter().map(|id| self.finish(id)).collect()
+    }
+
+    /// Stops awaiting the responses that are overdue, and returns their clients. This needs no timer, because the
+    /// leader's heartbeats keep the event loop turning.
+    pub(super) fn take_expired(&mut self, now: Instant) -> Vec<Waiter> {
+        let expired = self.sent.iter().take_while(|(_, sent)| sent.expires_at <= now);
+        let ids: Vec<u64> = expired.map(|(id, _)| *id).collect();
+        ids.into_iter().map(|id| self.finish(id)).collect()
+    }
+
+    fn finish(&mut self, id: u64) -> Waiter {
+        let Sent { waiter, .. } = self.sent.remove(&id).expect("the caller found the request");
+        self.usage.remove(waiter.account, 1);
+        waiter
+    }
+}
+
+// The leader's side.
+impl Relay {
+    /// Records where the response to a relayed request must go, and returns the request to serve.
+    pub(super) fn on_request(&mut self, now: Instant, from: Member, relayed: RelayRequest) -> PendingRequest {
+        let RelayRequest { boot, identity, request } = relayed;
+        let (id, account) = (self.take_id(), Account::of(identity.as_deref()));
+        self.received.insert(id, Received { follower: from, boot, request: request.id, account });
+        let request = Request { id, unresponsive_leader: None, ..request };
+        PendingRequest::new(now, ClientConnection::RELAY, account, identity, request)
+    }
+
+    fn send_response(&mut self, response: Response) {
+        let Some(Received { follower, boot, request, account }) = self.received.remove(&response.id) else {
+            return;
+        };
+        let message = |body| {
+            let response = Response { id: request, body, ..response };
+            Message::RelayResponse(Box::new(RelayResponse { boot, response }))
+        };
+        // `Busy` would claim that a write was not applied. After this error, a retry gets the recorded result.
+        let lost = message(ResponseBody::Error(RequestError::LeadershipLost));
+        if !self.outbox.push(follower, account, message(response.body)) {
+            self.outbox.push(follower, account, lost);
+        }
+    }
+}
+
+impl Relay {
+    /// Creates the state of the process with this boot number.
+    pub(super) fn new(boot: BootNumber) -> Self {
+        let (sent, received) = (BTreeMap::new(), BTreeMap::new());
+        Self { boot, last_id: 0, sent, usage: Usage::default(), received, outbox: Outbox::default() }
+    }
+
+    /// Takes the responses to relayed requests out of `responses`, and sends what the links have capacity for.
+    pub(super) fn send(&mut self, responses: &mut Responses, transport: &mut impl Transport) {
+        if !self.received.is_empty() {
+            responses.take_of(ClientConnection::RELAY).for_each(|response| self.send_response(response));
+        }
+        self.outbox.send(transport);
+    }
+
+    /// Returns whether [`send`](Self::send) has a message that need not wait for its link.
+    pub(super) fn has_work(&self) -> bool {
+        self.outbox.has_work()
+    }
+
+    /// Returns the name, current usage and maximum of each limit on relaying.
+    pub(super) fn limits(&self) -> [(&'static str, usize, usize); 2] {
+        [
+            ("relayed_requests", self.sent.len(), MAX_SENT),
+            ("relayed_bytes", self.outbox.bytes(), Outbox::MAX_BYTES),
+        ]
+    }
+
+    fn take_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+}

@@ -1,0 +1,86 @@
+//! Relayed requests and responses that wait to be sent to another member.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::replica::transport::Transport;
+use crate::types::account::{Account, Usage};
+use crate::wire::entry::Member;
+use crate::wire::layout::to_bytes;
+use crate::wire::peer::Message;
+
+/// A message of at most this many bytes never waits, so large values cannot delay a renewal. The limit on the
+/// number of relayed requests keeps these messages to 4 MiB per link.
+const SMALL_BYTES: usize = 1 << 10;
+/// A larger message waits while its link has at least this many unsent bytes. Heartbeats share the link, and a
+/// link with too much unsent output is closed.
+const LINK_BACKLOG_BYTES: usize = 64 << 10;
+
+#[derive(Debug)]
+struct LargeMessage {
+    message: Message,
+    account: Account,
+    bytes: usize,
+}
+
+/// The messages to send.
+///
+/// Invariants: `bytes` counts the encoded size of `large`, which contains no empty queue. `small` is emptied in
+/// every turn.
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    small: Vec<(Member, Message)>,
+    large: BTreeMap<Member, VecDeque<LargeMessage>>,
+    bytes: Usage,
+}
+
+impl Outbox {
+    /// The limit on the total size of the large messages that wait. Only the newest may exceed it.
+    pub(super) const MAX_BYTES: usize = 16 << 20;
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.total()
+    }
+
+    /// Returns whether a message can be sent regardless of the state of its link.
+    pub(super) fn has_work(&self) -> bool {
+        !self.small.is_empty()
+    }
+
+    /// Queues a message. Returns `false` instead if it is large and `account` has used its share of
+    /// [`Self::MAX_BYTES`].
+    pub(super) fn push(&mut self, to: Member, account: Account, message: Message) -> bool {
+        let bytes = to_bytes(&message).len();
+        if bytes <= SMALL_BYTES {
+            self.small.push((to, message));
+        } else if self.bytes.allows(account, bytes, Self::MAX_BYTES) {
+            self.bytes.add(account, bytes);
+            self.large.entry(to).or_default().push_back(LargeMessage { message, account, bytes });
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Sends all small messages, and as many large ones as their links take. A link that stays full wakes the
+    /// event loop when it can take more.
+    pub(super) fn send(&mut self, transport: &mut impl Transport) {
+        for (to, message) in self.small.drain(..) {
+            transport.send(to, &message);
+        }
+        self.large.retain(|to, queue| {
+            while let Some(next) = queue.pop_front_if(|_| has_capacity(transport, *to)) {
+                self.bytes.remove(next.account, next.bytes);
+                transport.send(*to, &next.message);
+            }
+            !queue.is_empty()
+        });
+    }
+}
+
+/// Returns whether the link to `member` can take a large message, after writing its output if necessary.
+fn has_capacity(transport: &mut impl Transport, member: Member) -> bool {
+    if transport.unsent(member) >= LINK_BACKLOG_BYTES {
+        transport.flush();
+    }
+    transport.unsent(member) < LINK_BACKLOG_BYTES
+}

@@ -1,0 +1,178 @@
+//! Tests of the requests that a follower, node 1, relays to the leader, node 0.
+
+use std::sync::Arc;
+
+use kvstore::types::LeaseId;
+use kvstore::wire::client::{KeyRange, Put, Range, StoreError, Txn};
+
+use super::*;
+
+const LOST: ResponseBody = ResponseBody::Error(RequestError::LeadershipLost);
+
+impl World {
+    fn relay(&mut self, client: ClientConnection, id: u64, body: RequestBody) {
+        let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: true });
+        let now = self.now;
+        self.node(1).on_request(now, client, Request { id, time_left_ms: 5_000, unresponsive_leader, body });
+    }
+
+    /// Relays a request and returns its response, without advancing time.
+    fn relayed(&mut self, body: RequestBody) -> ResponseBody {
+        self.relay(CLIENT, 77, body);
+        self.settle();
+        self.body_from_follower(77)
+    }
+
+    fn body_from_follower(&mut self, id: u64) -> ResponseBody {
+        let (node, response) = self.response(id).expect("the request has a response");
+        assert_eq!(node, 1);
+        response.body
+    }
+
+    /// Relays a put, and runs the cluster until the leader's response is on its way. Returns that message.
+    fn intercept_response(&mut self, id: u64, body: RequestBody) -> Message {
+        self.relay(CLIENT, id, body);
+        for _ in 0..10 {
+            (0..3).for_each(|node| self.turn(node));
+            let queue = &mut self.network.queue;
+            if let Some(at) = queue.iter().position(|sent| matches!(sent.2, Message::RelayResponse(_))) {
+                return queue.remove(at).unwrap().2;
+            }
+            self.deliver_all();
+        }
+        panic!("the leader does not respond");
+    }
+}
+
+fn write(sequence: u64, operation: Operation) -> RequestBody {
+    let client = ClientId::Ephemeral { born: ClusterTime(0), nonce: 7 };
+    RequestBody::Write(Write { client, sequence: Sequence(sequence), acknowledged: Sequence(0), operation })
+}
+
+#[test]
+fn requests_for_the_leader_are_relayed_without_waiting() {
+    let mut world = World::bootstrapped(3);
+    let id = LeaseId(7);
+    assert_eq!(world.relayed(put(1, "key", "value")), written(false));
+    assert_eq!(world.relayed(put(1, "key", "value")), written(true));
+    world.relayed(write(1, Operation::GrantLease { id, ttl_ms: 500 }));
+    for _ in 0..3 {
+        world.pass(499);
+        assert_eq!(world.relayed(RequestBody::RenewLease { id }), ResponseBody::LeaseRenewed { ttl_ms: 500 });
+    }
+    let lease = world.relayed(RequestBody::LeaseInfo { id, keys_from: None });
+    assert!(matches!(lease, ResponseBody::Lease(Some(_))), "{lease:?}");
+    assert!(matches!(world.relayed(RequestBody::Members), ResponseBody::Members(_)));
+}
+
+#[test]
+fn relayed_write_is_in_doubt_if_the_link_the_leader_or_the_response_is_lost() {
+    let faults: [fn(&mut World); 4] = [
+        |world| world.link(1, 0),
+        |world| {
+            let now = world.now;
+            world.node(1).on_link_down(now, member(1));
+        },
+        |world| {
+            world.cut_off.insert(0);
+            world.pass(1_000);
+        },
+        |world| world.pass(5_000),
+    ];
+    for fault in faults {
+        let mut world = World::bootstrapped(3);
+        world.intercept_response(1, put(1, "key", "value"));
+        fault(&mut world);
+        world.settle();
+        assert_eq!(world.body_from_follower(1), LOST);
+    }
+}
+
+#[test]
+fn response_from_another_node_or_for_an_earlier_boot_is_ignored() {
+    let mut world = World::bootstrapped(3);
+    let response = world.intercept_response(1, put(1, "key", "value"));
+    let now = world.now;
+    world.node(1).on_message(now, member(3), response.clone());
+    world.settle();
+    assert_eq!(world.response(1), None);
+
+    world.kill(1);
+    world.restart(1);
+    world.pass(100);
+    let current = world.intercept_response(2, put(2, "key", "other"));
+    let now = world.now;
+    world.node(1).on_message(now, member(1), response);
+    world.settle();
+    assert_eq!(world.response(2), None);
+    world.node(1).on_message(now, member(1), current);
+    world.settle();
+    assert_eq!(world.body_from_follower(2), written(false));
+}
+
+#[test]
+fn leader_ignores_a_request_that_a_non_member_relays() {
+    let mut world = World::bootstrapped(3);
+    world.relay(CLIENT, 1, put(1, "key", "value"));
+    world.turn(1);
+    let (.., request) = world.network.queue.pop_back().unwrap();
+    assert!(matches!(request, Message::RelayRequest(_)), "{request:?}");
+    let (now, before) = (world.now, world.node(0).raft().log().last_index());
+    world.node(0).on_message(now, member(4), request);
+    assert_eq!(world.node(0).raft().log().last_index(), before);
+}
+
+#[test]
+fn leader_applies_the_permissions_of_the_client_and_of_its_caller() {
+    let mut world = World::bootstrapped(3);
+    let id = LeaseId(7);
+    world.relayed(write(1, Operation::GrantLease { id, ttl_ms: 500 }));
+    world.relayed(write(2, Operation::Txn(Txn::default().then(Put::new("app/key", "").with_lease(id)))));
+    let revoke = |sequence| write(sequence, Operation::RevokeLease { id });
+    let limited = || "kvstore://prod/user/bob?can=write:bob/".parse().unwrap();
+    let forbidden = Outcome::Failed(StoreError::LeaseForbidden(id));
+    let forbidden = ResponseBody::Written { outcome: forbidden, cached: false };
+
+    let forwarded = RequestBody::Forwarded { caller: Arc::new(limited()), body: Box::new(revoke(3)) };
+    assert_eq!(world.relayed(forwarded), forbidden);
+    world.node(1).on_client_hello(CLIENT, Some(limited()));
+    let RequestBody::Write(other) = revoke(1) else { unreachable!() };
+    let client = ClientId::Ephemeral { born: ClusterTime(0), nonce: 8 };
+    assert_eq!(world.relayed(RequestBody::Write(Write { client, ..other })), forbidden);
+}
+
+#[test]
+fn large_requests_wait_for_the_link_within_a_share_and_small_ones_pass() {
+    let mut world = World::bootstrapped(3);
+    let other = ClientConnection(2);
+    world.node(1).on_client_hello(CLIENT, Some("kvstore://prod/user/mallory".parse().unwrap()));
+    world.node(1).on_client_hello(other, Some("kvstore://prod/user/alice".parse().unwrap()));
+    world.network.congested.insert(NodeId(1));
+    let large = "x".repeat(1 << 20);
+    (1..=16).for_each(|id| world.relay(CLIENT, id, ephemeral_put(id, "key", &large)));
+    world.relay(other, 17, put(1, "key", &large[..2_000]));
+    assert!(matches!(world.relayed(RequestBody::Members), ResponseBody::Members(_)));
+    assert!(matches!(world.body_from_follower(16), ResponseBody::Error(RequestError::Busy(_))));
+    assert_eq!((world.response(1), world.response(17)), (None, None));
+
+    world.network.congested.clear();
+    world.settle();
+    assert_eq!(world.body_from_follower(1), written(false));
+    assert!(world.response(17).is_some());
+}
+
+#[test]
+fn large_responses_wait_for_the_link_and_the_excess_is_in_doubt() {
+    let mut world = World::bootstrapped(3);
+    world.relayed(put(1, "key", &"x".repeat(1 << 20)));
+    world.network.congested.insert(NodeId(2));
+    let txn = Txn::default().then(Put::new("other", "")).then(Range::new(KeyRange::key("key")));
+    (1..=17).for_each(|id| world.relay(CLIENT, id, write(id, Operation::Txn(txn.clone()))));
+    world.settle();
+    assert_eq!(world.body_from_follower(17), LOST);
+    assert_eq!(world.response(16), None);
+
+    world.network.congested.clear();
+    world.settle();
+    assert!(matches!(world.body_from_follower(16), ResponseBody::Written { .. }));
+}
