@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, NodeId};
 use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
 use kvstore::local_cluster::{Cluster, TIMEOUT};
-use testkit::setup::{CALM, bootstrapped, client_of, eventually, program, with_options};
+use testkit::setup::{bootstrapped, client_of, eventually, program};
 
 const WRITES: u64 = 300;
 /// The minimum number of reads per node. The writer continues until every reader has made this many.
@@ -16,7 +16,7 @@ const READS: u64 = 10;
 #[test]
 fn reads_avoid_the_first_endpoint_while_it_is_cut_off_and_then_return() -> Result<()> {
     let mesh = Mesh::new(3)?;
-    let mut cluster = Cluster::new(program(), 3, |node, _| with_options(mesh.options(node), &CALM))?;
+    let mut cluster = Cluster::new(program(), 3, |node, _| mesh.options(node))?;
     mesh.connect(|node| cluster.endpoint(node))?;
     (0..3).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
