@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use kvstore::client::nonblocking::Instant;
+use kvstore::types::account::Caller;
 use kvstore::types::identity::Identity;
 
 use crate::api::{Method, Request, Response, Status};
@@ -37,6 +38,8 @@ pub struct CallHead {
     pub encoding: Encoding,
     /// The identity in the caller's certificate, or `None` on a plain-text listener.
     pub identity: Option<Arc<Identity>>,
+    /// The caller whose share of each limit the call uses.
+    pub caller: Caller,
     /// The time at which the caller gives up, from the `grpc-timeout` header.
     pub deadline: Option<Instant>,
     /// Whether the caller sent the `hasleader` metadata, and so wants an error if the cluster has no leader.
@@ -72,6 +75,12 @@ pub trait Output {
     /// Returns whether the call, its connection and the gateway are all below their limits for unsent bytes. If
     /// not, [`Input::Writable`] follows once they are.
     fn has_capacity(&mut self, call: CallKey) -> bool;
+
+    /// Like [`has_capacity`](Self::has_capacity), but ignores the unsent bytes of other connections. A small response
+    /// need not wait for callers that do not read.
+    fn has_own_capacity(&mut self, call: CallKey) -> bool {
+        self.has_capacity(call)
+    }
 
     /// Stops or resumes the delivery of a streaming call's requests. A handler uses it to limit the requests that
     /// it holds.

@@ -15,6 +15,7 @@ use thiserror::Error;
 
 use crate::server::ListenerFiles;
 use crate::service::ServiceConfig;
+use crate::shares::Limits;
 
 const LOCAL_HOST: &str = "127.0.0.1";
 
@@ -53,6 +54,10 @@ pub struct Flags {
     /// then end as compacted when they reconnect
     #[arg(long)]
     no_unrequested_progress: bool,
+    /// Change limits that all callers share: connections, calls, request-bytes, result-bytes, watches,
+    /// watch-key-bytes, keep-alive-streams or buffer-bytes
+    #[arg(long, value_name = "NAME=N[,...]")]
+    limit: Vec<String>,
 }
 
 /// Everything that a gateway needs to start.
@@ -99,7 +104,9 @@ impl Flags {
             .iter()
             .map(|url| host_of(url, self.listen_tls.is_some()))
             .collect::<anyhow::Result<_>>()?;
-        let service = ServiceConfig { endpoints, tls: self.credential()?, advertise };
+        let limits =
+            Limits::parse(self.limit.iter().flat_map(|list| address::split_list(list))).context("--limit")?;
+        let service = ServiceConfig { endpoints, tls: self.credential()?, advertise, limits };
         let listen_tls = self.listen_tls.as_ref().map(|path| {
             ListenerFiles::open(path).with_context(|| Unavailable(format!("--listen-tls {}", path.display())))
         });

@@ -16,3 +16,4 @@ pub mod grpc_client;
 pub mod import;
 pub mod server;
 pub mod service;
+pub mod shares;

@@ -3,12 +3,13 @@
 use bytes::Bytes;
 
 use super::keyspace::Budget;
+use super::lease::Payer;
 use super::sessions::{Receipt, SessionCheck, Summary};
 use super::txn::{self, Plan, Step};
 use super::{Applied, History, PinnedKeys, Retired, StateMachine, check_write};
 use crate::types::account::Account;
 use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
-use crate::wire::client::{Command, Operation, Outcome, RequestError, Write};
+use crate::wire::client::{Command, Operation, Outcome, Write};
 
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
 const SESSION_WORK_BYTES: u64 = 4 << 10;
@@ -173,8 +174,7 @@ impl StateMachine {
         if let Operation::Txn(txn) = &write.operation {
             self.other_work_bytes += txn::fixed_work_bytes(txn);
         }
-        if let Err(error) = check_write(&write).and_then(|()| self.check_lease_limit(caller.account, &write))
-        {
+        if let Err(error) = check_write(&write) {
             self.advance(index, timestamp);
             return Applied::Rejected(error);
         }
@@ -191,16 +191,6 @@ impl StateMachine {
                 SessionCheck::Rejected(error) => Err(Applied::Rejected(error)),
             }
         })
-    }
-
-    /// Rejects a new grant if there are too many leases. The rejection is not recorded, so a retry can succeed.
-    fn check_lease_limit(&self, account: Account, write: &Write) -> Result<(), RequestError> {
-        match write.operation {
-            Operation::GrantLease { .. } if self.sessions.recorded(write).is_none() => {
-                self.leases.check_capacity(account)
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Decides what `write` would do if it is new.
@@ -229,17 +219,23 @@ impl StateMachine {
                 done(Step::CloseSession(client.clone()))
             }
             Operation::Delete { .. } | Operation::CloseSession { .. } => unchanged(Summary::NotFound),
-            &Operation::GrantLease { id, ttl_ms } => match self.leases.new_id(id, self.cluster, self.index) {
-                Ok(id) => {
-                    (Plan::of(Step::GrantLease { id, ttl_ms, account }), Summary::LeaseGranted { id, ttl_ms })
+            &Operation::GrantLease { id, ttl_ms, caller } => {
+                let payer = Payer { account, caller };
+                let has_capacity = self.leases.check_capacity(payer);
+                match has_capacity.and_then(|()| self.leases.new_id(id, self.cluster, self.index)) {
+                    Ok(id) => (
+                        Plan::of(Step::GrantLease { id, ttl_ms, payer }),
+                        Summary::LeaseGranted { id, ttl_ms },
+                    ),
+                    Err(error) => unchanged(Summary::Failed(error)),
                 }
-                Err(error) => unchanged(Summary::Failed(error)),
-            },
+            }
             &Operation::RevokeLease { id } => match self.leases.check_access(id, writable) {
                 Ok(()) => (Plan::end_lease(&self.leases, id), Summary::Done),
                 Err(error) => unchanged(Summary::Failed(error)),
             },
             Operation::Compact { revision } => Plan::compact(&self.keyspace, *revision),
+            Operation::SetLeaseLimit { max_leases } => done(Step::SetLeaseLimit(*max_leases)),
             Operation::SetHistoryLimit { max_bytes } => done(Step::SetHistoryLimit(*max_bytes)),
         }
     }
@@ -289,10 +285,11 @@ impl StateMachine {
                 self.delete_key(&key);
                 return false;
             }
-            Step::GrantLease { id, ttl_ms, account } => {
-                self.leases.grant(*id, *ttl_ms, *account, self.cluster_time)
+            Step::GrantLease { id, ttl_ms, payer } => {
+                self.leases.grant(*id, *ttl_ms, *payer, self.cluster_time)
             }
             Step::RemoveLease(id) => self.leases.remove(*id),
+            Step::SetLeaseLimit(max_leases) => self.leases.set_limit(*max_leases),
             Step::Compact(revision) => self.compact(*revision),
             Step::SetHistoryLimit(max_bytes) => self.keyspace.history.set_max_bytes(*max_bytes),
             Step::CloseSession(client) => self.sessions.close(client, self.cluster_time),

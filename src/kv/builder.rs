@@ -2,11 +2,11 @@
 
 use thiserror::Error;
 
+use super::lease::Payer;
 use super::store::Pair;
 use super::{DEFAULT_HISTORY_BYTES, History, SessionLimits, StateMachine};
-use crate::types::account::Account;
 use crate::types::{LeaseId, LogIndex, Revision};
-use crate::wire::client::{KeyValue, MAX_LEASE_TTL_MS, MAX_LEASES, MIN_LEASE_TTL_MS};
+use crate::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 /// The reason why a key or a lease cannot be added to a [`StateBuilder`].
@@ -22,7 +22,7 @@ pub enum BuildError {
     #[error("the TTL is {0} ms, but kvstore allows {MIN_LEASE_TTL_MS} to {MAX_LEASE_TTL_MS}")]
     Ttl(u64),
     /// The lease table is full.
-    #[error("kvstore allows at most {MAX_LEASES} leases")]
+    #[error("a new cluster allows at most {DEFAULT_MAX_LEASES} leases")]
     TooManyLeases,
     /// The key is attached to a lease that has not been added.
     #[error("its lease {0} does not exist")]
@@ -60,10 +60,10 @@ impl StateBuilder {
         if id == LeaseId::NONE || leases.contains(id) {
             return Err(BuildError::Contradiction("its id is 0 or is used twice"));
         }
-        if leases.len() >= MAX_LEASES {
+        if leases.len() as u64 >= DEFAULT_MAX_LEASES {
             return Err(BuildError::TooManyLeases);
         }
-        leases.grant(id, ttl_ms, Account::ANONYMOUS, self.0.cluster_time);
+        leases.grant(id, ttl_ms, Payer::default(), self.0.cluster_time);
         Ok(())
     }
 

@@ -56,7 +56,8 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
         | Operation::GrantLease { .. }
         | Operation::RevokeLease { .. }
         | Operation::Compact { .. }
-        | Operation::SetHistoryLimit { .. } => Ok(()),
+        | Operation::SetHistoryLimit { .. }
+        | Operation::SetLeaseLimit { .. } => Ok(()),
     }
 }
 

@@ -16,9 +16,9 @@ use bytes::Bytes;
 
 use super::store::{Hash64, Keyed, Leaves, Tree};
 use crate::time::Duration;
-use crate::types::account::Account;
+use crate::types::account::{Account, Caller};
 use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex};
-use crate::wire::client::{MAX_LEASES, RequestError, ResourceUsage, StoreError};
+use crate::wire::client::{DEFAULT_MAX_LEASES, ResourceUsage, StoreError};
 use crate::wire::layout::layout;
 
 /// The hash seeds (domains) for the digest of a lease and for generated lease ids.
@@ -34,26 +34,66 @@ pub struct LeaseRecord {
     pub ttl_ms: u64,
     /// The last cluster time at which the lease cannot expire.
     pub deadline: ClusterTime,
-    /// The identity whose share of the table this lease uses.
-    account: Account,
+    payer: Payer,
 }
 
-layout! { struct LeaseRecord { id, ttl_ms, deadline, account } }
+layout! { struct LeaseRecord { id, ttl_ms, deadline, payer } }
+
+/// The shares of the table that a lease uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Payer {
+    /// The identity that granted the lease.
+    pub(crate) account: Account,
+    /// The caller for which it did so. Any client can name any caller, so this only divides the share of `account`.
+    pub(crate) caller: Caller,
+}
+
+layout! { struct Payer { account, caller } }
+
+/// The accounts that lead to one share, outermost first, followed by [`Account::ANONYMOUS`].
+type Share = [Account; 3];
+
+impl Payer {
+    /// Returns the nested shares, outermost first, each with the account that has it.
+    fn shares(self) -> impl Iterator<Item = (Account, Share)> {
+        let accounts = [self.account, self.caller.client, self.caller.connection];
+        let shares = accounts.into_iter().enumerate().scan(Share::default(), |share, (depth, account)| {
+            share[depth] = account;
+            Some((account, *share))
+        });
+        shares.filter(|(account, _)| *account != Account::ANONYMOUS)
+    }
+}
 
 /// All leases. Cloning takes constant time, and the clone does not see later changes.
 ///
 /// Invariants:
-/// - `deadlines` has exactly one item per lease, and `grants` counts the leases of each account.
+/// - `deadlines` has exactly one item per lease, and `grants` counts the leases in each share.
 /// - `attachments` has exactly one item per stored key that has a lease. It is derived from the keys, so it
 ///   is not part of snapshots or digests.
 /// - `digest` is the wrapping sum of the hashes of all leases.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Leases {
     records: Tree<Vec<LeaseRecord>>,
     deadlines: Tree<Vec<Deadline>>,
     attachments: Tree<Vec<Attachment>>,
     grants: Tree<Vec<Grants>>,
     digest: u64,
+    /// The number of leases at which grants fail.
+    limit: u64,
+}
+
+impl Default for Leases {
+    fn default() -> Self {
+        Self {
+            records: Tree::default(),
+            deadlines: Tree::default(),
+            attachments: Tree::default(),
+            grants: Tree::default(),
+            digest: 0,
+            limit: DEFAULT_MAX_LEASES,
+        }
+    }
 }
 
 /// A lease's position in the order of expiry.
@@ -64,10 +104,10 @@ struct Deadline(ClusterTime, LeaseId);
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Attachment(LeaseId, Bytes);
 
-/// The number of existing leases that one account has granted. It is never 0.
+/// The number of existing leases in one share. It is never 0.
 #[derive(Clone, Copy)]
 struct Grants {
-    account: Account,
+    share: Share,
     count: u64,
 }
 
@@ -154,16 +194,18 @@ impl Leases {
         }
     }
 
-    /// Rejects a grant if the table is full, or `account` has used its share of it.
-    pub(super) fn check_capacity(&self, account: Account) -> Result<(), RequestError> {
-        let free = MAX_LEASES.saturating_sub(self.len()) as u64;
-        let held = self.grants.get(&account).map_or(0, |grants| grants.count);
-        let cause = match account.allowance(held, free) {
-            0 if free == 0 => format!("all {MAX_LEASES} leases are in use"),
-            0 => format!("this identity has used its share of the {MAX_LEASES} leases"),
-            _ => return Ok(()),
-        };
-        Err(RequestError::Busy(format!("{cause}; revoke some, or attach several keys to one lease")))
+    /// Returns the number of leases at which grants fail.
+    pub(super) fn limit(&self) -> u64 {
+        self.limit
+    }
+
+    /// Rejects a grant if the table is full, or `payer` has used one of its shares.
+    pub(super) fn check_capacity(&self, payer: Payer) -> Result<(), StoreError> {
+        let free = self.limit.saturating_sub(self.len() as u64);
+        let allowance = payer.shares().fold(free, |free, (account, share)| {
+            account.allowance(self.grants.get(&share).map_or(0, |grants| grants.count), free)
+        });
+        if allowance == 0 { Err(StoreError::TooManyLeases { limit: self.limit }) } else { Ok(()) }
     }
 
     /// Returns the id for a new lease: `requested`, or an unused positive id if that is [`LeaseId::NONE`].
@@ -188,32 +230,36 @@ impl Leases {
         Ok(ids.find(|id| *id != LeaseId::NONE && !self.contains(*id)).expect("most ids are unused"))
     }
 
-    /// Returns a hash of all leases. It does not depend on the order in which they were granted.
+    /// Returns a hash of the limit and all leases. It does not depend on the order in which they were granted.
     pub(super) fn digest(&self) -> u64 {
-        self.digest
+        Hash64::new(LEASE_DOMAIN).number(self.limit).number(self.digest).finish()
     }
 
     /// Returns the size of all leases in a snapshot, in bytes.
     pub(super) fn snapshot_bytes(&self) -> u64 {
-        const ITEM_BYTES: u64 = 37;
+        const ITEM_BYTES: u64 = 53;
         ITEM_BYTES * self.len() as u64
     }
 
     /// Returns the current usage of the limit on the number of leases.
     pub(super) fn resource(&self) -> ResourceUsage {
-        ResourceUsage { name: "leases".to_owned(), used: self.len() as u64, limit: MAX_LEASES as u64 }
+        ResourceUsage { name: "leases".to_owned(), used: self.len() as u64, limit: self.limit }
     }
 }
 
 // Changes.
 impl Leases {
+    pub(super) fn set_limit(&mut self, limit: u64) {
+        self.limit = limit;
+    }
+
     /// Adds a lease that was granted at `timestamp`.
     ///
     /// # Panics
     /// If `id` did not come from [`Leases::new_id`].
-    pub(super) fn grant(&mut self, id: LeaseId, ttl_ms: u64, account: Account, timestamp: ClusterTime) {
+    pub(super) fn grant(&mut self, id: LeaseId, ttl_ms: u64, payer: Payer, timestamp: ClusterTime) {
         let deadline = timestamp.plus(Duration::from_millis(ttl_ms));
-        assert!(self.insert(LeaseRecord { id, ttl_ms, deadline, account }), "the lease id {id} is not free");
+        assert!(self.insert(LeaseRecord { id, ttl_ms, deadline, payer }), "the lease id {id} is not free");
     }
 
     /// Adds a lease, for example one read from a snapshot. Returns `false` if its id is invalid or in use.
@@ -224,8 +270,10 @@ impl Leases {
         self.records.insert(lease);
         self.deadlines.insert(Deadline(lease.deadline, lease.id));
         self.digest = self.digest.wrapping_add(lease.hash());
-        if self.grants.update(&lease.account, |grants| grants.count += 1).is_none() {
-            self.grants.insert(Grants { account: lease.account, count: 1 });
+        for (_, share) in lease.payer.shares() {
+            if self.grants.update(&share, |grants| grants.count += 1).is_none() {
+                self.grants.insert(Grants { share, count: 1 });
+            }
         }
         true
     }
@@ -246,12 +294,14 @@ impl Leases {
         let Some(lease) = self.records.remove(&id) else { return };
         self.deadlines.remove(&Deadline(lease.deadline, id));
         self.digest = self.digest.wrapping_sub(lease.hash());
-        let left = self.grants.update(&lease.account, |grants| {
-            grants.count -= 1;
-            grants.count
-        });
-        if left == Some(0) {
-            self.grants.remove(&lease.account);
+        for (_, share) in lease.payer.shares() {
+            let left = self.grants.update(&share, |grants| {
+                grants.count -= 1;
+                grants.count
+            });
+            if left == Some(0) {
+                self.grants.remove(&share);
+            }
         }
     }
 
@@ -283,7 +333,9 @@ impl std::fmt::Debug for Leases {
 
 impl LeaseRecord {
     fn hash(&self) -> u64 {
-        let fields = [self.id.0.cast_unsigned(), self.ttl_ms, self.deadline.0, self.account.0];
+        let Payer { account, caller: Caller { client, connection } } = self.payer;
+        let fields =
+            [self.id.0.cast_unsigned(), self.ttl_ms, self.deadline.0, account.0, client.0, connection.0];
         fields.into_iter().fold(Hash64::new(LEASE_DOMAIN), Hash64::number).finish()
     }
 }
@@ -313,10 +365,10 @@ impl Keyed for Attachment {
 }
 
 impl Keyed for Grants {
-    type Key = Account;
+    type Key = Share;
 
-    fn key(&self) -> &Account {
-        &self.account
+    fn key(&self) -> &Share {
+        &self.share
     }
 }
 
@@ -326,24 +378,38 @@ mod tests {
 
     use super::*;
 
-    /// Grants leases for `account` until it is rejected, and returns how many it got.
-    fn fill(leases: &mut Leases, account: Account) -> usize {
+    fn payer([account, client, connection]: [u64; 3]) -> Payer {
+        let caller = Caller { client: Account(client), connection: Account(connection) };
+        Payer { account: Account(account), caller }
+    }
+
+    /// Grants leases for these accounts until one is rejected, and returns how many they got.
+    fn fill(leases: &mut Leases, accounts: [u64; 3]) -> usize {
         let before = leases.len();
-        while leases.check_capacity(account).is_ok() {
-            leases.grant(LeaseId(leases.len() as i64 + 1), 500, account, ClusterTime::ZERO);
+        while leases.check_capacity(payer(accounts)).is_ok() {
+            leases.grant(LeaseId(leases.len() as i64 + 1), 500, payer(accounts), ClusterTime::ZERO);
         }
         leases.len() - before
     }
 
     #[test]
     fn one_identity_cannot_fill_the_lease_table() {
-        let mut leases = Leases::default();
-        assert_eq!(fill(&mut leases, Account(1)), MAX_LEASES / 16 * 15);
-        assert_eq!(fill(&mut leases, Account::ANONYMOUS), MAX_LEASES / 16);
-        assert!(matches!(leases.check_capacity(Account(2)), Err(RequestError::Busy(_))));
+        let mut leases = Leases { limit: 4096, ..Leases::default() };
+        assert_eq!([[1, 0, 0], [0, 0, 0]].map(|accounts| fill(&mut leases, accounts)), [3840, 256]);
+        assert_eq!(leases.check_capacity(payer([2, 0, 0])), Err(StoreError::TooManyLeases { limit: 4096 }));
         leases.remove(LeaseId(1));
-        assert!(leases.check_capacity(Account(1)).is_err());
-        assert_eq!(leases.check_capacity(Account(2)), Ok(()));
+        assert!(leases.check_capacity(payer([1, 0, 0])).is_err());
+        assert_eq!(leases.check_capacity(payer([2, 0, 0])), Ok(()));
+    }
+
+    #[test]
+    fn callers_divide_the_share_of_their_proxy() {
+        let mut leases = Leases { limit: 4096, ..Leases::default() };
+        // One connection, another of the same client, another client, and the first caller named by another identity.
+        let taken = [[1, 1, 1], [1, 1, 2], [1, 2, 3], [2, 1, 1]].map(|accounts| fill(&mut leases, accounts));
+        assert_eq!(taken, [3375, 210, 224, 236]);
+        (1..=4096).for_each(|id| leases.remove(LeaseId(id)));
+        assert_eq!(leases.grants.len(), 0);
     }
 
     #[test]
@@ -352,7 +418,7 @@ mod tests {
         for _ in 0..20 {
             let id = leases.new_id(LeaseId::NONE, ClusterId(7), LogIndex(9)).unwrap();
             assert!(id.0 > 0);
-            leases.grant(id, 500, Account::ANONYMOUS, ClusterTime::ZERO);
+            leases.grant(id, 500, Payer::default(), ClusterTime::ZERO);
         }
     }
 

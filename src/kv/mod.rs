@@ -230,16 +230,18 @@ impl StateMachine {
     /// If the key is empty, the revision is compacted or in the future, or the read would examine more than
     /// [`MAX_EXAMINED`] keys and changes.
     pub fn range(&self, range: &Range) -> Result<RangeResult, StoreError> {
-        self.range_counted(range, &mut 0)
+        self.range_counted(range, usize::MAX, &mut 0)
     }
 
-    /// Does the same as [`StateMachine::range`], and adds the work that it takes to `work_bytes`.
+    /// Does the same as [`StateMachine::range`], and adds the work that it takes to `work_bytes`. Fails if the
+    /// page exceeds `max_bytes`.
     pub(crate) fn range_counted(
         &self,
         range: &Range,
+        max_bytes: usize,
         work_bytes: &mut u64,
     ) -> Result<RangeResult, StoreError> {
-        self.keyspace.range(range, work_bytes)
+        self.keyspace.range(range, max_bytes, work_bytes)
     }
 
     /// Returns the current keys, so that later pages of a scan can be read at this revision.

@@ -5,14 +5,14 @@
 //! snapshot:  item | item | ... | end
 //! item:      length of type and content u32 | type u8 | content
 //!   type 1   header   format version u32 | index u64 | cluster time u64 | forgotten u64 | revision u64
-//!                     | compacted revision u64 | history limit u64 | cluster id u128
+//!                     | compacted revision u64 | history limit u64 | lease limit u64 | cluster id u128
 //!   type 2   pair     see `store/pair.rs`
 //!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64
 //!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, receipt)
 //!   type 4   end      pairs u64 | sessions u64 (including closed ids) | digest u64
 //!   type 5   closed   born u64 | nonce u64 | holder        (the id of a closed ephemeral session)
 //!   type 6   change   revision u64 | timestamp u64 | record (see `keyspace/history.rs`)
-//!   type 7   lease    id i64 | TTL u64 (ms) | deadline u64 | account u64
+//!   type 7   lease    id i64 | TTL u64 (ms) | deadline u64 | account u64 | client u64 | connection u64
 //! holder:    account u64 | postdated u8
 //! ```
 //!
@@ -91,6 +91,7 @@ impl SnapshotWriter {
             out.u64(state.revision().0);
             out.u64(state.changes().compacted().0);
             out.u64(state.changes().max_bytes());
+            out.u64(state.leases.limit());
             put(&state.cluster, out);
         });
         let mut sessions: Vec<SessionLeaves> = state.sessions.into_leaves().into();
@@ -347,6 +348,7 @@ impl SnapshotReader {
             return Err(SnapshotError::Contradiction("its revision is before the start of its history"));
         }
         self.state.keyspace.history = History::new(compacted, revision, item.u64()?);
+        self.state.leases.set_limit(item.u64()?);
         self.state.cluster = take(item, "cluster id")?;
         self.is_begun = true;
         Ok(item.clone().finish()?)

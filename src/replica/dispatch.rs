@@ -15,6 +15,7 @@ use crate::storage::Disk;
 use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
 use crate::types::{ClientId, LogIndex};
+use crate::wire::MAX_RESPONSE_BYTES;
 use crate::wire::client::{
     Command, Operation, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, UnresponsiveLeader,
     Write,
@@ -66,7 +67,9 @@ impl<D: Disk> Replica<D> {
             return self.relay.send_request(now, leader, pending);
         }
         match &pending.request.body {
-            RequestBody::Forwarded { .. } => unreachable!("a pending request has been unwrapped"),
+            RequestBody::Forwarded { .. } | RequestBody::Limited { .. } => {
+                unreachable!("a pending request has been unwrapped")
+            }
             RequestBody::Status => {
                 self.respond(waiter, ResponseBody::Status(Box::new(self.status())));
                 Ok(())
@@ -331,7 +334,7 @@ impl<D: Disk> Replica<D> {
 
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.
     fn respond_to_read(&mut self, now: Instant, pending: PendingRequest) -> u64 {
-        let (waiter, mut work_bytes) = (pending.waiter(), 0);
+        let (waiter, max_bytes, mut work_bytes) = (pending.waiter(), pending.max_result_bytes, 0);
         let body = match pending.request.body {
             RequestBody::Backup { .. } => {
                 if let Err(error) = self.snapshots.begin_backup(waiter, self.raft.log().applied()) {
@@ -344,15 +347,25 @@ impl<D: Disk> Replica<D> {
                 return self.respond_with_recorded(now, pending, &write);
             }
             RequestBody::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
-            RequestBody::Range { range, .. } => {
-                page_response(self.scans.read_page(now, waiter, range, &self.state, &mut work_bytes))
-            }
+            RequestBody::Range { range, .. } => page_response(self.scans.read_page(
+                now,
+                waiter,
+                range,
+                max_bytes,
+                &self.state,
+                &mut work_bytes,
+            )),
             RequestBody::ResultPage { range, .. } => {
                 page_response(self.scans.read_result_page(now, &range, &self.state, &mut work_bytes))
             }
             RequestBody::Read { txn, .. } => {
                 let body = self.state.read_counted(&txn, &mut work_bytes).unwrap_or_else(ResponseBody::Error);
                 if let ResponseBody::Outline(_) = body {
+                    // An outline stands for a result that exceeds a whole response.
+                    if max_bytes <= MAX_RESPONSE_BYTES {
+                        self.reject(waiter, RequestError::Store(StoreError::ResultTooLarge));
+                        return work_bytes;
+                    }
                     self.scans.pin_results(now, waiter.account, self.state.pin_results(&txn), &self.state);
                 }
                 body
@@ -371,9 +384,12 @@ impl<D: Disk> Replica<D> {
             }
             _ => unreachable!("only reads are queued as reads"),
         };
-        work_bytes += body.payload_bytes() as u64;
-        self.respond(waiter, body);
-        work_bytes
+        let result_bytes = body.payload_bytes();
+        match result_bytes > max_bytes && !matches!(body, ResponseBody::Error(_)) {
+            true => self.reject(waiter, RequestError::Store(StoreError::ResultTooLarge)),
+            false => self.respond(waiter, body),
+        }
+        work_bytes + result_bytes as u64
     }
 
     /// Responds to a retried write with its recorded result, and returns the work that this took, in bytes. If

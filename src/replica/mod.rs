@@ -83,6 +83,8 @@ pub struct ReplicaOptions {
     pub versions: VersionRange,
     /// How long all members must have run a new release before the cluster version is raised.
     pub upgrade_after: Duration,
+    /// The maximum number of watches on this node.
+    pub max_watches: usize,
     /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only reports this in
     /// `status`.
     pub fsync: bool,
@@ -173,7 +175,7 @@ impl<D: Disk> Replica<D> {
             responses: Responses::default(),
             relay: Relay::new(recovered.boot),
             scans: Scans::default(),
-            watches: Watches::default(),
+            watches: Watches::new(options.max_watches),
             membership: Membership::new(
                 now,
                 local,

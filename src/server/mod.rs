@@ -291,6 +291,7 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
         sessions: crate::kv::SessionLimits::STANDARD,
         versions: VersionRange::SUPPORTED,
         upgrade_after: config.upgrade_after,
+        max_watches: config.max_watches,
         fsync: config.fsync,
     }
 }

@@ -5,8 +5,11 @@
 //! be rejected. The rule needs no configuration and no list of identities. Network switches share packet
 //! buffers in the same way (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet
 //! Switches", 1998).
+//!
+//! Shares nest: a proxy's share is divided among its [`Caller`]s by the same rule.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use super::identity::{Identity, Principal};
 
@@ -30,15 +33,20 @@ impl Account {
     /// Returns the account of a client with this certificate, or [`Account::ANONYMOUS`] without one.
     #[must_use]
     pub fn of(identity: Option<&Identity>) -> Self {
+        match identity.map(Identity::who) {
+            None => Self::ANONYMOUS,
+            Some(Principal::Node(id)) => Self::named(&format!("node/{id}")),
+            Some(Principal::User { name, .. }) => Self::named(&format!("user/{name}")),
+        }
+    }
+
+    /// Returns the account with this name, which is never [`Account::ANONYMOUS`].
+    #[must_use]
+    pub fn named(name: &str) -> Self {
         // Hash with FNV-1a, because accounts are stored on disk and the standard library's hashers may change
         // between Rust releases.
         const OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
         const PRIME: u64 = 0x0100_0000_01B3;
-        let name = match identity.map(Identity::who) {
-            None => return Self::ANONYMOUS,
-            Some(Principal::Node(id)) => format!("node/{id}"),
-            Some(Principal::User { name, .. }) => format!("user/{name}"),
-        };
         let hash = name.bytes().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME));
         Self(hash.max(1))
     }
@@ -73,6 +81,36 @@ impl Account {
         let (total, held) =
             holders.fold((0, 0), |(total, held), holder| (total + 1, held + usize::from(holder == self)));
         self.may_take(1, held, limit.saturating_sub(total))
+    }
+}
+
+/// A caller of a proxy such as `kv_gateway`: one connection of one client.
+///
+/// The clients share a limit, and the connections of a client share that client's allowance. A lone caller can
+/// therefore use 225/256 of a limit. It leaves capacity for other clients, and also for other programs that cannot
+/// be told apart from it except by their connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Caller {
+    /// The caller's identity or, if it has none, its host.
+    pub client: Account,
+    /// The caller's connection. No connection of another client has the same account.
+    pub connection: Account,
+}
+
+impl Caller {
+    /// The caller of a request that no proxy has sent. It may use the whole share of the request's sender.
+    pub const NONE: Self = Self { client: Account::ANONYMOUS, connection: Account::ANONYMOUS };
+
+    /// Returns the caller on the connection from `address` that its proxy has numbered `number`.
+    #[must_use]
+    pub fn new(identity: Option<&Identity>, address: SocketAddr, number: u64) -> Self {
+        let client = match identity {
+            Some(_) => Account::of(identity),
+            None => Account::named(&format!("host/{}", address.ip().to_canonical())),
+        };
+        // A lease outlives its connection. Ports are reused, and every proxy process uses the same numbers, so
+        // with only one of the two a new connection could be charged for an old one's leases.
+        Self { client, connection: Account::named(&format!("connection/{}/{address}/{number}", client.0)) }
     }
 }
 
@@ -165,6 +203,17 @@ mod tests {
     fn large_request_cannot_take_what_is_left_for_others() {
         assert!(Account(1).may_take(5, 10, 6));
         assert!(!Account(1).may_take(6, 10, 6));
+    }
+
+    #[test]
+    fn client_of_a_caller_is_its_identity_or_else_its_host() {
+        let alice = "kvstore://prod/user/alice?can=read".parse().unwrap();
+        let caller = |identity, address: &str| Caller::new(identity, address.parse().unwrap(), 0);
+        let first = caller(None, "10.0.0.1:1");
+        assert_eq!(first.client, caller(None, "[::ffff:10.0.0.1]:2").client);
+        assert_ne!(first.connection, caller(None, "10.0.0.1:2").connection);
+        assert_ne!(first.client, caller(None, "10.0.0.2:1").client);
+        assert_eq!(caller(Some(&alice), "10.0.0.1:1").client, Account::of(Some(&alice)));
     }
 
     #[test]

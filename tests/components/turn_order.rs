@@ -173,6 +173,7 @@ impl Node {
             sessions: SessionLimits::STANDARD,
             versions: VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
+            max_watches: 1 << 16,
             fsync: true,
             snapshots: SnapshotOptions::default(),
         };

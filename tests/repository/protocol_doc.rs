@@ -198,7 +198,7 @@ fn store_messages() -> Vec<(&'static str, Vec<u8>)> {
         .then(Put::new("colour", "red"));
     let outcome =
         Outcome::Txn(TxnResult { succeeded: true, results: vec![OpResult::Put { previous: None }] });
-    let grant = Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 10_000 };
+    let grant = Operation::grant_lease(LeaseId::NONE, 10_000);
     let watch = RequestBody::Watch {
         keys: KeyRange::prefix("co"),
         from: Revision(46),

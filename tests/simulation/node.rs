@@ -282,6 +282,7 @@ impl SimNode {
             sessions: start.limits.sessions,
             versions,
             upgrade_after: election_max * 2,
+            max_watches: 1 << 16,
             fsync: true,
             snapshots: start.snapshots,
         };

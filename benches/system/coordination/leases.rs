@@ -146,7 +146,7 @@ impl Keeper {
         }
         let id = (self.to_grant > 0).then_some(LeaseId(self.to_grant))?;
         self.to_grant -= 1;
-        let grant = Operation::GrantLease { id, ttl_ms: TTL.as_millis() as u64 };
+        let grant = Operation::grant_lease(id, TTL.as_millis() as u64);
         Some((self.drivers.session(self.client).begin_write(now, now + TIMEOUT, grant, None), id))
     }
 }

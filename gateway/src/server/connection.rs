@@ -8,6 +8,7 @@ use std::rc::Rc;
 use kvstore::net::{Readiness, Socket, Stream, TcpSocket};
 use kvstore::time::{Duration, Instant};
 use kvstore::tls::{Credential, Tls};
+use kvstore::types::account::Caller;
 
 use super::limits::{FIRST_BYTES_TIMEOUT, REQUEST_TIMEOUT};
 use super::protocol::{self, Protocol, Shared};
@@ -35,6 +36,9 @@ enum Phase {
 
 /// A connection from a caller. Every error means that it must be dropped.
 pub(super) struct Connection {
+    id: u64,
+    /// The caller, once the protocol is known. Until then, all connections count as one caller.
+    caller: Caller,
     stream: Stream<TcpSocket>,
     phase: Phase,
     /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
@@ -45,13 +49,17 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Wraps an accepted socket, which must begin with a TLS handshake if there is a `credential`.
-    pub(super) fn new(now: Instant, socket: TcpSocket, credential: Option<&Credential>) -> Self {
+    pub(super) fn new(now: Instant, id: u64, socket: TcpSocket, credential: Option<&Credential>) -> Self {
         let mut stream = Stream::connected(socket);
         if let Some(credential) = credential {
             stream.secure(credential.accept()).expect("no input has been read that could be invalid");
         }
         let phase = Phase::Detecting { until: now + FIRST_BYTES_TIMEOUT };
-        Self { stream, phase, has_more_output: false, is_authenticated: false }
+        Self { id, caller: Caller::NONE, stream, phase, has_more_output: false, is_authenticated: false }
+    }
+
+    pub(super) fn caller(&self) -> Caller {
+        self.caller
     }
 
     /// Returns the caller's address, unless it has reset the connection.
@@ -106,10 +114,16 @@ impl Connection {
             return Ok(());
         }
         if let Phase::Detecting { .. } = self.phase {
-            let caller =
+            let authentication =
                 credential.zip(self.stream.tls()).map(|(credential, tls)| authenticate(credential, tls));
-            self.is_authenticated = matches!(caller, Some(Ok(_)));
-            let Some(protocol) = protocol::detect(&self.stream.input, shared, caller) else { return Ok(()) };
+            let identity = authentication.as_ref().and_then(|result| result.as_deref().ok());
+            let address = self.stream.socket().peer_address().ok_or(io::ErrorKind::NotConnected)?;
+            (self.is_authenticated, self.caller) =
+                (identity.is_some(), Caller::new(identity, address, self.id));
+            let Some(protocol) = protocol::detect(&self.stream.input, shared, self.caller, authentication)
+            else {
+                return Ok(());
+            };
             self.phase = Phase::Open(protocol);
         }
         let bytes = std::mem::take(&mut self.stream.input);

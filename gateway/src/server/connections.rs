@@ -13,12 +13,13 @@ use kvstore::tls::{Credential, TlsError};
 use super::connection::Connection;
 use super::limits::{
     HANDSHAKE_STEPS_PER_TURN, LARGE_RESPONSE_BYTES, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
-    MEMORY_BUDGET, MEMORY_LIMIT, OVER_BUDGET_GRACE,
+    OVER_BUDGET_GRACE,
 };
 use super::metrics::ConnectionMetrics;
 use super::protocol::{Protocol, Shared};
 use crate::api::{Method, Response, Status};
 use crate::call::{CallKey, Input, Output};
+use crate::shares::{Limit, Permit, Quota};
 
 /// The most bytes that one connection reads in a turn.
 const READ_BYTES: usize = 64 << 10;
@@ -33,6 +34,8 @@ struct Entry {
     held_bytes: usize,
     /// The size of the response that is exempt from the budget, if this connection has it.
     exempt_bytes: usize,
+    /// The connection's share of `quota`, from the start of a call until it is idle again. Without one, it is in `idle`.
+    permit: Option<Permit>,
     /// The time under which the connection is in `idle`.
     idle_since: Option<Instant>,
     /// A timer that fires at or before the connection's deadline.
@@ -54,7 +57,9 @@ impl Entry {
 pub(super) struct Connections {
     shared: Rc<Shared>,
     entries: BTreeMap<u64, Box<Entry>>,
-    max_connections: usize,
+    quota: Quota,
+    /// The memory budget, which limits `held_bytes`.
+    budget_bytes: usize,
     /// The connections that read and write in the next step. It may name closed ones.
     scheduled: Vec<u64>,
     /// The connections without calls, longest idle first.
@@ -79,11 +84,12 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    pub(super) fn new(now: Instant, shared: Rc<Shared>, max_connections: usize) -> Self {
+    pub(super) fn new(now: Instant, shared: Rc<Shared>, max_connections: usize, budget_bytes: usize) -> Self {
         Self {
             shared,
             entries: BTreeMap::new(),
-            max_connections,
+            quota: Quota::new(Limit::Connections, max_connections),
+            budget_bytes,
             scheduled: Vec::new(),
             idle: BTreeSet::new(),
             handshakes: VecDeque::new(),
@@ -102,21 +108,26 @@ impl Connections {
 
     /// Adds a connection. At the limit, closes the one that has been idle longest, or else the new one.
     pub(super) fn add(&mut self, now: Instant, id: u64, socket: TcpSocket, credential: Option<&Credential>) {
-        if self.unauthenticated.len() >= MAX_UNAUTHENTICATED.min(self.max_connections / 2)
+        if self.unauthenticated.len() >= MAX_UNAUTHENTICATED.min(self.quota.max() / 2)
             && let Some(&oldest) = self.unauthenticated.first()
         {
             self.evicted += 1;
             self.log_rejection(now, oldest, "too many connections have not shown an accepted certificate");
             self.close(now, oldest);
         }
-        if self.entries.len() >= self.max_connections {
+        if self.entries.len() >= self.quota.max() {
             self.evicted += 1;
-            let limit = self.max_connections;
-            self.log.warn(now, format!("at the limit of {limit} connections: closing an idle or a new one"));
+            let limit = self.quota.max();
+            self.log.warn(
+                now,
+                format!(
+                    "at --limit connections={limit} or the limit on open files: closing an idle or a new one"
+                ),
+            );
             let Some(&(_, oldest)) = self.idle.first() else { return };
             self.close(now, oldest);
         }
-        let connection = Connection::new(now, socket, credential);
+        let connection = Connection::new(now, id, socket, credential);
         self.unauthenticated.extend(credential.map(|_| id));
         let entry = Entry {
             connection,
@@ -124,6 +135,7 @@ impl Connections {
             is_queued: false,
             held_bytes: 0,
             exempt_bytes: 0,
+            permit: None,
             idle_since: None,
             timer: None,
         };
@@ -219,12 +231,23 @@ impl Connections {
         Some(result)
     }
 
+    /// Counts a connection towards its caller's share, because a call has begun on it.
+    ///
+    /// # Errors
+    /// Fails if the caller has used its share. The call must then end with that error.
+    pub(super) fn mark_busy(&mut self, id: u64) -> Result<(), Status> {
+        if let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.permit.is_none()) {
+            entry.permit = Some(self.quota.take(entry.connection.caller(), 1)?);
+        }
+        Ok(())
+    }
+
     /// Returns the next input that comes from the table, rather than from a protocol.
     pub(super) fn next_input(&mut self) -> Option<(CallKey, Input)> {
         if let Some(call) = self.cancelled.pop_front() {
             return Some((call, Input::Cancelled));
         }
-        while self.held_bytes < MEMORY_BUDGET {
+        while self.held_bytes < self.budget_bytes {
             let call = self.starved.pop_first()?;
             if self.method(call).is_some() {
                 return Some((call, Input::Writable));
@@ -253,12 +276,12 @@ impl Connections {
             self.close_after_error(now, id, result);
             self.update(now, id);
         }
-        if self.held_bytes < MEMORY_BUDGET {
+        if self.held_bytes < self.budget_bytes {
             self.over_budget_since = None;
             return;
         }
         let since = *self.over_budget_since.get_or_insert(now);
-        if now >= since + OVER_BUDGET_GRACE || self.held_bytes >= MEMORY_LIMIT {
+        if now >= since + OVER_BUDGET_GRACE || self.is_far_over_budget() {
             self.evict_largest(now);
         }
     }
@@ -275,6 +298,9 @@ impl Connections {
             self.idle.remove(&(since, id));
         }
         if entry.connection.is_idle() {
+            entry.permit = None;
+        }
+        if entry.permit.is_none() {
             entry.idle_since = Some(now);
             self.idle.insert((now, id));
         }
@@ -297,13 +323,25 @@ impl Connections {
         }
     }
 
-    /// Closes the connections that hold the most, until a quarter of the budget is free. Freeing less would let
-    /// their callers fill it again immediately.
+    fn is_far_over_budget(&self) -> bool {
+        self.held_bytes / 2 >= self.budget_bytes
+    }
+
+    /// Closes the largest connection of the client that holds the most, until a quarter of the budget is free. Freeing
+    /// less would let their callers fill it again immediately.
     fn evict_largest(&mut self, now: Instant) {
         let mut holders: Vec<_> = self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
         holders.sort_unstable();
+        // Rank each connection by what its client holds once all of that client's larger connections are closed.
+        let mut totals = BTreeMap::new();
+        for (bytes, id) in &mut holders {
+            let total = totals.entry(self.entries[id].connection.caller().client).or_insert(0);
+            *total += *bytes;
+            *bytes = *total;
+        }
+        holders.sort_unstable();
         let (before, evicted) = (self.held_bytes, self.evicted);
-        while self.held_bytes > MEMORY_BUDGET / 4 * 3
+        while self.held_bytes > self.budget_bytes / 4 * 3
             && let Some((_, id)) = holders.pop()
         {
             self.close(now, id);
@@ -311,7 +349,12 @@ impl Connections {
         }
         self.over_budget_since = None;
         let (count, mebibytes) = (self.evicted - evicted, (before - self.held_bytes) >> 20);
-        log::warn!("closed {count} connections that held {mebibytes} MiB of requests and unread responses");
+        log::warn!(
+            "closed {count} connections that held {mebibytes} MiB of requests and unread responses; to allow more, \
+             raise --limit {}={}",
+            Limit::BufferBytes,
+            self.budget_bytes
+        );
     }
 
     fn close_after_error(&mut self, now: Instant, id: u64, result: io::Result<()>) {
@@ -370,7 +413,7 @@ impl Connections {
 
     /// Returns the time at which the next turn is due if no event arrives.
     pub(super) fn next_turn(&self) -> Instant {
-        let may_feed = !self.starved.is_empty() && self.held_bytes < MEMORY_BUDGET;
+        let may_feed = !self.starved.is_empty() && self.held_bytes < self.budget_bytes;
         if may_feed || !self.scheduled.is_empty() || !self.cancelled.is_empty() || !self.handshakes.is_empty()
         {
             return Instant::ZERO;
@@ -398,7 +441,7 @@ impl Output for TurnOutput<'_> {
     fn send(&mut self, call: CallKey, response: Response) {
         self.connections.with_protocol(call.connection, |protocol| protocol.send(call.number, response));
         // One turn can produce any number of responses, so the limit cannot wait for its end.
-        if self.connections.held_bytes >= MEMORY_LIMIT {
+        if self.connections.is_far_over_budget() {
             self.connections.evict_largest(self.now);
         }
     }
@@ -410,15 +453,19 @@ impl Output for TurnOutput<'_> {
     fn has_capacity(&mut self, call: CallKey) -> bool {
         let connections = &mut *self.connections;
         // Writes and keep-alives never wait for the memory that other connections hold.
-        if connections.held_bytes >= MEMORY_BUDGET
+        if connections.held_bytes >= connections.budget_bytes
             && matches!(connections.method(call), Some(Method::Watch | Method::Range))
         {
             connections.starved.insert(call);
             return false;
         }
+        self.has_own_capacity(call)
+    }
+
+    fn has_own_capacity(&mut self, call: CallKey) -> bool {
         // This does not schedule the connection, because it creates no output.
         let protocol =
-            connections.entries.get_mut(&call.connection).and_then(|entry| entry.connection.protocol());
+            self.connections.entries.get_mut(&call.connection).and_then(|entry| entry.connection.protocol());
         protocol.is_some_and(|protocol| protocol.has_capacity(call.number))
     }
 

@@ -1,12 +1,11 @@
-//! The limits on everything that a caller can make grow.
+//! The fixed limits on what a caller can make grow. [`shares`](crate::shares) has those that all callers share.
 //!
-//! A caller that reaches a limit of its call or connection waits. The gateway's total, [`MEMORY_BUDGET`], is
-//! enforced by closing the connection that holds the most, so that other callers do not wait for that one.
+//! A caller that reaches a limit of its call or connection waits. The gateway's total, the *memory budget*, is
+//! [`Limit::BufferBytes`](crate::shares::Limit::BufferBytes). Above it, large watch events and large ranges wait. It is
+//! enforced by closing connections of the clients that hold the most, so that other callers do not wait for them.
 
 use std::time::Duration;
 
-/// The most open connections. The limit on open files can lower it.
-pub const MAX_CONNECTIONS: usize = 16_384;
 /// The most connections on a TLS listener that have not shown an accepted certificate. Beyond it, or beyond half of
 /// all connections, the oldest of them is closed.
 pub const MAX_UNAUTHENTICATED: usize = 1_024;
@@ -14,7 +13,7 @@ pub const MAX_UNAUTHENTICATED: usize = 1_024;
 pub const HANDSHAKE_STEPS_PER_TURN: usize = 4;
 /// The number of handshakes that wait for a step, at which new connections are left in the listener's backlog.
 pub const MAX_WAITING_HANDSHAKES: usize = 64;
-/// The most open connections to the `--http` listener. They do not count against [`MAX_CONNECTIONS`].
+/// The most open connections to the `--http` listener. They do not count against the limit on connections.
 pub const MAX_PROBE_CONNECTIONS: usize = 32;
 /// The most concurrent calls on one HTTP/2 connection.
 pub const MAX_STREAMS: u32 = 2_048;
@@ -47,14 +46,9 @@ pub const CONNECTION_UPLOAD_BYTES: usize = 8 << 20;
 /// The most unary calls of one connection that the service holds at the same time.
 pub const MAX_CALLS_IN_FLIGHT: usize = 256;
 
-/// The bytes that all connections together may hold for longer than [`OVER_BUDGET_GRACE`]. Above it, watch
-/// events and large ranges wait.
-pub const MEMORY_BUDGET: usize = 256 << 20;
-/// The time for which callers may drain a burst that exceeds [`MEMORY_BUDGET`].
+/// The time for which callers may drain a burst that exceeds the memory budget. At twice the budget, they get none.
 pub const OVER_BUDGET_GRACE: Duration = Duration::from_secs(1);
-/// The bytes held by all connections at which the largest holder is closed immediately.
-pub const MEMORY_LIMIT: usize = 2 * MEMORY_BUDGET;
-/// The size from which one response at a time is exempt from [`MEMORY_BUDGET`], in bytes. The service allows a
+/// The size from which one response at a time is exempt from the memory budget, in bytes. The service allows a
 /// range that is larger than the whole budget.
 pub const LARGE_RESPONSE_BYTES: usize = 64 << 20;
 /// The bytes that an open call counts against the budget, which also limits the total number of calls.

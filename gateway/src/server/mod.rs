@@ -32,7 +32,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook_mio::v1_0::Signals;
 
 use self::connections::{Connections, TurnOutput};
-use self::limits::{MAX_CONNECTIONS, SHUTDOWN_TIMEOUT};
+use self::limits::SHUTDOWN_TIMEOUT;
 use self::listener::Listener;
 pub use self::metrics::CallCounts;
 pub use self::pages::{Page, Reply};
@@ -40,9 +40,10 @@ use self::probes::Probes;
 use self::protocol::{Event, Shared};
 use self::tls::ListenerTls;
 pub use self::tls::{Authentication, ListenerFiles};
-use crate::call::CallKey;
+use crate::call::{CallKey, Input, Output};
 use crate::config::Config;
 use crate::service::Service;
+use crate::shares::Limit;
 
 /// The first of the service's tokens. The tokens below it are connection ids.
 const SERVICE_TOKENS: Token = Token(1 << 62);
@@ -94,14 +95,15 @@ impl Server {
             no_unrequested_progress: config.no_unrequested_progress,
             ..Shared::default()
         });
-        let max_connections = MAX_CONNECTIONS.min(for_callers as usize);
+        let max_connections = config.service.limits.get(Limit::Connections).min(for_callers as usize);
+        let budget_bytes = config.service.limits.get(Limit::BufferBytes);
         let registry = Arc::new(poll.registry().try_clone()?);
         let registration = Registration { registry, first_token: SERVICE_TOKENS };
         let tls = config.listen_tls.map(|files| ListenerTls::start(files, clock.now())).transpose();
         Ok(Self {
             tls: tls.context("cannot start the thread that reloads --listen-tls")?,
             service: Service::new(config.service, registration, rand::random(), clock.now())?,
-            connections: Connections::new(clock.now(), Rc::clone(&shared), max_connections),
+            connections: Connections::new(clock.now(), Rc::clone(&shared), max_connections, budget_bytes),
             poll,
             clock,
             signals,
@@ -213,7 +215,14 @@ impl Server {
             match event {
                 Event::Call(number, input) => {
                     let out = &mut TurnOutput { connections: &mut self.connections, now };
-                    self.service.on_input(now, CallKey { connection, number }, input, out);
+                    let call = CallKey { connection, number };
+                    if let Input::Opened(_) = input
+                        && let Err(status) = out.connections.mark_busy(connection)
+                    {
+                        out.finish(call, Err(status));
+                    } else {
+                        self.service.on_input(now, call, input, out);
+                    }
                 }
                 Event::Page(page) => {
                     let reply = render(page, now, &self.shared, &self.connections, &self.service);

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use bytes::BytesMut;
 use kvstore::time::Instant;
+use kvstore::types::account::Caller;
 
 use super::grpc::GrpcProtocol;
 use super::json::JsonProtocol;
@@ -105,18 +106,19 @@ pub trait Protocol {
 }
 
 /// Returns the protocol of a connection that begins with `first_bytes`, or `None` if they are too few to tell.
-/// The bytes must still be passed to [`Protocol::receive`]. `caller` is `None` on a plain-text connection.
+/// The bytes must still be passed to [`Protocol::receive`]. `authentication` is `None` on a plain-text connection.
 #[must_use]
 pub fn detect(
     first_bytes: &[u8],
     shared: &Rc<Shared>,
-    caller: Option<Authentication>,
+    caller: Caller,
+    authentication: Option<Authentication>,
 ) -> Option<Box<dyn Protocol>> {
     if first_bytes.starts_with(HTTP2_PREFACE) {
-        Some(Box::new(GrpcProtocol::new(Rc::clone(shared), caller)))
+        Some(Box::new(GrpcProtocol::new(Rc::clone(shared), caller, authentication)))
     } else if HTTP2_PREFACE.starts_with(first_bytes) {
         None
     } else {
-        Some(Box::new(JsonProtocol::new(Rc::clone(shared), caller)))
+        Some(Box::new(JsonProtocol::new(Rc::clone(shared), caller, authentication)))
     }
 }

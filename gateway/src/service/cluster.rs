@@ -32,6 +32,21 @@ pub(super) enum NodeRequest {
 }
 
 impl NodeRequest {
+    /// Makes a read of keys or leases fail if its result exceeds `max_bytes`. Returns any other request as it is.
+    pub(super) fn limited_to(self, max_bytes: u32) -> Self {
+        match self {
+            Self::Other(body) if body.can_be_limited() => {
+                Self::Other(RequestBody::Limited { max_bytes, body: Box::new(body) })
+            }
+            other => other,
+        }
+    }
+
+    /// Returns the request without any limit on its result, or `None` if it is a write.
+    fn body(&self) -> Option<&RequestBody> {
+        if let Self::Other(body) = self { Some(body.unwrapped()) } else { None }
+    }
+
     /// Returns whether the request must reach the leader, as a write must.
     fn is_for_leader(&self) -> bool {
         match self {
@@ -42,8 +57,8 @@ impl NodeRequest {
 
     /// Returns the driver that the request must use.
     fn route(&self) -> Route {
-        match self {
-            Self::Other(
+        match self.body() {
+            Some(
                 RequestBody::Range { .. }
                 | RequestBody::ResultPage { .. }
                 | RequestBody::Read { .. }
@@ -52,7 +67,7 @@ impl NodeRequest {
             ) => Route::Reader,
             // A driver belongs to the first cluster that it reaches. The first probe asks for the status and the
             // second does not, so both drivers connect before a restore can come between them.
-            Self::Other(RequestBody::Status) => Route::Reader,
+            Some(RequestBody::Status) => Route::Reader,
             _ => Route::Main,
         }
     }

@@ -107,6 +107,9 @@ fn store_status(error: StoreError) -> Status {
         StoreError::TooManyOperations | StoreError::TooDeep => Status::TOO_MANY_OPERATIONS,
         StoreError::TtlOutOfRange => Status::LEASE_TTL_TOO_LARGE,
         StoreError::LeaseForbidden(_) => Status::PERMISSION_DENIED,
-        StoreError::TooExpensive => Status::new(Code::RESOURCE_EXHAUSTED, format!("kvstore: {error}")),
+        StoreError::TooExpensive
+        | StoreError::TooManyLeases { .. }
+        | StoreError::TooManyWatches { .. }
+        | StoreError::ResultTooLarge => Status::new(Code::RESOURCE_EXHAUSTED, format!("kvstore: {error}")),
     }
 }

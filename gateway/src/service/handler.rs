@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 
 use kvstore::client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
 use kvstore::client::{Error, LeaseId, NodeId, Op, OpResult, Operation, Outcome, Revision, Txn, TxnResult};
+use kvstore::types::account::Caller;
 
 use super::cluster::{Cluster, NodeRequest};
 use super::{convert, kv, lease, members};
@@ -67,7 +68,7 @@ pub(super) enum WriteMethod {
 
 impl Handler {
     /// Checks and translates a request.
-    pub(super) fn new(request: Request) -> Result<Self, Status> {
+    pub(super) fn new(request: Request, caller: Caller) -> Result<Self, Status> {
         let write = |method, operation| Self::Write { method, operation };
         Ok(match request {
             Request::Range(request) => {
@@ -98,7 +99,7 @@ impl Handler {
                 let revision = Revision(u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?);
                 write(WriteMethod::Compact, Operation::Compact { revision })
             }
-            Request::LeaseGrant(request) => write(WriteMethod::LeaseGrant, lease::grant(&request)?),
+            Request::LeaseGrant(request) => write(WriteMethod::LeaseGrant, lease::grant(&request, caller)?),
             Request::LeaseRevoke(request) => {
                 write(WriteMethod::LeaseRevoke, Operation::RevokeLease { id: LeaseId(request.id) })
             }

@@ -13,9 +13,8 @@ use super::queue::{Queue, Ticket};
 use super::{DEFAULT_TIMEOUT, convert, lease, timeout_status};
 use crate::api::{LeaseKeepAliveResponse, Request, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
+use crate::shares::{Limit, Limits, Permit, Quota};
 
-/// The maximum number of open streams.
-const MAX_STREAMS: usize = 16_384;
 /// The maximum number of renewals at the nodes.
 const MAX_STARTED: usize = 256;
 /// A stream's requests are paused while it has this many renewals that are unanswered or may be unread.
@@ -43,17 +42,23 @@ struct Stream {
     unread: usize,
     is_paused: bool,
     has_more_requests: bool,
+    _permit: Permit,
 }
 
 /// All keep-alive streams. Invariant: `running` lists exactly the renewals that are [`Renewal::Running`].
-#[derive(Default)]
 pub(super) struct KeepAlives {
+    quota: Quota,
     streams: BTreeMap<CallKey, Stream>,
     queue: Queue,
     running: BTreeMap<RequestId, CallKey>,
 }
 
 impl KeepAlives {
+    pub(super) fn new(limits: &Limits) -> Self {
+        let quota = limits.quota(Limit::KeepAliveStreams);
+        Self { quota, streams: BTreeMap::new(), queue: Queue::default(), running: BTreeMap::new() }
+    }
+
     /// Returns the number of open streams.
     pub(super) fn len(&self) -> usize {
         self.streams.len()
@@ -90,9 +95,10 @@ impl KeepAlives {
     }
 
     fn open(&mut self, key: CallKey, head: CallHead, out: &mut dyn Output) {
-        if self.streams.len() >= MAX_STREAMS {
-            return out.finish(key, Err(Status::TOO_MANY_REQUESTS));
-        }
+        let permit = match self.quota.take(head.caller, 1) {
+            Ok(permit) => permit,
+            Err(status) => return out.finish(key, Err(status)),
+        };
         let stream = Stream {
             head,
             started: VecDeque::new(),
@@ -101,6 +107,7 @@ impl KeepAlives {
             unread: 0,
             is_paused: false,
             has_more_requests: true,
+            _permit: permit,
         };
         self.streams.insert(key, stream);
     }

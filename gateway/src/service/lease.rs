@@ -1,6 +1,7 @@
 //! Translates the requests and results of the Lease service. etcd counts seconds, and the nodes milliseconds.
 
 use kvstore::client::{LeaseId, LeaseInfo, Operation};
+use kvstore::types::account::Caller;
 
 use super::convert::{signed, unsigned};
 use crate::api::{LeaseGrantRequest, LeaseTimeToLiveResponse, ResponseHeader, Status};
@@ -10,12 +11,13 @@ const MIN_TTL: i64 = 2;
 /// The longest TTL, in seconds.
 const MAX_TTL: i64 = 9_000_000_000;
 
-/// Checks and translates a grant.
-pub(super) fn grant(request: &LeaseGrantRequest) -> Result<Operation, Status> {
+/// Checks and translates a grant. The nodes count the lease towards the share of `caller`.
+pub(super) fn grant(request: &LeaseGrantRequest, caller: Caller) -> Result<Operation, Status> {
     if request.ttl > MAX_TTL {
         return Err(Status::LEASE_TTL_TOO_LARGE);
     }
-    Ok(Operation::GrantLease { id: LeaseId(request.id), ttl_ms: unsigned(request.ttl.max(MIN_TTL)) * 1000 })
+    let ttl_ms = unsigned(request.ttl.max(MIN_TTL)) * 1000;
+    Ok(Operation::GrantLease { id: LeaseId(request.id), ttl_ms, caller })
 }
 
 /// Converts a lease's TTL to seconds. It rounds down, so that a caller never relies on a lease for too long. But

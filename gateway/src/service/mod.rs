@@ -37,6 +37,7 @@ use self::unary::UnaryCalls;
 use self::watch::Watches;
 use crate::api::{Method, Request, Status};
 use crate::call::{CallKey, Input, Output};
+use crate::shares::Limits;
 
 /// How long a request waits for the cluster if its caller gave no deadline. It is the same as in etcd.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(7);
@@ -54,6 +55,8 @@ pub struct ServiceConfig {
     pub tls: Option<Credential>,
     /// The URLs of all gateways, which the member list reports.
     pub advertise: Vec<String>,
+    /// The limits that all callers share.
+    pub limits: Limits,
 }
 
 /// The state of the service, for the metrics page.
@@ -105,9 +108,9 @@ impl Service {
         let mut rng = StdRng::seed_from_u64(seed);
         Ok(Self {
             cluster: Cluster::new(connect(&config, &registration, 0, &mut rng)?, now),
-            unary: UnaryCalls::new(config.advertise.clone()),
-            keep_alives: KeepAlives::default(),
-            watches: Watches::new(now),
+            unary: UnaryCalls::new(config.advertise.clone(), &config.limits),
+            keep_alives: KeepAlives::new(&config.limits),
+            watches: Watches::new(now, &config.limits),
             config,
             registration,
             generation: 0,
@@ -164,7 +167,7 @@ impl Service {
         if self.cluster.is_identified() || self.cluster.is_leaderless(now) {
             due = due.min(self.watches.turn(now, &mut self.cluster, out));
         }
-        let can_start = self.unary.can_start(self.cluster.is_leaderless(now)) || self.keep_alives.can_start();
+        let can_start = self.unary.can_start() || self.keep_alives.can_start();
         if self.cluster.is_identified() && can_start || self.cluster.driver.has_watch_requests() {
             return now;
         }
@@ -198,7 +201,7 @@ impl Service {
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
         let drivers = connect(&self.config, &self.registration, self.generation, &mut self.rng);
         self.cluster = Cluster::new(drivers.expect("the first drivers accepted these endpoints"), now);
-        self.watches = Watches::new(now);
+        self.watches = Watches::new(now, &self.config.limits);
     }
 
     fn end_streams(&mut self, status: Status, out: &mut dyn Output) {

@@ -2,19 +2,22 @@
 //!
 //! # Fairness
 //!
-//! Each [`Class`] of calls has its own [`Lane`], in which connections take turns, and which starts fewer calls while
-//! their results are large. A sudden burst of large reads can still delay other reads, but nothing else, because
-//! reads have their own connections to the nodes.
+//! Each [`Class`] of calls has its own [`Lane`], in which callers take turns, and which starts fewer calls while
+//! their results are large.
+//!
+//! The size of a result is unknown until a node has computed it. So every read first asks only for a small result. If
+//! the node has a larger one, the read is repeated in a lane that has few calls at the nodes. A small read therefore
+//! waits only for those few. Nothing else waits for them, because reads have their own connections to the nodes.
 //!
 //! A call that times out or is cancelled keeps its place in the lane until the nodes have responded. Otherwise a
 //! caller could give them unlimited work by cancelling each call.
 //!
 //! # Callers that do not read
 //!
-//! The size of a result is unknown until it arrives. If a large one arrives for a caller that has no capacity, it
-//! is discarded, and read again once the caller has. A write cannot be repeated, so one that can return pairs
-//! does not start until its caller has capacity, and only a few of one connection are at the nodes at a time. Neither
-//! kind of call waits for capacity for longer than [`BLOCKED_TIMEOUT`].
+//! A large read does not start until its caller has capacity. If the caller has none when the result arrives, that
+//! is discarded, and read again later. A write cannot be repeated, so one that can return pairs does not start until
+//! its caller has capacity, and only a few of one connection are at the nodes at a time. Neither kind of call
+//! waits for capacity for longer than [`BLOCKED_TIMEOUT`].
 //!
 //! # Serializable reads
 //!
@@ -24,36 +27,33 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvstore::client::Error;
 use kvstore::client::nonblocking::{Completion, Instant};
+use kvstore::client::{Error, StoreError};
+use kvstore::types::account::Caller;
 
-use super::cluster::{Cluster, RequestId, Started};
+use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::handler::Handler;
-use super::lane::{Lane, Turn};
+use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, convert, timeout_status};
 use crate::api::{Response, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
+use crate::shares::{Limit, Limits, Permit, Quota};
 
-/// The maximum number of open unary calls.
-const MAX_CALLS: usize = 16_384;
-/// The maximum total size of their requests, in bytes.
-const MAX_REQUEST_BYTES: usize = 128 << 20;
-/// The maximum total size of the results that are being assembled, in bytes.
-const MAX_ASSEMBLED_BYTES: usize = 3 << 29;
-/// A result of up to this many bytes is sent even to a caller that has no capacity. The transport's limit on
-/// calls also limits these.
-const SMALL_RESULT_BYTES: usize = 16 << 10;
+/// The largest small result, in bytes. It is sent even to a caller that has no capacity, because the transport's
+/// limit on calls also limits such results.
+const SMALL_RESULT_BYTES: u32 = 64 << 10;
 /// How long a serializable read waits for a linearizable response before it tries a stale one, and vice versa.
 const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
 /// How long a call waits for its caller to read, however late its deadline is. Without this, a few frozen callers
-/// could hold all of [`MAX_CALLS`] or [`MAX_ASSEMBLED_BYTES`] indefinitely.
+/// could hold all of [`Limit::Calls`] or [`Limit::ResultBytes`] indefinitely.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The calls that share a [`Lane`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Class {
+    /// A read whose result is limited to [`SMALL_RESULT_BYTES`].
     Read,
-    /// A read that has had a large result, or the first of several pages.
+    /// A read that has had a larger result.
     LargeRead,
     Write,
     /// A write whose result can be large.
@@ -76,12 +76,12 @@ impl Class {
     /// the limits for writes leave space for lease renewals and watches.
     fn new_lane(self) -> Lane {
         match self {
+            Self::Read => Lane::new(256, 128),
             // A small read cannot overtake the large ones that are already at the nodes, so those must be few.
-            Self::Read => Lane::new(256, 128, 32),
-            Self::LargeRead => Lane::new(8, 8, 8),
-            Self::Write => Lane::new(512, 256, 512),
+            Self::LargeRead => Lane::new(8, 8),
+            Self::Write => Lane::new(512, 256),
             // A response has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more at most.
-            Self::WriteWithPairs => Lane::new(128, 32, 128),
+            Self::WriteWithPairs => Lane::new(128, 32),
         }
     }
 }
@@ -106,26 +106,23 @@ struct Call {
     /// Whether the next request is served from one node's local state.
     is_stale: bool,
     request_bytes: usize,
+    /// The call's shares of [`Limit::Calls`] and [`Limit::RequestBytes`].
+    _permits: [Permit; 2],
+    /// Its share of [`Limit::ResultBytes`], once it holds a page.
+    result_permit: Option<Permit>,
 }
 
 /// A call that has ended, but whose request a node may still be working on.
 struct Abandoned {
     id: RequestId,
-    key: CallKey,
+    caller: Caller,
     class: Class,
     request_bytes: usize,
 }
 
-/// What the calls in [`UnaryCalls::calls`] hold in total.
-#[derive(Default)]
-struct Usage {
-    request_bytes: usize,
-    assembled_bytes: usize,
-}
-
 /// All open unary calls. To change a call, [`take`](Self::take) it out and [`put`](Self::put) it back.
 ///
-/// Invariant: `lanes`, `started` and `usage` describe exactly the calls in `calls`, except that `lanes` also counts
+/// Invariant: `lanes` and `started` describe exactly the calls in `calls`, except that `lanes` also counts
 /// `abandoned` as started.
 pub(super) struct UnaryCalls {
     /// The calls whose request has not arrived yet, with their deadlines.
@@ -134,20 +131,24 @@ pub(super) struct UnaryCalls {
     lanes: [Lane; Class::ALL.len()],
     started: BTreeMap<RequestId, CallKey>,
     abandoned: Vec<Abandoned>,
-    usage: Usage,
+    call_quota: Quota,
+    request_quota: Quota,
+    result_quota: Quota,
     /// The URLs of all gateways.
     advertise: Vec<String>,
 }
 
 impl UnaryCalls {
-    pub(super) fn new(advertise: Vec<String>) -> Self {
+    pub(super) fn new(advertise: Vec<String>, limits: &Limits) -> Self {
         Self {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
             lanes: Class::ALL.map(Class::new_lane),
             started: BTreeMap::new(),
             abandoned: Vec::new(),
-            usage: Usage::default(),
+            call_quota: limits.quota(Limit::Calls),
+            request_quota: limits.quota(Limit::RequestBytes),
+            result_quota: limits.quota(Limit::ResultBytes),
             advertise,
         }
     }
@@ -180,7 +181,7 @@ impl UnaryCalls {
             Input::Request(request) => {
                 let Some((head, _)) = self.opened.remove(&key) else { return };
                 let is_leaderless = cluster.is_leaderless(now);
-                if let Err(status) = Handler::new(request)
+                if let Err(status) = Handler::new(request, head.caller)
                     .and_then(|handler| self.accept(now, key, head, handler, is_leaderless))
                 {
                     out.finish(key, Err(status));
@@ -209,29 +210,39 @@ impl UnaryCalls {
         if head.requires_leader && is_leaderless {
             return Err(Status::NO_LEADER);
         }
-        if self.calls.len() >= MAX_CALLS || self.usage.request_bytes + request_bytes > MAX_REQUEST_BYTES {
-            return Err(Status::TOO_MANY_REQUESTS);
-        }
+        let _permits =
+            [self.call_quota.take(head.caller, 1)?, self.request_quota.take(head.caller, request_bytes)?];
         let (deadline, is_stale) = (deadline(&head, now), is_leaderless && handler.is_serializable());
         let (stage, class) = (Stage::Queued, Class::of(&handler));
-        self.put(key, Box::new(Call { head, handler, stage, class, deadline, is_stale, request_bytes }));
+        let call = Call {
+            head,
+            handler,
+            stage,
+            class,
+            deadline,
+            is_stale,
+            request_bytes,
+            _permits,
+            result_permit: None,
+        };
+        self.put(key, Box::new(call));
         Ok(())
     }
 
     /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
-    pub(super) fn can_start(&self, is_leaderless: bool) -> bool {
-        self.next_to_start(is_leaderless).is_some()
+    pub(super) fn can_start(&self) -> bool {
+        self.next_to_start().is_some()
     }
 
-    fn next_to_start(&self, is_leaderless: bool) -> Option<(CallKey, Turn)> {
-        self.lanes.iter().find_map(|lane| lane.next(is_leaderless))
+    fn next_to_start(&self) -> Option<CallKey> {
+        self.lanes.iter().find_map(Lane::next)
     }
 
     /// Starts the requests of queued calls, as far as the limits allow.
     pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
-        while let Some((key, turn)) = self.next_to_start(cluster.is_leaderless(now)) {
+        while let Some(key) = self.next_to_start() {
             let mut call = self.take(key);
-            self.lanes[call.class as usize].pass_turn(key, turn);
+            self.lanes[call.class as usize].pass_turn(call.head.caller);
             if call.deadline <= now {
                 out.finish(key, Err(call.handler.failure(timeout_status(cluster.is_leaderless(now)))));
                 continue;
@@ -245,12 +256,7 @@ impl UnaryCalls {
                 true => call.deadline.min(now + SERIALIZABLE_ATTEMPT),
                 false => call.deadline,
             };
-            match cluster.start(
-                now,
-                deadline,
-                call.head.identity.clone(),
-                call.handler.request(call.is_stale),
-            ) {
+            match cluster.start(now, deadline, call.head.identity.clone(), call.request()) {
                 Ok(started) => {
                     call.stage = Stage::Started(started);
                     self.put(key, call);
@@ -278,14 +284,14 @@ impl UnaryCalls {
         let mut call = self.take(key);
         let Stage::Started(started) = call.stage else { unreachable!("`started` lists only started calls") };
         if result.is_err() {
-            self.abandon(id, key, &call);
+            self.abandon(id, &call);
         }
         match &result {
             Ok(reply) => {
                 cluster.on_success(now, started, reply);
                 let result_bytes = reply.value.payload_bytes();
-                self.lanes[call.class as usize].on_result(key, result_bytes);
-                if call.handler.assembled_bytes() + result_bytes > SMALL_RESULT_BYTES
+                self.lanes[call.class as usize].on_result(result_bytes);
+                if call.handler.assembled_bytes() + result_bytes > SMALL_RESULT_BYTES as usize
                     && !call.handler.has_effect()
                 {
                     call.class = Class::LargeRead;
@@ -293,6 +299,10 @@ impl UnaryCalls {
                         return self.block(now, key, call);
                     }
                 }
+            }
+            Err(Error::Store(StoreError::ResultTooLarge)) if call.class == Class::Read => {
+                call.class = Class::LargeRead;
+                return self.enqueue(key, call);
             }
             Err(error) if error.is_transient() && call.may_fall_back() && now < call.deadline => {
                 call.is_stale = !call.is_stale;
@@ -302,10 +312,12 @@ impl UnaryCalls {
         }
         match call.handler.on_result(result, cluster, &self.advertise) {
             Ok(Some(response)) => respond(key, response, out),
-            Ok(None) if self.usage.assembled_bytes + call.handler.assembled_bytes() > MAX_ASSEMBLED_BYTES => {
-                out.finish(key, Err(call.handler.failure(Status::TOO_MANY_REQUESTS)));
-            }
             Ok(None) => {
+                call.result_permit = None;
+                match self.result_quota.take(call.head.caller, call.handler.assembled_bytes()) {
+                    Ok(permit) => call.result_permit = Some(permit),
+                    Err(status) => return out.finish(key, Err(call.handler.failure(status))),
+                }
                 call.deadline = deadline(&call.head, now);
                 self.enqueue(key, call);
             }
@@ -355,20 +367,21 @@ impl UnaryCalls {
         let call = self.take(key);
         if let Stage::Started(started) = call.stage {
             cluster.cancel(started.id);
-            self.abandon(started.id, key, &call);
+            self.abandon(started.id, &call);
         }
     }
 
     /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned) finds it finished.
-    fn abandon(&mut self, id: RequestId, key: CallKey, &Call { class, request_bytes, .. }: &Call) {
-        self.lanes[class as usize].add_started(key, request_bytes);
-        self.abandoned.push(Abandoned { id, key, class, request_bytes });
+    fn abandon(&mut self, id: RequestId, call: &Call) {
+        let (caller, class, request_bytes) = (call.head.caller, call.class, call.request_bytes);
+        self.lanes[class as usize].add_started(caller, request_bytes);
+        self.abandoned.push(Abandoned { id, caller, class, request_bytes });
     }
 
     /// Frees the places of the ended calls that no node is working on any more.
     pub(super) fn release_abandoned(&mut self, cluster: &Cluster) {
         for call in self.abandoned.extract_if(.., |call| !cluster.is_abandoned(call.id)) {
-            self.lanes[call.class as usize].remove_started(call.key, call.request_bytes);
+            self.lanes[call.class as usize].remove_started(call.caller, call.request_bytes);
         }
     }
 
@@ -383,15 +396,13 @@ impl UnaryCalls {
     }
 
     fn put(&mut self, key: CallKey, call: Box<Call>) {
-        self.usage.request_bytes += call.request_bytes;
-        self.usage.assembled_bytes += call.handler.assembled_bytes();
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
-            Stage::Queued => lane.add_queued(key),
+            Stage::Queued => lane.add_queued(call.head.caller, key),
             Stage::Blocked(_) => {}
             Stage::Started(started) => {
                 self.started.insert(started.id, key);
-                lane.add_started(key, call.request_bytes);
+                lane.add_started(call.head.caller, call.request_bytes);
             }
         }
         self.calls.insert(key, call);
@@ -399,15 +410,13 @@ impl UnaryCalls {
 
     fn take(&mut self, key: CallKey) -> Box<Call> {
         let call = self.calls.remove(&key).expect("the call is open and has its request");
-        self.usage.request_bytes -= call.request_bytes;
-        self.usage.assembled_bytes -= call.handler.assembled_bytes();
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
-            Stage::Queued => lane.remove_queued(key),
+            Stage::Queued => lane.remove_queued(call.head.caller, key),
             Stage::Blocked(_) => {}
             Stage::Started(started) => {
                 self.started.remove(&started.id);
-                lane.remove_started(key, call.request_bytes);
+                lane.remove_started(call.head.caller, call.request_bytes);
             }
         }
         call
@@ -415,6 +424,12 @@ impl UnaryCalls {
 }
 
 impl Call {
+    /// Returns the next request to the nodes.
+    fn request(&self) -> NodeRequest {
+        let request = self.handler.request(self.is_stale);
+        if self.class == Class::Read { request.limited_to(SMALL_RESULT_BYTES) } else { request }
+    }
+
     /// Returns whether the call alternates between linearizable and stale requests until one succeeds. A stale
     /// request is not always better, because only the configured endpoints serve it.
     fn may_fall_back(&self) -> bool {

@@ -4,9 +4,11 @@ use std::rc::Rc;
 
 use kv_gateway::server::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
 use kvstore::time::Instant;
+use kvstore::types::account::Caller;
 
 fn open(first_bytes: &[u8], shared: Shared) -> Box<dyn Protocol> {
-    let mut protocol = protocol::detect(first_bytes, &Rc::new(shared), None).expect("enough bytes");
+    let mut protocol =
+        protocol::detect(first_bytes, &Rc::new(shared), Caller::NONE, None).expect("enough bytes");
     protocol.receive(Instant::ZERO, first_bytes.into());
     assert!(protocol.next_event(Instant::ZERO).is_none());
     protocol

@@ -629,7 +629,7 @@ fn read_until(socket: &mut TcpStream, end: &str) -> Result<String> {
 }
 
 #[test]
-fn full_stream_rejects_another_watch_and_resumes_in_50_mib_per_10_000_watches() -> Result<()> {
+fn stream_with_many_watches_resumes_in_50_mib_per_10_000_watches() -> Result<()> {
     const LIMIT: usize = 16_384;
     let mut store = Store::start(1)?;
     let mut stream = store.stream()?;
@@ -637,7 +637,6 @@ fn full_stream_rejects_another_watch_and_resumes_in_50_mib_per_10_000_watches() 
         (0..256).try_for_each(|_| stream.send_create(key("k")))?;
         (0..256).try_for_each(|_| stream.next().map(|response| assert!(!response.canceled)))?;
     }
-    assert_eq!(stream.rejection_of(key("k"))?, "this stream has reached its limit of 16384 watches");
     let put = store.put("k", "")?;
     assert_eq!(revisions(&stream.events()?), [put; LIMIT]);
 
@@ -653,12 +652,14 @@ fn full_stream_rejects_another_watch_and_resumes_in_50_mib_per_10_000_watches() 
 }
 
 #[test]
-fn watched_keys_are_limited_in_total_and_released_with_their_stream() -> Result<()> {
+fn watched_keys_are_shared_and_released_with_their_stream() -> Result<()> {
     let store = Store::start(1)?;
     let large = WatchCreateRequest { range_end: vec![b'z'; 4096].into(), ..key(&"a".repeat(4096)) };
     let (mut first, mut second) = (store.stream()?, store.stream()?);
-    (0..1024).try_for_each(|_| first.create(large.clone()).map(drop))?;
-    assert!(second.rejection_of(key("k"))?.starts_with("this gateway has reached its limit"));
+    (0..900).try_for_each(|_| first.create(large.clone()).map(drop))?;
+    assert!(first.rejection_of(large.clone())?.ends_with("raise it with --limit watch-key-bytes=N"));
+    (0..56).try_for_each(|_| second.create(large.clone()).map(drop))?;
+    second.rejection_of(large.clone())?;
     drop(first);
     eventually("a watch that is accepted", || second.create(large.clone()).ok())?;
     Ok(())

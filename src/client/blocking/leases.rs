@@ -16,11 +16,11 @@ impl Client {
     /// [`Client::lease`] for one that renews itself.
     ///
     /// # Errors
-    /// [`Error::Store`] if `ttl` is below 500 ms or too large.
+    /// [`Error::Store`] if `ttl` is below 500 ms or too large, or if this client has used its share of the leases.
     pub fn grant_lease(&self, ttl: Duration) -> Result<Reply<LeaseId>, Error> {
         // Round up, so that the lease never ends earlier than the caller expects.
         let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
-        let reply = self.write(Operation::GrantLease { id: LeaseId::NONE, ttl_ms })?;
+        let reply = self.write(Operation::grant_lease(LeaseId::NONE, ttl_ms))?;
         reply.try_map(part!(Outcome::LeaseGranted { id, .. } => id))
     }
 

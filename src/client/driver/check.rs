@@ -39,7 +39,8 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
         | Operation::GrantLease { .. }
         | Operation::RevokeLease { .. }
         | Operation::Compact { .. }
-        | Operation::SetHistoryLimit { .. } => Ok(()),
+        | Operation::SetHistoryLimit { .. }
+        | Operation::SetLeaseLimit { .. } => Ok(()),
     }
 }
 
@@ -52,6 +53,10 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
             check_size("range bound", start, MAX_BOUND_BYTES)
         }
         RequestBody::Read { txn, .. } => check_txn(txn),
+        RequestBody::Limited { body, .. } if body.can_be_limited() => check_request(body),
+        RequestBody::Limited { .. } => {
+            Err(Error::Invalid("only a read of keys or leases can be limited".into()))
+        }
         RequestBody::ChangeMembers { change, .. } => check_change(change),
         RequestBody::Write(_) => Err(Error::Invalid("a write must be started with Driver::write".into())),
         RequestBody::Forwarded { .. } => {

@@ -78,10 +78,16 @@ impl Keyspace {
         Ok(View::within(self, revision.next(), 0, &[]))
     }
 
-    /// Returns the first page of `range`, and adds the work that this takes to `work_bytes`.
-    pub(super) fn range(&self, range: &Range, work_bytes: &mut u64) -> Result<RangeResult, StoreError> {
+    /// Returns the first page of `range`, unless it exceeds `max_bytes`. Adds the work that this takes to
+    /// `work_bytes`.
+    pub(super) fn range(
+        &self,
+        range: &Range,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> Result<RangeResult, StoreError> {
         super::check::check_range(range)?;
-        let mut budget = Budget::new();
+        let mut budget = Budget::for_page(max_bytes);
         let page = self.at(range.revision)?.range(range, PageLimits::STANDARD, &mut budget);
         *work_bytes += budget.work_bytes();
         page
@@ -155,10 +161,19 @@ impl PinnedKeys {
     /// this takes to `work_bytes`.
     ///
     /// # Errors
-    /// As for [`StateMachine::range`](super::StateMachine::range).
-    pub fn range(&self, range: &Range, work_bytes: &mut u64) -> Result<RangeResult, StoreError> {
+    /// As for [`StateMachine::range`](super::StateMachine::range), or if the page exceeds `max_bytes`.
+    pub fn range(
+        &self,
+        range: &Range,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> Result<RangeResult, StoreError> {
         let is_earlier = (Revision::FIRST..self.revision()).contains(&range.revision);
-        self.earlier.as_deref().filter(|_| is_earlier).unwrap_or(&self.newest).range(range, work_bytes)
+        self.earlier
+            .as_deref()
+            .filter(|_| is_earlier)
+            .unwrap_or(&self.newest)
+            .range(range, max_bytes, work_bytes)
     }
 
     fn oldest(&self) -> Revision {

@@ -10,7 +10,7 @@ use super::Keyspace;
 use crate::kv::store::Pair;
 use crate::types::Revision;
 use crate::wire::client::{
-    MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Range, RangeEnd, RangeResult, SortTarget, StoreError,
+    ITEM_BYTES, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Range, RangeEnd, RangeResult, SortTarget, StoreError,
 };
 
 /// The maximum number of keys and changes that one request may examine, in all of its compares and ranges. It
@@ -38,6 +38,8 @@ pub(crate) struct Budget {
     work_bytes: u64,
     /// The work of earlier phases of the same request.
     earlier_bytes: u64,
+    /// A read fails instead of copying a page whose [`RangeResult::payload_bytes`] would exceed this.
+    max_page_bytes: Option<usize>,
 }
 
 impl Budget {
@@ -45,9 +47,14 @@ impl Budget {
         Self::default()
     }
 
+    /// Returns a new budget that also limits the size of a page.
+    pub(crate) fn for_page(max_bytes: usize) -> Self {
+        Self { max_page_bytes: Some(max_bytes), ..Self::default() }
+    }
+
     /// Returns what is left of this budget, for the next phase of the same request.
     pub(crate) fn rest(self) -> Self {
-        Self { work_bytes: 0, earlier_bytes: self.earlier_bytes + self.work_bytes }
+        Self { work_bytes: 0, earlier_bytes: self.earlier_bytes + self.work_bytes, ..self }
     }
 
     /// Counts one key or change, of which `compared_bytes` are compared.
@@ -264,11 +271,15 @@ impl<'a, 'r> Page<'a, 'r> {
             self.count_ordering(self.candidates.len().ilog2(), budget)?;
             self.candidates.sort_unstable_by(|a, b| order(self.range, a, b));
         }
-        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        let (mut pairs, mut bytes, mut result_bytes) = (Vec::new(), 0, ITEM_BYTES);
         for pair in self.candidates.iter().map(|pair| self.trimmed(*pair)) {
             bytes += pair.len();
             if self.is_exceeded_by(pairs.len() + 1, bytes) {
                 return Ok(RangeResult { pairs, more: true, count });
+            }
+            result_bytes += ITEM_BYTES + pair.key.len() + pair.value.len();
+            if budget.max_page_bytes.is_some_and(|max_bytes| result_bytes > max_bytes) {
+                return Err(StoreError::ResultTooLarge);
             }
             pairs.push(pair.to_key_value());
         }

@@ -77,7 +77,7 @@ fn pages_of_deleted_keys_are_complete_in_any_order() {
         let expected = numbers.map(|at| if is_reversed { KEYS - 1 - at } else { at }.to_be_bytes().to_vec());
         assert!(page.pairs.iter().map(|pair| pair.key.to_vec()).eq(expected));
         assert_eq!((page.more, page.count), (true, KEYS.into()));
-        assert_eq!(pinned.range(&range, &mut 0), Ok(page));
+        assert_eq!(pinned.range(&range, usize::MAX, &mut 0), Ok(page));
     }
 }
 
@@ -149,7 +149,8 @@ fn pages_of_the_previous_pairs_of_a_large_delete_do_not_undo_it() {
     let (_, pinned) = driver.state.take_pinned().unwrap();
     assert_eq!(driver.state.oldest_revision(), revision.next());
     let mut work_bytes = 0;
-    let page = pinned.range(&Range { revision, limit: 10, ..everything() }, &mut work_bytes).unwrap();
+    let page =
+        pinned.range(&Range { revision, limit: 10, ..everything() }, usize::MAX, &mut work_bytes).unwrap();
     assert_eq!((page.pairs.len(), page.count), (10, u64::from(KEYS) + 1));
     assert!(work_bytes < u64::from(KEYS), "{work_bytes}");
 }
@@ -215,7 +216,10 @@ fn sorting_counts_every_comparison_of_long_values() {
         driver.put(number.to_be_bytes().to_vec(), [&[0; 4 << 10][..], &(!number).to_be_bytes()].concat());
     }
     let mut work_bytes = 0;
-    driver.state.range_counted(&Range { sort: SortTarget::Value, ..everything() }, &mut work_bytes).unwrap();
+    driver
+        .state
+        .range_counted(&Range { sort: SortTarget::Value, ..everything() }, usize::MAX, &mut work_bytes)
+        .unwrap();
     assert!(work_bytes >= 8 * driver.state.data_bytes(), "{work_bytes}");
 }
 
@@ -233,7 +237,8 @@ fn past_read_of_one_key_stops_at_its_next_change() {
     let revision = driver.put("k", "old");
     (0..1000).for_each(|_| _ = driver.put("k", "new"));
     let mut work_bytes = 0;
-    let page = driver.state.range_counted(&Range { revision, ..get("k") }, &mut work_bytes).unwrap();
+    let page =
+        driver.state.range_counted(&Range { revision, ..get("k") }, usize::MAX, &mut work_bytes).unwrap();
     assert_eq!((&page.pairs[0].value[..], page.count), (&b"old"[..], 1));
     assert!(work_bytes < 1 << 10, "{work_bytes}");
 }
@@ -248,7 +253,8 @@ fn past_read_of_few_keys_can_look_through_a_whole_default_history() {
     let history_bytes = driver.state.history().bytes - before;
     for keys in [KeyRange::key("k"), KeyRange::prefix("k")] {
         let mut work_bytes = 0;
-        let page = driver.state.range_counted(&Range { revision, ..Range::new(keys) }, &mut work_bytes);
+        let page =
+            driver.state.range_counted(&Range { revision, ..Range::new(keys) }, usize::MAX, &mut work_bytes);
         assert_eq!(&page.unwrap().pairs[0].value[..], b"old");
         let examined_in_default_history = work_bytes / 128 * DEFAULT_HISTORY_BYTES / history_bytes;
         assert!(examined_in_default_history <= MAX_EXAMINED, "{examined_in_default_history}");
@@ -260,12 +266,15 @@ fn counts_deletes_and_pinned_pages_do_not_examine_the_whole_range() {
     let mut driver = filled();
     let (pinned, revision) = (driver.state.pin(), driver.state.revision());
     let mut work_bytes = 0;
-    driver.state.range_counted(&Range { count_only: true, ..everything() }, &mut work_bytes).unwrap();
+    driver
+        .state
+        .range_counted(&Range { count_only: true, ..everything() }, usize::MAX, &mut work_bytes)
+        .unwrap();
     let write = driver.next_write(delete_all());
     let before = driver.state.work_bytes();
     assert_eq!(driver.begin(&write), Applied::InProgress);
     work_bytes += driver.state.work_bytes() - before;
     driver.state.resume(u64::MAX).unwrap();
-    pinned.range(&Range { revision, limit: 10, ..everything() }, &mut work_bytes).unwrap();
+    pinned.range(&Range { revision, limit: 10, ..everything() }, usize::MAX, &mut work_bytes).unwrap();
     assert!(work_bytes < u64::from(KEYS), "{work_bytes}");
 }

@@ -3,7 +3,8 @@
 use super::*;
 
 use crate::types::LeaseId;
-use crate::wire::client::{MAX_LEASE_TTL_MS, MAX_LEASES, Put, StoreError, Txn};
+use crate::types::account::Caller;
+use crate::wire::client::{MAX_LEASE_TTL_MS, Put, StoreError, Txn};
 
 const LEASE: LeaseId = LeaseId(7);
 
@@ -22,7 +23,7 @@ impl Applier {
     }
 
     fn grant(&mut self, id: LeaseId, ttl_ms: u64) -> Outcome {
-        self.outcome(Operation::GrantLease { id, ttl_ms })
+        self.outcome(Operation::grant_lease(id, ttl_ms))
     }
 
     fn attach(&mut self, id: LeaseId, key: impl Into<Bytes>) -> Outcome {
@@ -62,7 +63,7 @@ fn grant_rejects_a_used_id_and_a_ttl_out_of_range() {
     assert_eq!(applier.grant(LEASE, 500), Outcome::LeaseGranted { id: LEASE, ttl_ms: 500 });
     assert_eq!(applier.grant(LEASE, 900), Outcome::Failed(StoreError::LeaseExists(LEASE)));
     for ttl_ms in [0, 499, MAX_LEASE_TTL_MS + 1] {
-        let grant = applier.next_write(Operation::GrantLease { id: LeaseId(8), ttl_ms });
+        let grant = applier.next_write(Operation::grant_lease(LeaseId(8), ttl_ms));
         assert_eq!(applier.write(grant), Applied::Rejected(RequestError::Store(StoreError::TtlOutOfRange)));
     }
     assert_eq!((applier.machine.leases().len(), applier.machine.revision()), (1, Revision(1)));
@@ -71,17 +72,28 @@ fn grant_rejects_a_used_id_and_a_ttl_out_of_range() {
 #[test]
 fn retried_grant_gets_the_same_id_even_from_a_full_table() {
     let mut applier = Applier::new();
-    for id in 1..MAX_LEASES as i64 {
-        applier.machine.leases.grant(LeaseId(id), 500, Account::ANONYMOUS, ClusterTime::ZERO);
-    }
-    let grant = applier.next_write(Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 500 });
+    applier.outcome(Operation::SetLeaseLimit { max_leases: 1 });
+    let grant = applier.next_write(Operation::grant_lease(LeaseId::NONE, 500));
     let Applied::Written { revision, outcome, .. } = applier.write(grant.clone()) else { panic!("rejected") };
     assert_eq!(applier.write(grant), Applied::Written { revision, outcome, cached: true });
+}
 
-    let another = applier.next_write(Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 500 });
-    assert!(matches!(applier.write(another.clone()), Applied::Rejected(RequestError::Busy(_))));
-    applier.at(501).apply(Command::ExpireLeases);
-    assert!(matches!(applier.write(another), Applied::Written { cached: false, .. }));
+#[test]
+fn lease_limit_and_shares_survive_a_snapshot() {
+    let grant = |connection| {
+        let caller = Caller { client: Account(1), connection: Account(connection) };
+        Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 500, caller }
+    };
+    let mut applier = Applier::new();
+    applier.outcome(Operation::SetLeaseLimit { max_leases: 256 });
+    (0..256).for_each(|_| _ = applier.outcome(grant(2)));
+    assert_eq!(applier.machine.leases().len(), 225);
+
+    let mut applier = applier.restored();
+    assert_eq!(applier.outcome(grant(2)), Outcome::Failed(StoreError::TooManyLeases { limit: 256 }));
+    assert!(matches!(applier.outcome(grant(3)), Outcome::LeaseGranted { .. }));
+    applier.outcome(Operation::SetLeaseLimit { max_leases: 512 });
+    assert!(matches!(applier.outcome(grant(2)), Outcome::LeaseGranted { .. }));
 }
 
 #[test]
@@ -168,7 +180,7 @@ fn generated_lease_ids_depend_on_the_cluster_also_after_a_snapshot() {
         if is_restarted {
             applier = applier.restored();
         }
-        applier.outcome(Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 500 })
+        applier.outcome(Operation::grant_lease(LeaseId::NONE, 500))
     };
     assert_ne!(first_id(1, false), first_id(2, false));
     assert_eq!(first_id(1, false), first_id(1, true));

@@ -156,7 +156,7 @@ impl Model {
                 self.compacted = revision;
                 Outcome::Done
             }
-            Operation::GrantLease { id, ttl_ms } if self.leases.insert(id) => {
+            Operation::GrantLease { id, ttl_ms, .. } if self.leases.insert(id) => {
                 Outcome::LeaseGranted { id, ttl_ms }
             }
             Operation::GrantLease { id, .. } => Outcome::Failed(StoreError::LeaseExists(id)),
@@ -325,7 +325,7 @@ fn action() -> impl Strategy<Value = Action> {
         40 => txn(2).prop_map(|txn| Action::Write(Operation::Txn(txn))),
         3 => age().prop_map(|revision| Action::Write(Operation::Compact { revision })),
         2 => max_bytes.prop_map(|max_bytes| Action::Write(Operation::SetHistoryLimit { max_bytes })),
-        12 => lease_id().prop_map(|id| Action::Write(Operation::GrantLease { id, ttl_ms: 500 })),
+        12 => lease_id().prop_map(|id| Action::Write(Operation::grant_lease(id, 500))),
         4 => lease_id().prop_map(|id| Action::Write(Operation::RevokeLease { id })),
         30 => range().prop_map(Action::Range),
         20 => any::<Index>().prop_map(Action::Retry),

@@ -7,9 +7,9 @@ use smallvec::SmallVec;
 
 use crate::kv::Leases;
 use crate::kv::keyspace::{Budget, Keyspace};
+use crate::kv::lease::Payer;
 use crate::kv::sessions::Summary;
 use crate::kv::store::{PAIR_WORK_BYTES, Pair, Span, Spans, Store, put_varint};
-use crate::types::account::Account;
 use crate::types::{ClientId, LeaseId, Revision};
 use crate::wire::client::{Compare, CompareTarget, Op, Put, RangeEnd, Relation, StoreError, Txn};
 
@@ -30,10 +30,11 @@ pub(crate) enum Step {
     GrantLease {
         id: LeaseId,
         ttl_ms: u64,
-        account: Account,
+        payer: Payer,
     },
     /// Removes a lease that has no keys.
     RemoveLease(LeaseId),
+    SetLeaseLimit(u64),
     Compact(Revision),
     SetHistoryLimit(u64),
     CloseSession(ClientId),
@@ -79,6 +80,7 @@ impl Plan {
             }
             Step::GrantLease { .. }
             | Step::RemoveLease(_)
+            | Step::SetLeaseLimit(_)
             | Step::Compact(_)
             | Step::SetHistoryLimit(_)
             | Step::CloseSession(_) => false,

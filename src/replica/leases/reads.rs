@@ -41,7 +41,11 @@ pub(crate) fn lease_info<'a>(
     ResponseBody::Lease(Some(info))
 }
 
-/// Lists the ids of all leases. The limit on their number ensures that they fit in one response.
+/// Lists the ids of all leases. They can exceed one response only if the limit on their number was raised.
 pub(crate) fn list_leases(leases: &Leases) -> ResponseBody {
+    if leases.len() * size_of::<LeaseId>() > MAX_RESPONSE_BYTES {
+        let message = format!("the ids of {} leases exceed {MAX_RESPONSE_BYTES} bytes", leases.len());
+        return ResponseBody::Error(RequestError::TooLarge(message));
+    }
     ResponseBody::Leases(leases.ids().collect())
 }

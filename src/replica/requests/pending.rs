@@ -22,7 +22,9 @@ pub(crate) struct PendingRequest {
     identity: Option<Arc<Identity>>,
     /// The identity on whose behalf the sender forwarded the request, if it did.
     caller: Option<Arc<Identity>>,
-    /// Invariant: the body is not [`RequestBody::Forwarded`].
+    /// The size above which the result of a read is replaced with an error, in bytes.
+    pub(crate) max_result_bytes: usize,
+    /// Invariant: the body is neither [`RequestBody::Forwarded`] nor [`RequestBody::Limited`].
     pub(crate) request: Request,
     /// The time until which the request may wait for a leader. It is set on arrival, so waiting a second time
     /// does not extend it.
@@ -41,16 +43,33 @@ impl PendingRequest {
             RequestBody::Forwarded { caller, body } => (Some(caller), Request { body: *body, ..request }),
             _ => (None, request),
         };
+        let (max_result_bytes, request) = match request.body {
+            RequestBody::Limited { max_bytes, body } => {
+                (max_bytes as usize, Request { body: *body, ..request })
+            }
+            _ => (usize::MAX, request),
+        };
         let time_left = Duration::from_millis(u64::from(request.time_left_ms));
         // Wait for at most three quarters of the client's remaining timeout, so that a rejection arrives in
         // time. A client that times out cannot know that its request had no effect.
         let may_wait = time_left - time_left / 4;
-        Self { client, account, identity, caller, leave_at: now + may_wait.min(PARKING_TIME), request }
+        Self {
+            client,
+            account,
+            identity,
+            caller,
+            max_result_bytes,
+            leave_at: now + may_wait.min(PARKING_TIME),
+            request,
+        }
     }
 
     /// Returns the sender's identity, and the request as the sender sent it.
     pub(crate) fn into_original(self) -> (Option<Arc<Identity>>, Request) {
-        let Self { identity, caller, mut request, .. } = self;
+        let Self { identity, caller, max_result_bytes, mut request, .. } = self;
+        if let Ok(max_bytes) = u32::try_from(max_result_bytes) {
+            request.body = RequestBody::Limited { max_bytes, body: Box::new(request.body) };
+        }
         if let Some(caller) = caller {
             request.body = RequestBody::Forwarded { caller, body: Box::new(request.body) };
         }

@@ -79,24 +79,26 @@ pub(super) struct Scans {
 
 impl Scans {
     /// Reads one page of `range`, from its scan's pinned state if there is one and otherwise from `state`.
-    /// Adds the work that this takes to `work_bytes`.
+    /// Adds the work that this takes to `work_bytes`. Fails without a change to the pins if the page exceeds
+    /// `max_bytes`.
     pub(super) fn read_page(
         &mut self,
         now: Instant,
         waiter: Waiter,
         range: Range,
+        max_bytes: usize,
         state: &StateMachine,
         work_bytes: &mut u64,
     ) -> Result<RangeResult, StoreError> {
         if let Some(at) = self.pins.iter().position(|pin| pin.is_continued_by(waiter.client, &range)) {
-            let page = self.pins[at].keys.range(&range, work_bytes)?;
+            let page = self.pins[at].keys.range(&range, max_bytes, work_bytes)?;
             self.pins[at].lifetime.used_at = now;
             if !is_cut_short(&range, &page) {
                 self.released.push(self.pins.swap_remove(at).keys);
             }
             return Ok(page);
         }
-        let page = state.range_counted(&range, work_bytes)?;
+        let page = state.range_counted(&range, max_bytes, work_bytes)?;
         let Waiter { client, account, .. } = waiter;
         if is_cut_short(&range, &page)
             && [Revision(0), state.revision()].contains(&range.revision)

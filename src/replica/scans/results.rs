@@ -71,10 +71,10 @@ impl PinnedResults {
     ) -> Result<RangeResult, StoreError> {
         // The first pin has the fewest changes to undo.
         let Some(pin) = self.pins.iter_mut().find(|pin| pin.keys.contains(range.revision)) else {
-            return state.range_counted(range, work_bytes);
+            return state.range_counted(range, usize::MAX, work_bytes);
         };
         pin.lifetime.used_at = now;
-        pin.keys.range(range, work_bytes)
+        pin.keys.range(range, usize::MAX, work_bytes)
     }
 
     /// Removes and returns the pins that have expired.

@@ -354,6 +354,7 @@ fn can_add_data(operation: &Operation, state: &StateMachine) -> bool {
         Operation::Delete { .. }
         | Operation::RevokeLease { .. }
         | Operation::Compact { .. }
+        | Operation::SetLeaseLimit { .. }
         | Operation::CloseSession { .. } => false,
     }
 }

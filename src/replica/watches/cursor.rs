@@ -7,6 +7,8 @@ use crate::wire::client::{Event, ResponseBody};
 
 /// The maximum size of the events in one frame. A larger event gets a frame to itself.
 const FRAME_BYTES: usize = 128 << 10;
+/// The maximum size of the events in a [small](FrameSize::Small) frame.
+const SMALL_FRAME_BYTES: usize = 16 << 10;
 /// The maximum number of changes that a watch examines before other watches are served.
 const MAX_EXAMINED: usize = 2048;
 
@@ -61,6 +63,14 @@ pub(super) struct Cursor {
     last_sent: Revision,
 }
 
+/// How much a watch may send in its turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FrameSize {
+    /// Up to [`SMALL_FRAME_BYTES`], and nothing if its next event is larger.
+    Small,
+    Full,
+}
+
 /// The result of [`Cursor::read`].
 pub(super) struct Read {
     /// The frame to send, if there is anything to report.
@@ -88,7 +98,7 @@ impl Cursor {
 
     /// Advances towards `end` by at most one frame. `history` must include the watch's next revision, and
     /// `end` must be the start of a revision.
-    pub(super) fn read(&mut self, history: &History, end: Position) -> Read {
+    pub(super) fn read(&mut self, history: &History, end: Position, size: FrameSize) -> Read {
         let start = self.next;
         self.next = end.min(Position::end_of(history));
         let (mut events, mut bytes) = (Vec::<Event>::new(), 0);
@@ -97,7 +107,10 @@ impl Cursor {
             examined += 1;
             let is_watched = self.keys.contains(change.key());
             needs_credit = is_watched && self.credit <= 0 && position.revision != self.last_sent;
-            if needs_credit || examined > MAX_EXAMINED {
+            // The stored size is known without copying the change.
+            let is_too_large =
+                is_watched && size == FrameSize::Small && bytes + change.stored().1.len() > SMALL_FRAME_BYTES;
+            if needs_credit || is_too_large || examined > MAX_EXAMINED {
                 self.next = position;
                 break;
             }

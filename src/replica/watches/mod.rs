@@ -41,7 +41,7 @@
 //!   the index once, so a write costs nothing for the watches that it does not concern.
 //! - *Behind*: it has changes to read. It gets one frame at a time, in rotation with the other watches of its
 //!   connection, while the connections also rotate. It pauses while it has no credit or its connection has too
-//!   much unsent output.
+//!   much unsent output. A watch that has just been created or woken goes first, for one small frame.
 
 mod cursor;
 mod index;
@@ -60,7 +60,7 @@ use crate::time::{Duration, Instant};
 use crate::types::Revision;
 use crate::types::account::Usage;
 use crate::wire::client::{KeyRange, RangeEnd, RequestError, ResponseBody, StoreError};
-use cursor::{Cursor, Position};
+use cursor::{Cursor, FrameSize, Position};
 use index::{Interval, RangeIndex};
 use leader_check::LeaderCheck;
 use output::{Output, STEP_WORK};
@@ -68,10 +68,8 @@ use retained::Retained;
 use round_robin::RoundRobin;
 use subscriber::{Ending, Subscriber};
 
-/// The maximum number of watches on one node. Further watches are rejected as busy.
-const MAX_WATCHES: usize = 1 << 16;
-/// The limit on the total size of the keys that delimit the watched ranges.
-const MAX_KEY_BYTES: usize = 32 << 20;
+/// The keys that delimit the watched ranges may take this many bytes for each watch that the node allows.
+const KEY_BYTES_PER_WATCH: usize = 512;
 /// The interval between a connection's progress notices.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
 /// The shortest interval between notices, which applies once the history has outgrown the last horizon.
@@ -127,6 +125,7 @@ pub(super) struct Watches {
     next_early_tick: Instant,
     /// The history's horizon at the last tick.
     horizon: Revision,
+    max_watches: usize,
     count: Usage,
     key_bytes: Usage,
     counters: WatchCounters,
@@ -134,6 +133,14 @@ pub(super) struct Watches {
 
 // Requests and connections.
 impl Watches {
+    pub(super) fn new(max_watches: usize) -> Self {
+        Self { max_watches, ..Self::default() }
+    }
+
+    fn max_key_bytes(&self) -> usize {
+        self.max_watches.saturating_mul(KEY_BYTES_PER_WATCH)
+    }
+
     /// Starts a watch whose linearizable read has completed. The caller must send `WatchCreated` before the
     /// next call to `deliver`.
     pub(super) fn start(
@@ -157,10 +164,14 @@ impl Watches {
             return Err(compacted(history));
         }
         let keys = Interval::new(keys);
-        if !self.count.allows(account, 1, MAX_WATCHES)
-            || !self.key_bytes.allows(account, keys.bytes(), MAX_KEY_BYTES)
+        if !self.count.allows(account, 1, self.max_watches)
+            || !self.key_bytes.allows(account, keys.bytes(), self.max_key_bytes())
         {
-            return Err(busy("this node has too many watches"));
+            // A watch that has been created must survive a failover, so its client keeps trying.
+            return Err(match resumed {
+                true => busy("this node has too many watches"),
+                false => RequestError::Store(StoreError::TooManyWatches { limit: self.max_watches as u64 }),
+            });
         }
         self.count.add(account, 1);
         self.key_bytes.add(account, keys.bytes());
@@ -284,8 +295,8 @@ impl Watches {
     /// Returns the name, current usage and maximum of each limit on watches.
     pub(super) fn limits(&self) -> [(&'static str, usize, usize); 3] {
         [
-            ("watches", self.count.total(), MAX_WATCHES),
-            ("watch_key_bytes", self.key_bytes.total(), MAX_KEY_BYTES),
+            ("watches", self.count.total(), self.max_watches),
+            ("watch_key_bytes", self.key_bytes.total(), self.max_key_bytes()),
             ("watch_history_bytes", self.retained.bytes(), Retained::MAX_BYTES),
         ]
     }
@@ -308,9 +319,9 @@ impl Watches {
             for (client, id) in self.match_changes(history, &mut lookups) {
                 // Matching continues when the work is used up, so that busy watches do not delay quiet ones.
                 if out.work < WORK && out.may_stream(client) {
-                    self.serve_watch(client, id, history, &mut out);
+                    self.serve_watch(client, id, FrameSize::Full, history, &mut out);
                 } else {
-                    self.schedule(client, |subscriber| subscriber.set_behind(id, true));
+                    self.schedule(client, |subscriber| subscriber.set_fresh(id));
                 }
             }
         }
@@ -380,9 +391,9 @@ impl Watches {
         }
         match (subscriber.next_runnable(), ending) {
             (None, _) => {}
-            (Some(id), None) => self.serve_watch(client, id, live, out),
-            (Some(id), Some(Ending::Closed)) => _ = self.cancel(client, id),
-            (Some(id), Some(Ending::Failed(error))) => self.fail(client, id, error, out),
+            (Some((id, size)), None) => self.serve_watch(client, id, size, live, out),
+            (Some((id, _)), Some(Ending::Closed)) => _ = self.cancel(client, id),
+            (Some((id, _)), Some(Ending::Failed(error))) => self.fail(client, id, error, out),
         }
         let subscriber = subscriber_of(&mut self.subscribers, client);
         subscriber.send_progress(self.matched, self.matched == Position::end_of(live), self.horizon, out);
@@ -400,6 +411,7 @@ impl Watches {
         &mut self,
         client: ClientConnection,
         id: u64,
+        size: FrameSize,
         live: &History,
         out: &mut Output<impl Transport>,
     ) {
@@ -412,7 +424,7 @@ impl Watches {
             let Some(history) = self.retained.find(live, cursor.next.revision) else {
                 return self.fail(client, id, compacted(live), out);
             };
-            let read = cursor.read(history, end);
+            let read = cursor.read(history, end, size);
             needs_credit = read.needs_credit;
             out.work += read.examined;
             if let Some(frame) = read.frame {

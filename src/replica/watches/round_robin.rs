@@ -22,6 +22,10 @@ impl<T: Copy + Ord> RoundRobin<T> {
         self.members.is_empty()
     }
 
+    pub(super) fn contains(&self, member: T) -> bool {
+        self.members.contains(&member)
+    }
+
     pub(super) fn insert(&mut self, member: T) {
         self.members.insert(member);
     }

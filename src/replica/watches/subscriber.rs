@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::cursor::{Cursor, Position};
+use super::cursor::{Cursor, FrameSize, Position};
 use super::output::Output;
 use super::round_robin::RoundRobin;
 use crate::replica::transport::{ClientConnection, Transport};
@@ -16,6 +16,8 @@ use crate::wire::client::{RequestError, ResponseBody};
 const NOTICES_PER_SWEEP: u32 = 5;
 /// The number of watches that one step of such a sweep visits.
 const SWEEP_STEP: usize = 64;
+/// After this many consecutive turns of fresh watches, another watch gets one.
+const MAX_FRESH_TURNS: u32 = 64;
 
 /// Why all watches of a connection are ending.
 #[derive(Clone, Debug)]
@@ -30,7 +32,7 @@ pub(super) enum Ending {
 ///
 /// Invariants:
 /// - A watch is either *waiting* in the node's index, or listed in `behind` with its cursor's position.
-/// - A watch that is behind is in `runnable`, unless it needs credit.
+/// - A watch that is behind is in either `fresh` or `runnable`, unless it needs credit.
 #[derive(Debug)]
 pub(super) struct Subscriber {
     client: ClientConnection,
@@ -38,6 +40,10 @@ pub(super) struct Subscriber {
     /// The cursors are boxed because the map allocates space for several even if there is only one.
     cursors: BTreeMap<u64, Box<Cursor>>,
     behind: BTreeSet<(Position, u64)>,
+    /// The watches that have had no turn since they were created or woken. They go first, but only for a small frame.
+    /// A round of the others takes long if hundreds of them replay large values.
+    fresh: RoundRobin<u64>,
+    fresh_turns: u32,
     runnable: RoundRobin<u64>,
     ending: Option<Ending>,
     is_notice_due: bool,
@@ -58,6 +64,8 @@ impl Subscriber {
             account,
             cursors: BTreeMap::new(),
             behind: BTreeSet::new(),
+            fresh: RoundRobin::default(),
+            fresh_turns: 0,
             runnable: RoundRobin::default(),
             ending: None,
             is_notice_due: false,
@@ -89,22 +97,27 @@ impl Subscriber {
 
     /// Returns whether there is anything to send or to remove.
     pub(super) fn has_work(&self) -> bool {
-        !self.runnable.is_empty()
+        self.has_runnable()
             || self.ending.is_some()
             || self.is_notice_due
             || !self.progress_requests.is_empty()
             || self.sweep_from.is_some()
     }
 
+    fn has_runnable(&self) -> bool {
+        !self.fresh.is_empty() || !self.runnable.is_empty()
+    }
+
     /// Adds a watch, which starts out behind.
     pub(super) fn insert(&mut self, id: u64, cursor: Cursor) {
         self.cursors.insert(id, Box::new(cursor));
-        self.set_behind(id, true);
+        self.set_fresh(id);
     }
 
     pub(super) fn remove(&mut self, id: u64) -> Option<Box<Cursor>> {
         let cursor = self.cursors.remove(&id)?;
         self.behind.remove(&(cursor.next, id));
+        self.fresh.remove(id);
         self.runnable.remove(id);
         Some(cursor)
     }
@@ -112,7 +125,7 @@ impl Subscriber {
     pub(super) fn add_credit(&mut self, id: u64, bytes: u32) {
         let Some(cursor) = self.cursors.get_mut(&id) else { return };
         cursor.add_credit(bytes);
-        if self.behind.contains(&(cursor.next, id)) {
+        if self.behind.contains(&(cursor.next, id)) && !self.fresh.contains(id) {
             self.runnable.insert(id);
         }
     }
@@ -130,6 +143,12 @@ impl Subscriber {
         }
     }
 
+    /// Like [`Self::set_behind`], for a watch that has just been created or woken.
+    pub(super) fn set_fresh(&mut self, id: u64) {
+        self.set_behind(id, false);
+        self.fresh.insert(id);
+    }
+
     /// Makes all waiting watches runnable from `matched`, after the caller has emptied the index.
     pub(super) fn wake_all(&mut self, matched: Position) {
         for (id, cursor) in &mut self.cursors {
@@ -142,13 +161,16 @@ impl Subscriber {
     }
 
     /// Returns the watch to serve next or, if all watches are ending, the watch to end next.
-    pub(super) fn next_runnable(&mut self) -> Option<u64> {
+    pub(super) fn next_runnable(&mut self) -> Option<(u64, FrameSize)> {
         if self.ending.is_some() {
-            return self.cursors.keys().next().copied();
+            return Some((*self.cursors.keys().next()?, FrameSize::Full));
         }
-        let id = self.runnable.pop()?;
+        let is_fresh =
+            !self.fresh.is_empty() && (self.fresh_turns < MAX_FRESH_TURNS || self.runnable.is_empty());
+        self.fresh_turns = if is_fresh { MAX_FRESH_TURNS.min(self.fresh_turns + 1) } else { 0 };
+        let id = if is_fresh { self.fresh.pop() } else { self.runnable.pop() }?;
         self.behind.remove(&(self.cursors[&id].next, id));
-        Some(id)
+        Some((id, if is_fresh && self.has_runnable() { FrameSize::Small } else { FrameSize::Full }))
     }
 
     /// Returns the position before which all watches have been sent all their events. `matched` is that
@@ -166,6 +188,7 @@ impl Subscriber {
     pub(super) fn tick(&mut self, is_lost: impl Fn(Revision) -> bool) {
         self.is_notice_due = true;
         for (_, id) in self.behind.iter().take_while(|(position, _)| is_lost(position.revision)) {
+            self.fresh.remove(*id);
             self.runnable.insert(*id);
         }
     }
@@ -182,7 +205,7 @@ impl Subscriber {
         out: &mut Output<impl Transport>,
     ) {
         let complete = self.progress(matched).complete();
-        if self.is_notice_due || self.is_empty() || is_current && self.runnable.is_empty() {
+        if self.is_notice_due || self.is_empty() || is_current && !self.has_runnable() {
             for request in std::mem::take(&mut self.progress_requests) {
                 out.reply(self.client, request, ResponseBody::WatchProgress { complete, horizon });
             }

@@ -32,7 +32,9 @@ fn check_identity(identity: &Identity, body: &RequestBody) -> Result<(), Request
                 identity.cluster()
             )));
         }
-        RequestBody::Forwarded { body, .. } => return check_identity(identity, body),
+        RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => {
+            return check_identity(identity, body);
+        }
         RequestBody::Write(write) => return check_write(identity, write),
         RequestBody::Read { txn, .. } => return check_txn(identity, txn),
         RequestBody::Get { key, .. } => Permission::Read(key.as_ref().into()),
@@ -78,7 +80,9 @@ fn check_write(identity: &Identity, write: &Write) -> Result<(), RequestError> {
         {
             any_write(identity)
         }
-        Operation::CloseSession { .. } | Operation::SetHistoryLimit { .. } => Permission::Admin,
+        Operation::CloseSession { .. }
+        | Operation::SetHistoryLimit { .. }
+        | Operation::SetLeaseLimit { .. } => Permission::Admin,
     };
     require(identity, &needed)?;
     // A client that uses a session name can read that session's cached results and use up its sequence
@@ -224,10 +228,11 @@ mod tests {
             (1, RequestBody::LeaseInfo { id, keys_from: None }),
             (1, RequestBody::ListLeases),
             (2, RequestBody::RenewLease { id }),
-            (2, logged(Operation::GrantLease { id, ttl_ms: 1_000 })),
+            (2, logged(Operation::grant_lease(id, 1_000))),
             (2, logged(Operation::RevokeLease { id })),
             (2, logged(Operation::Txn(Txn::default()))),
             (3, logged(Operation::Compact { revision: Revision(1) })),
+            (4, logged(Operation::SetLeaseLimit { max_leases: 1 })),
             (4, logged(Operation::SetHistoryLimit { max_bytes: 1 << 20 })),
         ]
     }

@@ -227,6 +227,7 @@ mod tests {
             sessions: SessionLimits::STANDARD,
             versions: crate::wire::cluster_version::VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
+            max_watches: 1 << 16,
             fsync: false,
             snapshots: SnapshotOptions::default(),
         };

@@ -24,6 +24,8 @@ pub const DEFAULT_SNAPSHOT_LOG_KIB: u64 = 64 << 10;
 /// The default time, in seconds, that all members must run a new release before the cluster enables its
 /// features. The delay gives the operator time to notice a bad release and roll back.
 pub const DEFAULT_UPGRADE_AFTER_SECS: u32 = 600;
+/// The default limit on the number of watches.
+pub const DEFAULT_MAX_WATCHES: u32 = 1 << 16;
 
 /// The minimum number of heartbeat intervals in the shortest election timeout, so that one lost or late
 /// heartbeat does not start an election.
@@ -79,6 +81,9 @@ pub struct Flags {
     /// can roll back.
     #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS)]
     pub upgrade_after_secs: u32,
+    /// The maximum number of watches on this node. Their keys may take 512 bytes per watch on average.
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_MAX_WATCHES)]
+    pub max_watches: u32,
     /// Enable TLS with this node's private key, certificate and CA, given as one PEM file or a directory.
     /// A directory holds either node-N.pem, where N is the id, or tls.key, tls.crt and ca.crt.
     #[arg(long, value_name = "FILE|DIR")]
@@ -133,6 +138,8 @@ pub struct ServerConfig {
     pub http: Option<String>,
     /// How long all members must run a new release before the cluster enables its features.
     pub upgrade_after: Duration,
+    /// The maximum number of watches.
+    pub max_watches: usize,
     /// The file or directory with this node's key and certificates. `None` disables TLS.
     pub tls: Option<PathBuf>,
     /// Whether plain-text connections are accepted even with TLS or on a non-loopback address.
@@ -287,6 +294,7 @@ impl ServerConfig {
             snapshot_log_bytes: snapshot_log_kib << 10,
             http,
             upgrade_after: Duration::from_secs(flags.upgrade_after_secs.into()),
+            max_watches: flags.max_watches as usize,
             tls: flags.tls,
             insecure: flags.insecure,
             fsync: !flags.unsafe_no_fsync,
@@ -433,6 +441,7 @@ mod tests {
             snapshot_log_kib: DEFAULT_SNAPSHOT_LOG_KIB,
             http: None,
             upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
+            max_watches: DEFAULT_MAX_WATCHES,
             tls: None,
             insecure: false,
             unsafe_no_fsync: false,

@@ -9,7 +9,7 @@ use super::range::detach;
 use super::store_error::StoreError;
 use super::txn::{Op, Txn, TxnResult};
 use crate::time::Duration;
-use crate::types::account::Account;
+use crate::types::account::{Account, Caller};
 use crate::types::identity::Identity;
 use crate::types::{ClientId, LeaseId, Revision, Sequence};
 use crate::wire::codec::Writer;
@@ -78,6 +78,9 @@ pub enum Operation {
         id: LeaseId,
         /// How long the lease lives after its grant and after each renewal, in milliseconds.
         ttl_ms: u64,
+        /// The caller of a proxy whose share the lease uses, within the share of the write's sender. A proxy cannot
+        /// count its callers' leases itself, because they outlive it and expire without notice.
+        caller: Caller,
     },
     /// Ends a lease and deletes its keys in one revision.
     RevokeLease {
@@ -93,6 +96,11 @@ pub enum Operation {
     SetHistoryLimit {
         /// The new limit, in bytes.
         max_bytes: u64,
+    },
+    /// Sets the maximum number of leases. Existing leases stay, even if there are more.
+    SetLeaseLimit {
+        /// The new limit.
+        max_leases: u64,
     },
 }
 
@@ -152,8 +160,15 @@ pub enum Command {
 }
 
 layout! { struct Write { client, sequence, acknowledged, operation } }
+layout! { struct Caller { client, connection } }
 
 impl Operation {
+    /// Returns the [`GrantLease`](Self::GrantLease) of a client that is not a proxy.
+    #[must_use]
+    pub fn grant_lease(id: LeaseId, ttl_ms: u64) -> Self {
+        Self::GrantLease { id, ttl_ms, caller: Caller::NONE }
+    }
+
     /// Returns the key of a put, delete or compare-and-set, or `None` for any other operation.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
@@ -189,7 +204,8 @@ impl Operation {
             | Operation::GrantLease { .. }
             | Operation::RevokeLease { .. }
             | Operation::Compact { .. }
-            | Operation::SetHistoryLimit { .. } => 0,
+            | Operation::SetHistoryLimit { .. }
+            | Operation::SetLeaseLimit { .. } => 0,
         }
     }
 
@@ -220,7 +236,8 @@ impl Operation {
             | Operation::GrantLease { .. }
             | Operation::RevokeLease { .. }
             | Operation::Compact { .. }
-            | Operation::SetHistoryLimit { .. } => {}
+            | Operation::SetHistoryLimit { .. }
+            | Operation::SetLeaseLimit { .. } => {}
         }
     }
 }
@@ -232,10 +249,11 @@ layout! {
         3 => CompareAndSet { key: Key, expected: Option<Value>, new: Value },
         4 => CloseSession { client },
         5 => Txn(txn),
-        6 => GrantLease { id, ttl_ms },
+        6 => GrantLease { id, ttl_ms, caller },
         7 => RevokeLease { id },
         8 => Compact { revision },
         9 => SetHistoryLimit { max_bytes },
+        10 => SetLeaseLimit { max_leases },
     }
 }
 formats! { part Operation }

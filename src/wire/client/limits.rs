@@ -12,5 +12,6 @@ pub const MAX_TXN_ITEMS: usize = 4096;
 pub const MIN_LEASE_TTL_MS: u64 = 500;
 /// The longest TTL of a lease, in milliseconds. It equals etcd's limit of 9,000,000,000 seconds.
 pub const MAX_LEASE_TTL_MS: u64 = 9_000_000_000_000;
-/// The maximum number of leases. It is low enough for the list of all their ids to fit in one response.
-pub const MAX_LEASES: usize = 1 << 18;
+/// The maximum number of leases in a new cluster. It is low enough for the list of all their ids to fit in one
+/// response.
+pub const DEFAULT_MAX_LEASES: u64 = 1 << 18;

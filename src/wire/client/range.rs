@@ -14,7 +14,7 @@ pub const MAX_BOUND_BYTES: usize = MAX_KEY_BYTES + 1;
 
 /// The size that is counted for a pair, event or result in addition to its key and value. It is at least the
 /// size of the rest of its encoding.
-pub(super) const ITEM_BYTES: usize = 64;
+pub(crate) const ITEM_BYTES: usize = 64;
 
 /// A key with its value and metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -160,6 +160,15 @@ pub enum RequestBody {
         /// The caller's request, which must not be another `Forwarded`.
         body: Box<RequestBody>,
     },
+    /// A read that fails with [`ResultTooLarge`](super::StoreError::ResultTooLarge) instead of returning a large
+    /// result. Responses share a connection, so a client can use it to keep large ones from delaying small ones.
+    Limited {
+        /// The largest result to return, as [`ResponseBody::payload_bytes`](super::ResponseBody::payload_bytes)
+        /// counts it.
+        max_bytes: u32,
+        /// The read, for which [`can_be_limited`](Self::can_be_limited) must hold.
+        body: Box<RequestBody>,
+    },
 }
 
 /// An error from decoding a request.
@@ -188,10 +197,21 @@ layout! { struct Request { id, time_left_ms, unresponsive_leader, body } }
 layout! { struct UnresponsiveLeader { id, term, relay } }
 
 impl RequestBody {
-    /// Returns the request inside a [`Forwarded`](Self::Forwarded), and any other request as it is.
+    /// Returns the request inside a [`Forwarded`](Self::Forwarded) or [`Limited`](Self::Limited), and any other
+    /// request as it is.
     #[must_use]
     pub fn unwrapped(&self) -> &Self {
-        if let RequestBody::Forwarded { body, .. } = self { body } else { self }
+        match self {
+            RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => body.unwrapped(),
+            body => body,
+        }
+    }
+
+    /// Returns whether this is a read of keys or leases, which a [`Limited`](Self::Limited) may contain.
+    #[must_use]
+    pub fn can_be_limited(&self) -> bool {
+        use RequestBody::{Get, LeaseInfo, ListLeases, Range, Read};
+        matches!(self, Get { .. } | Range { .. } | Read { .. } | LeaseInfo { .. } | ListLeases)
     }
 
     /// Returns whether only the leader can serve this request.
@@ -220,7 +240,7 @@ impl RequestBody {
             | RequestBody::Watch { keys, .. } => keys.detach(),
             RequestBody::Read { txn, .. } => txn.detach(),
             RequestBody::LeaseInfo { keys_from, .. } => keys_from.iter_mut().for_each(detach),
-            RequestBody::Forwarded { body, .. } => body.detach(),
+            RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => body.detach(),
             RequestBody::Status
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
@@ -246,7 +266,7 @@ impl RequestBody {
             RequestBody::Write(write) => write.operation.payload_bytes(),
             RequestBody::Get { key, .. } => key.len(),
             RequestBody::LeaseInfo { keys_from, .. } => keys_from.as_ref().map_or(0, Bytes::len),
-            RequestBody::Forwarded { body, .. } => body.payload_bytes(),
+            RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => body.payload_bytes(),
             RequestBody::Range { range: Range { keys, .. }, .. }
             | RequestBody::ResultPage { range: Range { keys, .. }, .. }
             | RequestBody::Watch { keys, .. } => keys.payload_bytes(),
@@ -290,11 +310,14 @@ layout! {
         21 => WatchProgress,
         22 => Forwarded { caller, body: NotForwarded },
         24 => ResultPage { range, stale },
+        25 => Limited { max_bytes, body: LimitedRead },
     }
 }
 
 /// The type of [`RequestBody::Forwarded`] in the layout above.
 const FORWARDED_TAG: u8 = 22;
+/// The type of [`RequestBody::Limited`] in the layout above.
+const LIMITED_TAG: u8 = 25;
 
 /// The codec for the request inside a forwarded one. It rejects nesting before it recurses, so that no input can
 /// overflow the stack.
@@ -310,6 +333,24 @@ impl Field<Box<RequestBody>> for NotForwarded {
             FORWARDED_TAG => Err(DecodeError::Invalid("forwarded request: it must not contain another one")),
             _ => take(bytes, name),
         }
+    }
+}
+
+/// The codec for the request inside a limited one. It also rejects nesting before it recurses.
+struct LimitedRead;
+
+impl Field<Box<RequestBody>> for LimitedRead {
+    fn put(body: &Box<RequestBody>, out: &mut Writer) {
+        put(body, out);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Box<RequestBody>, DecodeError> {
+        let body: Option<Box<RequestBody>> = match bytes.clone().u8()? {
+            FORWARDED_TAG | LIMITED_TAG => None,
+            _ => Some(take(bytes, name)?),
+        };
+        body.filter(|body| body.can_be_limited())
+            .ok_or(DecodeError::Invalid("limited request: it must contain a read of keys or leases"))
     }
 }
 

@@ -56,6 +56,27 @@ pub enum StoreError {
         "the request would examine too many keys or changes; use a smaller range or a more recent revision"
     )]
     TooExpensive,
+    /// The lease table is full, or the client has used its share of it.
+    #[error(
+        "this client has used its share of the cluster's {limit} leases; revoke some, or raise the limit with \
+         `kv_client lease limit N`"
+    )]
+    TooManyLeases {
+        /// The cluster's maximum number of leases.
+        limit: u64,
+    },
+    /// The node has too many watches or watched keys, or the client has used its share of them.
+    #[error(
+        "this client has used its share of the node's {limit} watches or of their keys; cancel some, or raise \
+         the limit with the node's option --max-watches"
+    )]
+    TooManyWatches {
+        /// The node's maximum number of watches.
+        limit: u64,
+    },
+    /// The result of a [`Limited`](super::RequestBody::Limited) read exceeds its `max_bytes`.
+    #[error("the result exceeds the size that the request allows; repeat the read without that limit")]
+    ResultTooLarge,
 }
 
 layout! {
@@ -72,5 +93,8 @@ layout! {
         10 => TtlOutOfRange,
         11 => LeaseForbidden(id),
         12 => TooExpensive,
+        13 => TooManyLeases { limit },
+        14 => TooManyWatches { limit },
+        15 => ResultTooLarge,
     }
 }

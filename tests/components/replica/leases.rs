@@ -36,7 +36,7 @@ impl World {
     }
 
     fn grant_with_key(&mut self, ttl_ms: u64) {
-        let granted = self.commit(Operation::GrantLease { id: LEASE, ttl_ms });
+        let granted = self.commit(Operation::grant_lease(LEASE, ttl_ms));
         assert_eq!(granted, Outcome::LeaseGranted { id: LEASE, ttl_ms });
         assert!(matches!(self.commit(attach(LEASE, ["app/key".to_owned()])), Outcome::Txn(_)));
     }
@@ -120,7 +120,7 @@ fn renewals_of_one_turn_share_an_entry() {
 #[test]
 fn leases_with_the_same_deadline_expire_together() {
     let mut world = World::bootstrapped(3);
-    (0..300).for_each(|_| drop(world.commit(Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 500 })));
+    (0..300).for_each(|_| drop(world.commit(Operation::grant_lease(LeaseId::NONE, 500))));
     world.pass(500);
     assert_eq!(world.node(0).state().leases().len(), 300);
     world.pass(2);
@@ -138,7 +138,7 @@ fn pause_before_reading_a_renewal_does_not_shorten_the_lease() {
 #[test]
 fn pause_before_reading_a_grant_does_not_shorten_the_lease() {
     let mut world = World::bootstrapped(3);
-    let grant = world.new_write(0, Operation::GrantLease { id: LEASE, ttl_ms: 500 });
+    let grant = world.new_write(0, Operation::grant_lease(LEASE, 500));
     world.ask_after_pause(0, 100, grant);
     world.response(CALL).unwrap();
     world.commit(attach(LEASE, ["app/key".to_owned()]));
@@ -253,7 +253,7 @@ fn renewal_right_after_the_grant_finds_the_lease_through_any_node() {
     let redirect = world.exchange(1, renew(LEASE));
     assert!(matches!(redirect, ResponseBody::Error(RequestError::NotLeader { .. })), "{redirect:?}");
     // The new leader gets the renewal before it has applied the grant.
-    let grant = world.new_write(0, Operation::GrantLease { id: LeaseId(8), ttl_ms: 900 });
+    let grant = world.new_write(0, Operation::grant_lease(LeaseId(8), 900));
     world.ask(0, 1, grant);
     while world.response(1).is_none() {
         world.deliver_all();

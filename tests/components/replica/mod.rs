@@ -129,6 +129,7 @@ fn open_with(
         sessions: SessionLimits::STANDARD,
         versions: VersionRange::SUPPORTED,
         upgrade_after: Duration::ZERO,
+        max_watches: 1 << 16,
         fsync: true,
         snapshots,
     };

@@ -524,3 +524,21 @@ fn snapshot_installed_during_a_large_delete_replaces_it() {
     assert_eq!(world.node(2).state().key_count(), 2);
     assert_eq!(world.node(2).state().digest(), world.node(0).state().digest());
 }
+
+#[test]
+fn limited_read_fails_instead_of_returning_a_larger_result() {
+    let mut world = World::bootstrapped(1);
+    for (sequence, key) in [(1, "a"), (2, "b")] {
+        world.call(0, write(sequence, Operation::Put { key: key.into(), value: vec![0; 600 << 10].into() }));
+    }
+    let limited =
+        |max_bytes, body: &RequestBody| RequestBody::Limited { max_bytes, body: Box::new(body.clone()) };
+    let txn = RequestBody::Read { txn: Txn::default().then(Range::new(KeyRange::key("a"))), stale: true };
+    for read in [txn, linearizable(everything())] {
+        let rejected = world.call(0, limited(600 << 10, &read)).body;
+        assert_eq!(rejected, ResponseBody::Error(RequestError::Store(StoreError::ResultTooLarge)));
+        assert_eq!(world.usage(0, "pinned_scans"), 0);
+        let whole = world.call(0, read.clone()).body;
+        assert_eq!(world.call(0, limited(whole.payload_bytes() as u32, &read)).body, whole);
+    }
+}

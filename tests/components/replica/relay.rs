@@ -55,7 +55,7 @@ fn requests_for_the_leader_are_relayed_without_waiting() {
     let id = LeaseId(7);
     assert_eq!(world.relayed(put(1, "key", "value")), written(false));
     assert_eq!(world.relayed(put(1, "key", "value")), written(true));
-    world.relayed(write(1, Operation::GrantLease { id, ttl_ms: 500 }));
+    world.relayed(write(1, Operation::grant_lease(id, 500)));
     for _ in 0..3 {
         world.pass(499);
         assert_eq!(world.relayed(RequestBody::RenewLease { id }), ResponseBody::LeaseRenewed { ttl_ms: 500 });
@@ -126,7 +126,7 @@ fn leader_ignores_a_request_that_a_non_member_relays() {
 fn leader_applies_the_permissions_of_the_client_and_of_its_caller() {
     let mut world = World::bootstrapped(3);
     let id = LeaseId(7);
-    world.relayed(write(1, Operation::GrantLease { id, ttl_ms: 500 }));
+    world.relayed(write(1, Operation::grant_lease(id, 500)));
     world.relayed(write(2, Operation::Txn(Txn::default().then(Put::new("app/key", "").with_lease(id)))));
     let revoke = |sequence| write(sequence, Operation::RevokeLease { id });
     let limited = || "kvstore://prod/user/bob?can=write:bob/".parse().unwrap();

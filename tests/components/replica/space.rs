@@ -423,7 +423,7 @@ fn only_writes_that_cannot_add_data_are_accepted_while_space_is_low() {
     let nested_put = Txn::default().otherwise(Txn::default().then(Put::new("key", "value")));
     let operations = [
         (false, Operation::Txn(nested_put)),
-        (false, Operation::GrantLease { id: LeaseId(7), ttl_ms: 1_000 }),
+        (false, Operation::grant_lease(LeaseId(7), 1_000)),
         (false, Operation::SetHistoryLimit { max_bytes: 1 << 30 }),
         (true, Operation::SetHistoryLimit { max_bytes: 8 << 20 }),
         (true, Operation::RevokeLease { id: LeaseId(7) }),

@@ -134,7 +134,7 @@ impl World {
         std::iter::from_fn(|| self.response(0)).map(|(_, response)| progress_in(response)).collect()
     }
 
-    fn usage(&mut self, node: usize, name: &str) -> u64 {
+    pub(super) fn usage(&mut self, node: usize, name: &str) -> u64 {
         self.node(node).status().resources.iter().find(|resource| resource.name == name).unwrap().used
     }
 }
@@ -142,6 +142,22 @@ impl World {
 fn progress_in(response: Response) -> u64 {
     let ResponseBody::WatchProgress { complete, .. } = response.body else { panic!("{response:?}") };
     complete.0
+}
+
+#[test]
+fn new_watch_overtakes_those_that_replay_large_values() {
+    let mut world = World::bootstrapped(1);
+    let first = world.change(Operation::Put { key: bytes("large"), value: vec![0; 200 << 10].into() });
+    world.change(put_of("small", ""));
+    (1..=100).for_each(|id| world.send_as(CLIENT, id, watch("large", first)));
+    world.send_as(CLIENT, 101, watch("small", first));
+    world.settle();
+    let has_events =
+        |body: &ResponseBody| matches!(body, ResponseBody::Events { events, .. } if !events.is_empty());
+    let responses = world.network.responses.iter().map(|(_, response)| response);
+    let order: Vec<u64> =
+        responses.filter(|response| has_events(&response.body)).map(|response| response.id).collect();
+    assert_eq!((order.len(), order.iter().position(|id| *id == 101)), (101, Some(1)));
 }
 
 #[test]
@@ -480,7 +496,7 @@ fn large_revision_is_finished_without_credit_and_is_complete_only_in_its_last_fr
 #[test]
 fn expiry_of_a_lease_with_1000_keys_is_one_revision_in_key_order() {
     let (mut world, lease) = (World::bootstrapped(1), LeaseId(7));
-    world.change(Operation::GrantLease { id: lease, ttl_ms: 500 });
+    world.change(Operation::grant_lease(lease, 500));
     for batch in (0..10).rev() {
         let put = |key| Op::Put(Put::new(format!("k{batch}{key:02}"), "").with_lease(lease));
         world.change(Operation::Txn(Txn { then: (0..100).map(put).collect(), ..Txn::default() }));
@@ -656,7 +672,11 @@ fn one_identity_cannot_use_up_the_limit_and_a_closed_connection_releases_its_sha
         }
     }
     world.settle();
-    assert!(matches!(world.response(4_200).unwrap().1.body, ResponseBody::Error(RequestError::Busy(_))));
+    let too_many = RequestError::Store(StoreError::TooManyWatches { limit: 1 << 16 });
+    assert_eq!(world.response(4_200).unwrap().1.body, ResponseBody::Error(too_many));
+    world.send_as(CLIENT, 8_000, resume(&prefix, 0));
+    world.settle();
+    assert!(matches!(world.response(8_000).unwrap().1.body, ResponseBody::Error(RequestError::Busy(_))));
     world.send_as(OTHER, 9_000, watch(&prefix, 0));
     world.settle();
     assert_eq!(world.response(9_000).unwrap().1.body, ResponseBody::WatchCreated);

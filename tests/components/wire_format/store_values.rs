@@ -1,5 +1,6 @@
 //! Proptest strategies for ranges, transactions, leases and watches.
 
+use kvstore::types::account::{Account, Caller};
 use kvstore::types::{LeaseId, Revision};
 use kvstore::wire::client::*;
 use proptest::collection::vec;
@@ -118,6 +119,9 @@ pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
             StoreError::TtlOutOfRange,
             StoreError::LeaseForbidden(lease),
             StoreError::TooExpensive,
+            StoreError::TooManyLeases { limit: revision.0 },
+            StoreError::TooManyWatches { limit: revision.0 },
+            StoreError::ResultTooLarge,
         ])
     })
 }
@@ -125,7 +129,11 @@ pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
 pub(super) fn store_operation() -> BoxedStrategy<Operation> {
     prop_oneof![
         4 => txn(3).prop_map(Operation::Txn),
-        1 => (lease(), any::<u64>()).prop_map(|(id, ttl_ms)| Operation::GrantLease { id, ttl_ms }),
+        1 => (lease(), any::<[u64; 3]>()).prop_map(|(id, [ttl_ms, client, connection])| {
+            let caller = Caller { client: Account(client), connection: Account(connection) };
+            Operation::GrantLease { id, ttl_ms, caller }
+        }),
+        1 => any::<u64>().prop_map(|max_leases| Operation::SetLeaseLimit { max_leases }),
         1 => lease().prop_map(|id| Operation::RevokeLease { id }),
         1 => revision().prop_map(|revision| Operation::Compact { revision }),
         1 => any::<u64>().prop_map(|max_bytes| Operation::SetHistoryLimit { max_bytes }),
@@ -147,6 +155,9 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
     prop_oneof![
         (range(), any::<bool>()).prop_map(|(range, stale)| RequestBody::Range { range, stale }),
         (txn(3), any::<bool>()).prop_map(|(txn, stale)| RequestBody::Read { txn, stale }),
+        (any::<u32>(), range()).prop_map(|(max_bytes, range)| {
+            RequestBody::Limited { max_bytes, body: Box::new(RequestBody::Range { range, stale: false }) }
+        }),
         select(vec![RequestBody::History, RequestBody::ListLeases, RequestBody::WatchProgress]),
         lease().prop_map(|id| RequestBody::RenewLease { id }),
         (lease(), option::of(key())).prop_map(|(id, keys_from)| RequestBody::LeaseInfo { id, keys_from }),

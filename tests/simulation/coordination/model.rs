@@ -87,7 +87,7 @@ impl Model {
     pub(crate) fn write(&mut self, index: u64, operation: &Operation, actual: &Outcome) -> Outcome {
         match *operation {
             Operation::Txn(ref txn) => self.txn(txn).map_or_else(Outcome::Failed, Outcome::Txn),
-            Operation::GrantLease { id, ttl_ms } => {
+            Operation::GrantLease { id, ttl_ms, .. } => {
                 let id = match *actual {
                     Outcome::LeaseGranted { id: chosen, .. } if id == LeaseId::NONE => chosen,
                     _ => id,

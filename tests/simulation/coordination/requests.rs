@@ -49,14 +49,14 @@ impl Requests {
     /// Draws a grant. Half of the time the cluster chooses the id.
     pub(crate) fn grant(&mut self) -> Operation {
         match self.rng.chance(500_000) {
-            true => Operation::GrantLease { id: LeaseId::NONE, ttl_ms: self.rng.between(500, 2_500) },
+            true => Operation::grant_lease(LeaseId::NONE, self.rng.between(500, 2_500)),
             false => self.grant_with_id(),
         }
     }
 
     /// Draws a grant that differs from every other.
     pub(crate) fn grant_with_id(&mut self) -> Operation {
-        Operation::GrantLease { id: LeaseId(self.number() as i64), ttl_ms: self.rng.between(500, 2_500) }
+        Operation::grant_lease(LeaseId(self.number() as i64), self.rng.between(500, 2_500))
     }
 
     /// Draws a watch that starts now, in the past or in the future.

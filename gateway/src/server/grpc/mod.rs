@@ -20,6 +20,7 @@ use h2::server::{Builder, Connection, Handshake, SendResponse};
 use h2::{Reason, RecvStream};
 use http::StatusCode;
 use kvstore::time::{Duration, Instant};
+use kvstore::types::account::Caller;
 
 use self::authority::AuthorityFilter;
 use self::calls::Calls;
@@ -48,7 +49,8 @@ enum State {
 /// The server side of one HTTP/2 connection.
 pub(super) struct GrpcProtocol {
     shared: Rc<Shared>,
-    caller: Option<Authentication>,
+    caller: Caller,
+    authentication: Option<Authentication>,
     buffers: Rc<RefCell<Buffers>>,
     /// `None` after an error, when all further input is discarded.
     filter: Option<AuthorityFilter>,
@@ -60,7 +62,7 @@ pub(super) struct GrpcProtocol {
 }
 
 impl GrpcProtocol {
-    pub(super) fn new(shared: Rc<Shared>, caller: Option<Authentication>) -> Self {
+    pub(super) fn new(shared: Rc<Shared>, caller: Caller, authentication: Option<Authentication>) -> Self {
         let buffers = Rc::default();
         let handshake = Builder::new()
             .max_concurrent_streams(MAX_STREAMS)
@@ -74,6 +76,7 @@ impl GrpcProtocol {
         Self {
             shared,
             caller,
+            authentication,
             buffers,
             filter: Some(AuthorityFilter::new()),
             calls,
@@ -124,8 +127,9 @@ impl GrpcProtocol {
         mut responder: SendResponse<CountedBuffer>,
     ) {
         let (request, body) = request.into_parts();
-        let identity = self.caller.clone().transpose();
-        let error = match identity.and_then(|identity| wire::read_head(now, &request, identity)) {
+        let identity = self.authentication.clone().transpose();
+        let error = match identity.and_then(|identity| wire::read_head(now, &request, self.caller, identity))
+        {
             Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => Status::STOPPED,
             Ok(mut head) => {
                 head.accepts_progress &= !self.shared.no_unrequested_progress;

@@ -10,6 +10,7 @@ use http::header::{CONTENT_TYPE, ORIGIN, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use kvstore::time::Instant;
+use kvstore::types::account::Caller;
 use kvstore::types::identity::Identity;
 
 use crate::api::{Code, Method, Request, Response, Status};
@@ -47,6 +48,7 @@ pub(super) fn is_grpc(request: &Parts) -> bool {
 pub(super) fn read_head(
     now: Instant,
     request: &Parts,
+    caller: Caller,
     identity: Option<Arc<Identity>>,
 ) -> Result<CallHead, Status> {
     let headers = &request.headers;
@@ -69,6 +71,7 @@ pub(super) fn read_head(
         method,
         encoding: Encoding::Grpc,
         identity,
+        caller,
         deadline: timeout.transpose()?.map(|timeout| now + timeout),
         requires_leader: headers.get(&HAS_LEADER).is_some_and(|value| value == "true"),
         accepts_progress: method == Method::Watch && headers.get(USER_AGENT).is_some_and(resumes_watches),

@@ -11,6 +11,7 @@ use bytes::BytesMut;
 use http::StatusCode;
 use http::uri::Authority;
 use kvstore::time::Instant;
+use kvstore::types::account::Caller;
 use kvstore::wire::address;
 
 pub(super) use self::probe::respond_to_probe;
@@ -62,7 +63,8 @@ struct Exchange {
 #[derive(Debug)]
 pub(super) struct JsonProtocol {
     shared: Rc<Shared>,
-    caller: Option<Authentication>,
+    caller: Caller,
+    authentication: Option<Authentication>,
     input: BytesMut,
     output: Vec<u8>,
     /// The rest of the last response, which follows `output`. No exchange begins until it has been sent.
@@ -78,10 +80,11 @@ pub(super) struct JsonProtocol {
 }
 
 impl JsonProtocol {
-    pub(super) fn new(shared: Rc<Shared>, caller: Option<Authentication>) -> Self {
+    pub(super) fn new(shared: Rc<Shared>, caller: Caller, authentication: Option<Authentication>) -> Self {
         Self {
             shared,
             caller,
+            authentication,
             input: BytesMut::new(),
             output: Vec::new(),
             rest: None,
@@ -113,10 +116,11 @@ impl JsonProtocol {
                 method,
                 encoding: Encoding::Json,
                 identity: self
-                    .caller
+                    .authentication
                     .clone()
                     .transpose()
                     .expect("`route` rejects the calls of such a caller"),
+                caller: self.caller,
                 deadline: None,
                 requires_leader: head.requires_leader,
                 accepts_progress: false,
@@ -154,7 +158,7 @@ impl JsonProtocol {
             let message = format!("kv_gateway does not serve the host {host:?}: add its URL to --advertise");
             return Err(Status::new(Code::PERMISSION_DENIED, message));
         }
-        if let Some(Err(error)) = &self.caller
+        if let Some(Err(error)) = &self.authentication
             && !Page::at(&head.path).is_some_and(Page::is_probe)
         {
             return Err(error.clone());

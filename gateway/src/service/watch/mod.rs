@@ -39,6 +39,7 @@ use self::stream::Stream;
 use super::cluster::Cluster;
 use crate::api::{Request, Status};
 use crate::call::{CallKey, Input, Output};
+use crate::shares::{Limit, Limits, Quota};
 
 /// How often an idle watch with `progress_notify` is sent its progress.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
@@ -65,16 +66,13 @@ pub(super) struct Watches {
 }
 
 /// The indexes and totals that all streams update.
-#[derive(Default)]
 struct Shared {
     /// The stream of each of the driver's watches, and its id on that stream. A probe has no id.
     owners: BTreeMap<WatchId, (CallKey, Option<i64>)>,
     /// The streams whose progress response is waiting for a watch to catch up.
     awaiting_progress: BTreeSet<CallKey>,
-    /// The number of watches, including those that are being created or are suspended.
-    watches: usize,
-    /// The size of the keys that delimit their ranges.
-    key_bytes: usize,
+    watches: Quota,
+    key_bytes: Quota,
     /// The bytes of the responses that wait to be sent, summed over all streams.
     queued_bytes: usize,
     /// No watch that accepts progress notifications would resume below this revision. `None` if there is no such watch.
@@ -91,11 +89,19 @@ struct Context<'a> {
 }
 
 impl Watches {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(now: Instant, limits: &Limits) -> Self {
         Self {
             streams: BTreeMap::new(),
             requiring_leader: BTreeSet::new(),
-            shared: Shared::default(),
+            shared: Shared {
+                owners: BTreeMap::new(),
+                awaiting_progress: BTreeSet::new(),
+                watches: limits.quota(Limit::Watches),
+                key_bytes: limits.quota(Limit::WatchKeyBytes),
+                queued_bytes: 0,
+                lowest_resume: None,
+                has_opened: false,
+            },
             next_check: now,
             next_notify: now + NOTIFY_INTERVAL,
             next_refresh: now,
@@ -153,7 +159,7 @@ impl Watches {
         }
         // This needs no timer, because the nodes' notices cause a turn every 100 ms.
         if self.next_refresh <= now && self.refresh_idle_watches(cluster, out) {
-            self.next_refresh = now + REFRESH_PAUSE_PER_WATCH * self.shared.watches as u32;
+            self.next_refresh = now + REFRESH_PAUSE_PER_WATCH * self.shared.watches.used() as u32;
         }
         if self.shared.has_opened {
             now
@@ -182,12 +188,11 @@ impl Watches {
         while let Some((&call, _)) = self.streams.first_key_value() {
             self.end(call, Err(status.clone()), cluster, out);
         }
-        let Shared { owners, watches, key_bytes, queued_bytes, .. } = &self.shared;
-        debug_assert_eq!([owners.len(), *watches, *key_bytes, *queued_bytes], [0; 4]);
+        debug_assert_eq!([self.shared.owners.len(), self.shared.queued_bytes], [0; 2]);
     }
 
     pub(super) fn watch_count(&self) -> usize {
-        self.shared.watches
+        self.shared.watches.used()
     }
 
     pub(super) fn stream_count(&self) -> usize {

@@ -15,6 +15,8 @@ use crate::call::CallKey;
 const MAX_BYTES: usize = 4 << 20;
 /// The total size at which all outboxes are full.
 const MAX_TOTAL_BYTES: usize = 32 << 20;
+/// The largest response that does not wait for the memory that other callers hold, in bytes.
+const SMALL_BYTES: usize = 16 << 10;
 
 /// Invariants:
 /// - `bytes` is the size of `ready` and `deferred`, and is included in the total of all outboxes.
@@ -62,12 +64,21 @@ impl Outbox {
         self.bytes < MAX_BYTES && context.shared.queued_bytes < MAX_TOTAL_BYTES || self.is_drained(context)
     }
 
+    /// Returns whether a response of `bytes` bytes can be sent immediately, even if other callers have used up the
+    /// total and the transport's memory.
+    pub(super) fn can_bypass(&self, bytes: usize, context: &mut Context) -> bool {
+        bytes <= SMALL_BYTES && self.is_empty() && context.out.has_own_capacity(self.call)
+    }
+
     /// Sends or queues `response`, with `revision` in its header.
     pub(super) fn push(&mut self, revision: Revision, mut response: WatchResponse, context: &mut Context) {
         response.header = context.cluster.header(revision);
         self.highest = self.highest.max(revision);
         let is_deferred = self.barrier.is_some_and(|barrier| barrier < revision);
-        if !is_deferred && self.ready.is_empty() && context.out.has_capacity(self.call) {
+        if !is_deferred
+            && self.ready.is_empty()
+            && (context.out.has_capacity(self.call) || self.can_bypass(response.encoded_len(), context))
+        {
             return context.out.send(self.call, response.into());
         }
         detach(&mut response);

@@ -23,7 +23,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore::client::nonblocking::WatchId;
-use kvstore::client::{Error, KeyRange, Revision, StoreError, WatchOptions};
+use kvstore::client::{Error, Event, KeyRange, Revision, StoreError, WatchOptions};
 
 use super::Context;
 use super::command::{Command, Selection};
@@ -32,13 +32,8 @@ use super::outbox::Outbox;
 use crate::api::{Code, Status, WatchRequest, WatchResponse};
 use crate::call::{CallHead, CallKey, Encoding};
 use crate::service::convert;
+use crate::shares::{Permit, Quota};
 
-/// The most watches on one stream.
-const MAX_WATCHES: usize = 1 << 14;
-/// The most watches on all streams. This is half of a node's limit.
-const MAX_TOTAL_WATCHES: usize = 1 << 15;
-/// The limit on the total size of the keys that delimit the watched ranges.
-const MAX_TOTAL_KEY_BYTES: usize = 8 << 20;
 /// The most unanswered progress requests on one stream. Further ones are ignored, as etcd ignores all while a watch
 /// is behind.
 const MAX_PROGRESS_REQUESTS: usize = 16;
@@ -77,8 +72,12 @@ pub(super) struct Stream {
     ending: Option<Result<(), Status>>,
 }
 
+/// A watch's shares of the limits on watches and on their keys.
+type Permits = [Permit; 2];
+
 struct Watch {
     selection: Selection,
+    _permits: Permits,
     source: Source,
     /// Whether nothing has been sent since the last round of progress notifications.
     is_idle: bool,
@@ -98,6 +97,7 @@ enum Source {
 struct Create {
     id: i64,
     selection: Selection,
+    permits: Permits,
     source: WatchId,
     /// The store's revision, if `source` is already the replacement that starts in the past.
     current: Option<Revision>,
@@ -200,15 +200,13 @@ impl Stream {
 
     /// Releases all that the stream holds in the driver and in the totals.
     pub(super) fn close(self, context: &mut Context) {
-        self.creating
-            .iter()
-            .for_each(|create| release(&create.selection, Source::Open(create.source), context));
+        self.creating.iter().for_each(|create| close_source(create.source, context));
         match self.task {
             Some(Task::Probe(probe)) => close_source(probe, context),
             Some(Task::Progress { .. }) => _ = context.shared.awaiting_progress.remove(&self.call),
             None => {}
         }
-        self.watches.values().for_each(|watch| release(&watch.selection, watch.source, context));
+        self.watches.values().for_each(|watch| watch.source.close(context));
         self.outbox.close(context);
     }
 }
@@ -217,7 +215,7 @@ impl Stream {
 impl Stream {
     /// Starts or completes one request. Returns `false` if there is none that can start.
     fn start_next_request(&mut self, context: &mut Context) -> bool {
-        if !self.outbox.has_capacity(context) {
+        if !self.outbox.has_capacity(context) && !self.outbox.can_bypass(0, context) {
             return false;
         }
         let needs_probe = self.progress_requests > 0 && self.suspended.is_empty();
@@ -245,34 +243,35 @@ impl Stream {
     fn may_create_ahead(&self, context: &Context) -> bool {
         self.creating.len() < MAX_CREATING
             && matches!(self.commands.front(), Some(Command::Create(id, selection))
-                if self.check_create(*id, selection, context).is_ok())
+                if self.take_permits(*id, selection, context).is_ok())
     }
 
-    /// Returns the reason, as an error, if a create request must be rejected.
-    fn check_create(&self, id: Option<i64>, selection: &Selection, context: &Context) -> Result<(), String> {
+    /// Returns the permits for a new watch, or the reason why its create request must be rejected.
+    fn take_permits(
+        &self,
+        id: Option<i64>,
+        selection: &Selection,
+        context: &Context,
+    ) -> Result<Permits, String> {
         if id.is_some_and(|id| self.is_in_use(id)) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
         }
-        if self.watches.len() + self.creating.len() >= MAX_WATCHES {
-            return Err(format!("this stream has reached its limit of {MAX_WATCHES} watches"));
-        }
-        let key_bytes = context.shared.key_bytes + selection.keys.payload_bytes();
-        if context.shared.watches >= MAX_TOTAL_WATCHES || key_bytes > MAX_TOTAL_KEY_BYTES {
-            let limit = format!("{MAX_TOTAL_WATCHES} watches or {MAX_TOTAL_KEY_BYTES} bytes of watched keys");
-            return Err(format!("this gateway has reached its limit of {limit}"));
-        }
-        Ok(())
+        let take =
+            |quota: &Quota, amount| quota.take(self.head.caller, amount).map_err(|status| status.message);
+        Ok([
+            take(&context.shared.watches, 1)?,
+            take(&context.shared.key_bytes, selection.keys.payload_bytes())?,
+        ])
     }
 
     fn start_create(&mut self, id: Option<i64>, selection: Selection, context: &mut Context) {
-        if let Err(reason) = self.check_create(id, &selection, context) {
-            return self.reject(reason, context);
-        }
-        context.shared.watches += 1;
-        context.shared.key_bytes += selection.keys.payload_bytes();
+        let permits = match self.take_permits(id, &selection, context) {
+            Ok(permits) => permits,
+            Err(reason) => return self.reject(reason, context),
+        };
         let id = id.unwrap_or_else(|| self.take_free_id());
         let source = self.open_watch(id, &selection, Revision(0), context);
-        self.creating.push_back(Create { id, selection, source, current: None });
+        self.creating.push_back(Create { id, selection, permits, source, current: None });
     }
 
     fn is_in_use(&self, id: i64) -> bool {
@@ -289,7 +288,9 @@ impl Stream {
 
     /// Advances the oldest create request. Returns whether it has been responded to.
     fn continue_create(&mut self, context: &mut Context) -> bool {
-        let Some(Create { id, selection, source, current }) = self.creating.pop_front() else { return false };
+        let Some(Create { id, selection, permits, source, current }) = self.creating.pop_front() else {
+            return false;
+        };
         let status = context.cluster.driver.watch_status(source);
         let revision = match (current, status.revision, status.error) {
             // If the start is compacted, `forward_changes` says so in a second response, as etcd does.
@@ -297,12 +298,12 @@ impl Stream {
             (None, Some(current), _) if (Revision(1)..=current).contains(&selection.start) => {
                 close_source(source, context);
                 let source = self.open_watch(id, &selection, selection.start, context);
-                self.creating.push_front(Create { id, selection, source, current: Some(current) });
+                self.creating.push_front(Create { id, selection, permits, source, current: Some(current) });
                 return false;
             }
             (None, Some(current), _) => current,
             (None, None, Some(error)) => {
-                release(&selection, Source::Open(source), context);
+                close_source(source, context);
                 match convert::status(&error) {
                     status if status.code == Code::UNAVAILABLE => self.ending = Some(Err(status)),
                     status => self.reject(status.message.into_owned(), context),
@@ -310,7 +311,7 @@ impl Stream {
                 return true;
             }
             _ => {
-                self.creating.push_front(Create { id, selection, source, current });
+                self.creating.push_front(Create { id, selection, permits, source, current });
                 return false;
             }
         };
@@ -320,7 +321,8 @@ impl Stream {
             context,
         );
         let resumes_at = if selection.start == Revision(0) { revision } else { selection.start };
-        let watch = Watch { selection, source: Source::Open(source), is_idle: false, resumes_at };
+        let watch =
+            Watch { selection, _permits: permits, source: Source::Open(source), is_idle: false, resumes_at };
         if watch.accepts_progress(&self.head) {
             let lowest = context.shared.lowest_resume.get_or_insert(resumes_at);
             *lowest = resumes_at.min(*lowest);
@@ -366,7 +368,7 @@ impl Stream {
         let Some(watch) = self.watches.remove(&id) else { return };
         let revision = watch.position(context).max(context.cluster.revision());
         self.outbox.push(revision, WatchResponse { watch_id: id, canceled: true, ..response }, context);
-        release(&watch.selection, watch.source, context);
+        watch.source.close(context);
         self.reopening.remove(&id);
         if matches!(watch.source, Source::Suspended(_)) {
             self.suspended.retain(|other| *other != id);
@@ -423,10 +425,16 @@ impl Stream {
             {
                 self.push_batch(id, std::mem::take(&mut batch), context);
             }
-            if batch.last.is_none() && !self.outbox.has_capacity(context) {
+            let is_full = batch.last.is_none() && !self.outbox.has_capacity(context);
+            if is_full
+                && !self.outbox.can_bypass(changes.events.iter().map(Event::payload_bytes).sum(), context)
+            {
                 return self.suspend(id, source, changes.revision, context);
             }
             batch.push(changes);
+            if is_full {
+                self.push_batch(id, std::mem::take(&mut batch), context);
+            }
         };
         self.push_batch(id, batch, context);
         if let Err(error) = end {
@@ -551,12 +559,11 @@ impl Watch {
     }
 }
 
-/// Removes a watch from the driver and from the totals.
-fn release(selection: &Selection, source: Source, context: &mut Context) {
-    context.shared.watches -= 1;
-    context.shared.key_bytes -= selection.keys.payload_bytes();
-    if let Source::Open(source) = source {
-        close_source(source, context);
+impl Source {
+    fn close(self, context: &mut Context) {
+        if let Self::Open(source) = self {
+            close_source(source, context);
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use kv_gateway::api::Method;
 use kv_gateway::call::Input;
 use kv_gateway::server::protocol::{Event, HTTP2_PREFACE, detect};
 use kvstore::time::{Duration, Instant};
+use kvstore::types::account::Caller;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use rand::{RngExt, SeedableRng};
@@ -134,7 +135,7 @@ fn any_authority_is_accepted_in_any_request_and_the_other_headers_are_unchanged(
             expected.push((method, Some(Instant::ZERO + Duration::from_millis(millis))));
         }
 
-        let mut protocol = detect(HTTP2_PREFACE, &Rc::default(), None).expect("HTTP/2");
+        let mut protocol = detect(HTTP2_PREFACE, &Rc::default(), Caller::NONE, None).expect("HTTP/2");
         bytes.chunks(chunk_bytes).for_each(|chunk| protocol.receive(Instant::ZERO, chunk.into()));
         let opened = iter::from_fn(|| protocol.next_event(Instant::ZERO)).map(|event| match event {
             Event::Call(_, Input::Opened(head)) => (head.method, head.deadline),

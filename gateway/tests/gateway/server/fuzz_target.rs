@@ -8,6 +8,7 @@ use kv_gateway::call::Input;
 use kv_gateway::server::limits::REQUEST_TIMEOUT;
 use kv_gateway::server::protocol::{self, Event, HTTP2_PREFACE, Protocol};
 use kvstore::time::Instant;
+use kvstore::types::account::Caller;
 
 /// Passes `data` to a connection, whole and in pieces, and returns the number of requests in it. The first byte
 /// selects the protocol and the size of the pieces.
@@ -28,7 +29,9 @@ pub(crate) fn gateway_protocols(data: &[u8]) -> usize {
 }
 
 fn run(bytes: &[u8], piece_bytes: usize) -> Vec<Request> {
-    let Some(protocol) = protocol::detect(bytes, &Rc::default(), None) else { return Vec::new() };
+    let Some(protocol) = protocol::detect(bytes, &Rc::default(), Caller::NONE, None) else {
+        return Vec::new();
+    };
     let mut service =
         CheckingService { protocol, open: BTreeMap::new(), last_opened: None, requests: Vec::new() };
     for piece in bytes.chunks(piece_bytes) {

@@ -95,23 +95,27 @@ fn callers_and_probes_cannot_evict_each_other() -> Result<()> {
     let watch = || {
         let mut http = Http::connect(&gateway)?;
         http.request("POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#)?;
-        http.message().map(|_| http)
+        http.message().map(|message| (http, message))
     };
     idle.request("GET /livez", "")?;
-    let mut watches = (1..CALLERS).map(|_| watch()).collect::<Result<Vec<_>>>()?;
+    let watches = (1..CALLERS).map(|_| watch()).collect::<Result<Vec<_>>>()?;
+    let (accepted, rejected) = watches.split_at(CALLERS / 16 * 15);
+    assert!(accepted.iter().all(|(_, message)| message["result"]["created"] == true));
+    assert!(
+        rejected.iter().all(|(_, message)| message["error"].to_string().contains("--limit connections=N"))
+    );
 
     // Without a limit, these would use up the descriptors. With a shared limit, they would evict `idle`.
     let stalled =
         (0..4 * MAX_PROBE_CONNECTIONS).map(|_| send(&port, "GET /li")).collect::<Result<Vec<_>>>()?;
     assert!(get(&port, "/metrics")?.contains(&format!("\nkv_gateway_connections {CALLERS}\n")));
-    assert_eq!(idle.request("POST /v3/kv/range", r#"{"key":"YQ=="}"#)?.0, 200);
+    assert_eq!(idle.request("GET /livez", "")?.0, 200);
     let mut newest = &stalled[stalled.len() - 1];
     newest.write_all(b"vez HTTP/1.1\r\n\r\n")?;
     assert!(std::io::read_to_string(newest)?.ends_with("ok\n"));
 
-    // Now no caller is idle, so the main listener rejects every new connection.
-    watches.push(watch()?);
-    assert!(Http::connect(&gateway)?.request("GET /livez", "").is_err());
+    // One client cannot keep all connections busy, so a new one can always replace an idle one.
+    assert_eq!(Http::connect(&gateway)?.request("GET /livez", "")?.0, 200);
     assert!(get(&port, "/livez")?.ends_with("ok\n"));
     Ok(())
 }

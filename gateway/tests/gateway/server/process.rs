@@ -3,9 +3,13 @@
 use std::io::Write;
 use std::net::TcpStream;
 
-use anyhow::Result;
-use kv_gateway::api::{LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Status};
-use kv_gateway::server::limits::{CONNECTION_UNSENT_BYTES, MEMORY_BUDGET};
+use anyhow::{Error, Result};
+use kv_gateway::api::{
+    Code, LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Status,
+};
+use kv_gateway::server::limits::CONNECTION_UNSENT_BYTES;
+use kv_gateway::shares::{Limit, Limits};
+use kvstore::client::Operation;
 use rustix::process::{Signal, kill_process};
 use testkit::setup;
 
@@ -42,7 +46,9 @@ fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Re
         assert_eq!(client.receive(&mut renewals)?.map(|renewal| renewal.id), Some(id));
     }
     http.await_metric("kv_gateway_evicted_connections_total", |count| count > 0)?;
-    http.await_metric("kv_gateway_held_bytes", |bytes| bytes < MEMORY_BUDGET as u64)?;
+    http.await_metric("kv_gateway_held_bytes", |bytes| {
+        bytes < Limits::default().get(Limit::BufferBytes) as u64
+    })?;
     client.call(&put("a", 1))?;
 
     drop((holders, renewals, client));
@@ -65,6 +71,30 @@ fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> 
     client.call(&put("a", 1))?;
     http.await_metric("kv_gateway_held_bytes", |bytes| bytes < 2 * CONNECTION_UNSENT_BYTES as u64)?;
     http.await_metric("kv_gateway_evicted_connections_total", |count| count == 0)
+}
+
+#[test]
+fn caller_that_takes_leases_until_it_fails_leaves_some_for_others() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let set_limit =
+        |max_leases| cluster.client()?.write(Operation::SetLeaseLimit { max_leases }).map_err(Error::from);
+    set_limit(64)?;
+    let gateway = Gateway::start(&cluster)?;
+    let (mut greedy, mut other) = (gateway.client()?, gateway.client()?);
+    let grant = LeaseGrantRequest { ttl: 600, id: 0 };
+    (0..56).try_for_each(|_| greedy.call(&grant).map(drop))?;
+    let status = greedy.call(&grant).expect_err("the caller has used its share");
+    assert_eq!(status.code, Code::RESOURCE_EXHAUSTED);
+    assert!(
+        status.message.contains("64 leases") && status.message.contains("kv_client lease limit"),
+        "{status}"
+    );
+
+    let lease = other.call(&grant)?.id;
+    other.call(&PutRequest { lease, ..put("lock", 0) })?;
+    set_limit(128)?;
+    greedy.call(&grant)?;
+    Ok(())
 }
 
 #[test]

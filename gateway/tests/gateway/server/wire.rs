@@ -6,6 +6,7 @@ use kv_gateway::api::Request;
 use kv_gateway::call::Input;
 use kv_gateway::server::protocol::{self, Event, Protocol};
 use kvstore::time::{Duration, Instant};
+use kvstore::types::account::Caller;
 
 use super::frames;
 
@@ -19,7 +20,8 @@ pub(super) struct Wire {
 
 impl Wire {
     pub(super) fn new(first_bytes: &[u8]) -> Self {
-        let protocol = protocol::detect(first_bytes, &Rc::default(), None).expect("enough bytes");
+        let protocol =
+            protocol::detect(first_bytes, &Rc::default(), Caller::NONE, None).expect("enough bytes");
         let mut wire = Self { protocol, now: Instant::ZERO, inputs: Vec::new() };
         wire.write(first_bytes);
         wire

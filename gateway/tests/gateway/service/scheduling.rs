@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kv_gateway::api::{
-    LeaseKeepAliveRequest, PutRequest, RangeRequest, RangeResponse, Request, Response, Rpc, Status,
+    Code, LeaseKeepAliveRequest, PutRequest, RangeRequest, RangeResponse, Request, Response, Rpc, Status,
 };
 use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output};
 use kv_gateway::service::{Service, ServiceConfig};
+use kv_gateway::shares::Limits;
 use kvstore::client::Client;
 use kvstore::client::nonblocking::{Clock, Registration};
 use kvstore::local_cluster::{Cluster, TIMEOUT};
 use kvstore::net::readiness;
+use kvstore::types::account::Caller;
 use mio::{Events, Poll, Token};
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, stop};
@@ -76,10 +78,19 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Result<Self> {
+        Self::with_limits(&[])
+    }
+
+    fn with_limits(limits: &[&str]) -> Result<Self> {
         let (cluster, poll, clock) = (bootstrapped(1)?, Poll::new()?, Clock::start());
         let registration =
             Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
-        let config = ServiceConfig { endpoints: vec![cluster.endpoint(0)], tls: None, advertise: Vec::new() };
+        let config = ServiceConfig {
+            endpoints: vec![cluster.endpoint(0)],
+            tls: None,
+            advertise: Vec::new(),
+            limits: Limits::parse(limits.iter().copied())?,
+        };
         let (service, native) =
             (Service::new(config, registration, rand::random(), clock.now())?, cluster.client()?);
         let (callers, requires_leader, timeout) = (Callers::default(), false, TIMEOUT);
@@ -113,6 +124,7 @@ impl Fixture {
             method: R::METHOD,
             encoding: Encoding::Grpc,
             identity: None,
+            caller: Caller::new(None, ([127, 0, 0, 1], 0).into(), self.connection),
             deadline,
             requires_leader,
         };
@@ -172,12 +184,48 @@ impl Fixture {
     }
 }
 
+/// Returns the result of a call whose caller has used its share of the limit `name`.
+fn rejection(name: &str, value: usize) -> Result<(), Status> {
+    let message = format!(
+        "kv_gateway: this caller has used its share of the limit {name}={value}; raise it with --limit {name}=N"
+    );
+    Err(Status::new(Code::RESOURCE_EXHAUSTED, message))
+}
+
+#[test]
+fn greedy_caller_leaves_calls_and_keep_alive_streams_for_another_connection() -> Result<()> {
+    let mut fixture = Fixture::with_limits(&["calls=256", "keep-alive-streams=256"])?;
+    for _ in 0..226 {
+        fixture.call(get("k"));
+        fixture.call(LeaseKeepAliveRequest { id: 1 });
+    }
+    let results: Vec<_> = fixture.callers.ended.drain(..).map(|(_, result)| result).collect();
+    assert_eq!(results, [rejection("calls", 256), rejection("keep-alive-streams", 256)]);
+
+    fixture.connection = 1;
+    let (read, stream) = (fixture.call(get("k")), fixture.call(LeaseKeepAliveRequest { id: 1 }));
+    fixture.input(stream, Input::RequestsEnded);
+    fixture.wait_for(read)??;
+    Ok(fixture.wait_for(stream)??)
+}
+
+#[test]
+fn pages_count_towards_a_share_until_their_call_ends() -> Result<()> {
+    let mut fixture = Fixture::with_limits(&["result-bytes=1500000"])?;
+    fixture.fill()?;
+    let all = fixture.call(get_all());
+    assert_eq!(fixture.wait_for(all)?, rejection("result-bytes", 1_500_000));
+    let three = fixture.call(RangeRequest { limit: 3, ..get_all() });
+    assert_eq!(fixture.range_response(three)?.kvs.len(), 3);
+    Ok(())
+}
+
 #[test]
 fn writes_between_the_pages_of_a_range_are_not_seen() -> Result<()> {
     let mut fixture = Fixture::start()?;
     fixture.fill()?;
     let call = fixture.call(get_all());
-    fixture.block(call, 1)?;
+    fixture.block(call, 2)?;
     fixture.native.delete("c")?;
     fixture.native.put("d", "changed")?;
     fixture.native.put("e", "new")?;
@@ -193,9 +241,9 @@ fn compaction_between_pages_fails_only_a_read_of_the_past() -> Result<()> {
     let mut fixture = Fixture::start()?;
     fixture.fill()?;
     let current = fixture.call(get_all());
-    fixture.block(current, 1)?;
+    fixture.block(current, 2)?;
     let past = fixture.call(RangeRequest { revision: 5, ..get_all() });
-    fixture.block(past, 1)?;
+    fixture.block(past, 2)?;
     fixture.native.compact(fixture.native.delete("a")?.revision)?;
     // A node keeps the state of a range that it is serving, but only until it restarts.
     kill(&mut fixture.cluster, 0)?;
@@ -234,7 +282,7 @@ fn caller_that_never_reads_does_not_hold_its_pages_until_its_deadline() -> Resul
     fixture.fill()?;
     fixture.timeout = Duration::from_secs(3600);
     let call = fixture.call(get_all());
-    fixture.block(call, 1)?;
+    fixture.block(call, 2)?;
     fixture.service.turn(fixture.clock.now() + Duration::from_secs(30), &mut fixture.callers);
     assert_eq!(fixture.result(call), Some(Err(Status::TIMED_OUT)));
     assert!(fixture.service.is_idle());
@@ -244,9 +292,9 @@ fn caller_that_never_reads_does_not_hold_its_pages_until_its_deadline() -> Resul
 #[test]
 fn flood_of_calls_is_limited_and_does_not_delay_a_renewal() -> Result<()> {
     let mut fixture = Fixture::start()?;
-    let flood: Vec<CallKey> = (0..16_384).map(|_| fixture.call(get("k"))).collect();
+    let flood: Vec<CallKey> = (0..14_400).map(|_| fixture.call(get("k"))).collect();
     let rejected = fixture.call(get("k"));
-    assert_eq!(fixture.callers.ended, [(rejected, Err(Status::TOO_MANY_REQUESTS))]);
+    assert_eq!(fixture.callers.ended, [(rejected, rejection("calls", 16_384))]);
 
     let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
     fixture.input(stream, Input::RequestsEnded);
@@ -296,22 +344,16 @@ fn read_overtakes_the_queued_reads_of_other_connections() -> Result<()> {
 fn small_reads_overtake_a_burst_of_large_reads_from_many_connections() -> Result<()> {
     let mut fixture = Fixture::start()?;
     fixture.fill()?;
-    // The service predicts the size of a read from earlier ones, so first give connection 0 a record of small reads.
-    (0..64).for_each(|_| _ = fixture.call(get("k")));
-    fixture.run_until(|fixture| fixture.service.is_idle())?;
-    fixture.callers.ended.clear();
-    for connection in 1..=300 {
-        fixture.connection = connection;
-        fixture.call(get("a"));
-    }
-    fixture.run_until(|_| true)?;
-    let small = [0, 301].map(|connection| {
-        fixture.connection = connection;
-        fixture.call(get("k"))
-    });
-    fixture.run_until(|fixture| small.iter().all(|call| fixture.result(*call).is_some()))?;
-    let waited_for = fixture.callers.ended.iter().rposition(|(call, _)| small.contains(call));
-    assert!(waited_for <= Some(100), "the reads have waited for {waited_for:?} others");
+    // No connection has a history, and the small read is on neither the oldest nor the newest.
+    let calls: Vec<CallKey> = (0..=400)
+        .map(|connection| {
+            fixture.connection = connection;
+            fixture.call(get(if connection == 300 { "k" } else { "a" }))
+        })
+        .collect();
+    fixture.wait_for(calls[300])??;
+    let waited_for = fixture.callers.ended.iter().position(|(call, _)| *call == calls[300]);
+    assert!(waited_for <= Some(64), "the read has waited for {waited_for:?} others");
     Ok(())
 }
 
@@ -336,9 +378,9 @@ fn connection_that_stops_reading_has_few_started_writes_that_return_pairs() -> R
 fn request_bytes_are_limited_and_freed_by_cancellation() -> Result<()> {
     let mut fixture = Fixture::start()?;
     let request = put("k", &"v".repeat((1 << 20) - 1));
-    let accepted: Vec<CallKey> = (0..128).map(|_| fixture.call(request.clone())).collect();
+    let accepted: Vec<CallKey> = (0..112).map(|_| fixture.call(request.clone())).collect();
     let rejected = fixture.call(request.clone());
-    assert_eq!(fixture.callers.ended, [(rejected, Err(Status::TOO_MANY_REQUESTS))]);
+    assert_eq!(fixture.callers.ended, [(rejected, rejection("request-bytes", 128 << 20))]);
     accepted.into_iter().for_each(|call| fixture.input(call, Input::Cancelled));
     let call = fixture.call(request);
     fixture.wait_for(call)??;

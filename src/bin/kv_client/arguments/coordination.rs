@@ -82,6 +82,12 @@ pub(crate) enum LeaseCommand {
     },
     /// Print the id of every lease
     List,
+    /// Set the maximum number of leases in the cluster, which is 262144 at first
+    Limit {
+        /// The new limit. Existing leases stay, even if there are more
+        #[arg(value_name = "N")]
+        max_leases: u64,
+    },
 }
 
 /// The arguments of `lock`.

@@ -241,7 +241,9 @@ impl ClientCommand {
                 | Self::Delete { .. }
                 | Self::Cas(_)
                 | Self::Txn(_)
-                | Self::Lease(LeaseCommand::Grant { .. } | LeaseCommand::Revoke { .. })
+                | Self::Lease(
+                    LeaseCommand::Grant { .. } | LeaseCommand::Revoke { .. } | LeaseCommand::Limit { .. }
+                )
                 | Self::Compact { .. }
                 | Self::History { max_bytes: Some(_) }
                 | Self::Session(SessionCommand::Close { .. })

@@ -81,7 +81,7 @@ impl Runner<'_> {
         let hash = prefix.as_bytes().iter().chain(key).fold(0xcbf2_9ce4_8422_2325, step);
         let id = LeaseId((hash >> 1).max(1).cast_signed());
         loop {
-            match self.client.write(Operation::GrantLease { id, ttl_ms }) {
+            match self.client.write(Operation::grant_lease(id, ttl_ms)) {
                 Err(Error::Store(StoreError::LeaseExists(_))) => {}
                 granted => return granted.map(|_| id),
             }
@@ -126,7 +126,7 @@ impl Runner<'_> {
         match *command {
             LeaseCommand::Grant { ttl } => {
                 let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-                let reply = self.write(Operation::GrantLease { id: LeaseId::NONE, ttl_ms })?;
+                let reply = self.write(Operation::grant_lease(LeaseId::NONE, ttl_ms))?;
                 done(self.output.lease_granted(&reply))
             }
             LeaseCommand::KeepAlive { id, once } => self.keep_alive(id, once),
@@ -137,6 +137,10 @@ impl Runner<'_> {
             }
             LeaseCommand::Revoke { id } => {
                 let reply = self.write(Operation::RevokeLease { id })?;
+                done(self.output.done(&reply))
+            }
+            LeaseCommand::Limit { max_leases } => {
+                let reply = self.write(Operation::SetLeaseLimit { max_leases })?;
                 done(self.output.done(&reply))
             }
             LeaseCommand::List => done(self.output.leases(&self.client.leases()?)),

@@ -87,10 +87,13 @@ fn operation(write: &Write) -> (&'static str, String) {
         }
         Operation::CloseSession { client } => ("close session", client.to_string()),
         Operation::Txn(txn) => ("txn", transaction(txn)),
-        Operation::GrantLease { id: LeaseId::NONE, ttl_ms } => ("grant lease", format!("TTL {ttl_ms} ms")),
-        Operation::GrantLease { id, ttl_ms } => ("grant lease", format!("{id}, TTL {ttl_ms} ms")),
+        Operation::GrantLease { id: LeaseId::NONE, ttl_ms, .. } => {
+            ("grant lease", format!("TTL {ttl_ms} ms"))
+        }
+        Operation::GrantLease { id, ttl_ms, .. } => ("grant lease", format!("{id}, TTL {ttl_ms} ms")),
         Operation::RevokeLease { id } => ("revoke lease", id.to_string()),
         Operation::Compact { revision } => ("compact", format!("below revision {revision}")),
+        Operation::SetLeaseLimit { max_leases } => ("lease limit", max_leases.to_string()),
         Operation::SetHistoryLimit { max_bytes } => ("history limit", format!("{max_bytes} bytes")),
     }
 }

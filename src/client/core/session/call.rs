@@ -34,7 +34,7 @@ impl Call {
         let request = match self {
             Call::Write(_) => return Route::Leader,
             Call::MemberRefresh => return Route::Any,
-            Call::Other(request) => request,
+            Call::Other(request) => request.unwrapped(),
         };
         match request {
             RequestBody::Write(_)
@@ -61,7 +61,9 @@ impl Call {
             | RequestBody::WatchCredit { .. }
             | RequestBody::CancelWatch { .. }
             | RequestBody::WatchProgress => Route::Any,
-            RequestBody::Forwarded { .. } => unreachable!("only an attempt is wrapped, and not its call"),
+            RequestBody::Forwarded { .. } | RequestBody::Limited { .. } => {
+                unreachable!("it has been unwrapped")
+            }
         }
     }
 
@@ -84,7 +86,7 @@ impl Call {
         let request = match self {
             Call::Write(_) => return matches!(body, ResponseBody::Written { .. }),
             Call::MemberRefresh => return matches!(body, ResponseBody::Status(_)),
-            Call::Other(request) => request,
+            Call::Other(request) => request.unwrapped(),
         };
         match request {
             RequestBody::Write(_) => matches!(body, ResponseBody::Written { .. }),
@@ -107,7 +109,9 @@ impl Call {
             RequestBody::Backup { .. } => matches!(body, ResponseBody::BackupChunk { .. }),
             RequestBody::Members => matches!(body, ResponseBody::Members(_)),
             RequestBody::ChangeMembers { .. } => matches!(body, ResponseBody::MembersChanged(_)),
-            RequestBody::Forwarded { .. } => unreachable!("only an attempt is wrapped, and not its call"),
+            RequestBody::Forwarded { .. } | RequestBody::Limited { .. } => {
+                unreachable!("it has been unwrapped")
+            }
         }
     }
 
