@@ -36,7 +36,7 @@ const IO: &[(&str, &str)] = &[
         "std::fs",
         "local_cluster/ storage/disk/ tls/credential.rs server/startup/ server/metrics/process.rs terminal/generate.rs",
     ),
-    ("std::net", "local_cluster/ net/ server/ client/driver/ wire/address.rs"),
+    ("std::net", "local_cluster/ net/ server/ client/driver/ wire/address.rs types/account.rs"),
     (
         "std::thread",
         "local_cluster/ worker.rs storage/disk/ tls/credential/source.rs client/driver/ client/blocking/ terminal/",
