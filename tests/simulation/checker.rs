@@ -7,7 +7,7 @@
 //!
 //! Records belong to a data directory: a new directory with the same node id starts with empty records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore::raft::Raft;
 use kvstore::raft::invariants::{self, InvariantState};
@@ -47,6 +47,9 @@ pub(crate) struct Checker {
     /// The committed history, and the term in which each commit was first seen.
     committed: Positions,
     committed_in: Vec<Term>,
+    /// The indexes at which a relayed write was acknowledged. Its quorum is checked on the leader, because the
+    /// follower that passes the response on may not know the current voters.
+    relayed: BTreeSet<LogIndex>,
     pub(crate) membership: Membership,
     pub(crate) reference: Reference,
     pub(crate) transfers: Transfers,
@@ -75,6 +78,7 @@ impl Checker {
             rounds: BTreeMap::new(),
             committed: Positions::new(),
             committed_in: Vec::new(),
+            relayed: BTreeSet::new(),
             membership: Membership::default(),
             reference,
             transfers: Transfers::default(),
@@ -187,10 +191,21 @@ impl Checker {
         }
         self.check_commit(node, raft);
         self.check_state(node, replica);
+        for sent in &effects.sends {
+            let (_, Message::RelayResponse(relayed)) = &sent.what else { continue };
+            let is_write = matches!(relayed.response.body, ResponseBody::Written { .. });
+            self.check_response(node, raft, relayed.response.index, is_write);
+            self.relayed.extend(is_write.then_some(relayed.response.index));
+        }
         for reply in &effects.replies {
             let (_, response) = &reply.what;
             let is_write = matches!(response.body, ResponseBody::Written { .. });
-            self.check_response(node, raft, response.index, is_write);
+            self.check_response(
+                node,
+                raft,
+                response.index,
+                is_write && !self.relayed.contains(&response.index),
+            );
         }
         check_log_limit(node, raft);
         if before.is_none_or(|before| before.applied != view.applied) {
