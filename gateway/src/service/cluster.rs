@@ -116,7 +116,7 @@ pub(super) struct Cluster {
     revision: Revision,
     history_bytes: u64,
     probe: Probe,
-    /// When the leader last served a request.
+    /// When the leader was last known to be reachable and to have a majority.
     last_success: Option<Instant>,
     /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
     /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
@@ -171,7 +171,7 @@ impl Cluster {
         self.id.is_some()
     }
 
-    /// Returns whether the leader has served a request within [`LEADERLESS_AFTER`].
+    /// Returns whether a leader with a majority was reachable within [`LEADERLESS_AFTER`].
     pub(super) fn is_ready(&self, now: Instant) -> bool {
         self.last_success.is_some_and(|success| now.since(success) < LEADERLESS_AFTER)
     }
@@ -255,11 +255,16 @@ impl Cluster {
             }
             _ => {}
         }
-        if request.is_for_leader {
-            self.last_success = Some(now);
-            if self.failing_since.take().is_some() {
-                log::info!("the cluster is available");
-            }
+        // A leader lists the members even if it can commit nothing.
+        if request.is_for_leader && !matches!(reply.value, ResponseBody::Members(_)) {
+            self.on_available(now);
+        }
+    }
+
+    fn on_available(&mut self, now: Instant) {
+        self.last_success = Some(now);
+        if self.failing_since.take().is_some() {
+            log::info!("the cluster is available");
         }
     }
 
@@ -292,8 +297,9 @@ impl Cluster {
 
     /// Records the result of the probe, and schedules the next one.
     ///
-    /// Probes ask for the cluster id until that is known. After that they ask for the members, which takes the
-    /// same path as a write and needs no permission. Each success is followed by a request for the history's size.
+    /// Probes ask for the cluster id until that is known. After that they come in pairs, and need no permission. A
+    /// request for the members shows that the leader can be reached. A linearizable read of the history's size then
+    /// shows that it has a majority.
     pub(super) fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
         let was_identified = self.is_identified();
         match result {
@@ -302,7 +308,12 @@ impl Cluster {
         }
         self.probe = match (was_identified, self.is_identified()) {
             (true, _) if probe.is_for_leader && result.is_ok() => Probe::Due(now, RequestBody::History),
-            (true, _) => Probe::Due(now + PROBE_PAUSE, RequestBody::Members),
+            (true, _) => {
+                if result.is_ok() {
+                    self.on_available(now);
+                }
+                Probe::Due(now + PROBE_PAUSE, RequestBody::Members)
+            }
             (false, true) => Probe::Due(now, RequestBody::Members),
             (false, false) => {
                 self.on_probe_failed(now, &Error::NoCluster("the node has not joined one".into()));
