@@ -31,6 +31,8 @@ const MAX_ANSWERED_READS: usize = 4096;
 /// for each key that it examined. The remaining reads wait for the next call.
 const MAX_READ_BYTES: u64 = 4 << 20;
 
+const LOG_FULL: &str = "too many log entries are waiting for a majority of nodes to store them";
+
 /// Returns whether a request reads keys and accepts a result that is out of date.
 fn is_stale_read(body: &RequestBody) -> bool {
     match body {
@@ -154,9 +156,14 @@ impl<D: Disk> Replica<D> {
     /// keep its link for a while, but has lost its permissions.
     pub(super) fn on_relay_request(&mut self, now: Instant, from: Member, request: RelayRequest) {
         let pending = self.relay.on_request(now, from, request);
-        match self.configuration().is_some_and(|configuration| configuration.member(from.id) == Some(from)) {
-            true => self.serve(now, pending),
-            false => self.reject(pending.waiter(), RequestError::NoLeader),
+        if self.configuration().is_none_or(|configuration| configuration.member(from.id) != Some(from)) {
+            self.reject(pending.waiter(), RequestError::NoLeader);
+        } else if matches!(pending.request.body, RequestBody::Write(_)) && !self.requests.takes_requests(now)
+        {
+            // The server is not reading from its own clients now, and relayed writes must not overtake them.
+            self.reject(pending.waiter(), busy(LOG_FULL));
+        } else {
+            self.serve(now, pending);
         }
     }
 
@@ -247,9 +254,7 @@ impl<D: Disk> Replica<D> {
             }
             Err(ProposeError::NotLeader) => Err(self.not_leader()),
             Err(ProposeError::Transferring) => self.requests.park(now, pending, &mut self.timers),
-            Err(ProposeError::Full) => {
-                Err(busy("too many log entries are waiting for a majority of nodes to store them"))
-            }
+            Err(ProposeError::Full) => Err(busy(LOG_FULL)),
         }
     }
 

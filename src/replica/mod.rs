@@ -248,6 +248,7 @@ impl<D: Disk> Replica<D> {
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);
         self.scans.on_client_gone(client);
+        self.relay.on_client_gone(client);
         self.leadership_transfer.on_client_gone(client);
         self.snapshots.on_client_gone(client);
         self.membership.on_client_gone(client);

@@ -101,16 +101,31 @@ impl Relay {
 
     /// Stops awaiting the leaders for which `is_lost` holds, and returns the clients of their requests.
     pub(super) fn take_lost(&mut self, is_lost: impl Fn(Member) -> bool) -> Vec<Waiter> {
-        let lost = self.sent.iter().filter(|(_, sent)| is_lost(sent.leader));
-        let ids: Vec<u64> = lost.map(|(id, _)| *id).collect();
-        ids.into_iter().map(|id| self.finish(id)).collect()
+        self.abandon(self.sent.iter().filter(|(_, sent)| is_lost(sent.leader)).map(|(id, _)| *id).collect())
     }
 
     /// Stops awaiting the responses that are overdue, and returns their clients. This needs no timer, because the
     /// leader's heartbeats keep the event loop turning.
     pub(super) fn take_expired(&mut self, now: Instant) -> Vec<Waiter> {
-        let expired = self.sent.iter().take_while(|(_, sent)| sent.expires_at <= now);
-        let ids: Vec<u64> = expired.map(|(id, _)| *id).collect();
+        self.abandon(
+            self.sent.iter().take_while(|(_, sent)| sent.expires_at <= now).map(|(id, _)| *id).collect(),
+        )
+    }
+
+    pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
+        self.abandon(
+            self.sent.iter().filter(|(_, sent)| sent.waiter.client == client).map(|(id, _)| *id).collect(),
+        );
+    }
+
+    /// Stops awaiting the requests with these ascending `ids`, and returns their clients. Discards those that are
+    /// still queued, because they would delay their own retries.
+    fn abandon(&mut self, ids: Vec<u64>) -> Vec<Waiter> {
+        if !ids.is_empty() {
+            self.outbox.discard(|message| {
+                matches!(message, Message::RelayRequest(relayed) if ids.binary_search(&relayed.request.id).is_ok())
+            });
+        }
         ids.into_iter().map(|id| self.finish(id)).collect()
     }
 

@@ -61,6 +61,20 @@ impl Outbox {
         true
     }
 
+    /// Removes the large messages for which `is_obsolete` holds.
+    pub(super) fn discard(&mut self, is_obsolete: impl Fn(&Message) -> bool) {
+        self.large.retain(|_, queue| {
+            queue.retain(|queued| {
+                let is_obsolete = is_obsolete(&queued.message);
+                if is_obsolete {
+                    self.bytes.remove(queued.account, queued.bytes);
+                }
+                !is_obsolete
+            });
+            !queue.is_empty()
+        });
+    }
+
     /// Sends all small messages, and as many large ones as their links take. A link that stays full wakes the
     /// event loop when it can take more.
     pub(super) fn send(&mut self, transport: &mut impl Transport) {

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use kvstore::types::LeaseId;
+use kvstore::types::{BootNumber, LeaseId};
 use kvstore::wire::client::{KeyRange, Put, Range, StoreError, Txn};
+use kvstore::wire::peer::{AppendEntriesResponse, AppendResult, RelayRequest};
 
 use super::*;
 
@@ -159,6 +160,34 @@ fn large_requests_wait_for_the_link_within_a_share_and_small_ones_pass() {
     world.settle();
     assert_eq!(world.body_from_follower(1), written(false));
     assert!(world.response(17).is_some());
+}
+
+#[test]
+fn relayed_write_does_not_overtake_clients_that_wait_for_the_log() {
+    let mut world = World::bootstrapped(3);
+    world.cut_off.insert(0);
+    let large = "x".repeat(1 << 20);
+    (1..=16).for_each(|id| world.ask(0, id, put(id, "key", &large)));
+    world.turn(0);
+    let (now, last) = (world.now, world.node(0).raft().log().last_index());
+    assert!(!world.node(0).takes_requests(now));
+    // The acknowledgement frees capacity in the same turn in which the relayed write arrives.
+    let ack = AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index: last } };
+    world.node(0).on_message(now, member(2), Message::AppendEntriesResponse(ack));
+    let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body: ephemeral_put(1, "k", "v") };
+    let relayed = RelayRequest { boot: BootNumber(1), identity: None, request };
+    world.node(0).on_message(now, member(2), Message::RelayRequest(Box::new(relayed)));
+    assert_eq!(world.node(0).raft().log().last_index(), last);
+}
+
+#[test]
+fn queued_requests_of_a_closed_connection_are_discarded() {
+    let mut world = World::bootstrapped(3);
+    world.network.congested.insert(NodeId(1));
+    world.relay(CLIENT, 1, ephemeral_put(1, "key", &"x".repeat(2_000)));
+    assert!(world.used(1, "relayed_bytes") > 2_000);
+    world.node(1).on_client_gone(CLIENT);
+    assert_eq!((world.used(1, "relayed_bytes"), world.used(1, "relayed_requests")), (0, 0));
 }
 
 #[test]

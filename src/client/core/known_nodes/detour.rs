@@ -6,7 +6,8 @@
 //! 1. A follower has held a request that reported the leader, and has then redirected the client to the same
 //!    leader. So the leader is alive.
 //! 2. The client has no connection to the leader, or the leader has not responded to a status request within
-//!    [`CHECK_TIMEOUT`]. A busy leader responds to that without waiting for a disk or another node.
+//!    [`CHECK_TIMEOUT`]. A busy leader responds to that without waiting for a disk or another node, unless its log
+//!    is full. It then rejects relayed writes.
 //!
 //! Any response or server hello from the leader ends the detour, and so does a new leader.
 
