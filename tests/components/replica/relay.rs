@@ -174,7 +174,8 @@ fn relayed_write_does_not_overtake_clients_that_wait_for_the_log() {
     // The acknowledgement frees capacity in the same turn in which the relayed write arrives.
     let ack = AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index: last } };
     world.node(0).on_message(now, member(2), Message::AppendEntriesResponse(ack));
-    let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body: ephemeral_put(1, "k", "v") };
+    let request =
+        Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body: ephemeral_put(1, "k", "v") };
     let relayed = RelayRequest { boot: BootNumber(1), identity: None, request };
     world.node(0).on_message(now, member(2), Message::RelayRequest(Box::new(relayed)));
     assert_eq!(world.node(0).raft().log().last_index(), last);
