@@ -85,6 +85,8 @@ pub(super) struct SendQueue {
     confirmed_at: Instant,
     /// The moving average of the bytes that are confirmed per second while the connection is busy.
     rate: u64,
+    /// The value of `written` when `rate` was last lowered.
+    written_at_slowdown: u64,
     /// The moving average of the time until a response while it is not.
     round_trip: Duration,
     /// The unanswered attempts of calls that have failed or were cancelled, as (call, request id).
@@ -101,6 +103,7 @@ impl SendQueue {
             confirmed: 0,
             confirmed_at: Instant::ZERO,
             rate: FIRST_RATE,
+            written_at_slowdown: 0,
             round_trip: Duration::ZERO,
             abandoned: BTreeSet::new(),
             abandoned_timeout: Instant::MAX,
@@ -153,9 +156,21 @@ impl SendQueue {
         if bytes <= SMALL_BYTES {
             self.round_trip = (self.round_trip * 3 + now.since(at).min(MAX_ROUND_TRIP)) / 4;
         } else {
-            let rate = bytes * 1_000 / millis(now.since(confirmed_at)).max(1);
-            self.rate = self.rate.midpoint(rate.max(MIN_RATE));
+            let rate = (bytes * 1_000 / millis(now.since(confirmed_at)).max(1)).max(MIN_RATE);
+            if rate < self.rate {
+                // One stall of the node delays all requests in flight, and must not count once for each.
+                if written <= self.written_at_slowdown {
+                    return;
+                }
+                self.written_at_slowdown = self.written;
+            }
+            self.rate = self.rate.midpoint(rate);
         }
+    }
+
+    /// Returns whether a request is waiting to be written.
+    pub(super) fn has_waiting(&self) -> bool {
+        self.classes.iter().any(|class| !class.waiting.is_empty())
     }
 
     /// Returns a generous estimate of how long the node needs to receive `request`, or `None` if it has. For a

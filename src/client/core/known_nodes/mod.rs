@@ -88,9 +88,10 @@ pub(super) struct KnownNode {
     /// caller gave the address but the cluster's member list does not contain it.
     needs_check: bool,
     demoted_until: Instant,
-    /// Whether the node has reported that it knows no leader, and has not shown otherwise since.
-    lacks_leader: bool,
-    /// When to check whether a node that has failed or lacks a leader can serve reads again.
+    /// Whether the node has known no leader or has let a request become overdue, and has not shown since that it
+    /// serves linearizable reads. A server hello or a status does not show that.
+    holds_reads: bool,
+    /// When to check whether an avoided node can serve reads again.
     recheck_at: Instant,
     closing: Option<Closing>,
     /// The value of `KnownNodes::failed_dials` after the last failed dial to this node, and its time.
@@ -324,7 +325,11 @@ impl KnownNodes {
         node.id = Some(server_hello.node);
         node.named_cluster = server_hello.cluster.is_some();
         node.follows = server_hello.leader;
-        node.lacks_leader = node.named_cluster && server_hello.leader.is_none();
+        match server_hello.leader {
+            // The dial may have been the first half of a recheck.
+            Some(_) => node.recheck_at = Instant::ZERO,
+            None => node.holds_reads |= node.named_cluster,
+        }
         node.hides.take_if(|hidden| *hidden == server_hello.node);
         node.failed_dial = None;
         self.on_heard(index);
@@ -418,6 +423,7 @@ impl KnownNodes {
     pub(super) fn on_unresponsive(&mut self, link: LinkId, now: Instant) {
         if let Some(index) = self.by_link(link) {
             self.nodes[index].demote(now, "no response");
+            self.avoid(index, now);
         }
     }
 
@@ -522,7 +528,7 @@ impl KnownNodes {
     /// Records that node `from` knows no leader.
     pub(super) fn on_no_leader(&mut self, from: usize, now: Instant) {
         self.nodes[from].follows = None;
-        (self.nodes[from].lacks_leader, self.nodes[from].recheck_at) = (true, now + DEMOTION);
+        self.avoid(from, now);
     }
 
     /// Records that node `from` is in no cluster, and demotes it so that other nodes are tried first.
@@ -644,7 +650,7 @@ impl KnownNodes {
                 named_cluster: false,
                 needs_check: false,
                 demoted_until: Instant::ZERO,
-                lacks_leader: false,
+                holds_reads: false,
                 recheck_at: Instant::ZERO,
                 closing: None,
                 failed_dial: None,

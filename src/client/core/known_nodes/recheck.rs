@@ -2,15 +2,21 @@
 //!
 //! A node that is cut off from its peers still responds, but only after holding each request for 150 ms. Demoting
 //! it would not help, because its rejection ends the demotion. And if a demotion simply ran out, one read would
-//! wait for a frozen node every few seconds.
+//! wait for a frozen node every few seconds. A node that lags, or whose messages do not reach the leader, holds
+//! reads without rejecting them, and responds normally to everything else.
 
 use super::{DEMOTION, KnownNode, KnownNodes, Route};
 use crate::time::Instant;
 
 impl KnownNodes {
-    /// Records that node `index` has served a request that needs a leader.
-    pub(in crate::client::core) fn on_has_leader(&mut self, index: usize) {
-        self.nodes[index].lacks_leader = false;
+    /// Keeps reads away from node `index` until it has shown that it serves them.
+    pub(in crate::client::core) fn avoid(&mut self, index: usize, now: Instant) {
+        (self.nodes[index].holds_reads, self.nodes[index].recheck_at) = (true, now + DEMOTION);
+    }
+
+    /// Records that node `index` has served a linearizable read, or a request as the leader.
+    pub(in crate::client::core) fn on_serves_reads(&mut self, index: usize) {
+        self.nodes[index].holds_reads = false;
     }
 
     /// Returns an avoided node that reads would prefer to node `used`, if its check is due. Schedules its next one.
@@ -26,8 +32,8 @@ impl KnownNode {
     /// Returns whether requests with this route prefer other nodes, however long ago this one failed.
     pub(super) fn is_avoided(&self, route: Route) -> bool {
         match route {
-            Route::Any => self.lacks_leader || self.last_error.is_some(),
-            Route::Leader => self.lacks_leader,
+            Route::Any => self.holds_reads || self.last_error.is_some(),
+            Route::Leader => self.holds_reads,
             Route::Given => false,
         }
     }

@@ -1,13 +1,13 @@
-//! The calls that a session makes by itself: lease renewals, and refreshes of the member list.
+//! The calls that a session makes by itself: lease renewals, refreshes of the member list, and leader probes.
 
-use super::Session;
-use super::call::{Call, CallId};
+use super::call::{Call, CallId, Pending};
+use super::{LEADER_HEDGE_DELAY, Session};
 use crate::client::core::leases::LeaseStatus;
 use crate::time::{Duration, Instant};
 use crate::types::LeaseId;
 use crate::wire::client::{RequestBody, ResponseBody};
 
-/// The timeout of each renewal and refresh. Another one follows if it fails.
+/// The timeout of each renewal, refresh and probe. Another one follows if it fails.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The schedule for asking a node for the current members.
@@ -96,6 +96,20 @@ impl Session {
         if self.member_refresh.next_due() <= now {
             (self.member_refresh.last, self.member_refresh.is_running) = (Some(now), true);
             self.begin_call(now, now + CALL_TIMEOUT, Call::MemberRefresh, None);
+        }
+    }
+
+    /// Starts a leader probe if `pending` is due one and none is running. The probe has no payload, so it is hedged
+    /// without waiting for a large transfer, and a redirect to a new leader wakes every call.
+    pub(super) fn probe_for_leader(&mut self, pending: &mut Pending, now: Instant) {
+        if !pending.attempts.is_within_hedge_delay() {
+            pending.probe_at = Instant::MAX;
+        } else if pending.probe_at <= now {
+            pending.probe_at = now + LEADER_HEDGE_DELAY;
+            if self.leader_probe.is_none() {
+                let probe = Call::Other(RequestBody::Members);
+                self.leader_probe = Some(self.begin_call(now, now + CALL_TIMEOUT, probe, None));
+            }
         }
     }
 

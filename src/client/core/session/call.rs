@@ -148,6 +148,8 @@ pub(super) struct Pending {
     pub(super) round: Round,
     /// Whether to try all nodes in parallel, because one was unresponsive or disconnected.
     pub(super) fan_out: bool,
+    /// When the call next needs a leader probe, because a large transfer keeps it from being hedged.
+    pub(super) probe_at: Instant,
     /// When the call tries the nodes again, or `None` if it is not pausing before a retry.
     pub(super) pause_until: Option<Instant>,
     /// Whether a node has rejected the write's session as expired, and the write waits for the responses to its
@@ -190,6 +192,7 @@ impl Pending {
             attempts: Attempts::default(),
             round,
             fan_out: false,
+            probe_at: Instant::MAX,
             pause_until: None,
             has_expired_session: false,
             renewed: false,

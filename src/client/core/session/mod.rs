@@ -30,7 +30,7 @@
 //! | the leader does not respond within [`LEADER_HEDGE_DELAY`], or twice its recent latency | the same; a late response is still accepted |
 //! | a follower redirects to the leader that was reported as unresponsive | unless the leader responds to a status request, ask one follower to relay, and redial the leader every second |
 //! | a follower does not respond within [`PARKED_HEDGE_DELAY`], or [`READ_HEDGE_DELAY`] for a read | fan out |
-//! | a node knows no leader, or has failed | send reads elsewhere, and check every 5 s whether it can serve them again |
+//! | a node knows no leader, lets a read become overdue, or has failed | send reads elsewhere, and check every 5 s whether it can serve them again |
 //! | a node reached through an alias names a leader that cannot be dialled | redial the alias, which may be a load balancer |
 //! | the session has been in use for [`SPARE_PAUSE_MIN`] or longer | connect to the other nodes, one at a time |
 //! | no node is usable, and a certificate was rejected | fail, because redialling would not help |
@@ -55,6 +55,10 @@
 //! discarded if their call ends. The hedge delay and [`GIVE_UP`] are extended by the time that the connection
 //! needs for the bytes ahead. A request of more than 32 KiB never fans out: it goes to one more node each time
 //! that an attempt is overdue.
+//!
+//! A frozen node looks like a slow connection, so the hedge delay grows by at most half of the call's remaining
+//! time (or [`GIVE_UP`], if that is longer), and not at all for a small read. While a write waits out that
+//! extension, a request without payload is hedged in its place, and finds a new leader for it.
 //!
 //! # Endpoints of different clusters
 //!
@@ -112,7 +116,7 @@ use super::watches::{Changes, WatchOptions, Watches};
 use crate::time::{Duration, Instant};
 use crate::types::identity::Identity;
 use crate::types::{NodeId, Revision};
-use crate::wire::client::{Operation, Request, RequestBody, Response, ResponseBody, Write};
+use crate::wire::client::{Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write};
 use crate::wire::hello::{MemberAddress, ServerHello};
 
 pub use self::call::CallId;
@@ -241,6 +245,8 @@ pub struct Session {
     watches: Watches,
     leases: Leases,
     member_refresh: MemberRefresh,
+    /// The call that looks for a new leader while other calls wait for a large transfer.
+    leader_probe: Option<CallId>,
     /// The attempts without a response, by connection and request id.
     in_flight: BTreeMap<(LinkId, u64), InFlight>,
     queues: BTreeMap<LinkId, SendQueue>,
@@ -276,6 +282,7 @@ impl Session {
             watches: Watches::default(),
             leases: Leases::default(),
             member_refresh: MemberRefresh::NEVER,
+            leader_probe: None,
             in_flight: BTreeMap::new(),
             queues: BTreeMap::new(),
             keeps_unknown_writes: true,
@@ -436,8 +443,16 @@ impl Session {
     }
 
     /// Sends no more attempts on an established connection, and closes it once no call awaits a response there.
+    ///
+    /// The node cannot be used in the meantime. So this does nothing while the connection has a backlog or a slow
+    /// call, such as a snapshot, and the caller must repeat it until the connection is closed.
     pub(in crate::client) fn replace_connection(&mut self, link: LinkId, why: &'static str) {
-        if let Some(index) = self.known.by_link(link).filter(|_| self.queues.contains_key(&link)) {
+        let Some((index, queue)) = self.known.by_link(link).zip(self.queues.get(&link)) else { return };
+        let has_slow_call = (self.in_flight.range((link, 0)..=(link, u64::MAX)))
+            .filter_map(|(_, sent)| self.calls.get(sent.call))
+            .flat_map(|pending| pending.attempts.in_flight())
+            .any(|attempt| attempt.link == link && attempt.hedge_delay > GIVE_UP);
+        if !has_slow_call && !queue.has_waiting() && queue.drain_time() <= GIVE_UP {
             self.known.drain(index, why);
         }
     }
@@ -482,9 +497,11 @@ impl Session {
         };
         self.known.on_response(index, response.id, now);
         self.queue(link).on_response(now, sent.call, response.id);
-        // A recheck has no call that would handle its response.
-        if matches!(response.body, ResponseBody::History(_)) {
-            self.known.on_has_leader(index);
+        // These count even if no call awaits them, as for a recheck.
+        match response.body {
+            ResponseBody::History(_) => self.known.on_serves_reads(index),
+            ResponseBody::Error(RequestError::NoLeader) => self.known.on_no_leader(index, now),
+            _ => {}
         }
         let is_awaited = |pending: &&Pending| pending.attempts.is_in_flight(response.id);
         let asked = self.calls.get(sent.call).filter(is_awaited).map(|pending| &pending.asked);

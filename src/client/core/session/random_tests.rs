@@ -9,7 +9,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::types::{ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Sequence, Term};
-use crate::wire::client::{Outcome, RequestError, Write};
+use crate::wire::client::{Outcome, Write};
 
 const NODES: u64 = 3;
 

@@ -32,6 +32,7 @@ impl Session {
             self.give_up(now, stalled, "no response");
             return None;
         }
+        self.probe_for_leader(&mut pending, now);
         match self.next_step(&mut pending, now) {
             Step::Act(action) => {
                 self.calls.put(pending, Wake::NOW);
@@ -245,7 +246,7 @@ impl Session {
         let on_link_change = pending.pause_until.is_none()
             && (!within_hedge_delay || self.known.nodes().iter().any(is_expected));
         let dial_due = if on_link_change { self.known.next_dial_due(now) } else { Instant::MAX };
-        let due = pending.attempts.next_due().min(dial_due).min(pending.ends_at(now));
+        let due = pending.attempts.next_due().min(pending.probe_at).min(dial_due).min(pending.ends_at(now));
         Step::Wait(Wake { at: due.min(pending.pause_until.unwrap_or(Instant::MAX)), on_link_change })
     }
 
@@ -329,8 +330,7 @@ impl Session {
         // not yet overdue.
         pending.fan_out |=
             !pending.attempts.is_within_hedge_delay() && self.known.has_slow_dial(now, pending.began);
-        // Hedging a control request costs nothing, and finds a new leader for the calls that wait longer.
-        let is_control = SizeClass::of(pending.payload_bytes) == SizeClass::Control;
+        let (class, route) = (SizeClass::of(pending.payload_bytes), pending.asked.route());
         let mut stalled = None;
         for attempt in pending.attempts.in_flight_mut().iter_mut().filter(|attempt| attempt.hedge_at <= now) {
             let index = self.known.by_link(attempt.link).expect("a lost link has no attempts in flight");
@@ -340,10 +340,22 @@ impl Session {
             // A node that is still receiving or working through earlier requests is busy, not unresponsive.
             let is_behind = request < attempt.request || delivery.is_some();
             let delivery = delivery.unwrap_or_default();
-            let busy_until = attempt.sent_at.max(progress_at) + attempt.hedge_delay + delivery;
+            let plain_until = attempt.sent_at.max(progress_at) + attempt.hedge_delay;
+            // The estimate may be far too high, so leave the call enough time to use another node.
+            let busy_until =
+                plain_until + delivery.min(GIVE_UP.max(pending.deadline.since(attempt.sent_at) / 2));
             if !attempt.overdue && is_behind {
-                let until = if is_control { answered_at + attempt.hedge_delay } else { busy_until };
+                let until = match (class, route) {
+                    // Hedging a control request costs nothing, and finds a new leader for the other calls.
+                    (SizeClass::Control, _) => answered_at + attempt.hedge_delay,
+                    // Another node can serve a read, whether this connection is slow or dead.
+                    (SizeClass::Small, Route::Any | Route::Given) => plain_until,
+                    _ => busy_until,
+                };
                 attempt.hedge_at = attempt.hedge_at.max(until);
+                if route == Route::Leader && plain_until < until {
+                    pending.probe_at = pending.probe_at.min(plain_until);
+                }
             }
             if !attempt.overdue && attempt.hedge_at <= now {
                 attempt.overdue = true;
@@ -351,6 +363,8 @@ impl Session {
                 // If the node has responded to a later request, the delay concerns only this call.
                 if is_behind && busy_until <= now {
                     self.known.on_unresponsive(attempt.link, now);
+                } else if route == Route::Any {
+                    self.known.avoid(index, now);
                 }
             }
             attempt.give_up_at =

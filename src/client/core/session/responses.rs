@@ -49,8 +49,10 @@ impl Session {
                 }
                 // A status request or stale read succeeds even during an outage.
                 if pending.asked.route() != Route::Given {
-                    self.known.on_has_leader(index);
                     self.shorten_pauses();
+                    if !matches!(pending.asked, Call::MemberRefresh) && relayed_to.is_none() {
+                        self.known.on_serves_reads(index);
+                    }
                 }
                 match self.watch_of(pending.id) {
                     Some(watch) => {
@@ -186,7 +188,6 @@ impl Session {
             _ => pending.rejection = Some(Error::NoLeader),
         }
         match rejection {
-            RequestError::NoLeader => self.known.on_no_leader(index, now),
             RequestError::NoCluster(_) => self.known.on_no_cluster(index, now),
             RequestError::NotLeader { term, leader } => {
                 let is_news = self.known.on_not_leader(index, *term, leader.clone());
@@ -265,6 +266,7 @@ impl Session {
             (_, result) if matches!(pending.asked, Call::MemberRefresh) => {
                 self.on_member_refresh(pending.began, result.ok().map(|reply| reply.value));
             }
+            _ if self.leader_probe == Some(pending.id) => self.leader_probe = None,
             (_, result) => self.finished.push_back(Action::Finished { call: pending.id, result }),
         }
     }

@@ -75,5 +75,27 @@ fn no_read_waits_for_the_checks_of_an_unresponsive_endpoint() {
     script.advance(5_000);
     assert!(script.get_from(B, false).starts_with("ask b, dial a"));
     script.server_hello(A);
+    assert_eq!(script.get_from(B, false), "ask b, ask a", "a server hello does not show that reads work");
+    script.respond(A, 10, ResponseBody::History(HistoryInfo::default()));
     assert_eq!(script.get_from(A, false), "ask a");
+}
+
+#[test]
+fn reads_avoid_an_endpoint_that_holds_them_and_responds_to_other_requests() {
+    for responds_meanwhile in [false, true] {
+        let mut script = Script::with_get_served_by_the_only_endpoint();
+        script.get(false);
+        script.pull();
+        if responds_meanwhile {
+            script.get_from(A, true);
+        }
+        script.advance(250);
+        script.pull();
+        script.server_hello(B);
+        script.pull();
+        script.respond(B, 10, ResponseBody::Value(None));
+        script.done();
+        assert_eq!(script.get_from(A, true), "ask a");
+        assert_eq!(script.get_from(B, false), "ask b");
+    }
 }

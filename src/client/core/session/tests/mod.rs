@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::*;
 use crate::client::core::error::UnknownReason;
 use crate::types::{ClientId, ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Sequence, Term};
-use crate::wire::client::{Outcome, RequestError};
+use crate::wire::client::Outcome;
 use crate::wire::hello::{Reject, RejectReason};
 
 mod cut_off;

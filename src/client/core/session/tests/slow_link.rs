@@ -2,20 +2,24 @@
 
 use super::*;
 use crate::types::LeaseId;
+use crate::wire::client::{MemberList, SeenMembers};
 
 const MIB: usize = 1 << 20;
 
 /// A session behind a link that buffers without limit. Node `a` leads, and responds as soon as it has received
-/// a request, unless it is frozen. The other nodes never respond.
+/// a request, unless it is frozen. The other nodes never respond, unless a test gives them a role.
 struct SlowLink {
     script: Script,
     bytes_per_ms: usize,
     is_frozen: bool,
+    /// The leader in the view of `b` and `c`. With one, they serve reads, and relay or redirect other requests.
+    leader_of_others: Option<usize>,
     /// The requests in the link's buffer, each with its node and the bytes that are left of it.
     buffer: VecDeque<(usize, Request, usize)>,
     most_buffered: usize,
     /// The node and the client id of every write that was sent.
     writes: Vec<(usize, ClientId)>,
+    /// How often the connection to `a` was closed.
     closes: usize,
     results: BTreeMap<CallId, Result<Completion, Error>>,
 }
@@ -26,12 +30,28 @@ impl SlowLink {
             script: Script::new(&[A, B, C]),
             bytes_per_ms: megabits * 125,
             is_frozen: false,
+            leader_of_others: None,
             buffer: VecDeque::new(),
             most_buffered: 0,
             writes: Vec::new(),
             closes: 0,
             results: BTreeMap::new(),
         }
+    }
+
+    /// Returns a fast link whose rate the session has not measured. Node `a` has just frozen.
+    fn frozen(leader_of_others: usize) -> Self {
+        let mut link = Self::new(1_000);
+        link.put(100, 5_000);
+        link.run(1);
+        link.perform_actions();
+        link.results.clear();
+        (link.is_frozen, link.leader_of_others) = (true, Some(leader_of_others));
+        link
+    }
+
+    fn successes(&self) -> usize {
+        self.results.values().filter(|result| result.is_ok()).count()
     }
 
     fn put(&mut self, bytes: usize, timeout_ms: u64) -> CallId {
@@ -76,7 +96,7 @@ impl SlowLink {
                     }
                     self.buffer.push_back((node, request, bytes));
                 }
-                Action::Close { .. } => self.closes += 1,
+                Action::Close { link } => self.closes += usize::from(link == self.script.links[A]),
                 Action::Finished { call, result } => _ = self.results.insert(call, result),
                 Action::Wait { .. } => return,
             }
@@ -88,13 +108,27 @@ impl SlowLink {
         let mut budget = self.bytes_per_ms;
         while let Some((node, request, left)) = self.buffer.pop_front_if(|(.., left)| *left <= budget) {
             budget -= left;
+            let leader = if node == A { Some(A).filter(|_| !self.is_frozen) } else { self.leader_of_others };
+            let Some(leader) = leader else { continue };
+            let is_relayed = leader == A && request.unresponsive_leader.is_some_and(|leader| leader.relay);
             let body = match request.body {
-                _ if node != A || self.is_frozen => continue,
+                RequestBody::Get { .. } => ResponseBody::Value(None),
+                _ if node != leader && !is_relayed => ResponseBody::Error(RequestError::NotLeader {
+                    term: Term(if leader == A { 5 } else { 6 }),
+                    leader: Some(MemberAddress { id: id(leader), address: NAMES[leader].into() }),
+                }),
+                RequestBody::Members => ResponseBody::Members(MemberList {
+                    seen: SeenMembers { term: Term(5), index: LogIndex(1) },
+                    members: Vec::new(),
+                    summary: String::new(),
+                    cluster_version: 1,
+                    upgrade: String::new(),
+                }),
                 RequestBody::Write(_) => ResponseBody::Written { outcome: Outcome::Done, cached: false },
                 _ => ResponseBody::LeaseRenewed { ttl_ms: 1_000 },
             };
-            self.script.sent[A] = Some(request);
-            self.script.respond(A, 11, body);
+            self.script.sent[node] = Some(request);
+            self.script.respond(node, 11, body);
         }
         if let Some((.., left)) = self.buffer.front_mut() {
             *left -= budget;
@@ -174,4 +208,67 @@ fn calls_with_short_deadlines_notice_a_frozen_leader() {
     }
     assert!(link.writes.iter().any(|(node, _)| *node == B));
     assert!(!link.script.session.has_abandoned_attempts(CallId(first.0 + 1)));
+}
+
+#[test]
+fn large_write_and_those_behind_it_find_a_new_leader_soon() {
+    let mut link = SlowLink::frozen(B);
+    link.put(3 * MIB / 2, 7_000);
+    link.put(100, 7_000);
+    link.run(300);
+    assert_eq!((link.successes(), link.results.len()), (2, 2), "the probe has no result");
+}
+
+#[test]
+fn read_behind_a_large_write_leaves_a_frozen_node_soon() {
+    let mut link = SlowLink::frozen(A);
+    link.put(3 * MIB / 2, 7_000);
+    link.script.get(false);
+    link.run(300);
+    assert_eq!(link.successes(), 1);
+}
+
+#[test]
+fn large_write_is_relayed_in_time_however_slow_the_link_seems() {
+    let mut link = SlowLink::frozen(A);
+    link.put(3 * MIB / 2, 2_500);
+    link.put(100, 2_500);
+    link.run(2_500);
+    assert_eq!(link.successes(), 2);
+}
+
+#[test]
+fn one_stall_of_the_leader_does_not_make_the_link_seem_slow() {
+    let mut link = SlowLink::new(1_000);
+    link.put(MIB, 5_000);
+    link.run(20);
+    (0..60).for_each(|_| _ = link.put(1_024, 5_000));
+    link.perform_actions();
+    link.script.advance(500);
+    link.transfer();
+    link.run(1);
+    link.writes.clear();
+    link.is_frozen = true;
+    link.put(MIB, 7_000);
+    link.run(1_200);
+    assert!(link.writes.iter().any(|(node, _)| *node == B));
+}
+
+#[test]
+fn connection_is_not_replaced_while_that_would_block_other_calls() {
+    let mut script = Script::with_get_served_by_the_only_endpoint();
+    script.session.begin(script.now, script.now + Duration::from_secs(600), RequestBody::Snapshot);
+    script.pull();
+    let snapshot = script.sent[A].clone();
+    script.session.replace_connection(script.links[A], "renewed");
+    script.put();
+    assert_eq!(script.pull(), "put a seq 1 ack 1, wait 100");
+    script.written(A, 11, false);
+    script.done();
+
+    script.sent[A] = snapshot;
+    script.rejected(A, RequestError::NoSpace(String::new()));
+    assert_eq!(script.pull(), "failed");
+    script.session.replace_connection(script.links[A], "renewed");
+    assert!(script.pull().starts_with("close a"));
 }
