@@ -147,6 +147,12 @@ impl Leases {
         self.keys_from(id, Bytes::new())
     }
 
+    /// Returns the number of keys that are attached to a lease, in logarithmic time.
+    pub(super) fn key_count(&self, id: LeaseId) -> usize {
+        let rank = |id| self.attachments.rank(&Attachment(id, Bytes::new()));
+        id.0.checked_add(1).map_or(self.attachments.len(), |next| rank(LeaseId(next))) - rank(id)
+    }
+
     /// Returns the keys from `start` on that are attached to a lease, in key order.
     pub fn keys_from(&self, id: LeaseId, start: Bytes) -> impl Iterator<Item = &Bytes> {
         let found = self.attachments.range(Bound::Included(&Attachment(id, start)));

@@ -18,7 +18,8 @@
 //! # Bounded work
 //!
 //! An entry that changes many keys is applied to a clone over several calls, and becomes visible all at once.
-//! A request examines at most [`MAX_EXAMINED`] keys and changes.
+//! A request examines at most [`MAX_EXAMINED`] keys and changes. `estimate.rs` predicts the work of a request, so
+//! that the replica can keep expensive ones from delaying the others.
 //!
 //! # Responding without a log entry
 //!
@@ -37,6 +38,7 @@
 mod apply;
 mod builder;
 mod check;
+mod estimate;
 mod keyspace;
 mod lease;
 mod sessions;

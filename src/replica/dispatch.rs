@@ -5,7 +5,7 @@
 //! error to send to the client.
 
 use super::membership::is_joining;
-use super::requests::PendingRequest;
+use super::requests::{Pacer, PendingRequest};
 use super::transport::{Header, Transport, Waiter, busy};
 use super::watches::NewWatch;
 use super::{Replica, leases};
@@ -83,7 +83,7 @@ impl<D: Disk> Replica<D> {
             body if self.join_record().is_none() || is_local_read(body) && self.configuration().is_none() => {
                 Err(RequestError::NoCluster(String::new()))
             }
-            body if is_stale_read(body) => self.requests.push_stale_read(pending, self.raft.log().applied()),
+            body if is_stale_read(body) => self.on_stale_read(pending),
             RequestBody::Snapshot => self.snapshots.request_snapshot(waiter, self.raft.log().applied()),
             &RequestBody::Backup { snapshot: Some(snapshot), offset }
                 if self.snapshots.can_resume_backup(waiter.client, snapshot, &self.storage) =>
@@ -136,7 +136,7 @@ impl<D: Disk> Replica<D> {
             }
             RequestBody::Write(write) => {
                 let write = write.clone();
-                self.on_write(now, waiter, pending, write)
+                self.on_write(now, waiter, pending, write, false)
             }
         }
     }
@@ -207,13 +207,24 @@ impl<D: Disk> Replica<D> {
         if is_joining(&self.raft) {
             return Err(self.not_leader());
         }
-        self.requests.push_read(pending)
+        self.requests.push_read(self.with_estimate(pending))
+    }
+
+    /// Starts a read that needs no read index.
+    fn on_stale_read(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
+        self.requests.push_stale_read(self.with_estimate(pending), self.raft.log().applied())
+    }
+
+    fn with_estimate(&self, mut read: PendingRequest) -> PendingRequest {
+        read.work_bytes = if read.is_scan() { self.state.estimate_read(&read.request.body) } else { 0 };
+        read
     }
 
     /// Handles a write on the leader.
     ///
     /// If the result is already recorded, it is committed and is returned immediately. If an earlier attempt
-    /// is in the log, the client waits for that entry. Otherwise the write is proposed.
+    /// is in the log, the client waits for that entry. Otherwise the write is proposed, unless it is expensive
+    /// and must wait for its turn. `has_turn` says that it has done so.
     ///
     /// Named sessions are an exception. A closed name can be reused with the same sequence numbers, and a
     /// deposed leader may not know about the close. So their recorded results are returned only after a
@@ -222,8 +233,9 @@ impl<D: Disk> Replica<D> {
         &mut self,
         now: Instant,
         waiter: Waiter,
-        pending: PendingRequest,
+        mut pending: PendingRequest,
         write: Write,
+        has_turn: bool,
     ) -> Result<(), RequestError> {
         kv::check_write(&write)?;
         if self.state.is_recorded(&write) {
@@ -232,7 +244,7 @@ impl<D: Disk> Replica<D> {
             }
             // Computing a transaction's results again can take long, so it counts towards the limit on reads.
             if pending.is_scan() {
-                return self.requests.push_stale_read(pending, self.raft.log().applied());
+                return self.on_stale_read(pending);
             }
             self.respond_with_recorded(now, pending, &write);
             return Ok(());
@@ -244,17 +256,40 @@ impl<D: Disk> Replica<D> {
         }
         self.space.check_write(&write.operation, waiter.bytes, &self.raft, &self.state)?;
         self.requests.check_log_share(waiter, &self.raft)?;
+        let work_bytes = self.state.estimate_write(&write.operation, self.pacer.new_keys(self.raft.log()));
+        if !has_turn && self.pacer.must_wait(now, work_bytes) {
+            pending.work_bytes = work_bytes;
+            return self.pacer.push(pending);
+        }
 
+        let new_keys = if let Operation::Txn(txn) = &write.operation { txn.item_count() as u64 } else { 0 };
         let command = Command::write_from(waiter.account, pending.identities(), write);
         let timestamp = self.clock.read(now, self.state.cluster_time());
         match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
-            Ok(()) => {
+            Ok(index) => {
+                self.pacer.on_proposed(now, index, work_bytes, new_keys);
                 self.space.on_taken(waiter.bytes);
                 Ok(())
             }
             Err(ProposeError::NotLeader) => Err(self.not_leader()),
             Err(ProposeError::Transferring) => self.requests.park(now, pending, &mut self.timers),
             Err(ProposeError::Full) => Err(busy(LOG_FULL)),
+        }
+    }
+
+    /// Rejects the paced writes that have waited too long, and proposes those whose turn it is.
+    pub(super) fn serve_paced_writes(&mut self, now: Instant) {
+        for pending in self.pacer.take_timed_out(now) {
+            self.reject(pending.waiter(), Pacer::rejection());
+        }
+        while let Some(pending) = self.pacer.pop(now) {
+            let RequestBody::Write(write) = &pending.request.body else {
+                unreachable!("only writes are paced")
+            };
+            let (waiter, write) = (pending.waiter(), write.clone());
+            if let Err(error) = self.on_write(now, waiter, pending, write, true) {
+                self.reject(waiter, error);
+            }
         }
     }
 
@@ -267,7 +302,7 @@ impl<D: Disk> Replica<D> {
                 _ if !self.raft.is_leader() => Err(self.not_leader()),
                 RequestBody::Write(write) => {
                     let write = write.clone();
-                    self.on_write(now, waiter, pending, write)
+                    self.on_write(now, waiter, pending, write, false)
                 }
                 _ if self.raft.transferring_to().is_some() => {
                     self.requests.park(now, pending, &mut self.timers)
@@ -341,6 +376,9 @@ impl<D: Disk> Replica<D> {
     fn respond_to_read(&mut self, now: Instant, pending: PendingRequest) -> u64 {
         let (waiter, max_bytes, mut work_bytes) = (pending.waiter(), pending.max_result_bytes, 0);
         let body = match pending.request.body {
+            _ if pending.is_abandoned_scan(now) => ResponseBody::Error(busy(
+                "the deadline passed while the read waited for other expensive reads",
+            )),
             RequestBody::Backup { .. } => {
                 if let Err(error) = self.snapshots.begin_backup(waiter, self.raft.log().applied()) {
                     self.reject(waiter, error);
@@ -420,8 +458,8 @@ impl<D: Disk> Replica<D> {
         self.reject_lost(renewals);
         self.reject_relayed(|_| true);
         let parked = self.requests.take_parked(&mut self.timers);
-        for pending in parked.into_iter().chain(self.leases.take_arrivals()).chain(self.requests.take_reads())
-        {
+        let unproposed = parked.into_iter().chain(self.pacer.reset()).chain(self.leases.take_arrivals());
+        for pending in unproposed.chain(self.requests.take_reads()) {
             self.reject(pending.waiter(), self.not_leader());
         }
         self.send_responses(transport);

@@ -14,7 +14,7 @@
 //! |---|---|
 //! | `leases/` | grants and renewals that wait for a timestamp or a log entry; proposing lease expiry |
 //! | `relay/` | requests that a follower passes to the leader for a client that cannot reach it |
-//! | `requests/` | reads, writes and parked requests that wait for a response |
+//! | `requests/` | reads, writes and parked requests that wait for a response; the pace of expensive writes |
 //! | `scans/` | the pinned keys of scans that take several pages |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
@@ -62,7 +62,7 @@ use event_log::EventLog;
 use leases::LeaseKeeper;
 use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
 use relay::Relay;
-use requests::Requests;
+use requests::{Pacer, Requests};
 use scans::Scans;
 use snapshots::Snapshots;
 use space::Space;
@@ -105,6 +105,7 @@ pub struct Replica<D: Disk> {
     storage: Storage<D>,
 
     requests: Requests,
+    pacer: Pacer,
     responses: Responses,
     relay: Relay,
     scans: Scans,
@@ -172,6 +173,7 @@ impl<D: Disk> Replica<D> {
             state,
             storage,
             requests: Requests::default(),
+            pacer: Pacer::default(),
             responses: Responses::default(),
             relay: Relay::new(recovered.boot),
             scans: Scans::default(),
@@ -216,6 +218,9 @@ impl<D: Disk> Replica<D> {
             Message::RelayRequest(request) => self.on_relay_request(now, from, *request),
             Message::RelayResponse(response) => self.relay.on_response(from, *response, &mut self.responses),
             Message::PeerStatus(status) => {
+                if status.is_lagging {
+                    self.pacer.on_member_lagging(now, &self.raft);
+                }
                 self.membership.on_peer_status(from, &status, &self.raft, &mut self.space)
             }
             Message::AppendEntries(AppendEntries { leader_commit, .. }) => {
@@ -247,6 +252,7 @@ impl<D: Disk> Replica<D> {
     /// that are already in the log are still applied.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);
+        self.pacer.on_client_gone(client);
         self.scans.on_client_gone(client);
         self.relay.on_client_gone(client);
         self.leadership_transfer.on_client_gone(client);
@@ -335,7 +341,10 @@ impl<D: Disk> Replica<D> {
                 }
                 ReplicaTimer::Watches => self.watches.tick(now, self.state.changes(), &mut self.raft),
                 // These timers only wake the event loop. `process_ready` checks for their work in every turn.
-                ReplicaTimer::Leases | ReplicaTimer::Announcements | ReplicaTimer::Snapshot => {}
+                ReplicaTimer::Leases
+                | ReplicaTimer::Pacing
+                | ReplicaTimer::Announcements
+                | ReplicaTimer::Snapshot => {}
             }
         }
     }
@@ -377,6 +386,8 @@ impl<D: Disk> Replica<D> {
         self.requests.drop_abandoned_reads();
         self.check_leader_change(now);
         now = self.propose_lease_entries(now, &mut clock);
+        self.serve_paced_writes(now);
+        let (turn_began, work_before) = (now, self.state.work_bytes());
         self.requests.request_read_index(&mut self.raft);
         self.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
         let ready = self.raft.ready(now);
@@ -421,13 +432,22 @@ impl<D: Disk> Replica<D> {
             self.apply_committed(now, MAX_APPLY_ENTRIES.max(2 * ready.entries.len()), &mut turn_bytes);
         }
         self.send_to_clients(transport);
+        let applied_bytes = self.state.work_bytes() - work_before;
+        self.pacer.end_turn(turn_began, &mut clock, applied_bytes, self.raft.log());
+        self.snapshots.on_work(applied_bytes);
 
         self.membership.step(now, &mut self.raft, &self.space);
         self.check_disk_space(now);
         self.space.prepare_segment(now, &self.raft, &mut self.storage);
         self.membership.note_acknowledged(&self.raft);
         self.membership.forward_join_requests(&self.raft, transport);
-        self.membership.send_status(now, self.space.disk_space(), &self.raft, transport);
+        self.membership.send_status(
+            now,
+            self.space.disk_space(),
+            self.pacer.is_lagging(),
+            &self.raft,
+            transport,
+        );
         self.work_on_snapshots(now, &mut clock, transport)?;
         self.scans.end_turn(now, &mut self.storage);
         self.storage.mark_synced()?;
@@ -579,6 +599,11 @@ impl<D: Disk> Replica<D> {
         if was_transferring {
             self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
         }
+        if is_new {
+            for pending in self.pacer.reset() {
+                self.serve(now, pending);
+            }
+        }
         if (is_new || was_transferring) && self.leader().is_some() && self.raft.transferring_to().is_none() {
             for pending in self.requests.take_parked(&mut self.timers) {
                 self.serve(now, pending);
@@ -674,6 +699,7 @@ impl<D: Disk> Replica<D> {
             raft: Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX),
             expiry: self.session_expiry.deadline(&self.clock, &self.state),
             leases: self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
+            pacing: self.pacer.deadline(now),
             announcements: self.membership.status_deadline(self.space.disk_space(), &self.raft),
             snapshot: self.snapshots.deadline(now),
             watches: self.watches.deadline(self.state.changes()),

@@ -50,6 +50,7 @@ impl<D: Disk> Replica<D> {
         let log = self.raft.log();
         log.applied() < log.committed()
             || self.requests.has_work(log.applied())
+            || self.pacer.has_work(now)
             || self.leases.has_arrivals()
             || !self.responses.is_empty()
             || self.relay.has_work()
@@ -77,6 +78,7 @@ impl<D: Disk> Replica<D> {
         self.leadership_transfer.may_exit(
             now,
             self.requests.is_empty()
+                && self.pacer.is_empty()
                 && !self.leases.has_arrivals()
                 && !self.leases.has_waiters()
                 && self.responses.is_empty(),
@@ -206,6 +208,7 @@ impl<D: Disk> Replica<D> {
             .into_iter()
             .chain(self.requests.limits())
             .chain(self.relay.limits())
+            .chain(self.pacer.limits())
             .chain(self.watches.limits())
             .chain([self.leases.limit(), self.snapshots.backup_limit()])
             .chain(self.scans.limits());

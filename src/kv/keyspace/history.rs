@@ -323,7 +323,7 @@ impl History {
     }
 
     /// Returns the size of the changes from `revision` onwards, in bytes.
-    fn bytes_from(&self, revision: Revision) -> u64 {
+    pub(crate) fn bytes_from(&self, revision: Revision) -> u64 {
         self.appended.bytes - self.sums_before(revision).bytes
     }
 

@@ -6,7 +6,7 @@ mod view;
 
 pub use history::{Change, DEFAULT_HISTORY_BYTES, History};
 pub use view::MAX_EXAMINED;
-pub(super) use view::{Budget, PageLimits, View};
+pub(super) use view::{Budget, EXAMINED_KEY_BYTES, PageLimits, SKIPPED_VALUE_BYTES, View};
 
 use super::store::Store;
 use crate::types::{ClusterTime, LeaseId, Revision};

@@ -22,9 +22,11 @@ pub const MAX_EXAMINED: u64 = 1 << 19;
 const SKIPPED_CHANGES_PER_KEY: u64 = 3;
 /// Comparing this many bytes counts as examining one more key.
 const COMPARED_BYTES_PER_KEY: usize = 128;
+/// The work of examining one small key, in the unit of `StateMachine::work_bytes`.
+pub(crate) const EXAMINED_KEY_BYTES: u64 = COMPARED_BYTES_PER_KEY as u64;
 /// A stored value counts as up to this many compared bytes even if it is skipped, because large values put
 /// the keys so far apart that each is a cache miss.
-const SKIPPED_VALUE_BYTES: usize = 512;
+pub(crate) const SKIPPED_VALUE_BYTES: usize = 512;
 /// The fixed cost of ordering two pairs, in compared bytes.
 const ORDERING_BYTES: usize = 32;
 /// The approximate number of comparisons per item that `select_nth_unstable_by` makes.
@@ -69,7 +71,7 @@ impl Budget {
 
     fn spend(&mut self, work_bytes: u64) -> Result<(), StoreError> {
         self.work_bytes += work_bytes;
-        if self.earlier_bytes + self.work_bytes > MAX_EXAMINED * COMPARED_BYTES_PER_KEY as u64 {
+        if self.earlier_bytes + self.work_bytes > MAX_EXAMINED * EXAMINED_KEY_BYTES {
             Err(StoreError::TooExpensive)
         } else {
             Ok(())
@@ -89,7 +91,7 @@ impl Budget {
 
 /// Returns the work of examining one key or change, of which `compared_bytes` are compared.
 fn work_of_examining(compared_bytes: usize) -> u64 {
-    (1 + compared_bytes / COMPARED_BYTES_PER_KEY) as u64 * COMPARED_BYTES_PER_KEY as u64
+    (1 + compared_bytes / COMPARED_BYTES_PER_KEY) as u64 * EXAMINED_KEY_BYTES
 }
 
 /// The size of a page. A page holds at least one pair, even if that pair exceeds `bytes`.

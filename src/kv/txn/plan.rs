@@ -174,9 +174,13 @@ impl Planner<'_> {
     fn holds(&mut self, compare: &Compare) -> Result<bool, StoreError> {
         let (store, keys) = (&self.keyspace.store, &compare.keys);
         let compared_bytes = if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
-        let most = if keys.end == RangeEnd::Single { 1 } else { usize::MAX };
+        let is_single = keys.end == RangeEnd::Single;
+        // Counting the keys first saves comparing each with the ends of the range.
+        let count = if is_single { 1 } else { store.ranks(keys).len() };
         let mut is_empty = true;
-        for pair in store.starting_at(&keys.start).take(most).take_while(|pair| keys.contains(pair.key)) {
+        for pair in
+            store.starting_at(&keys.start).take(count).filter(|pair| !is_single || pair.key == keys.start)
+        {
             self.budget.examine_stored(pair, compared_bytes)?;
             if !holds_for(compare, pair) {
                 return Ok(false);

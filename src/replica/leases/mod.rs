@@ -18,7 +18,7 @@ mod renewals;
 
 pub(super) use reads::{lease_info, list_leases};
 
-use super::requests::PendingRequest;
+use super::requests::{MAX_UNAPPLIED_BYTES, PendingRequest};
 use super::space::Space;
 use super::time::{ClusterClock, LeaseState};
 use super::transport::Waiter;
@@ -89,8 +89,13 @@ impl LeaseKeeper {
         let (timestamp, before) = (clock.read(now, state.cluster_time()), raft.log().uncommitted_bytes());
         self.renewals.propose(timestamp, raft);
         if self.next_expiry_entry(clock, raft, state, space).is_some_and(|due| due <= timestamp) {
-            let expired = state.leases().expired(timestamp).take(MAX_PENDING_EXPIRIES).count();
-            for _ in 0..expired.max(1) {
+            // Leases with many keys expire in small batches, so that other entries are applied in between.
+            let mut work_bytes = 0;
+            let expired = state.leases().expired(timestamp).take(MAX_PENDING_EXPIRIES).take_while(|id| {
+                work_bytes += state.estimate_lease_end(*id);
+                work_bytes <= MAX_UNAPPLIED_BYTES
+            });
+            for _ in 0..expired.count().max(1) {
                 let index = raft.propose_reserved(timestamp, Command::ExpireLeases.to_bytes());
                 self.last_expiry = index.ok().map(|index| (index, raft.term()));
             }

@@ -204,11 +204,12 @@ impl Membership {
         &mut self,
         now: Instant,
         space: DiskSpace,
+        is_lagging: bool,
         raft: &Raft,
         transport: &mut impl Transport,
     ) {
         if let Some(configuration) = self.join.known_members(raft) {
-            self.announcements.send(now, space, configuration, raft, &self.members, transport);
+            self.announcements.send(now, (space, is_lagging), configuration, raft, &self.members, transport);
         }
     }
 

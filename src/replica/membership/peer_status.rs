@@ -1,5 +1,5 @@
-//! The status message that members exchange outside Raft: their high-water marks and free disk space (see
-//! `replica/space`).
+//! The status message that members exchange outside Raft: their high-water marks, their free disk space (see
+//! `replica/space`) and whether they are lagging (see `replica/requests/pacing.rs`).
 //!
 //! A node restored from an old copy of its data directory has forgotten entries that it acknowledged, and its
 //! vote could make the cluster lose them. The node cannot detect this itself. So every member keeps a
@@ -82,7 +82,7 @@ impl Announcements {
     pub(super) fn send(
         &mut self,
         now: Instant,
-        space: DiskSpace,
+        (space, is_lagging): (DiskSpace, bool),
         configuration: &Configuration,
         raft: &Raft,
         members: &Members,
@@ -98,7 +98,7 @@ impl Announcements {
         if self.newcomers.is_empty() {
             return;
         }
-        let message = Message::PeerStatus(self.peer_status(space, configuration, raft, members));
+        let message = Message::PeerStatus(self.peer_status(space, is_lagging, configuration, raft, members));
         for to in std::mem::take(&mut self.newcomers) {
             transport.send(to, &message);
         }
@@ -107,6 +107,7 @@ impl Announcements {
     fn peer_status(
         &self,
         space: DiskSpace,
+        is_lagging: bool,
         configuration: &Configuration,
         raft: &Raft,
         members: &Members,
@@ -120,7 +121,7 @@ impl Announcements {
         // nodes in this list.
         let links = members.linked().into_iter().filter(is_member).collect();
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        PeerStatus { disk_space: space, high_water_mark, links, version }
+        PeerStatus { disk_space: space, high_water_mark, links, version, is_lagging }
     }
 }
 

@@ -1,14 +1,17 @@
 //! Client requests that are waiting for a response, and the limits on them.
 //!
-//! A request waits in one of three places:
+//! A request waits in one of four places:
 //!
 //! - [`parking`]: until a leader is known.
+//! - [`pacing`]: until the log has space for the work of an expensive write.
 //! - [`reads`]: until the leader has confirmed a read index, and this node has applied it.
 //! - [`writes`]: until its log entry is applied.
 //!
 //! The replica's `dispatch.rs` decides where each request goes.
 
 mod back_pressure;
+mod fair_queue;
+mod pacing;
 mod parking;
 mod pending;
 mod reads;
@@ -17,6 +20,7 @@ mod writes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
 pub(super) use pending::PendingRequest;
 
 use super::time::Timers;
@@ -58,8 +62,7 @@ impl Requests {
         }
     }
 
-    /// Wraps a new request with its connection's identity and the deadline until which it may wait for a
-    /// leader.
+    /// Wraps a new request with its connection's identity and its time of arrival.
     pub(super) fn accept(&self, now: Instant, client: ClientConnection, request: Request) -> PendingRequest {
         let (account, identity) = self.identities.get(&client).cloned().unzip();
         PendingRequest::new(now, client, account.unwrap_or(Account::ANONYMOUS), identity, request)
@@ -142,10 +145,10 @@ impl Requests {
         if !self.parking.allows(&pending) {
             return Err(busy("too many requests are waiting for a leader"));
         }
-        if now >= pending.leave_at {
+        if now >= pending.parking_timeout() {
             return Err(RequestError::NoLeader);
         }
-        let timer = timers.start_parked(pending.leave_at, self.parking.vacant());
+        let timer = timers.start_parked(pending.parking_timeout(), self.parking.vacant());
         self.parking.park(pending, timer);
         Ok(())
     }
@@ -186,6 +189,9 @@ impl Requests {
     }
 
     fn check_read_limit(&self, read: &PendingRequest) -> Result<(), RequestError> {
+        if !self.reads.allows_scan(read) {
+            return Err(busy("too many reads that examine many keys are waiting"));
+        }
         if self.reads.allows(read) { Ok(()) } else { Err(busy("too many reads are in progress")) }
     }
 
@@ -246,18 +252,18 @@ impl Requests {
         self.writes.find_in_flight(log, write)
     }
 
-    /// Proposes `command` to Raft, and makes `waiter` wait until the entry is applied.
+    /// Proposes `command` to Raft, and makes `waiter` wait until the entry is applied. Returns its index.
     pub(super) fn propose(
         &mut self,
         waiter: Waiter,
         command: &Command,
         timestamp: ClusterTime,
         raft: &mut Raft,
-    ) -> Result<(), ProposeError> {
+    ) -> Result<LogIndex, ProposeError> {
         let index = raft.propose(timestamp, command.to_bytes())?;
         self.writes.on_proposed(index, command);
         self.wait_for_entry(waiter, index, raft.log());
-        Ok(())
+        Ok(index)
     }
 
     /// Makes `waiter` wait until the entry at `index` is applied.

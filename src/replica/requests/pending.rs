@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::fair_queue::EXPENSIVE_BYTES;
 use crate::replica::transport::{ClientConnection, Waiter};
 use crate::time::{Duration, Instant};
 use crate::types::Revision;
@@ -13,7 +14,11 @@ use crate::wire::client::{Operation, RangeEnd, Request, RequestBody};
 /// node.
 const PARKING_TIME: Duration = Duration::from_millis(150);
 
-/// A request that has no response yet, with its sender and the deadline until which it may wait for a leader.
+/// The maximum time that a paced write waits for its turn. A client closes a connection that is unresponsive for
+/// longer than a second.
+const PACING_TIME: Duration = Duration::from_millis(750);
+
+/// A request that has no response yet, with its sender and its time of arrival.
 #[derive(Debug)]
 pub(crate) struct PendingRequest {
     pub(super) client: ClientConnection,
@@ -26,9 +31,10 @@ pub(crate) struct PendingRequest {
     pub(crate) max_result_bytes: usize,
     /// Invariant: the body is neither [`RequestBody::Forwarded`] nor [`RequestBody::Limited`].
     pub(crate) request: Request,
-    /// The time until which the request may wait for a leader. It is set on arrival, so waiting a second time
-    /// does not extend it.
-    pub(super) leave_at: Instant,
+    /// All timeouts count from the arrival, so waiting a second time does not extend them.
+    arrived_at: Instant,
+    /// The estimated work of a scan or a paced write, in the unit of `StateMachine::work_bytes`. Otherwise 0.
+    pub(crate) work_bytes: u64,
 }
 
 impl PendingRequest {
@@ -49,19 +55,32 @@ impl PendingRequest {
             }
             _ => (usize::MAX, request),
         };
-        let time_left = Duration::from_millis(u64::from(request.time_left_ms));
+        Self { client, account, identity, caller, max_result_bytes, request, arrived_at: now, work_bytes: 0 }
+    }
+
+    /// Returns the time until which the request may wait for a leader.
+    pub(super) fn parking_timeout(&self) -> Instant {
+        self.timeout(PARKING_TIME)
+    }
+
+    /// Returns the time until which a paced write may wait for its turn.
+    pub(super) fn pacing_timeout(&self) -> Instant {
+        self.timeout(PACING_TIME)
+    }
+
+    fn timeout(&self, longest: Duration) -> Instant {
         // Wait for at most three quarters of the client's remaining timeout, so that a rejection arrives in
         // time. A client that times out cannot know that its request had no effect.
-        let may_wait = time_left - time_left / 4;
-        Self {
-            client,
-            account,
-            identity,
-            caller,
-            max_result_bytes,
-            leave_at: now + may_wait.min(PARKING_TIME),
-            request,
-        }
+        self.arrived_at + (self.time_left() - self.time_left() / 4).min(longest)
+    }
+
+    fn time_left(&self) -> Duration {
+        Duration::from_millis(u64::from(self.request.time_left_ms))
+    }
+
+    /// Returns whether this is an expensive scan whose client has stopped waiting for it.
+    pub(crate) fn is_abandoned_scan(&self, now: Instant) -> bool {
+        self.work_bytes >= EXPENSIVE_BYTES && now.since(self.arrived_at) > self.time_left()
     }
 
     /// Returns the sender's identity, and the request as the sender sent it.

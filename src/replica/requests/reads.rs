@@ -1,8 +1,8 @@
 //! Pending reads, which wait for a read index and then for the state machine to reach it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound::{Excluded, Unbounded};
 
+use super::fair_queue::FairQueue;
 use super::pending::{Backlog, PendingRequest};
 use crate::raft::ReadState;
 use crate::replica::transport::ClientConnection;
@@ -18,8 +18,8 @@ use crate::types::LogIndex;
 /// 3. `confirmed`, until this node has applied that index. Stale reads start here. Scans are queued
 ///    separately and served last, because one scan can cost as much as thousands of gets.
 ///
-/// A scan then waits in `scans`, where the connections take turns. So a client that sends many expensive scans
-/// delays another client's scan by only one of them.
+/// A scan then waits in `scans`, so that a flood of expensive scans delays a cheaper scan, or another
+/// connection's, by only one of them.
 ///
 /// Invariant: `backlog` counts all four queues, and only the newest read may take it past `MAX_BYTES`.
 #[derive(Debug, Default)]
@@ -29,10 +29,8 @@ pub(super) struct Reads {
     /// The reads that have a read index, keyed by that index. Element 1 of the array holds scans, and element
     /// 0 all other reads.
     confirmed: [BTreeMap<LogIndex, VecDeque<PendingRequest>>; 2],
-    /// The scans whose read index is applied, by connection. No queue is empty.
-    scans: BTreeMap<ClientConnection, VecDeque<PendingRequest>>,
-    /// The connection whose scan was served last.
-    last_scanner: Option<ClientConnection>,
+    /// The scans whose read index is applied.
+    scans: FairQueue,
     /// The connections that closed in this turn of the event loop, whose reads still have to be dropped.
     gone: BTreeSet<ClientConnection>,
     last_batch: u64,
@@ -59,6 +57,12 @@ impl Reads {
     /// them.
     pub(super) fn allows(&self, read: &PendingRequest) -> bool {
         self.backlog.allows(read.waiter(), Self::MAX_READS, Self::MAX_BYTES)
+    }
+
+    /// Returns whether the connection of `read` may add to its expensive scans. Those that still wait for their read
+    /// index do not count.
+    pub(super) fn allows_scan(&self, read: &PendingRequest) -> bool {
+        self.scans.allows(read)
     }
 
     pub(super) fn push(&mut self, mut read: PendingRequest) {
@@ -137,8 +141,8 @@ impl Reads {
                 !reads.is_empty()
             });
         }
-        for read in clients.iter().filter_map(|client| self.scans.remove(client)).flatten() {
-            self.backlog.remove(read.waiter());
+        for client in clients {
+            self.scans.take_of(client).for_each(|read| self.backlog.remove(read.waiter()));
         }
     }
 
@@ -158,17 +162,9 @@ impl Reads {
     /// Removes and returns the next scan whose read index is at most `applied`.
     pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         while let Some(scan) = self.next_of(1, applied) {
-            self.scans.entry(scan.client).or_default().push_back(scan);
+            self.scans.push(scan);
         }
-        let following = self.scans.range((self.last_scanner.map_or(Unbounded, Excluded), Unbounded)).next();
-        let client = *following.or(self.scans.first_key_value())?.0;
-        self.last_scanner = Some(client);
-        let queue = self.scans.get_mut(&client)?;
-        let scan = queue.pop_front();
-        if queue.is_empty() {
-            self.scans.remove(&client);
-        }
-        scan.inspect(|scan| self.count_out(scan))
+        self.scans.pop().inspect(|scan| self.count_out(scan))
     }
 
     fn next_of(&mut self, kind: usize, applied: LogIndex) -> Option<PendingRequest> {
@@ -182,12 +178,12 @@ impl Reads {
 
     /// Takes the reads from all queues.
     pub(super) fn take_all(&mut self) -> Vec<PendingRequest> {
-        let Self { turn, asked, confirmed, scans, .. } = std::mem::take(self);
+        let Self { turn, asked, confirmed, mut scans, .. } = std::mem::take(self);
         let asked = asked.into_values().flatten();
         turn.into_iter()
             .chain(asked)
             .chain(confirmed.into_iter().flat_map(BTreeMap::into_values).flatten())
-            .chain(scans.into_values().flatten())
+            .chain(scans.take_if(|_| true))
             .collect()
     }
 

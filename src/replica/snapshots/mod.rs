@@ -35,12 +35,16 @@ const COMPACT_ENTRIES: usize = 4096;
 /// The estimated bytes of framing that a log entry needs on disk, assuming that it is not batched with other
 /// entries.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
+/// This much work on entries makes a snapshot as urgent as one byte of log, because a restart repeats the work. The
+/// default of 64 MiB then corresponds to one or two seconds. A log of plain puts reaches its size limit first.
+const WORK_PER_LOG_BYTE: u64 = 32;
 
 /// Settings for when snapshots are taken, their chunk size, and how much of the log stays in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
     /// The minimum log size that triggers a snapshot. The log must also reach half the size of the last
-    /// snapshot.
+    /// snapshot. A log that is expensive to apply counts as a 32nd of its
+    /// [work](StateMachine::work_bytes), if that is more than its size.
     pub floor_bytes: u64,
     /// The size of the slices in which a snapshot is written and sent, from 1 to
     /// [`MAX_SNAPSHOT_CHUNK_BYTES`].
@@ -82,6 +86,8 @@ pub(super) struct Snapshots<D: Disk> {
     rejected: Option<(SnapshotId, Instant)>,
     /// The approximate on-disk size of the entries applied since the last snapshot.
     log_bytes: u64,
+    /// The work of applying those entries.
+    work_bytes: u64,
     /// The earliest time to retry after a snapshot did not fit on disk. Cleared when a snapshot succeeds.
     no_space_until: Option<Instant>,
     /// The size of a snapshot from the leader that did not fit on disk, and when to forget that size. The
@@ -104,9 +110,10 @@ enum SnapshotWork {
     /// A snapshot of the local state is being written.
     Writing {
         index: LogIndex,
-        /// The bytes of log that this snapshot covers. If the snapshot is cancelled, they count towards
-        /// triggering the next one.
+        /// The size and the work of the log that this snapshot covers. If the snapshot is cancelled, they count
+        /// towards triggering the next one.
         log_bytes: u64,
+        work_bytes: u64,
     },
     Receiving {
         id: SnapshotId,
@@ -133,6 +140,7 @@ impl<D: Disk> Snapshots<D> {
             waiting: VecDeque::new(),
             rejected: None,
             log_bytes: 0,
+            work_bytes: 0,
             no_space_until: None,
             offered: None,
             last_bytes: last.map_or(0, |last| last.bytes),
@@ -153,6 +161,11 @@ impl<D: Disk> Snapshots<D> {
 
     pub(super) fn on_applied(&mut self, entry: &Entry) {
         self.log_bytes += entry.encoded().len() as u64 + RECORD_OVERHEAD_BYTES;
+    }
+
+    /// Records work that was done on entries.
+    pub(super) fn on_work(&mut self, work_bytes: u64) {
+        self.work_bytes += work_bytes;
     }
 
     /// Returns the index of the local snapshot that is being written, if any.
@@ -253,7 +266,8 @@ impl<D: Disk> Snapshots<D> {
         space: &Space,
     ) -> bool {
         let log_bytes = self.log_bytes;
-        let is_wanted = log_bytes >= self.threshold(raft.member().id)
+        let is_wanted = log_bytes.max(self.work_bytes / WORK_PER_LOG_BYTE)
+            >= self.threshold(raft.member().id)
             || space.would_free_space(log_bytes, storage, state)
             || self.backups.wants_beyond(storage.snapshot_id());
         matches!(self.work, SnapshotWork::None)
@@ -267,7 +281,8 @@ impl<D: Disk> Snapshots<D> {
         let Some(snapshot) = raft.next_snapshot() else { return };
         assert_eq!(state.index(), snapshot.index, "the state machine must be at the snapshot's index");
         let (state, log_bytes) = (state.clone(), std::mem::take(&mut self.log_bytes));
-        self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes };
+        let work_bytes = std::mem::take(&mut self.work_bytes);
+        self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes, work_bytes };
         let (expected_bytes, slice_bytes) = (state.snapshot_bytes(), self.options.slice_bytes);
         let mut writer = SnapshotWriter::new(state);
         let slices = std::iter::from_fn(move || writer.next_slice(slice_bytes));
@@ -294,7 +309,8 @@ impl<D: Disk> Snapshots<D> {
     /// Cancels the snapshot that is being written or received.
     pub(super) fn stop(&mut self, storage: &mut Storage<D>) {
         let work = std::mem::replace(&mut self.work, SnapshotWork::None);
-        if let SnapshotWork::Writing { log_bytes, .. } = work {
+        if let SnapshotWork::Writing { log_bytes, work_bytes, .. } = work {
+            self.work_bytes += work_bytes;
             self.log_bytes += log_bytes;
         }
         storage.drop_in_background(work);

@@ -227,7 +227,7 @@ impl<D: Disk> Snapshots<D> {
         let (_, snapshot) = storage.install_snapshot()?;
         raft.on_snapshot_installed(snapshot);
         storage.drop_in_background(std::mem::replace(state, received_state));
-        (self.last_bytes, self.log_bytes, self.no_space_until) = (id.bytes, 0, None);
+        (self.last_bytes, self.log_bytes, self.work_bytes, self.no_space_until) = (id.bytes, 0, 0, None);
         raft.respond_to_chunk(from, id, InstallResult::Installed);
         log::info!("snapshot installed index={} term={} bytes={}", id.index, id.term, id.bytes);
         Ok(())

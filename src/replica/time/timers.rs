@@ -14,6 +14,8 @@ pub(crate) enum ReplicaTimer {
     Expiry,
     /// The leader is due to expire a lease, or to log a timestamp.
     Leases,
+    /// A paced write is due to be proposed or rejected.
+    Pacing,
     /// This node's status is due to be sent to its peers.
     Announcements,
     /// A snapshot that did not fit on disk can be retried.
@@ -29,6 +31,7 @@ pub(crate) struct Timers {
     raft: Armed,
     expiry: Armed,
     leases: Armed,
+    pacing: Armed,
     announcements: Armed,
     snapshot: Armed,
     watches: Armed,
@@ -44,6 +47,7 @@ impl Timers {
             raft: None,
             expiry: None,
             leases: None,
+            pacing: None,
             announcements: None,
             snapshot: None,
             watches: None,
@@ -63,6 +67,7 @@ impl Timers {
                 ReplicaTimer::Raft => self.raft = None,
                 ReplicaTimer::Expiry => self.expiry = None,
                 ReplicaTimer::Leases => self.leases = None,
+                ReplicaTimer::Pacing => self.pacing = None,
                 ReplicaTimer::Announcements => self.announcements = None,
                 ReplicaTimer::Snapshot => self.snapshot = None,
                 ReplicaTimer::Watches => self.watches = None,
@@ -89,6 +94,7 @@ impl Timers {
         arm(&mut self.wheel, &mut self.raft, deadlines.raft, ReplicaTimer::Raft);
         arm(&mut self.wheel, &mut self.expiry, deadlines.expiry, ReplicaTimer::Expiry);
         arm(&mut self.wheel, &mut self.leases, deadlines.leases, ReplicaTimer::Leases);
+        arm(&mut self.wheel, &mut self.pacing, deadlines.pacing, ReplicaTimer::Pacing);
         arm(&mut self.wheel, &mut self.announcements, deadlines.announcements, ReplicaTimer::Announcements);
         arm(&mut self.wheel, &mut self.snapshot, deadlines.snapshot, ReplicaTimer::Snapshot);
         arm(&mut self.wheel, &mut self.watches, deadlines.watches, ReplicaTimer::Watches);
@@ -102,6 +108,7 @@ pub(crate) struct Deadlines {
     pub(crate) raft: Option<Instant>,
     pub(crate) expiry: Option<Instant>,
     pub(crate) leases: Option<Instant>,
+    pub(crate) pacing: Option<Instant>,
     pub(crate) announcements: Option<Instant>,
     pub(crate) snapshot: Option<Instant>,
     pub(crate) watches: Option<Instant>,

@@ -60,8 +60,11 @@ pub struct PeerStatus {
     pub links: Vec<Member>,
     /// The sender's software version.
     pub version: String,
+    /// Whether the sender applies entries more slowly than they are committed. The leader then slows expensive
+    /// writes down.
+    pub is_lagging: bool,
 }
 
 layout! {
-    struct PeerStatus { disk_space, high_water_mark: UpTo<MAX_MEMBERS>, links: UpTo<MAX_MEMBERS>, version }
+    struct PeerStatus { disk_space, high_water_mark: UpTo<MAX_MEMBERS>, links: UpTo<MAX_MEMBERS>, version, is_lagging }
 }

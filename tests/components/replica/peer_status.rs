@@ -83,6 +83,7 @@ fn member_unknown_to_the_local_log_vouches_for_others_once_linked() {
         high_water_mark: Vec::new(),
         links,
         version: String::new(),
+        is_lagging: false,
     };
     world.node(0).on_message(now, later[0], Message::PeerStatus(status.clone()));
     assert!(!world.node(0).vouched().contains(&later[1]), "the sender is not linked yet");
@@ -215,6 +216,7 @@ fn reported_progress_of_the_local_node_or_a_non_member_is_ignored() {
         high_water_mark,
         links: Vec::new(),
         version: String::new(),
+        is_lagging: false,
     };
     let now = world.now;
     world.node(0).on_message(now, member(2), Message::PeerStatus(status));

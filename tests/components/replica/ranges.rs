@@ -458,26 +458,24 @@ fn expensive_reads_and_writes_alternate_and_delay_no_get() {
 }
 
 #[test]
-fn leader_sends_heartbeats_between_expensive_writes_that_commit_together() {
+fn follower_responds_to_heartbeats_between_expensive_writes_that_it_receives_together() {
     let mut world = World::bootstrapped(3);
     let sequence = world.put_many();
-    let first = world.node(0).state().index().0;
+    world.pass(60);
+    let first = world.node(2).state().index().0;
     (0..4).for_each(|id| world.ask(0, id, write(sequence + id, Operation::Txn(expensive()))));
-    for node in [0, 1] {
-        world.turn(node);
+    // Node 2 receives its messages, but gets no turn.
+    while world.node(0).state().index().0 < first + 4 {
+        [0, 1].into_iter().for_each(|node| world.turn(node));
         world.deliver_all();
     }
     for applied in 1..=4 {
         world.now += Duration::from_millis(60);
-        world.turn(0);
-        assert_eq!(world.node(0).state().index().0, first + applied);
-        assert!(world.sent_by(0).iter().any(|message| matches!(message, Message::Heartbeat(_))));
+        [0, 1].into_iter().for_each(|node| world.turn(node));
         world.deliver_all();
-        for follower in [1, 2] {
-            world.turn(follower);
-            assert!(world.node(follower).state().index().0 <= first + applied);
-        }
-        world.deliver_all();
+        world.turn(2);
+        assert_eq!(world.node(2).state().index().0, first + applied);
+        assert!(world.sent_by(2).iter().any(|message| matches!(message, Message::HeartbeatResponse(_))));
     }
 }
 

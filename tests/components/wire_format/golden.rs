@@ -194,6 +194,7 @@ fn peer_status_with_a_high_water_mark() {
             high_water_mark: vec![(member(2, 0xA1B2), high_water_mark)],
             links: vec![member(1, 10)],
             version: "0.1.0".to_owned(),
+            is_lagging: true,
         }),
         "0F  type: peer status
          02 03 00 00 00 00 00 00  bytes free
@@ -208,7 +209,8 @@ fn peer_status_with_a_high_water_mark() {
          01 00 00 00  links: one
          01 00 00 00 00 00 00 00  node: 1
          0A 00 00 00 00 00 00 00  its directory: 10
-         05 00 00 00 30 2E 31 2E 30  version: 0.1.0",
+         05 00 00 00 30 2E 31 2E 30  version: 0.1.0
+         01  lagging",
     );
 }
 

@@ -237,8 +237,8 @@ pub(super) fn message() -> impl Strategy<Value = Message> {
             Message::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
         }),
         1 => (member(), text()).prop_map(|(member, address)| Message::JoinRequest(JoinRequest { member, address })),
-        1 => (disk_space(), vec((member(), high_water_mark()), 0..5), vec(member(), 0..5), text()).prop_map(
-            |(space, high_water_mark, links, version)| Message::PeerStatus(PeerStatus { disk_space: space, high_water_mark, links, version }),
+        1 => (disk_space(), vec((member(), high_water_mark()), 0..5), vec(member(), 0..5), text(), any::<bool>()).prop_map(
+            |(space, high_water_mark, links, version, is_lagging)| Message::PeerStatus(PeerStatus { disk_space: space, high_water_mark, links, version, is_lagging }),
         ),
     ]
 }

@@ -1,0 +1,215 @@
+//! Predicts the work of a request before it runs, so that a node can decide when to run it.
+//!
+//! An estimate is in the unit of [`StateMachine::work_bytes`]. It errs on the high side: it counts both branches
+//! of a transaction, and assumes that no compare fails early. It only affects scheduling, so nodes need not agree
+//! on it.
+//!
+//! Two costs are left out, because the limits on bytes cover them. One is the request's own keys and values. The
+//! other is the size of the values that it replaces or deletes, each of which was sent once and is removed once.
+
+use super::StateMachine;
+use super::keyspace::{EXAMINED_KEY_BYTES, MAX_EXAMINED, SKIPPED_VALUE_BYTES};
+use super::store::{PAIR_WORK_BYTES, Pair};
+use super::txn::fixed_work_bytes;
+use crate::types::{LeaseId, Revision};
+use crate::wire::client::{
+    CompareTarget, MAX_SCAN_PAIRS, Op, Operation, Range, RangeEnd, RequestBody, SortTarget, Txn, Write,
+};
+use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+
+/// One estimate reads the sizes of at most this many pairs. It counts further pairs in logarithmic time, and
+/// assumes that they are as large as possible.
+const MAX_MEASURED_PAIRS: usize = 512;
+/// Sorting makes examining a pair about this many times as expensive.
+const SORT_FACTOR: u64 = 4;
+/// Undoing a change takes at most about this much work per byte that it occupies in the history.
+const UNDO_FACTOR: u64 = 3;
+
+impl StateMachine {
+    /// Estimates the work of applying `operation` after earlier entries have created up to `new_keys` keys.
+    /// Returns 0 if the work is in proportion to the size of the request.
+    pub(crate) fn estimate_write(&self, operation: &Operation, new_keys: u64) -> u64 {
+        match operation {
+            Operation::Txn(txn) => Estimate { new_keys, ..Estimate::new(self) }.of_txn(txn),
+            Operation::RevokeLease { id } => self.estimate_lease_end(*id),
+            // A compaction takes logarithmic time, and leaves freeing much memory to another thread.
+            Operation::Compact { .. }
+            | Operation::SetHistoryLimit { .. }
+            | Operation::SetLeaseLimit { .. }
+            | Operation::Put { .. }
+            | Operation::Delete { .. }
+            | Operation::CompareAndSet { .. }
+            | Operation::CloseSession { .. }
+            | Operation::GrantLease { .. } => 0,
+        }
+    }
+
+    /// Estimates the work of deleting the keys of a lease that is revoked or has expired.
+    pub(crate) fn estimate_lease_end(&self, id: LeaseId) -> u64 {
+        self.leases.key_count(id) as u64 * PAIR_WORK_BYTES
+    }
+
+    /// Estimates the work of serving `read`. For a retried write, that is the work of computing its results again.
+    pub(crate) fn estimate_read(&self, read: &RequestBody) -> u64 {
+        match read {
+            RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
+                Estimate::new(self).of_page(range)
+            }
+            RequestBody::Read { txn, .. } => Estimate::new(self).of_txn(txn),
+            RequestBody::Write(write @ Write { operation: Operation::Txn(txn), .. }) => {
+                let revision = self.sessions.recorded(write).map_or(Revision(0), |receipt| receipt.revision);
+                Estimate { revision, ..Estimate::new(self) }.of_txn(txn)
+            }
+            RequestBody::LeaseInfo { id, keys_from: Some(_) } => {
+                self.leases.key_count(*id) as u64 * EXAMINED_KEY_BYTES
+            }
+            RequestBody::ListLeases => (self.leases.len() * size_of::<LeaseId>()) as u64,
+            _ => 0,
+        }
+    }
+}
+
+/// The estimate for one request, while it is being added up.
+struct Estimate<'a> {
+    state: &'a StateMachine,
+    /// The revision that ranges without a revision read, where 0 means the current one.
+    revision: Revision,
+    /// The number of keys that any range may gain before the request runs.
+    new_keys: u64,
+    /// How many more pairs may be measured.
+    measurable: usize,
+    /// The work that counts towards [`MAX_EXAMINED`].
+    examined_bytes: u64,
+    /// The size of the stored values that puts without a value write again.
+    rewritten_bytes: u64,
+    /// The numbers of keys that are put and deleted, and of ranges that must look through those changes.
+    puts: u64,
+    deletes: u64,
+    ranges: u64,
+}
+
+impl<'a> Estimate<'a> {
+    fn new(state: &'a StateMachine) -> Self {
+        Self {
+            state,
+            revision: Revision(0),
+            new_keys: 0,
+            measurable: MAX_MEASURED_PAIRS,
+            examined_bytes: 0,
+            rewritten_bytes: 0,
+            puts: 0,
+            deletes: 0,
+            ranges: 0,
+        }
+    }
+
+    fn of_txn(mut self, txn: &Txn) -> u64 {
+        self.add_txn(txn);
+        // Deletes may overlap, but each key is deleted once.
+        let deletes = self.deletes.min(self.state.key_count() as u64);
+        self.examined_bytes += self.ranges * (self.puts + deletes) * EXAMINED_KEY_BYTES;
+        fixed_work_bytes(txn)
+            + deletes * PAIR_WORK_BYTES
+            + self.rewritten_bytes
+            + self.limited_examined_bytes()
+    }
+
+    /// Returns the estimate for the first page of `range`. It leaves out copying the page, whose size is limited.
+    fn of_page(mut self, range: &Range) -> u64 {
+        if is_in_store_order(range) && !range.count_only {
+            let pairs = self.ranks_read_by(range).len().min(MAX_SCAN_PAIRS as usize);
+            self.examined_bytes += pairs as u64 * EXAMINED_KEY_BYTES;
+            self.add_undo(range);
+        } else {
+            self.add_range(range, false);
+        }
+        self.limited_examined_bytes()
+    }
+
+    fn limited_examined_bytes(&self) -> u64 {
+        self.examined_bytes.min(MAX_EXAMINED * EXAMINED_KEY_BYTES)
+    }
+
+    fn add_txn(&mut self, txn: &Txn) {
+        let store = &self.state.keyspace.store;
+        for compare in txn.compares.iter().filter(|compare| compare.keys.end != RangeEnd::Single) {
+            let compared = if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
+            self.examined_bytes +=
+                self.examine(store.ranks(&compare.keys), compared.max(SKIPPED_VALUE_BYTES));
+        }
+        for op in txn.ops() {
+            match op {
+                Op::Range(range) => {
+                    self.ranges += 1;
+                    self.add_range(range, !range.keys_only);
+                }
+                Op::Put(put) => {
+                    self.puts += 1;
+                    if put.value.is_none() {
+                        self.rewritten_bytes += store.pair(&put.key).map_or(0, |pair| pair.len() as u64);
+                    }
+                }
+                Op::Delete(delete) if delete.keys.end == RangeEnd::Single => self.deletes += 1,
+                Op::Delete(delete) => self.deletes += store.ranks(&delete.keys).len() as u64,
+                Op::Txn(nested) => self.add_txn(nested),
+            }
+        }
+    }
+
+    fn add_range(&mut self, range: &Range, copies_values: bool) {
+        self.add_undo(range);
+        if range.count_only {
+            return;
+        }
+        let reads_values = copies_values || range.sort == SortTarget::Value;
+        let value_bytes = if reads_values { MAX_VALUE_BYTES } else { SKIPPED_VALUE_BYTES };
+        self.examined_bytes += if range.keys.end == RangeEnd::Single {
+            self.state.keyspace.store.pair(&range.keys.start).map_or(0, |pair| bytes_read(pair, value_bytes))
+        } else {
+            let work = self.examine(self.ranks_read_by(range), value_bytes);
+            if range.sort == SortTarget::Key { work } else { work * SORT_FACTOR }
+        };
+    }
+
+    /// Adds the work of undoing the changes since the revision that `range` reads.
+    fn add_undo(&mut self, range: &Range) {
+        let revision = if range.revision == Revision(0) { self.revision } else { range.revision };
+        let history = self.state.changes();
+        if (history.oldest()..history.newest()).contains(&revision) {
+            self.examined_bytes += history.bytes_from(revision.next()) * UNDO_FACTOR;
+        }
+    }
+
+    /// Returns the ranks of the stored pairs that `range` examines.
+    fn ranks_read_by(&self, range: &Range) -> std::ops::Range<usize> {
+        let ranks = self.state.keyspace.store.ranks(&range.keys);
+        match usize::try_from(range.limit) {
+            Ok(limit) if (1..ranks.len()).contains(&limit) && is_in_store_order(range) => {
+                if range.descending { ranks.end - limit..ranks.end } else { ranks.start..ranks.start + limit }
+            }
+            _ => ranks,
+        }
+    }
+
+    /// Returns the work of examining the pairs with these ranks, up to `value_bytes` of each value, and the keys that
+    /// may be created among them.
+    fn examine(&mut self, ranks: std::ops::Range<usize>, value_bytes: usize) -> u64 {
+        let (store, count) = (&self.state.keyspace.store, ranks.len());
+        let bytes = if count <= self.measurable {
+            self.measurable -= count;
+            store.ascending(ranks).map(|pair| bytes_read(pair, value_bytes)).sum()
+        } else {
+            store.bytes().min(count as u64 * (MAX_KEY_BYTES + value_bytes) as u64)
+        };
+        (count as u64 + self.new_keys) * EXAMINED_KEY_BYTES + bytes
+    }
+}
+
+/// Returns whether `range` can stop after its first pairs, because it neither sorts nor filters them.
+fn is_in_store_order(range: &Range) -> bool {
+    range.sort == SortTarget::Key && [range.create, range.modified] == [Default::default(); 2]
+}
+
+fn bytes_read(pair: Pair<'_>, value_bytes: usize) -> u64 {
+    (pair.key.len() + pair.value.len().min(value_bytes)) as u64
+}

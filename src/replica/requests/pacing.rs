@@ -1,0 +1,234 @@
+//! Limits the work that is in the log but not yet applied.
+//!
+//! Every node applies the log in order, so a put or a lease renewal waits for all entries before it. A transaction
+//! of 5 kB can take 40 ms to apply, so a limit on bytes is not enough. The leader therefore estimates the work of
+//! each write. It proposes a cheap write immediately, and *paces* the others: they wait in a [`FairQueue`], outside
+//! the log, while one of these holds:
+//!
+//! - The paced entries that the leader has not applied add up to [`MAX_UNAPPLIED_BYTES`].
+//! - Paced entries have just taken a long turn, and cheap writes are arriving too. Those get as much time again.
+//! - A member reports that it applies entries too slowly, and paced writes exceed [`SLOW_BYTES_PER_SECOND`].
+
+use std::collections::VecDeque;
+
+use super::fair_queue::{EXPENSIVE_BYTES, FairQueue};
+use super::pending::{Backlog, PendingRequest};
+use crate::raft::{Log, Raft};
+use crate::replica::transport::{ClientConnection, busy};
+use crate::time::{Duration, Instant};
+use crate::types::LogIndex;
+use crate::wire::client::RequestError;
+
+/// A write with at most this much estimated work is never paced. It costs as much as 16 puts.
+const MAX_CHEAP_BYTES: u64 = 32 << 10;
+/// The leader proposes no paced write while this much estimated work is unapplied, which takes about 5 ms. The last
+/// write may exceed the limit by any amount, so that every write can run.
+pub(crate) const MAX_UNAPPLIED_BYTES: u64 = 8 << 20;
+/// Only a turn that did this much work is followed by a pause.
+const LONG_TURN_BYTES: u64 = MAX_UNAPPLIED_BYTES / 2;
+/// The maximum pause after one turn or one write.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// Long turns are followed by pauses for this long after a cheap write.
+const CHEAP_WRITE_MEMORY: Duration = Duration::from_secs(1);
+/// A node is *lagging* once it has done this much work without reaching its commit index.
+const LAGGING_BYTES: u64 = 128 << 20;
+/// A report of lag holds for this many heartbeat intervals. A node repeats its status twice as often.
+const LAG_REPORT_HEARTBEATS: u32 = 20;
+/// The rate of paced work while a member is lagging: about 4% of a core. It is not zero, so that one broken member
+/// cannot stop these writes.
+const SLOW_BYTES_PER_SECOND: u64 = 64 << 20;
+
+/// A paced entry that the leader has not applied yet.
+#[derive(Debug)]
+struct PacedEntry {
+    index: LogIndex,
+    work_bytes: u64,
+    /// An upper limit on the number of keys that the entry creates.
+    new_keys: u64,
+}
+
+/// The paced writes of a leader, and the lag of any node.
+///
+/// Invariants:
+/// - `backlog` counts `queue`, and no request in `queue` times out before `next_timeout`.
+/// - `unapplied` is ascending by index, and `unapplied_bytes` and `unapplied_keys` are its sums.
+/// - `queue` and `unapplied` are emptied whenever the leader changes.
+#[derive(Debug, Default)]
+pub(crate) struct Pacer {
+    queue: FairQueue,
+    backlog: Backlog,
+    next_timeout: Option<Instant>,
+    unapplied: VecDeque<PacedEntry>,
+    unapplied_bytes: u64,
+    unapplied_keys: u64,
+    paused_until: Option<Instant>,
+    last_cheap_write: Option<Instant>,
+    /// When the last report of a member's lag expires.
+    slow_until: Option<Instant>,
+    /// The work that this node has done since it last reached its commit index.
+    catch_up_bytes: u64,
+}
+
+// The queue.
+impl Pacer {
+    /// The maximum number of queued writes, and the limit on their total size. Expensive writes may use half.
+    const MAX_QUEUED: usize = 8192;
+    const MAX_QUEUED_BYTES: usize = 64 << 20;
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.backlog.requests().total() == 0
+    }
+
+    /// Returns whether a new write with this estimated work must wait for its turn.
+    pub(crate) fn must_wait(&self, now: Instant, work_bytes: u64) -> bool {
+        work_bytes > MAX_CHEAP_BYTES && !(self.is_empty() && self.is_open(now))
+    }
+
+    /// Returns whether it is the turn of a queued write.
+    pub(crate) fn has_work(&self, now: Instant) -> bool {
+        !self.is_empty() && self.is_open(now)
+    }
+
+    fn is_open(&self, now: Instant) -> bool {
+        self.unapplied_bytes < MAX_UNAPPLIED_BYTES && self.paused_until <= Some(now)
+    }
+
+    /// Queues a write whose `work_bytes` is set, or rejects it if too many are waiting.
+    pub(crate) fn push(&mut self, mut write: PendingRequest) -> Result<(), RequestError> {
+        let divisor = if write.work_bytes < EXPENSIVE_BYTES { 1 } else { 2 };
+        if !self.queue.allows(&write)
+            || !self.backlog.allows(
+                write.waiter(),
+                Self::MAX_QUEUED / divisor,
+                Self::MAX_QUEUED_BYTES / divisor,
+            )
+        {
+            return Err(Self::rejection());
+        }
+        write.request.body.detach();
+        self.backlog.add(write.waiter());
+        self.next_timeout = self.next_timeout.into_iter().chain([write.pacing_timeout()]).min();
+        self.queue.push(write);
+        Ok(())
+    }
+
+    /// Returns the error for a write that did not get its turn.
+    pub(crate) fn rejection() -> RequestError {
+        busy("too many writes that examine or change many keys are waiting")
+    }
+
+    /// Removes and returns the next queued write, if it may be proposed now.
+    pub(crate) fn pop(&mut self, now: Instant) -> Option<PendingRequest> {
+        let write = self.has_work(now).then(|| self.queue.pop())??;
+        self.backlog.remove(write.waiter());
+        Some(write)
+    }
+
+    /// Removes and returns the writes that have waited too long.
+    pub(crate) fn take_timed_out(&mut self, now: Instant) -> Vec<PendingRequest> {
+        if self.next_timeout.take_if(|timeout| *timeout <= now).is_none() {
+            return Vec::new();
+        }
+        let writes = self.queue.take_if(|write| {
+            let timeout = write.pacing_timeout();
+            if now < timeout {
+                self.next_timeout = self.next_timeout.into_iter().chain([timeout]).min();
+            }
+            timeout <= now
+        });
+        writes.iter().for_each(|write| self.backlog.remove(write.waiter()));
+        writes
+    }
+
+    /// Forgets the paced entries, and returns the queued writes. Call it when the leader changes.
+    pub(crate) fn reset(&mut self) -> Vec<PendingRequest> {
+        let Self { slow_until, catch_up_bytes, .. } = *self;
+        let mut before = std::mem::replace(self, Self { slow_until, catch_up_bytes, ..Self::default() });
+        before.queue.take_if(|_| true)
+    }
+
+    pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
+        self.queue.take_of(client).for_each(|write| self.backlog.remove(write.waiter()));
+    }
+
+    /// Returns when a pause ends or a queued write times out, or `None` if no write is queued.
+    pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
+        let pause = self.paused_until.filter(|until| now < *until);
+        pause.into_iter().chain(self.next_timeout).min().filter(|_| !self.is_empty())
+    }
+
+    /// Returns the name, current usage and maximum of each limit.
+    pub(crate) fn limits(&self) -> [(&'static str, usize, usize); 3] {
+        let unapplied_bytes =
+            usize::try_from(self.unapplied_bytes.min(MAX_UNAPPLIED_BYTES)).unwrap_or(usize::MAX);
+        [
+            ("unapplied_work_bytes", unapplied_bytes, MAX_UNAPPLIED_BYTES as usize),
+            ("paced_writes", self.backlog.requests().total(), Self::MAX_QUEUED),
+            ("paced_write_bytes", self.backlog.bytes().total(), Self::MAX_QUEUED_BYTES),
+        ]
+    }
+}
+
+// The work in the log.
+impl Pacer {
+    /// Returns about how many keys the unapplied entries may create, which an estimate must allow for.
+    pub(crate) fn new_keys(&self, log: &Log) -> u64 {
+        log.last_index().0 - log.applied().0 + self.unapplied_keys
+    }
+
+    /// Records a write that was proposed at `index`, with its estimated work and the keys that it may create.
+    pub(crate) fn on_proposed(&mut self, now: Instant, index: LogIndex, work_bytes: u64, new_keys: u64) {
+        if work_bytes <= MAX_CHEAP_BYTES {
+            self.last_cheap_write = Some(now);
+            return;
+        }
+        self.unapplied.push_back(PacedEntry { index, work_bytes, new_keys });
+        self.unapplied_bytes += work_bytes;
+        self.unapplied_keys += new_keys;
+        if Some(now) < self.slow_until {
+            self.pause(
+                now,
+                Duration::from_micros(work_bytes.saturating_mul(1_000_000) / SLOW_BYTES_PER_SECOND),
+            );
+        }
+    }
+
+    /// Records a turn that began at `began` and did `work_bytes` of work on entries. Reads `clock` only after a
+    /// long turn with paced entries.
+    pub(crate) fn end_turn(
+        &mut self,
+        began: Instant,
+        clock: impl FnOnce() -> Instant,
+        work_bytes: u64,
+        log: &Log,
+    ) {
+        self.catch_up_bytes =
+            if log.applied() < log.committed() { self.catch_up_bytes + work_bytes } else { 0 };
+        let before = self.unapplied.len();
+        while let Some(entry) = self.unapplied.pop_front_if(|entry| entry.index <= log.applied()) {
+            self.unapplied_bytes -= entry.work_bytes;
+            self.unapplied_keys -= entry.new_keys;
+        }
+        if self.unapplied.len() < before
+            && work_bytes >= LONG_TURN_BYTES
+            && self.last_cheap_write.is_some_and(|at| began.since(at) < CHEAP_WRITE_MEMORY)
+        {
+            let now = clock();
+            self.pause(now, now.since(began));
+        }
+    }
+
+    fn pause(&mut self, now: Instant, duration: Duration) {
+        self.paused_until = self.paused_until.max(Some(now + duration.min(MAX_PAUSE)));
+    }
+
+    /// Returns whether this node applies entries more slowly than they are committed.
+    pub(crate) fn is_lagging(&self) -> bool {
+        self.catch_up_bytes >= LAGGING_BYTES
+    }
+
+    /// Slows paced writes down, because a member has reported that it is lagging.
+    pub(crate) fn on_member_lagging(&mut self, now: Instant, raft: &Raft) {
+        self.slow_until = Some(now + raft.config().heartbeat * LAG_REPORT_HEARTBEATS);
+    }
+}
