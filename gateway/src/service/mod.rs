@@ -12,6 +12,7 @@
 
 mod cluster;
 mod convert;
+mod cost;
 mod handler;
 mod keep_alive;
 mod kv;

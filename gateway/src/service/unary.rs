@@ -3,7 +3,7 @@
 //! # Fairness
 //!
 //! Each [`Class`] of calls has its own [`Lane`], in which callers take turns, and which starts fewer calls while
-//! their results are large.
+//! their results are large. Calls that can be expensive for the nodes have lanes of their own, by their [`Cost`].
 //!
 //! The size of a result is unknown until a node has computed it. So every read first asks only for a small result. If
 //! the node has a larger one, the read is repeated in a lane that has few calls at the nodes. A small read therefore
@@ -32,6 +32,7 @@ use kvstore::client::{Error, StoreError};
 use kvstore::types::account::Caller;
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
+use super::cost::Cost;
 use super::handler::Handler;
 use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, convert, timeout_status};
@@ -58,18 +59,40 @@ enum Class {
     Write,
     /// A write whose result can be large.
     WriteWithPairs,
+    ReadWithFewScans,
+    ReadWithManyScans,
+    WriteWithFewScans,
+    WriteWithManyScans,
 }
 
 impl Class {
     /// All classes, in the order of their declaration.
-    const ALL: [Self; 4] = [Self::Read, Self::LargeRead, Self::Write, Self::WriteWithPairs];
+    const ALL: [Self; 8] = [
+        Self::Read,
+        Self::LargeRead,
+        Self::Write,
+        Self::WriteWithPairs,
+        Self::ReadWithFewScans,
+        Self::ReadWithManyScans,
+        Self::WriteWithFewScans,
+        Self::WriteWithManyScans,
+    ];
 
-    fn of(handler: &Handler) -> Self {
-        match (handler.has_effect(), handler.is_write_with_pairs()) {
-            (false, _) => Self::Read,
-            (true, false) => Self::Write,
-            (true, true) => Self::WriteWithPairs,
+    fn of(handler: &Handler, cost: Cost) -> Self {
+        match (handler.has_effect(), cost) {
+            (false, Cost::Small) => Self::Read,
+            (false, Cost::FewScans) => Self::ReadWithFewScans,
+            (false, Cost::ManyScans) => Self::ReadWithManyScans,
+            (true, Cost::Small) if handler.is_write_with_pairs() => Self::WriteWithPairs,
+            (true, Cost::Small) => Self::Write,
+            (true, Cost::FewScans) => Self::WriteWithFewScans,
+            (true, Cost::ManyScans) => Self::WriteWithManyScans,
         }
+    }
+
+    /// Returns whether the calls of this class ask only for a small result.
+    fn is_small_read(self) -> bool {
+        matches!(self, Self::Read | Self::ReadWithFewScans | Self::ReadWithManyScans)
     }
 
     /// Creates the lane of this class. A node stops reading from a connection that has 1,024 unanswered requests, so
@@ -82,6 +105,10 @@ impl Class {
             Self::Write => Lane::new(512, 256),
             // A response has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more at most.
             Self::WriteWithPairs => Lane::new(128, 32),
+            Self::ReadWithFewScans => Lane::new(64, 32),
+            Self::WriteWithFewScans => Lane::new(64, 32),
+            // A node runs these one at a time if they are expensive, so more would only wait there.
+            Self::ReadWithManyScans | Self::WriteWithManyScans => Lane::new(16, 8),
         }
     }
 }
@@ -181,8 +208,9 @@ impl UnaryCalls {
             Input::Request(request) => {
                 let Some((head, _)) = self.opened.remove(&key) else { return };
                 let is_leaderless = cluster.is_leaderless(now);
+                let cost = Cost::of(&request);
                 if let Err(status) = Handler::new(request, head.caller)
-                    .and_then(|handler| self.accept(now, key, head, handler, is_leaderless))
+                    .and_then(|handler| self.accept(now, key, head, handler, cost, is_leaderless))
                 {
                     out.finish(key, Err(status));
                 }
@@ -204,6 +232,7 @@ impl UnaryCalls {
         key: CallKey,
         head: CallHead,
         handler: Handler,
+        cost: Cost,
         is_leaderless: bool,
     ) -> Result<(), Status> {
         let request_bytes = handler.request_bytes();
@@ -213,7 +242,7 @@ impl UnaryCalls {
         let _permits =
             [self.call_quota.take(head.caller, 1)?, self.request_quota.take(head.caller, request_bytes)?];
         let (deadline, is_stale) = (deadline(&head, now), is_leaderless && handler.is_serializable());
-        let (stage, class) = (Stage::Queued, Class::of(&handler));
+        let (stage, class) = (Stage::Queued, Class::of(&handler, cost));
         let call = Call {
             head,
             handler,
@@ -247,7 +276,7 @@ impl UnaryCalls {
                 out.finish(key, Err(call.handler.failure(timeout_status(cluster.is_leaderless(now)))));
                 continue;
             }
-            let needs_capacity = matches!(call.class, Class::LargeRead | Class::WriteWithPairs);
+            let needs_capacity = call.class == Class::LargeRead || call.handler.is_write_with_pairs();
             if needs_capacity && !out.has_capacity(key) {
                 self.block(now, key, call);
                 continue;
@@ -300,7 +329,7 @@ impl UnaryCalls {
                     }
                 }
             }
-            Err(Error::Store(StoreError::ResultTooLarge)) if call.class == Class::Read => {
+            Err(Error::Store(StoreError::ResultTooLarge)) if call.class.is_small_read() => {
                 call.class = Class::LargeRead;
                 return self.enqueue(key, call);
             }
@@ -427,7 +456,7 @@ impl Call {
     /// Returns the next request to the nodes.
     fn request(&self) -> NodeRequest {
         let request = self.handler.request(self.is_stale);
-        if self.class == Class::Read { request.limited_to(SMALL_RESULT_BYTES) } else { request }
+        if self.class.is_small_read() { request.limited_to(SMALL_RESULT_BYTES) } else { request }
     }
 
     /// Returns whether the call alternates between linearizable and stale requests until one succeeds. A stale

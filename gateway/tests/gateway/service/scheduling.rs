@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kv_gateway::api::{
-    Code, LeaseKeepAliveRequest, PutRequest, RangeRequest, RangeResponse, Request, Response, Rpc, Status,
+    Code, Compare, LeaseKeepAliveRequest, PutRequest, RangeRequest, RangeResponse, Request, Response, Rpc,
+    Status, TxnRequest,
 };
 use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output};
 use kv_gateway::service::{Service, ServiceConfig};
@@ -21,7 +22,7 @@ use mio::{Events, Poll, Token};
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, stop};
 
-use super::{get, get_all, keys, kill, put, revision};
+use super::{get, get_all, keys, kill, put, put_op, range_op, revision, txn};
 
 /// Records the service's output.
 #[derive(Default)]
@@ -442,5 +443,37 @@ fn shutdown_ends_streams_and_finishes_unary_calls() -> Result<()> {
     assert!(!fixture.service.is_idle());
     fixture.wait_for(write)??;
     assert!(fixture.service.is_idle());
+    Ok(())
+}
+
+#[test]
+fn calls_on_the_same_connection_overtake_a_flood_of_range_compares() -> Result<()> {
+    const FLOOD: usize = 1_000;
+    let mut fixture = Fixture::start()?;
+    for batch in 0..4 {
+        let puts: Vec<_> = (0..125).map(|key| put_op(put(&format!("{batch}/{key}"), ""))).collect();
+        let call = fixture.call(txn(puts));
+        fixture.wait_for(call)??;
+    }
+    // It holds for every key, whose version is greater than 0.
+    let RangeRequest { key, range_end, .. } = get_all();
+    let compare = Compare { key, range_end, result: 1, version: Some(0), ..Compare::default() };
+    for op in [put_op(put("flood", "")), range_op(get("flood"))] {
+        fixture.callers.ended.clear();
+        let request = TxnRequest { compare: vec![compare.clone(); 128], ..txn([op]) };
+        let flood: Vec<_> = (0..FLOOD).map(|_| fixture.call(request.clone())).collect();
+        let like_a_lock = txn([put_op(put("lock", "")), range_op(RangeRequest { limit: 1, ..get_all() })]);
+        for call in [fixture.call(put("key", "")), fixture.call(get("key")), fixture.call(like_a_lock)] {
+            fixture.wait_for(call)??;
+        }
+        fixture.wait_for(flood[0])??;
+        let ended = fixture.callers.ended.len();
+        assert!(ended < FLOOD / 2, "{ended} calls ended first");
+        for call in flood {
+            if fixture.result(call).is_none() {
+                fixture.input(call, Input::Cancelled);
+            }
+        }
+    }
     Ok(())
 }

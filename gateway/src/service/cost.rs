@@ -1,0 +1,65 @@
+//! Judges from a request alone how much work it can cause at the nodes.
+//!
+//! Only a node knows how many keys a range holds, and it serves cheap requests first. The gateway merely has to keep
+//! the requests that may be expensive from taking the slots of those that cannot be.
+
+use crate::api::{RangeRequest, Request, TxnRequest};
+
+/// A transaction with more compares and operations than this counts as a scan.
+const MAX_SMALL_ITEMS: usize = 16;
+/// A transaction with more scans than this has [`Cost::ManyScans`]. etcd's lock recipe has one in each branch.
+const MAX_FEW_SCANS: usize = 2;
+
+/// How much work a request can cause. A *scan* is a part of it that may touch far more data than it sends or returns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cost {
+    Small,
+    FewScans,
+    ManyScans,
+}
+
+impl Cost {
+    pub(super) fn of(request: &Request) -> Self {
+        let scans = match request {
+            Request::Range(range) => usize::from(examines_more_than_it_returns(range)),
+            Request::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
+            Request::LeaseRevoke(_) => 1,
+            Request::Txn(txn) => {
+                let (scans, items) = scans_and_items(txn);
+                scans.max(usize::from(items > MAX_SMALL_ITEMS))
+            }
+            _ => 0,
+        };
+        match scans {
+            0 => Self::Small,
+            1..=MAX_FEW_SCANS => Self::FewScans,
+            _ => Self::ManyScans,
+        }
+    }
+}
+
+/// Returns whether `range` reads the past, or sorts or filters several keys.
+fn examines_more_than_it_returns(range: &RangeRequest) -> bool {
+    let filters = [
+        range.min_mod_revision,
+        range.max_mod_revision,
+        range.min_create_revision,
+        range.max_create_revision,
+    ];
+    range.revision > 0 || !range.range_end.is_empty() && (range.sort_target != 0 || filters != [0; 4])
+}
+
+/// Counts the scans, and all compares and operations, in both branches of `txn` and at every level.
+fn scans_and_items(txn: &TxnRequest) -> (usize, usize) {
+    let mut scans = txn.compare.iter().filter(|compare| !compare.range_end.is_empty()).count();
+    let mut items = txn.compare.len();
+    for op in txn.success.iter().chain(&txn.failure) {
+        let is_scan =
+            op.request_range.as_ref().is_some_and(|range| !range.range_end.is_empty() || range.revision > 0)
+                || op.request_delete_range.as_ref().is_some_and(|delete| !delete.range_end.is_empty());
+        let (nested_scans, nested_items) = op.request_txn.as_deref().map_or((0, 0), scans_and_items);
+        scans += usize::from(is_scan) + nested_scans;
+        items += 1 + nested_items;
+    }
+    (scans, items)
+}
