@@ -2,7 +2,7 @@
 
 .PHONY: all deb test planted demo soak fuzz figures compare growth ci clean
 
-# The duration of each part of `make soak`: both simulator modes, then real processes (see docs/testing.md).
+# The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/testing.md).
 SOAK_SECONDS ?= 600
 # How long `make fuzz` runs each target.
 FUZZ_SECONDS ?= 60

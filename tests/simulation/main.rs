@@ -109,19 +109,17 @@ fn many_seeds_violate_no_rule() {
 fn seeds_that_failed_once_pass() {
     let lines = include_str!("kept_seeds.txt").lines().filter(|line| !line.starts_with('#'));
     let kept: Vec<(Mode, u64)> = lines.map(kept_seed).collect();
-    for mode in [Mode::Messages, Mode::Bytes] {
+    for mode in modes() {
         let seeds = kept.iter().filter(|(of, _)| *of == mode).map(|(_, seed)| *seed);
         let (_, failures) = runner::run_many(mode, seeds, Duration::MAX);
         assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
     }
 }
 
-/// Parses a line of `kept_seeds.txt`: "SEED reason" for message mode, or "bytes SEED reason".
+/// Parses a line of `kept_seeds.txt`: "SEED reason" for message mode, or "MODE SEED reason".
 fn kept_seed(line: &str) -> (Mode, u64) {
-    let (mode, line) = match line.strip_prefix("bytes ") {
-        Some(line) => (Mode::Bytes, line),
-        None => (Mode::Messages, line),
-    };
+    let named = line.split_once(' ').and_then(|(name, rest)| Some((Mode::named(name)?, rest)));
+    let (mode, line) = named.unwrap_or((Mode::Messages, line));
     let seed = line.split(' ').next().and_then(|seed| seed.parse().ok());
     (mode, seed.expect("a line names its seed"))
 }

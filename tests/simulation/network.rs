@@ -1,11 +1,12 @@
 //! The simulated network between sites (nodes first, then clients). It delays, drops and duplicates messages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::peer::Message;
 
+use super::node::Connection;
 use super::pipes::Pipes;
 use super::plan::NetworkConditions;
 use super::rng::Rng;
@@ -25,6 +26,15 @@ pub(crate) struct Network {
     last_arrival: Vec<Instant>,
     /// For each route, when its extra delay ends and how long that delay is.
     lag: Vec<(Instant, Duration)>,
+    /// The sites whose links have a limited bandwidth.
+    throttles: BTreeMap<usize, Throttle>,
+}
+
+/// A link that all connections which a site has dialled share, in the order in which they write.
+struct Throttle {
+    bytes_per_second: u64,
+    /// When the link has carried all that it was given so far: from the site, and to it.
+    free_at: [Instant; 2],
 }
 
 /// The arrival times of a message: none if it is lost, and two if it is duplicated.
@@ -34,7 +44,8 @@ impl Network {
     pub(crate) fn new(sites: usize, conditions: NetworkConditions, pipes: Pipes, rng: Rng) -> Self {
         let (blocked, last_arrival) = (vec![0; sites * sites], vec![Instant::ZERO; sites * sites]);
         let lag = vec![(Instant::ZERO, Duration::ZERO); sites * sites];
-        Self { conditions, pipes, to_meet: BTreeSet::new(), rng, sites, blocked, last_arrival, lag }
+        let (to_meet, throttles) = Default::default();
+        Self { conditions, pipes, to_meet, rng, sites, blocked, last_arrival, lag, throttles }
     }
 
     fn way(&self, from: usize, to: usize) -> usize {
@@ -67,6 +78,24 @@ impl Network {
     pub(crate) fn delay(&mut self, (from, to): (usize, usize), until: Instant, by: Duration) {
         let way = self.way(from, to);
         self.lag[way] = (until, by);
+    }
+
+    /// Limits each direction of a site's link to `bytes_per_second`, or removes the limit.
+    pub(crate) fn throttle(&mut self, site: usize, bytes_per_second: Option<u64>) {
+        self.throttles.remove(&site);
+        let throttle = |bytes_per_second| (site, Throttle { bytes_per_second, free_at: [Instant::ZERO; 2] });
+        self.throttles.extend(bytes_per_second.map(throttle));
+    }
+
+    /// Returns when the bytes up to `upto`, which an end has written at `now`, have passed the link of the site that
+    /// dialled.
+    pub(crate) fn transmit(&mut self, pipe: Connection, side: usize, upto: u64, now: Instant) -> Instant {
+        let state = self.pipes.state();
+        let Some(pipe) = state.pipes.get(&pipe) else { return now };
+        let Some(throttle) = self.throttles.get_mut(&pipe.ends[0].site) else { return now };
+        let nanos = (upto - pipe.flows[side].launched) * 1_000_000_000 / throttle.bytes_per_second;
+        throttle.free_at[side] = throttle.free_at[side].max(now) + Duration::from_nanos(nanos);
+        throttle.free_at[side]
     }
 
     /// Removes all partitions, delays, losses and duplicates.

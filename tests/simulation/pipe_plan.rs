@@ -2,6 +2,7 @@
 
 use kvstore::replica::SnapshotOptions;
 use kvstore::server::conn::Limits;
+use kvstore::wire::MAX_MEMBERS;
 
 use super::plan::{NetworkConditions, NodeLimits};
 use super::rng::Rng;
@@ -13,18 +14,23 @@ pub(crate) enum Mode {
     Messages,
     /// Whole servers exchange bytes over sockets.
     Bytes,
+    /// As in byte mode, but the clients are gateways.
+    Gateway,
 }
 
 impl Mode {
+    pub(crate) const ALL: [Self; 3] = [Mode::Messages, Mode::Bytes, Mode::Gateway];
+
     /// Parses the value of `SIM_MODE`.
     pub(crate) fn named(name: &str) -> Option<Self> {
-        [Mode::Messages, Mode::Bytes].into_iter().find(|mode| mode.name() == name)
+        Self::ALL.into_iter().find(|mode| mode.name() == name)
     }
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Mode::Messages => "messages",
             Mode::Bytes => "bytes",
+            Mode::Gateway => "gateway",
         }
     }
 
@@ -34,7 +40,13 @@ impl Mode {
         match self {
             Mode::Messages => 25.0,
             Mode::Bytes => 10.0,
+            Mode::Gateway => 60.0,
         }
+    }
+
+    /// Returns the minimum number of runs before a time limit applies, so that a slow machine still tests enough.
+    pub(crate) fn least_runs(self) -> u64 {
+        if self == Mode::Gateway { 3 } else { 25 }
     }
 }
 
@@ -122,7 +134,7 @@ impl PipePlan {
         let rng = &mut Rng::new(seed, 7);
         Self {
             mode,
-            is_secured: mode == Mode::Bytes && Rng::new(seed, 11).chance(200_000),
+            is_secured: mode != Mode::Messages && Rng::new(seed, 11).chance(200_000),
             is_calm: rng.chance(200_000),
             capacity: rng.pick(&[2 << 10, 16 << 10, 256 << 10]),
             bytes_per_second: None,
@@ -135,9 +147,12 @@ impl PipePlan {
         }
     }
 
-    /// Returns a node's connection limits: small, but large enough for a healthy link.
+    /// Returns a node's connection limits: small, but large enough for a healthy link. Gateway mode has the real ones.
     pub(crate) fn limits(&self, limits: &NodeLimits, snapshots: &SnapshotOptions) -> Limits {
         const LARGEST_ENTRY: usize = 4 << 10;
+        if self.mode == Mode::Gateway {
+            return Limits::for_descriptors(1_024, MAX_MEMBERS);
+        }
         let window = limits.raft.window_messages
             * (limits.raft.max_append_bytes + LARGEST_ENTRY + snapshots.slice_bytes);
         Limits {

@@ -60,6 +60,8 @@ pub(crate) enum ListenerState {
 #[derive(Default)]
 pub(super) struct Site {
     is_node: bool,
+    /// Whether the process polls for the events of its sockets. Otherwise the world handles each immediately.
+    is_polled: bool,
     pub(super) is_on: bool,
     pub(super) listener: ListenerState,
     pub(super) backlog: VecDeque<Connection>,
@@ -100,7 +102,7 @@ pub(super) enum Dial {
 
 pub(super) struct End {
     pub(super) site: usize,
-    /// The node's id for this connection. `None` before it is accepted, and for a client's end.
+    /// The process's id for this connection. `None` before it is accepted, and if the process does not poll.
     id: Option<ConnectionId>,
     has_edge: bool,
     pub(super) is_gone: bool,
@@ -175,7 +177,10 @@ impl Pipes {
     /// Creates a network without connections. The first `nodes` sites run nodes, and so does the last site,
     /// which is for clones.
     pub(crate) fn new(sites: usize, nodes: usize, plan: PipePlan, rng: Rng) -> Self {
-        let site = |site| Site { is_node: site < nodes || site == sites - 1, is_on: true, ..Site::default() };
+        let site = |site| {
+            let is_node = site < nodes || site == sites - 1;
+            Site { is_node, is_polled: is_node, is_on: true, ..Site::default() }
+        };
         Self(Rc::new(RefCell::new(State {
             plan,
             rng,
@@ -253,6 +258,11 @@ impl Pipes {
             events.extend(state.spurious(site));
         }
         (events, std::mem::take(&mut state.sites[site].is_listener_ready))
+    }
+
+    /// Makes the events of a site that is not a node wait for [`Pipes::take_events`].
+    pub(crate) fn set_polled(&self, site: usize) {
+        self.state().sites[site].is_polled = true;
     }
 
     /// Sets whether the site's process is out of file descriptors.

@@ -247,6 +247,8 @@ pub(crate) struct Plan {
     pub(crate) nodes: usize,
     /// The number of machines that wait to be added. If it is 0, the membership never changes.
     pub(crate) spares: usize,
+    /// The number of gateways, which is 0 except in gateway mode.
+    pub(crate) gateways: usize,
     /// The duration of the fault phase.
     pub(crate) turmoil: Duration,
     pub(crate) timing: Timing,
@@ -277,6 +279,7 @@ impl Plan {
         let mut plan = Self {
             nodes: [1, 3, 5][rng.weighted(&[10, 60, 30])],
             spares: 0,
+            gateways: 0,
             turmoil: Duration::from_secs(rng.between(10, 30)),
             timing,
             conditions: draw_weather(rng),
@@ -289,6 +292,9 @@ impl Plan {
             clock_error_ppm: rng.pick(&[0, 1_000, 100_000]),
             pipes: PipePlan::draw(seed, mode),
         };
+        if mode == Mode::Gateway {
+            return plan.for_gateways(&mut Rng::new(seed, 13));
+        }
         if mode == Mode::Bytes {
             plan.conditions = for_streams(plan.conditions);
         }
@@ -297,6 +303,26 @@ impl Plan {
         }
         plan.draw_changes(&mut Rng::new(seed, 10));
         plan
+    }
+
+    /// Turns this into a healthy cluster with the real limits, whose only clients are gateways. Their run injects its
+    /// own faults.
+    fn for_gateways(mut self, rng: &mut Rng) -> Self {
+        (self.nodes, self.gateways) = (rng.pick(&[3, 3, 3, 5]), rng.pick(&[1, 1, 2]));
+        (self.clients.count, self.clients.asking) = (0, 0);
+        self.faults.means.clear();
+        // Heartbeats are most of the work in a quiet period, so most runs have fewer than the default.
+        let [heartbeat, election_min, election_max] =
+            if rng.chance(125_000) { [30, 150, 250] } else { [200, 600, 900] }.map(ms);
+        self.timing = Timing { heartbeat, election_min, election_max };
+        self.conditions =
+            NetworkConditions { tail: ms(50), loss_per_million: 0, ..for_streams(self.conditions) };
+        self.conditions.latency.1 = self.conditions.latency.1.min(ms(2));
+        (self.disk.slow, self.disk.short_counts, self.disk.segment_bytes) = (ms(30), false, 4 << 20);
+        (self.limits, self.snapshots) = (NodeLimits::default(), SnapshotOptions::default());
+        self.clock_error_ppm = self.clock_error_ppm.min(1_000);
+        self.pipes.capacity = 256 << 10;
+        self
     }
 
     /// Enables membership changes for half of the seeds.

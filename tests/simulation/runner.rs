@@ -10,7 +10,7 @@ use super::case::Case;
 use super::pipe_plan::Mode;
 use super::plan::DueFault;
 use super::stats::Stats;
-use super::world::World;
+use super::world::{World, gateway};
 
 /// The result of a successful run.
 pub(crate) struct Outcome {
@@ -55,7 +55,7 @@ pub(crate) fn run_case(case: &Case, faults: &[DueFault], is_printed: bool) -> Re
     catch_panics_quietly();
     let mut world = World::new(case.seed, case.plan(faults), is_printed);
     IS_RUNNING.set(true);
-    let result = panic::catch_unwind(AssertUnwindSafe(|| play(&mut world)));
+    let result = panic::catch_unwind(AssertUnwindSafe(|| play(&mut world, case)));
     IS_RUNNING.set(false);
     match result {
         Ok(()) => {
@@ -66,12 +66,16 @@ pub(crate) fn run_case(case: &Case, faults: &[DueFault], is_printed: bool) -> Re
     }
 }
 
-fn play(world: &mut World) {
-    world.run_until(Instant::ZERO + world.plan.turmoil);
-    world.reach_goals();
-    world.check_no_second_bootstrap();
-    world.check_liveness();
-    world.check_rest();
+fn play(world: &mut World, case: &Case) {
+    if case.mode == Mode::Gateway {
+        gateway::play(world, case.seed);
+    } else {
+        world.run_until(Instant::ZERO + world.plan.turmoil);
+        world.reach_goals();
+        world.check_no_second_bootstrap();
+        world.check_liveness();
+        world.check_rest();
+    }
     let simulated = world.now.since(Instant::ZERO);
     let sockets = world.socket_faults();
     let stats = &mut world.stats;
@@ -127,12 +131,12 @@ impl std::fmt::Display for Failure {
             "seed {seed}, mode {mode}, event {event}, trace {trace_hash:016x}: violated: {rule}\n{message}"
         )?;
         write!(f, "\nreplay with its log: {}", case.command("SIM_TRACE=1"))?;
-        write!(f, "\nshrink it: {}", case.command("SIM_SHRINK=1"))
+        match case.mode {
+            Mode::Gateway => Ok(()),
+            Mode::Messages | Mode::Bytes => write!(f, "\nshrink it: {}", case.command("SIM_SHRINK=1")),
+        }
     }
 }
-
-/// The minimum number of runs before a time limit applies, so that a slow machine still tests enough.
-const LEAST_RUNS: u64 = 25;
 
 /// Runs `seeds` until they are exhausted or `at_most` has elapsed, and prints every failure.
 pub(crate) fn run_many(
@@ -151,10 +155,10 @@ pub(crate) fn run_many(
             }
         }
         let runs = stats.runs + failures.len() as u64;
-        if began.elapsed() >= at_most && runs >= LEAST_RUNS {
+        if began.elapsed() >= at_most && runs >= mode.least_runs() {
             break;
         }
     }
-    println!("{}", stats.report(began.elapsed()));
+    println!("{}", stats.report(mode, began.elapsed()));
     (stats, failures)
 }

@@ -15,15 +15,16 @@ pub(crate) fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// Returns the mode that `SIM_MODE` selects (`messages` or `bytes`), or both if it is not set.
+/// Returns the mode that `SIM_MODE` selects (`messages`, `bytes` or `gateway`), or all if it is not set.
 pub(crate) fn modes() -> Vec<Mode> {
     match text("SIM_MODE") {
         Some(name) => {
             vec![
-                Mode::named(&name).unwrap_or_else(|| panic!("SIM_MODE={name} is neither messages nor bytes")),
+                Mode::named(&name)
+                    .unwrap_or_else(|| panic!("SIM_MODE={name} is not messages, bytes or gateway")),
             ]
         }
-        None => vec![Mode::Messages, Mode::Bytes],
+        None => Mode::ALL.to_vec(),
     }
 }
 

@@ -1,12 +1,12 @@
 //! The `Socket` implementation that nodes and clients use on simulated connections.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::net::SocketAddr;
 
 use kvstore::net::{ConnectionId, ListenerKind, Socket, SocketIo};
 
 use super::node::Connection;
-use super::pipes::{Dial, Pipes};
+use super::pipes::Pipes;
 
 /// The Linux `errno` values that simulated sockets return.
 pub(super) const EAGAIN: i32 = 11;
@@ -64,13 +64,7 @@ impl Socket for SimSocket {
 
 impl SocketIo for SimSocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
-        let pipe = &self.pipes.state().pipes[&self.pipe];
-        match pipe.dial {
-            Dial::InProgress if pipe.ends[0].is_reset => Err(ErrorKind::ConnectionReset.into()),
-            Dial::InProgress => Ok(false),
-            Dial::Done => Ok(true),
-            Dial::Refused => Err(ErrorKind::ConnectionRefused.into()),
-        }
+        Ok(self.pipes.state().finish_connect(self.pipe)?)
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

@@ -9,6 +9,7 @@ use super::membership::MemberCounts;
 use super::pipe_plan::{Mode, SOCKET_FAULTS, SocketFault};
 use super::plan::Fault;
 use super::transfers::SnapshotCounts;
+use super::world::gateway::GatewayCounts;
 
 /// The number of peer message types.
 const MESSAGE_TYPES: usize = 18;
@@ -56,6 +57,7 @@ pub(crate) struct Stats {
     pub(crate) snapshots: SnapshotCounts,
     pub(crate) faults: FaultCounts,
     pub(crate) coordination: Counts,
+    pub(crate) gateway: GatewayCounts,
     messages: [u64; MESSAGE_TYPES + 1],
 }
 
@@ -107,6 +109,7 @@ impl Stats {
         self.disks.refusing += run.disks.refusing;
         self.faults.add(&run.faults);
         self.coordination.add(&run.coordination);
+        self.gateway.add(&run.gateway);
         for (sum, count) in self.messages.iter_mut().zip(run.messages) {
             *sum += count;
         }
@@ -118,6 +121,9 @@ impl Stats {
 
     /// Returns the coverage gaps: what runs of this length should have exercised but did not.
     pub(crate) fn shortcomings(&self, mode: Mode) -> Vec<String> {
+        if mode == Mode::Gateway {
+            return self.gateway.shortcomings(self.runs);
+        }
         let mut found = Vec::new();
         let seconds = self.simulated.as_secs();
         let is_due = |kind: &usize| *kind < JOIN_REQUEST || self.members.counted >= TIME_WITH_ALL_OF_MEMBERS;
@@ -173,7 +179,18 @@ impl Stats {
     }
 
     /// Formats the statistics as a readable report.
-    pub(crate) fn report(&self, real: Duration) -> String {
+    pub(crate) fn report(&self, mode: Mode, real: Duration) -> String {
+        if mode == Mode::Gateway {
+            let Self { runs, secured, simulated, events, leaders, .. } = self;
+            return format!(
+                "{runs} runs ({secured} with TLS), {} simulated cluster-seconds in {:.1} s: {:.0} a second\n\
+                 {events} events, {leaders} leaders, {}",
+                simulated.as_secs(),
+                real.as_secs_f64(),
+                self.speed(real),
+                self.gateway.report(),
+            );
+        }
         format!(
             "{} runs ({} with TLS), {} simulated cluster-seconds ({} counted) in {:.1} s: {:.0} a second\n\
              {} events, {} answers, {} unknown outcomes, {} leaders, {} disk images read back, {} damaged ones refused, {} undecided\n\

@@ -10,6 +10,7 @@ mod client_connections;
 mod client_driver;
 mod coordination;
 mod faults;
+pub(crate) mod gateway;
 mod images;
 mod impostors;
 mod leaders;
@@ -174,6 +175,8 @@ enum SimEvent {
     JobDone { node: usize, process: u64, kind: JobKind },
     /// A permanently faulty node shows its defect again.
     Limp { node: usize, how: liveness::Defect },
+    /// Something happens to a gateway or its callers.
+    Gateway(gateway::Event),
 }
 
 #[derive(Debug)]
@@ -247,7 +250,7 @@ impl World {
         let nodes: Vec<SimNode> = nodes.collect();
         let mut workload = Workload::new(plan.clients.clone(), plan.nodes, Rng::new(seed, 5));
         let all = (0..plan.clients.count).map(|index| SimClient::new(index, &mut workload)).collect();
-        let sites = plan.nodes + plan.clients.count + 1;
+        let sites = plan.nodes + plan.clients.count + plan.gateways + 1;
         let pipes = Pipes::new(sites, plan.nodes, plan.pipes.clone(), Rng::new(seed, 9));
         let network = Network::new(sites, plan.conditions.clone(), pipes, Rng::new(seed, 6));
         let checker = Checker::new(Reference::new(plan.limits.sessions));
@@ -343,6 +346,7 @@ impl World {
             SimEvent::Leave { node, process } => self.on_leave(node, process),
             SimEvent::JobDone { node, process, kind } => self.on_job_done(node, process, kind),
             SimEvent::Limp { node, how } => self.limp(node, how),
+            SimEvent::Gateway(_) => unreachable!("gateway mode takes its own events from the queue"),
         }
     }
 
@@ -362,7 +366,7 @@ impl World {
     }
 
     fn is_bytes(&self) -> bool {
-        self.plan.pipes.mode == Mode::Bytes
+        self.plan.pipes.mode != Mode::Messages
     }
 
     /// Returns the network site of a client.

@@ -65,11 +65,11 @@ impl State {
         let Some(pipe) = self.pipes.get_mut(&name) else { return };
         let end = &mut pipe.ends[side];
         let site = &mut self.sites[end.site];
-        if end.is_gone || site.is_node && end.id.is_none() {
+        if end.is_gone || site.is_polled && end.id.is_none() {
             return; // closed, or not accepted yet
         }
-        if !std::mem::replace(&mut end.has_edge, site.is_node) {
-            if site.is_node {
+        if !std::mem::replace(&mut end.has_edge, site.is_polled) {
+            if site.is_polled {
                 site.edges.push((name, side));
             }
             self.woken.push((name, side));
@@ -102,6 +102,17 @@ impl State {
         }
         if self.pipes[&name].ends.iter().all(|end| end.is_gone) {
             self.pipes.remove(&name);
+        }
+    }
+
+    /// Returns whether a dial has succeeded, or why it has failed.
+    pub(crate) fn finish_connect(&self, name: Connection) -> Result<bool, ErrorKind> {
+        let pipe = &self.pipes[&name];
+        match pipe.dial {
+            Dial::InProgress if pipe.ends[0].is_reset => Err(ErrorKind::ConnectionReset),
+            Dial::InProgress => Ok(false),
+            Dial::Done => Ok(true),
+            Dial::Refused => Err(ErrorKind::ConnectionRefused),
         }
     }
 

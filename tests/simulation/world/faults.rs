@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    fn request_shutdown(&mut self, node: usize) {
+    pub(super) fn request_shutdown(&mut self, node: usize) {
         if let Some(process) = self.process_number(node) {
             self.queue.add(self.now, SimEvent::Leave { node, process });
         }

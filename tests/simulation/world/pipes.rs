@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kvstore::time::{Duration, Instant};
 
-use super::{SimEvent, World};
+use super::{SimEvent, World, gateway};
 use crate::node::Connection;
 use crate::pipe_plan::SocketFault;
 use crate::pipes::{Action, ActionKind, Delivery, ListenerState, Packet, Piece};
@@ -46,6 +46,7 @@ impl World {
         match what {
             ActionKind::Dialled => self.fly(pipe, side, depart, Packet::Syn),
             ActionKind::Wrote(upto) => {
+                let depart = self.network.transmit(pipe, side, upto, depart);
                 for Piece { upto, takes } in self.network.pipes.pieces(pipe, side, upto) {
                     self.fly_for(pipe, side, depart, takes, Packet::Segment { to, upto, fin: false });
                 }
@@ -133,6 +134,9 @@ impl World {
                     self.queue.add(self.now, SimEvent::TurnOfImpostor { site })
                 }
                 node if node < self.plan.nodes => self.schedule_turn_when_free(node),
+                site if self.plan.gateways > 0 => {
+                    self.queue.add(self.now, SimEvent::Gateway(gateway::Event::Ready(site - self.plan.nodes)))
+                }
                 _ => self.on_line_ready(pipe),
             }
         }

@@ -1,0 +1,161 @@
+//! A gateway's process: its service on simulated sockets. The transports are left out, so callers pass it decoded
+//! requests, and read every response immediately.
+
+use std::cell::RefCell;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use kv_gateway::api::{Response, Status};
+use kv_gateway::call::{self, CallKey, Input};
+use kv_gateway::service::{Service, ServiceConfig};
+use kv_gateway::shares::Limits;
+use kvstore::client::nonblocking::{ClientSocket, Network, Registration};
+use kvstore::net::{ConnectionId, SocketIo};
+use kvstore::time::Instant;
+use mio::Token;
+use mio::net::UnixStream;
+
+use crate::node::Connection;
+use crate::open_tls;
+use crate::pipes::Pipes;
+
+thread_local! {
+    /// The network of this thread's run. A driver's sockets must be `Send`, so they cannot hold it themselves.
+    static PIPES: RefCell<Option<Pipes>> = const { RefCell::new(None) };
+}
+
+/// Makes `pipes` the network of all gateways on this thread.
+pub(super) fn attach(pipes: &Pipes) {
+    PIPES.set(Some(pipes.clone()));
+}
+
+fn pipes() -> Pipes {
+    PIPES.with_borrow(|pipes| pipes.clone().expect("the run has attached its network"))
+}
+
+/// The network, as seen from the site with this number.
+#[derive(Debug)]
+struct Site(usize);
+
+impl Network for Site {
+    fn connect(&self, Token(token): Token, address: SocketAddr) -> io::Result<Box<dyn ClientSocket>> {
+        let id = ConnectionId::from_u64(token as u64);
+        Ok(Box::new(Socket(pipes().state().dial(self.0, address, Some(id)))))
+    }
+
+    fn register_lookup(&self, _: Token, _: &mut UnixStream) -> io::Result<()> {
+        unreachable!("the nodes advertise IP addresses")
+    }
+}
+
+/// The end of a pipe that dialled.
+#[derive(Debug)]
+struct Socket(Connection);
+
+impl SocketIo for Socket {
+    fn finish_connect(&mut self) -> io::Result<bool> {
+        Ok(pipes().state().finish_connect(self.0)?)
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        Ok(pipes().state().read(self.0, 0, buffer)?)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Ok(pipes().state().write(self.0, 0, bytes)?)
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        pipes().state().leave(self.0, 0);
+    }
+}
+
+/// Something that the service sends to a caller.
+pub(super) enum Output {
+    Response(Response),
+    Finished(Result<(), Status>),
+}
+
+#[derive(Default)]
+struct Outputs(Vec<(CallKey, Output)>);
+
+impl call::Output for Outputs {
+    fn send(&mut self, call: CallKey, response: Response) {
+        self.0.push((call, Output::Response(response)));
+    }
+
+    fn finish(&mut self, call: CallKey, result: Result<(), Status>) {
+        self.0.push((call, Output::Finished(result)));
+    }
+
+    fn has_capacity(&mut self, _: CallKey) -> bool {
+        true
+    }
+
+    fn pause_requests(&mut self, _: CallKey, is_paused: bool) {
+        assert!(!is_paused, "no stream has more than one request at a time");
+    }
+}
+
+/// A running gateway.
+pub(super) struct Gateway {
+    service: Service,
+    site: usize,
+    outputs: Outputs,
+    /// The time of the next scheduled turn.
+    pub(super) turn_at: Instant,
+    /// Whether the process has received SIGTERM, and so accepts no connections.
+    pub(super) is_shutting_down: bool,
+}
+
+impl Gateway {
+    pub(super) fn start(
+        now: Instant,
+        site: usize,
+        endpoints: Vec<String>,
+        is_secured: bool,
+        seed: u64,
+    ) -> Self {
+        pipes().set_polled(site);
+        let tls = is_secured.then(|| open_tls::of_operator().clone());
+        let config = ServiceConfig { endpoints, tls, advertise: Vec::new(), limits: Limits::default() };
+        let registration = Registration { registry: Arc::new(Site(site)), first_token: Token(0) };
+        let service = Service::new(config, registration, seed, now).expect("the endpoints are addresses");
+        Self { service, site, outputs: Outputs::default(), turn_at: Instant::MAX, is_shutting_down: false }
+    }
+
+    pub(super) fn on_input(&mut self, now: Instant, call: CallKey, input: Input) {
+        self.service.on_input(now, call, input, &mut self.outputs);
+    }
+
+    /// Polls the sockets and runs a turn. Returns when the next is due, and the output since the last.
+    pub(super) fn turn(&mut self, now: Instant) -> (Instant, Vec<(CallKey, Output)>) {
+        self.turn_at = Instant::MAX;
+        let (events, _) = pipes().take_events(self.site);
+        for (id, readiness) in events {
+            self.service.on_event(Token(id.to_u64() as usize), readiness);
+        }
+        (self.service.turn(now, &mut self.outputs), std::mem::take(&mut self.outputs.0))
+    }
+
+    pub(super) fn unsent_bytes(&self, now: Instant) -> usize {
+        self.service.metrics(now).unsent_bytes
+    }
+
+    pub(super) fn shut_down(&mut self) {
+        self.is_shutting_down = true;
+        self.service.shut_down(&mut self.outputs);
+    }
+
+    /// Finishes a graceful shutdown if no call is open. Returns whether the process has exited.
+    pub(super) fn try_exit(&mut self, now: Instant) -> bool {
+        let is_drained = self.is_shutting_down && self.service.is_idle();
+        if is_drained {
+            self.service.close(now);
+        }
+        is_drained
+    }
+}
