@@ -93,6 +93,12 @@ impl Driver {
         Ok(self.session.watch(keys, options, create_by))
     }
 
+    /// Declares that a watch that has just been opened continues a cancelled one. If a node has too many watches, it
+    /// then keeps trying, as after a failover, and does not fail.
+    pub fn mark_watch_reopened(&mut self, watch: WatchId) {
+        self.session.mark_watch_reopened(watch);
+    }
+
     /// Returns a watch that has been created, has failed, has had its progress request answered, or has
     /// changes after having none. Changes that are left in the watch are not reported again.
     pub fn next_updated_watch(&mut self) -> Option<WatchId> {

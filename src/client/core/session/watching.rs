@@ -34,6 +34,12 @@ impl Session {
         self.watches.set_caller(watch, caller);
     }
 
+    /// Declares that a watch that has just been opened continues a cancelled one. If a node has too many watches, it
+    /// then keeps trying, as after a failover, and does not fail.
+    pub fn mark_watch_reopened(&mut self, watch: WatchId) {
+        self.watches.mark_reopened(watch);
+    }
+
     /// Returns a watch that has been created, has failed, has had its progress request answered, or has
     /// changes after having none. Take all of its changes, because they are not reported again.
     pub fn next_updated_watch(&mut self) -> Option<WatchId> {

@@ -58,6 +58,8 @@ struct Watch {
     /// The time by which the first stream must be created. `None` once it has been, or if there is no limit.
     create_by: Option<Instant>,
     is_created: bool,
+    /// Whether the watch continues one that its consumer has cancelled.
+    is_reopened: bool,
     /// How many progress notices the stream's connection had received when the stream was created.
     notices_before: u64,
     /// The earliest time for the next call.
@@ -123,6 +125,7 @@ impl Watches {
                 caller: None,
                 create_by,
                 is_created: false,
+                is_reopened: false,
                 notices_before: 0,
                 next_call,
                 awaits_progress: false,
@@ -133,6 +136,10 @@ impl Watches {
 
     pub(super) fn set_caller(&mut self, id: WatchId, caller: Option<Arc<Identity>>) {
         self.get_mut(id).caller = caller;
+    }
+
+    pub(super) fn mark_reopened(&mut self, id: WatchId) {
+        self.get_mut(id).is_reopened = true;
     }
 
     pub(super) fn close(&mut self, id: WatchId) {
@@ -213,7 +220,8 @@ impl Watches {
         let (_, id) = self.due.pop_first()?;
         let watch = self.get_mut(id);
         watch.next_call = now + RESUME_INTERVAL;
-        Some((id, watch.cursor.restart(watch.is_created), watch.create_by.unwrap_or(now + RESUME_TIMEOUT)))
+        let request = watch.cursor.restart(watch.is_created || watch.is_reopened);
+        Some((id, request, watch.create_by.unwrap_or(now + RESUME_TIMEOUT)))
     }
 
     /// Returns the next request to send outside a call, with its watch and connection.

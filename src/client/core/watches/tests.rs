@@ -104,6 +104,11 @@ fn request_is_marked_as_resumed_only_after_a_stream_was_created() {
     watches.on_created(Instant::from_millis(100), WATCH, A, Revision(10));
     watches.on_link_lost(A.link);
     assert!(is_resumed(&mut watches, 200));
+
+    watches.close(WATCH);
+    watches.open(WATCH, KeyRange::prefix(""), WatchOptions { from: Revision(11), previous: false }, None);
+    watches.mark_reopened(WATCH);
+    assert!(is_resumed(&mut watches, 300));
 }
 
 /// kubernetes#110210.
