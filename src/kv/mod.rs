@@ -265,11 +265,17 @@ impl StateMachine {
     /// The errors of [`check_txn`]. [`RequestError::Store`] if a revision is unavailable or the compares examine
     /// too many keys, and [`RequestError::Malformed`] if the transaction can write.
     pub fn read(&self, txn: &Txn) -> Result<ResponseBody, RequestError> {
-        self.read_counted(txn, &mut 0)
+        self.read_counted(txn, usize::MAX, &mut 0)
     }
 
-    /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`.
-    pub(crate) fn read_counted(&self, txn: &Txn, work_bytes: &mut u64) -> Result<ResponseBody, RequestError> {
+    /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`. Returns only
+    /// the outline if the pairs exceed `max_bytes`.
+    pub(crate) fn read_counted(
+        &self,
+        txn: &Txn,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> Result<ResponseBody, RequestError> {
         *work_bytes += txn::fixed_work_bytes(txn);
         check_txn(txn)?;
         if !txn.is_read_only() {
@@ -284,7 +290,7 @@ impl StateMachine {
             Summary::Failed(error) => return Err(RequestError::Store(error)),
             other => unreachable!("a transaction cannot end with {other:?}"),
         };
-        let mut budget = plan.budget.rest();
+        let mut budget = plan.budget.rest().limited_to(max_bytes);
         let results = txn::results(&self.keyspace, txn, self.revision(), false, &trace, &mut budget);
         *work_bytes += budget.work_bytes();
         Ok(results.map_or_else(ResponseBody::Outline, ResponseBody::Txn))

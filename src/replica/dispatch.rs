@@ -402,9 +402,12 @@ impl<D: Disk> Replica<D> {
                 page_response(self.scans.read_result_page(now, &range, &self.state, &mut work_bytes))
             }
             RequestBody::Read { txn, .. } => {
-                let body = self.state.read_counted(&txn, &mut work_bytes).unwrap_or_else(ResponseBody::Error);
+                let body = self
+                    .state
+                    .read_counted(&txn, max_bytes, &mut work_bytes)
+                    .unwrap_or_else(ResponseBody::Error);
                 if let ResponseBody::Outline(_) = body {
-                    // An outline stands for a result that exceeds a whole response.
+                    // An outline stands for a result that exceeds `max_bytes` or a whole response.
                     if max_bytes <= MAX_RESPONSE_BYTES {
                         self.reject(waiter, RequestError::Store(StoreError::ResultTooLarge));
                         return work_bytes;

@@ -41,7 +41,7 @@ pub(crate) struct Budget {
     /// The work of earlier phases of the same request.
     earlier_bytes: u64,
     /// A read fails instead of copying a page whose [`RangeResult::payload_bytes`] would exceed this.
-    max_page_bytes: Option<usize>,
+    max_result_bytes: Option<usize>,
 }
 
 impl Budget {
@@ -49,9 +49,14 @@ impl Budget {
         Self::default()
     }
 
-    /// Returns a new budget that also limits the size of a page.
-    pub(crate) fn for_page(max_bytes: usize) -> Self {
-        Self { max_page_bytes: Some(max_bytes), ..Self::default() }
+    /// Returns this budget with a limit on the size of the result, in bytes.
+    pub(crate) fn limited_to(self, max_bytes: usize) -> Self {
+        Self { max_result_bytes: Some(max_bytes), ..self }
+    }
+
+    /// Returns the limit on the size of the result in bytes, or `usize::MAX` if there is none.
+    pub(crate) fn max_result_bytes(&self) -> usize {
+        self.max_result_bytes.unwrap_or(usize::MAX)
     }
 
     /// Returns what is left of this budget, for the next phase of the same request.
@@ -188,7 +193,7 @@ impl<'a> View<'a> {
     }
 
     /// Offers to `page` those of the store's `pairs` that have not changed since this view. If the range is
-    /// sorted by key, the pairs come in its order, so one more than a page is enough.
+    /// sorted by key, the pairs come in its order, so one more than fits in a page or in the result is enough.
     fn offer_unchanged(
         self,
         pairs: impl Iterator<Item = Pair<'a>>,
@@ -200,7 +205,8 @@ impl<'a> View<'a> {
             budget.examine_stored(pair, 0)?;
             if pair.mod_revision < self.next && page.offer(pair, budget)? {
                 (count, bytes) = (count + 1, bytes + page.trimmed(pair).len());
-                if page.range.sort == SortTarget::Key && page.is_exceeded_by(count, bytes) {
+                let is_too_large = count * ITEM_BYTES + bytes > budget.max_result_bytes();
+                if page.range.sort == SortTarget::Key && (is_too_large || page.is_exceeded_by(count, bytes)) {
                     break;
                 }
             }
@@ -280,7 +286,7 @@ impl<'a, 'r> Page<'a, 'r> {
                 return Ok(RangeResult { pairs, more: true, count });
             }
             result_bytes += ITEM_BYTES + pair.key.len() + pair.value.len();
-            if budget.max_page_bytes.is_some_and(|max_bytes| result_bytes > max_bytes) {
+            if result_bytes > budget.max_result_bytes() {
                 return Err(StoreError::ResultTooLarge);
             }
             pairs.push(pair.to_key_value());
