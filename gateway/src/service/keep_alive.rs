@@ -1,7 +1,7 @@
 //! The keep-alive streams, which renew leases.
 //!
 //! They have their own share of the requests at the nodes, so that no load of other calls can make a lease expire.
-//! Streams take turns, one renewal each, so that a stream with many leases does not delay one with few.
+//! Callers take turns, and so do the streams of each caller, so that one with many leases does not delay one with few.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,7 +9,7 @@ use kvstore::client::nonblocking::{Completion, Instant, RequestBody, ResponseBod
 use kvstore::client::{Error, LeaseId, StoreError};
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
-use super::queue::{Queue, Ticket};
+use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, convert, lease, timeout_status};
 use crate::api::{LeaseKeepAliveResponse, Request, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
@@ -19,6 +19,9 @@ use crate::shares::{Limit, Limits, Permit, Quota};
 const MAX_STARTED: usize = 256;
 /// A stream's requests are paused while it has this many renewals that are unanswered or may be unread.
 const MAX_OUTSTANDING: usize = 128;
+
+/// A stream's place in the lane. The number rises with each turn, so the streams of one connection take turns.
+type Ticket = (u64, CallKey);
 
 /// A renewal that has been started.
 enum Renewal {
@@ -45,18 +48,23 @@ struct Stream {
     _permit: Permit,
 }
 
-/// All keep-alive streams. Invariant: `running` lists exactly the renewals that are [`Renewal::Running`].
+/// All keep-alive streams.
+///
+/// Invariant: `running` lists exactly the renewals that are [`Renewal::Running`]. `lane` counts those as started, and
+/// queues exactly the streams' tickets.
 pub(super) struct KeepAlives {
     quota: Quota,
     streams: BTreeMap<CallKey, Stream>,
-    queue: Queue,
+    lane: Lane<Ticket>,
+    last_ticket: u64,
     running: BTreeMap<RequestId, CallKey>,
 }
 
 impl KeepAlives {
     pub(super) fn new(limits: &Limits) -> Self {
         let quota = limits.quota(Limit::KeepAliveStreams);
-        Self { quota, streams: BTreeMap::new(), queue: Queue::default(), running: BTreeMap::new() }
+        let lane = Lane::new(MAX_STARTED, MAX_STARTED).expecting(0);
+        Self { quota, streams: BTreeMap::new(), lane, last_ticket: 0, running: BTreeMap::new() }
     }
 
     /// Returns the number of open streams.
@@ -84,7 +92,7 @@ impl KeepAlives {
             (Input::Opened(head), _) => return self.open(key, head, out),
             (Input::Request(Request::LeaseKeepAlive(request)), Some(stream)) => {
                 stream.waiting.push_back((LeaseId(request.id), now + DEFAULT_TIMEOUT));
-                stream.ticket.get_or_insert_with(|| self.queue.push(key));
+                self.enqueue(key);
             }
             (Input::RequestsEnded, Some(stream)) => stream.has_more_requests = false,
             (Input::Writable, Some(stream)) => stream.unread = 0,
@@ -112,24 +120,37 @@ impl KeepAlives {
         self.streams.insert(key, stream);
     }
 
+    /// Queues the stream behind the others of its connection, if it has a waiting renewal and is not queued yet.
+    fn enqueue(&mut self, key: CallKey) {
+        let stream = self.streams.get_mut(&key).expect("the stream is open");
+        if stream.ticket.is_none() && !stream.waiting.is_empty() {
+            self.last_ticket += 1;
+            self.lane.add_queued(stream.head.caller, *stream.ticket.insert((self.last_ticket, key)));
+        }
+    }
+
     /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
     pub(super) fn can_start(&self) -> bool {
-        !self.queue.is_empty() && self.running.len() < MAX_STARTED
+        self.lane.next().is_some()
     }
 
     /// Starts waiting renewals, as far as the limit allows.
     pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster) {
-        while self.running.len() < MAX_STARTED
-            && let Some(key) = self.queue.pop()
-        {
+        while let Some(ticket @ (_, key)) = self.lane.next() {
             let stream = self.streams.get_mut(&key).expect("a queued stream is open");
             let (id, _) = stream.waiting.pop_front().expect("a queued stream has a waiting renewal");
-            stream.ticket = (!stream.waiting.is_empty()).then(|| self.queue.push(key));
+            let caller = stream.head.caller;
+            stream.ticket = None;
             let request = NodeRequest::Other(RequestBody::RenewLease { id });
             let started = cluster.start(now, now + DEFAULT_TIMEOUT, stream.head.identity.clone(), request);
             let started = started.expect("the driver accepts a renewal of any lease");
             stream.started.push_back(Renewal::Running(id, started));
             self.running.insert(started.id, key);
+            // Queueing first keeps the client in the lane, which then remembers which connection has had its turn.
+            self.enqueue(key);
+            self.lane.remove_queued(caller, ticket);
+            self.lane.pass_turn(caller);
+            self.lane.add_started(caller, 0);
         }
     }
 
@@ -144,6 +165,7 @@ impl KeepAlives {
     ) {
         let Some(key) = self.running.remove(&id) else { return };
         let stream = self.streams.get_mut(&key).expect("a stream with a running renewal is open");
+        self.lane.remove_started(stream.head.caller, 0);
         let (renewal, lease, started) = (stream.started.iter_mut())
             .find_map(|renewal| match *renewal {
                 Renewal::Running(lease, started) if started.id == id => Some((renewal, lease, started)),
@@ -214,11 +236,14 @@ impl KeepAlives {
     fn remove(&mut self, key: CallKey, cluster: &mut Cluster) {
         let stream = self.streams.remove(&key).expect("the stream is open");
         if let Some(ticket) = stream.ticket {
-            self.queue.remove(ticket);
+            self.lane.remove_queued(stream.head.caller, ticket);
         }
         for renewal in stream.started {
             if let Renewal::Running(_, started) = renewal {
-                self.running.remove(&started.id);
+                // `on_finished` has already removed a renewal that failed.
+                if self.running.remove(&started.id).is_some() {
+                    self.lane.remove_started(stream.head.caller, 0);
+                }
                 cluster.cancel(started.id);
             }
         }

@@ -17,15 +17,16 @@ const FIRST_RESULT_BYTES: usize = MAX_EXPECTED_BYTES / 32;
 
 /// The calls of one class that are queued or at the nodes.
 ///
-/// Clients take turns, and so do the connections of each client. A connection starts its oldest call, unless it has
-/// its fair share of the places at the nodes. Calls that the nodes delay therefore cannot take all places.
+/// Clients take turns, and so do the connections of each client. A connection starts the call with the lowest key
+/// `K`, unless it has its fair share of the places at the nodes. Calls that the nodes delay therefore cannot take all
+/// places.
 ///
 /// Invariant: `queued` has no empty entry at either level.
-pub(super) struct Lane {
+pub(super) struct Lane<K = CallKey> {
     max_started: usize,
     max_per_connection: usize,
     /// The queued calls, by client and then by connection.
-    queued: Rotation<Rotation<BTreeSet<CallKey>>>,
+    queued: Rotation<Rotation<BTreeSet<K>>>,
     started: Holdings,
     request_bytes: usize,
     /// The moving average of the size of a result.
@@ -47,7 +48,7 @@ impl<T> Rotation<T> {
     }
 }
 
-impl Lane {
+impl<K: Copy + Ord> Lane<K> {
     /// Creates a lane with these limits on the number of started calls: in total, and of one connection.
     pub(super) fn new(max_started: usize, max_per_connection: usize) -> Self {
         Self {
@@ -60,8 +61,13 @@ impl Lane {
         }
     }
 
+    /// Returns this lane, expecting results of this many bytes until it has seen some.
+    pub(super) fn expecting(self, result_bytes: usize) -> Self {
+        Self { result_bytes, ..self }
+    }
+
     /// Returns the queued call whose turn it is, if the limits allow it to start.
-    pub(super) fn next(&self) -> Option<CallKey> {
+    pub(super) fn next(&self) -> Option<K> {
         if self.queued.members.is_empty()
             || self.started.total() >= self.max_started
             || self.request_bytes >= MAX_REQUEST_BYTES
@@ -90,12 +96,12 @@ impl Lane {
         }
     }
 
-    pub(super) fn add_queued(&mut self, caller: Caller, call: CallKey) {
+    pub(super) fn add_queued(&mut self, caller: Caller, call: K) {
         let connections = self.queued.members.entry(caller.client).or_default();
         connections.members.entry(caller.connection).or_default().insert(call);
     }
 
-    pub(super) fn remove_queued(&mut self, caller: Caller, call: CallKey) {
+    pub(super) fn remove_queued(&mut self, caller: Caller, call: K) {
         let connections =
             &mut self.queued.members.get_mut(&caller.client).expect("the call is queued").members;
         let calls = connections.get_mut(&caller.connection).expect("the call is queued");

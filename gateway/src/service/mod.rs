@@ -19,7 +19,6 @@ mod kv;
 mod lane;
 mod lease;
 mod members;
-mod queue;
 mod unary;
 mod watch;
 

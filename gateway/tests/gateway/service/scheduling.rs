@@ -477,3 +477,15 @@ fn calls_on_the_same_connection_overtake_a_flood_of_range_compares() -> Result<(
     }
     Ok(())
 }
+
+#[test]
+fn renewal_overtakes_the_streams_of_another_connection() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    (0..2_000).for_each(|_| _ = fixture.call(LeaseKeepAliveRequest { id: 1 }));
+    fixture.connection = 1;
+    let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
+    fixture.run_until(|fixture| fixture.callers.responses.contains_key(&stream))?;
+    let renewed = fixture.callers.responses.len();
+    assert!(renewed <= 512, "{renewed} streams were served first");
+    fixture.run_until(|fixture| fixture.callers.responses.len() == 2_001)
+}
