@@ -173,6 +173,18 @@ impl Quota {
         holdings.borrow_mut().add(caller, amount);
         Ok(Permit { holdings: Rc::clone(holdings), caller, amount })
     }
+
+    /// Changes the amount of `permit`, which must come from this quota.
+    ///
+    /// # Errors
+    /// Fails like [`take`](Self::take) if the increase exceeds the caller's share. The permit is then unchanged.
+    pub(crate) fn resize(&self, permit: &mut Permit, amount: usize) -> Result<(), Status> {
+        let mut difference = self.take(permit.caller, amount.saturating_sub(permit.amount))?;
+        // Dropping it releases what the permit no longer needs.
+        difference.amount = permit.amount.saturating_sub(amount);
+        permit.amount = amount;
+        Ok(())
+    }
 }
 
 impl Drop for Permit {
@@ -198,6 +210,16 @@ mod tests {
         assert_eq!(permits.each_ref().map(Vec::len), [3600, 225, 238]);
         drop(permits);
         assert_eq!((quota.used(), fill((1, 1)).len()), (0, 3600));
+    }
+
+    #[test]
+    fn permit_that_grows_stays_within_the_share_of_its_connection() {
+        let quota = Quota::new(Limit::ResultBytes, 4096);
+        let mut permit = quota.take(Caller { client: Account(1), connection: Account(1) }, 0).unwrap();
+        let largest = (1..).take_while(|amount| quota.resize(&mut permit, *amount).is_ok()).last();
+        assert_eq!((largest, quota.used()), (Some(3600), 3600));
+        quota.resize(&mut permit, 7).unwrap();
+        assert_eq!(quota.used(), 7);
     }
 
     #[test]

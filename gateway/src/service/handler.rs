@@ -152,6 +152,11 @@ impl Handler {
         matches!(self, Self::Write { .. } | Self::Transfer(_))
     }
 
+    /// Returns whether this is a write that has been applied.
+    pub(super) fn is_applied(&self) -> bool {
+        matches!(self, Self::Applied { .. })
+    }
+
     /// Returns whether this is a write whose response can be large.
     pub(super) fn is_write_with_pairs(&self) -> bool {
         matches!(self, Self::Write { operation: Operation::Txn(txn), .. } if kv::returns_pairs(txn))
@@ -181,7 +186,8 @@ impl Handler {
     /// says so, because a caller takes most errors to mean that it was not.
     pub(super) fn failure(&self, status: Status) -> Status {
         let Self::Applied { pager, .. } = self else { return status };
-        pager.results_lost().map_or(status, |error| convert::status(&error))
+        let Some(lost) = pager.results_lost().as_ref().map(convert::status) else { return status };
+        Status::new(lost.code, format!("{}: {}", lost.message, status.message))
     }
 
     /// Handles the result of [`request`](Self::request). Returns the response, or `None` if the call needs

@@ -135,8 +135,8 @@ struct Call {
     request_bytes: usize,
     /// The call's shares of [`Limit::Calls`] and [`Limit::RequestBytes`].
     _permits: [Permit; 2],
-    /// Its share of [`Limit::ResultBytes`], once it holds a page.
-    result_permit: Option<Permit>,
+    /// Its share of [`Limit::ResultBytes`].
+    result_permit: Permit,
 }
 
 /// A call that has ended, but whose request a node may still be working on.
@@ -241,19 +241,11 @@ impl UnaryCalls {
         }
         let _permits =
             [self.call_quota.take(head.caller, 1)?, self.request_quota.take(head.caller, request_bytes)?];
+        let result_permit = self.result_quota.take(head.caller, 0)?;
         let (deadline, is_stale) = (deadline(&head, now), is_leaderless && handler.is_serializable());
         let (stage, class) = (Stage::Queued, Class::of(&handler, cost));
-        let call = Call {
-            head,
-            handler,
-            stage,
-            class,
-            deadline,
-            is_stale,
-            request_bytes,
-            _permits,
-            result_permit: None,
-        };
+        let call =
+            Call { head, handler, stage, class, deadline, is_stale, request_bytes, _permits, result_permit };
         self.put(key, Box::new(call));
         Ok(())
     }
@@ -342,16 +334,37 @@ impl UnaryCalls {
         match call.handler.on_result(result, cluster, &self.advertise) {
             Ok(Some(response)) => respond(key, response, out),
             Ok(None) => {
-                call.result_permit = None;
-                match self.result_quota.take(call.head.caller, call.handler.assembled_bytes()) {
-                    Ok(permit) => call.result_permit = Some(permit),
-                    Err(status) => return out.finish(key, Err(call.handler.failure(status))),
+                if let Err(status) = self.reserve_result(&mut call, cluster, out) {
+                    return out.finish(key, Err(call.handler.failure(status)));
                 }
                 call.deadline = deadline(&call.head, now);
                 self.enqueue(key, call);
             }
             Err(status) => out.finish(key, Err(status)),
         }
+    }
+
+    /// Counts the pages that `call` holds towards its caller's share. A write that has been applied cannot be repeated,
+    /// so the reads that hold the most fail before it does.
+    fn reserve_result(
+        &mut self,
+        call: &mut Call,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) -> Result<(), Status> {
+        while let Err(status) =
+            self.result_quota.resize(&mut call.result_permit, call.handler.assembled_bytes())
+        {
+            if !call.handler.is_applied() {
+                return Err(status);
+            }
+            let reads = self.calls.iter().filter(|(_, other)| !other.handler.is_applied());
+            match reads.map(|(key, read)| (read.handler.assembled_bytes(), *key)).max() {
+                Some((1.., key)) => self.fail(key, status, cluster, out),
+                _ => return Err(status),
+            }
+        }
+        Ok(())
     }
 
     /// Fails the calls whose deadline has passed, and those that require a leader if there is none.
@@ -369,23 +382,28 @@ impl UnaryCalls {
             (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= now => Some(Status::TIMED_OUT),
             (_, false) => (call.deadline <= now).then(|| timeout_status(is_leaderless)),
         };
-        let failed: Vec<_> = self
-            .calls
-            .iter()
-            .filter_map(|(key, call)| Some((*key, call.handler.failure(failure(call)?))))
-            .collect();
+        let failed: Vec<_> =
+            self.calls.iter().filter_map(|(key, call)| Some((*key, failure(call)?))).collect();
         for (key, status) in failed {
-            self.remove(key, cluster);
-            out.finish(key, Err(status));
+            self.fail(key, status, cluster, out);
         }
     }
 
     /// Ends every call with `status`.
     pub(super) fn end_all(&mut self, status: &Status, cluster: &mut Cluster, out: &mut dyn Output) {
         for key in self.opened.keys().chain(self.calls.keys()).copied().collect::<Vec<_>>() {
-            self.remove(key, cluster);
-            out.finish(key, Err(status.clone()));
+            self.fail(key, status.clone(), cluster, out);
         }
+    }
+
+    /// Ends an open call with the [failure](Handler::failure) for `status`.
+    fn fail(&mut self, key: CallKey, status: Status, cluster: &mut Cluster, out: &mut dyn Output) {
+        let status = match self.calls.get(&key) {
+            Some(call) => call.handler.failure(status),
+            None => status,
+        };
+        self.remove(key, cluster);
+        out.finish(key, Err(status));
     }
 
     /// Forgets a call, and stops retrying its request.

@@ -489,3 +489,23 @@ fn renewal_overtakes_the_streams_of_another_connection() -> Result<()> {
     assert!(renewed <= 512, "{renewed} streams were served first");
     fixture.run_until(|fixture| fixture.callers.responses.len() == 2_001)
 }
+
+#[test]
+fn unread_pages_do_not_fail_a_write_that_has_been_applied() -> Result<()> {
+    let mut fixture = Fixture::with_limits(&["result-bytes=6000000"])?;
+    fixture.fill()?;
+    let read = fixture.call(get_all());
+    fixture.block(read, 6)?;
+    fixture.connection = 1;
+    let write_and_read =
+        |copies| txn([vec![put_op(put("a0", ""))], vec![range_op(get_all()); copies]].concat());
+    let write = fixture.call(write_and_read(2));
+    fixture.wait_for(write)??;
+    assert_eq!(fixture.result(read), Some(rejection("result-bytes", 6_000_000)));
+
+    let too_large = fixture.call(write_and_read(3));
+    let Status { code, message } = fixture.wait_for(too_large)?.unwrap_err();
+    assert_eq!(code, Code::UNAVAILABLE);
+    assert!(message.contains("was applied") && message.contains("--limit result-bytes"), "{message}");
+    Ok(())
+}
