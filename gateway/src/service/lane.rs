@@ -68,11 +68,7 @@ impl<K: Copy + Ord> Lane<K> {
 
     /// Returns the queued call whose turn it is, if the limits allow it to start.
     pub(super) fn next(&self) -> Option<K> {
-        if self.queued.members.is_empty()
-            || self.started.total() >= self.max_started
-            || self.request_bytes >= MAX_REQUEST_BYTES
-            || self.started.total() * self.result_bytes >= MAX_EXPECTED_BYTES
-        {
+        if self.queued.members.is_empty() || self.is_full_at(self.started.total()) {
             return None;
         }
         // Only clients and connections with started calls are skipped, so the search is short.
@@ -80,12 +76,27 @@ impl<K: Copy + Ord> Lane<K> {
             let (_, calls) = (connections.iter())
                 .map(|(&connection, calls)| (Caller { client, connection }, calls))
                 .take_while(|(caller, _)| self.started.client_allowance(*caller, self.max_started) > 0)
-                .find(|(caller, _)| {
-                    self.started.held_by(*caller) < self.max_per_connection
-                        && self.started.allowance(*caller, self.max_started) > 0
-                })?;
+                .find(|(caller, _)| self.is_below_share(*caller))?;
             calls.first().copied()
         })
+    }
+
+    /// Returns whether `caller` can start a call that is not queued here, and still leave a place for one that is.
+    pub(super) fn has_spare_place(&self, caller: Caller) -> bool {
+        self.queued.members.is_empty()
+            && !self.is_full_at(self.started.total() + 1)
+            && self.is_below_share(caller)
+    }
+
+    fn is_full_at(&self, started: usize) -> bool {
+        started >= self.max_started
+            || self.request_bytes >= MAX_REQUEST_BYTES
+            || started * self.result_bytes >= MAX_EXPECTED_BYTES
+    }
+
+    fn is_below_share(&self, caller: Caller) -> bool {
+        self.started.held_by(caller) < self.max_per_connection
+            && self.started.allowance(caller, self.max_started) > 0
     }
 
     /// Records that `caller` has had its turn.
@@ -164,6 +175,19 @@ mod tests {
         queue(&mut lane, 1, 1..4, 2);
         queue(&mut lane, 2, 100..101, 3);
         assert_eq!(start_all(&mut lane), [1, 100, 2, 100, 3, 100, 1, 2, 3]);
+    }
+
+    #[test]
+    fn place_is_spare_only_if_no_call_is_queued_and_another_remains() {
+        let mut lane = Lane::new(32, 32).expecting(1 << 20);
+        queue(&mut lane, 1, 1..2, 6);
+        assert!(!lane.has_spare_place(caller(1, 1)));
+        assert_eq!(start_all(&mut lane).len(), 6);
+        assert!(lane.has_spare_place(caller(1, 1)));
+        lane.add_started(caller(1, 1), 0);
+        assert!(!lane.has_spare_place(caller(1, 1)));
+        lane.on_result(100 << 10);
+        assert!(lane.has_spare_place(caller(1, 1)));
     }
 
     #[test]

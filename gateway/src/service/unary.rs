@@ -5,9 +5,10 @@
 //! Each [`Class`] of calls has its own [`Lane`], in which callers take turns, and which starts fewer calls while
 //! their results are large. Calls that can be expensive for the nodes have lanes of their own, by their [`Cost`].
 //!
-//! The size of a result is unknown until a node has computed it. So every read first asks only for a small result. If
+//! The size of a result is unknown until a node has computed it. So a read first asks only for a small result. If
 //! the node has a larger one, the read is repeated in a lane that has few calls at the nodes. A small read therefore
 //! waits only for those few. Nothing else waits for them, because reads have their own connections to the nodes.
+//! While that lane has a spare place, a read borrows it and asks for its whole result, which saves the repetition.
 //!
 //! A call that times out or is cancelled keeps its place in the lane until the nodes have responded. Otherwise a
 //! caller could give them unlimited work by cancelling each call.
@@ -54,7 +55,7 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 enum Class {
     /// A read whose result is limited to [`SMALL_RESULT_BYTES`].
     Read,
-    /// A read that has had a larger result.
+    /// A read that has had a larger result, or has borrowed a place.
     LargeRead,
     Write,
     /// A write whose result can be large.
@@ -100,8 +101,9 @@ impl Class {
     fn new_lane(self) -> Lane {
         match self {
             Self::Read => Lane::new(256, 128),
-            // A small read cannot overtake the large ones that are already at the nodes, so those must be few.
-            Self::LargeRead => Lane::new(8, 8),
+            // A small read cannot overtake the large ones that are already at the nodes, so those must be few: 8
+            // at first, and more only while their results are smaller than a page.
+            Self::LargeRead => Lane::new(32, 32).expecting(1 << 20),
             Self::Write => Lane::new(512, 256),
             // A response has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more at most.
             Self::WriteWithPairs => Lane::new(128, 32),
@@ -128,6 +130,8 @@ struct Call {
     handler: Handler,
     stage: Stage,
     class: Class,
+    /// The class to which the call returns, while it has borrowed a place of [`Class::LargeRead`].
+    own_class: Option<Class>,
     /// When the call fails. If the caller gave no deadline, each page of a result moves it.
     deadline: Instant,
     /// Whether the next request is served from one node's local state.
@@ -244,8 +248,18 @@ impl UnaryCalls {
         let result_permit = self.result_quota.take(head.caller, 0)?;
         let (deadline, is_stale) = (deadline(&head, now), is_leaderless && handler.is_serializable());
         let (stage, class) = (Stage::Queued, Class::of(&handler, cost));
-        let call =
-            Call { head, handler, stage, class, deadline, is_stale, request_bytes, _permits, result_permit };
+        let call = Call {
+            head,
+            handler,
+            stage,
+            class,
+            own_class: None,
+            deadline,
+            is_stale,
+            request_bytes,
+            _permits,
+            result_permit,
+        };
         self.put(key, Box::new(call));
         Ok(())
     }
@@ -272,6 +286,13 @@ impl UnaryCalls {
             if needs_capacity && !out.has_capacity(key) {
                 self.block(now, key, call);
                 continue;
+            }
+            // A read with many scans could keep the place for too long.
+            if matches!(call.class, Class::Read | Class::ReadWithFewScans)
+                && self.lanes[Class::LargeRead as usize].has_spare_place(call.head.caller)
+                && out.has_capacity(key)
+            {
+                call.own_class = Some(std::mem::replace(&mut call.class, Class::LargeRead));
             }
             let deadline = match call.may_fall_back() {
                 true => call.deadline.min(now + SERIALIZABLE_ATTEMPT),
@@ -307,18 +328,20 @@ impl UnaryCalls {
         if result.is_err() {
             self.abandon(id, &call);
         }
+        call.class = call.own_class.take().unwrap_or(call.class);
         match &result {
             Ok(reply) => {
                 cluster.on_success(now, started, reply);
                 let result_bytes = reply.value.payload_bytes();
-                self.lanes[call.class as usize].on_result(result_bytes);
-                if call.handler.assembled_bytes() + result_bytes > SMALL_RESULT_BYTES as usize
-                    && !call.handler.has_effect()
-                {
+                let is_large_read = call.handler.assembled_bytes() + result_bytes
+                    > SMALL_RESULT_BYTES as usize
+                    && !call.handler.has_effect();
+                if is_large_read {
                     call.class = Class::LargeRead;
-                    if !out.has_capacity(key) {
-                        return self.block(now, key, call);
-                    }
+                }
+                self.lanes[call.class as usize].on_result(result_bytes);
+                if is_large_read && !out.has_capacity(key) {
+                    return self.block(now, key, call);
                 }
             }
             Err(Error::Store(StoreError::ResultTooLarge)) if call.class.is_small_read() => {
