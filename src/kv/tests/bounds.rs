@@ -278,3 +278,15 @@ fn counts_deletes_and_pinned_pages_do_not_examine_the_whole_range() {
     pinned.range(&Range { revision, limit: 10, ..everything() }, usize::MAX, &mut work_bytes).unwrap();
     assert!(work_bytes < u64::from(KEYS), "{work_bytes}");
 }
+
+#[test]
+fn limited_read_stops_once_its_result_is_too_large() {
+    let mut driver = filled();
+    driver.put("large", vec![0; MAX_VALUE_BYTES]);
+    let mut work_bytes = 0;
+    let body = driver.state.read_counted(&Txn::default().then(get("large")), 1024, &mut work_bytes);
+    assert!(matches!(body, Ok(ResponseBody::Outline(_))));
+    let page = driver.state.range_counted(&everything(), 1024, &mut work_bytes);
+    assert_eq!(page, Err(StoreError::ResultTooLarge));
+    assert!(work_bytes < 8 << 10, "{work_bytes}");
+}
