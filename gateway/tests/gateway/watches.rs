@@ -487,6 +487,9 @@ fn stalled_watch_that_misses_a_compaction_is_cancelled_without_a_gap() -> Result
         assert_eq!(reading.events()?.len(), 1);
     }
     store.compact(puts[159])?;
+    // The node keeps the compacted changes for resuming watches until 32 MiB of others have followed.
+    // Each of these counts twice, because the history also has the previous value.
+    store.put_large("other", 160)?;
     let mut received = Vec::new();
     let cancellation = loop {
         match stream.next()? {
