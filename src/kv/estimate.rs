@@ -12,14 +12,16 @@ use super::keyspace::{EXAMINED_KEY_BYTES, MAX_EXAMINED, SKIPPED_VALUE_BYTES};
 use super::store::{PAIR_WORK_BYTES, Pair};
 use super::txn::fixed_work_bytes;
 use crate::types::{LeaseId, Revision};
+use crate::wire::MAX_VALUE_BYTES;
 use crate::wire::client::{
-    CompareTarget, MAX_SCAN_PAIRS, Op, Operation, Range, RangeEnd, RequestBody, SortTarget, Txn, Write,
+    CompareTarget, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Op, Operation, Range, RangeEnd, RequestBody, SortTarget,
+    Txn, Write,
 };
-use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
-/// One estimate reads the sizes of at most this many pairs. It counts further pairs in logarithmic time, and
-/// assumes that they are as large as possible.
+/// One estimate reads the sizes of at most this many pairs. Beyond that, it takes samples.
 const MAX_MEASURED_PAIRS: usize = 512;
+/// The number of evenly spaced samples of a range that is too long to measure. The largest stands for all its pairs.
+const SAMPLED_PAIRS: usize = 8;
 /// Sorting makes examining a pair about this many times as expensive.
 const SORT_FACTOR: u64 = 4;
 /// Undoing a change takes at most about this much work per byte that it occupies in the history.
@@ -114,11 +116,13 @@ impl<'a> Estimate<'a> {
             + self.limited_examined_bytes()
     }
 
-    /// Returns the estimate for the first page of `range`. It leaves out copying the page, whose size is limited.
+    /// Returns the estimate for the first page of `range`.
     fn of_page(mut self, range: &Range) -> u64 {
         if is_in_store_order(range) && !range.count_only {
-            let pairs = self.ranks_read_by(range).len().min(MAX_SCAN_PAIRS as usize);
-            self.examined_bytes += pairs as u64 * EXAMINED_KEY_BYTES;
+            let page = first(self.ranks_read_by(range), MAX_SCAN_PAIRS as usize);
+            let value_bytes = if range.keys_only { 0 } else { MAX_VALUE_BYTES };
+            self.examined_bytes += page.len() as u64 * EXAMINED_KEY_BYTES;
+            self.examined_bytes += self.sample(page, value_bytes).min(MAX_SCAN_BYTES as u64);
             self.add_undo(range);
         } else {
             self.add_range(range, false);
@@ -134,8 +138,9 @@ impl<'a> Estimate<'a> {
         let store = &self.state.keyspace.store;
         for compare in txn.compares.iter().filter(|compare| compare.keys.end != RangeEnd::Single) {
             let compared = if let CompareTarget::Value(value) = &compare.target { value.len() } else { 0 };
-            self.examined_bytes +=
-                self.examine(store.ranks(&compare.keys), compared.max(SKIPPED_VALUE_BYTES));
+            self.examined_bytes += self
+                .examine(store.ranks(&compare.keys), compared.max(SKIPPED_VALUE_BYTES))
+                + self.new_keys * EXAMINED_KEY_BYTES;
         }
         for op in txn.ops() {
             match op {
@@ -166,8 +171,16 @@ impl<'a> Estimate<'a> {
         self.examined_bytes += if range.keys.end == RangeEnd::Single {
             self.state.keyspace.store.pair(&range.keys.start).map_or(0, |pair| bytes_read(pair, value_bytes))
         } else {
-            let work = self.examine(self.ranks_read_by(range), value_bytes);
-            if range.sort == SortTarget::Key { work } else { work * SORT_FACTOR }
+            let ranks = self.ranks_read_by(range);
+            let limit = usize::try_from(range.limit).unwrap_or(usize::MAX);
+            // Only the pairs within the limit are copied. Which ones they are is unknown, so the first stand for them.
+            let (value_bytes, copied) =
+                match copies_values && range.sort != SortTarget::Value && (1..ranks.len()).contains(&limit) {
+                    true => (SKIPPED_VALUE_BYTES, self.sample(first(ranks.clone(), limit), MAX_VALUE_BYTES)),
+                    false => (value_bytes, 0),
+                };
+            let factor = if range.sort == SortTarget::Key { 1 } else { SORT_FACTOR };
+            self.examine(ranks, value_bytes) * factor + copied + self.new_keys * EXAMINED_KEY_BYTES
         };
     }
 
@@ -191,18 +204,32 @@ impl<'a> Estimate<'a> {
         }
     }
 
-    /// Returns the work of examining the pairs with these ranks, up to `value_bytes` of each value, and the keys that
-    /// may be created among them.
+    /// Returns the work of examining the pairs with these ranks, and up to `value_bytes` of each value.
     fn examine(&mut self, ranks: std::ops::Range<usize>, value_bytes: usize) -> u64 {
-        let (store, count) = (&self.state.keyspace.store, ranks.len());
+        let count = ranks.len();
         let bytes = if count <= self.measurable {
             self.measurable -= count;
-            store.ascending(ranks).map(|pair| bytes_read(pair, value_bytes)).sum()
+            self.state.keyspace.store.ascending(ranks).map(|pair| bytes_read(pair, value_bytes)).sum()
         } else {
-            store.bytes().min(count as u64 * (MAX_KEY_BYTES + value_bytes) as u64)
+            self.sample(ranks, value_bytes)
         };
-        (count as u64 + self.new_keys) * EXAMINED_KEY_BYTES + bytes
+        count as u64 * EXAMINED_KEY_BYTES + bytes
     }
+
+    /// Returns about how many bytes the pairs with these ranks have, counting up to `value_bytes` of each value.
+    fn sample(&self, ranks: std::ops::Range<usize>, value_bytes: usize) -> u64 {
+        let (store, count) = (&self.state.keyspace.store, ranks.len());
+        let samples = ranks
+            .step_by(count.div_ceil(SAMPLED_PAIRS).max(1))
+            .flat_map(|rank| store.ascending(rank..rank + 1));
+        let largest = samples.map(|pair| bytes_read(pair, value_bytes)).max().unwrap_or(0);
+        store.bytes().min(count as u64 * largest)
+    }
+}
+
+/// Returns the first `count` of `ranks`, or all of them if there are fewer.
+fn first(ranks: std::ops::Range<usize>, count: usize) -> std::ops::Range<usize> {
+    ranks.start..ranks.start + ranks.len().min(count)
 }
 
 /// Returns whether `range` can stop after its first pairs, because it neither sorts nor filters them.

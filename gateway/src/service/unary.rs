@@ -105,7 +105,8 @@ impl Class {
             // at first, and more only while their results are smaller than a page.
             Self::LargeRead => Lane::new(32, 32).expecting(1 << 20),
             Self::Write => Lane::new(512, 256),
-            // A response has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more at most.
+            // A response has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more by
+            // this lane, and 120 MiB by those for writes with scans.
             Self::WriteWithPairs => Lane::new(128, 32),
             Self::ReadWithFewScans => Lane::new(64, 32),
             Self::WriteWithFewScans => Lane::new(64, 32),

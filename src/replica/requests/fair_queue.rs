@@ -70,6 +70,10 @@ impl FairQueue {
         *last_served = Some(client);
         self.virtual_time = *start;
         *start += request.work_bytes.max(MIN_CHARGE_BYTES);
+        // Work that delayed no other request leaves no debt.
+        if self.is_empty() {
+            *self = Self::default();
+        }
         Some(request)
     }
 

@@ -24,7 +24,7 @@ const MAX_CHEAP_BYTES: u64 = 32 << 10;
 /// The leader proposes no paced write while this much estimated work is unapplied, which takes about 5 ms. The last
 /// write may exceed the limit by any amount, so that every write can run.
 pub(crate) const MAX_UNAPPLIED_BYTES: u64 = 8 << 20;
-/// Only a turn that did this much work is followed by a pause.
+/// Only a turn that did this much paced work is followed by a pause.
 const LONG_TURN_BYTES: u64 = MAX_UNAPPLIED_BYTES / 2;
 /// The maximum pause after one turn or one write.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
@@ -202,15 +202,16 @@ impl Pacer {
         work_bytes: u64,
         log: &Log,
     ) {
+        // An entry that takes several turns reports all its work in the last one, and is no sign of lag by itself.
+        let turn_bytes = work_bytes.min(LAGGING_BYTES / 2);
         self.catch_up_bytes =
-            if log.applied() < log.committed() { self.catch_up_bytes + work_bytes } else { 0 };
-        let before = self.unapplied.len();
+            if log.applied() < log.committed() { self.catch_up_bytes + turn_bytes } else { 0 };
+        let before = self.unapplied_bytes;
         while let Some(entry) = self.unapplied.pop_front_if(|entry| entry.index <= log.applied()) {
             self.unapplied_bytes -= entry.work_bytes;
             self.unapplied_keys -= entry.new_keys;
         }
-        if self.unapplied.len() < before
-            && work_bytes >= LONG_TURN_BYTES
+        if work_bytes.min(before - self.unapplied_bytes) >= LONG_TURN_BYTES
             && self.last_cheap_write.is_some_and(|at| began.since(at) < CHEAP_WRITE_MEMORY)
         {
             let now = clock();

@@ -158,6 +158,21 @@ fn log_takes_little_unapplied_work_of_any_kind() {
 }
 
 #[test]
+fn long_queue_for_a_lock_is_not_mistaken_for_the_large_values_beside_it() {
+    let mut world = World::bootstrapped(1);
+    (0..4).for_each(|key| {
+        world.run(Operation::Put { key: format!("large/{key}").into(), value: vec![0; 1 << 20].into() })
+    });
+    for batch in 0..6 {
+        let keys = (0..100).map(|key| Put::new(format!("lock/{batch}/{key}"), ""));
+        world.run(Operation::Txn(keys.fold(Txn::default(), Txn::then)));
+    }
+    let holder = Range { sort: SortTarget::Create, limit: 1, ..Range::new(KeyRange::prefix("lock/")) };
+    world.flood(10, &Operation::Txn(Txn::default().then(Put::new("lock/new", "")).then(holder)));
+    assert_eq!(world.unapplied(0), 10);
+}
+
+#[test]
 fn estimate_allows_for_keys_that_unapplied_entries_create() {
     let mut world = World::bootstrapped(1);
     (0..1_000).for_each(|key| {
