@@ -117,7 +117,7 @@ impl Call {
 
     /// Returns whether it matters to the caller if a failed request has taken effect. It does not for a lease
     /// renewal, which is harmless to repeat.
-    fn has_effect(&self) -> bool {
+    pub(super) fn has_effect(&self) -> bool {
         matches!(
             self,
             Call::Write(_) | Call::Other(RequestBody::Transfer { .. } | RequestBody::ChangeMembers { .. })
@@ -148,6 +148,8 @@ pub(super) struct Pending {
     pub(super) round: Round,
     /// Whether to try all nodes in parallel, because one was unresponsive or disconnected.
     pub(super) fan_out: bool,
+    /// Whether a follower has confirmed that the leader, which this call reported as unresponsive, is alive.
+    pub(super) has_living_leader: bool,
     /// When the call next needs a leader probe, because a large transfer keeps it from being hedged.
     pub(super) probe_at: Instant,
     /// When the call tries the nodes again, or `None` if it is not pausing before a retry.
@@ -192,6 +194,7 @@ impl Pending {
             attempts: Attempts::default(),
             round,
             fan_out: false,
+            has_living_leader: false,
             probe_at: Instant::MAX,
             pause_until: None,
             has_expired_session: false,

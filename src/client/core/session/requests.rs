@@ -262,13 +262,19 @@ impl Session {
             let mut attempts = pending.attempts.in_flight().iter();
             attempts.any(|attempt| attempt.overdue && node.link.id() == Some(attempt.link))
         };
+        let is_overdue = self.known.leaders().any(is_overdue_at);
         let reports_leader = pending.asked.route() == Route::Leader
             && !leads
-            && (self.known.leader_is_demoted(now) || self.known.leaders().any(is_overdue_at));
+            && (self.known.leader_is_demoted(now) || is_overdue);
         if pending.attempts.sent() == 0 {
             pending.revision_before = self.revision;
         }
-        let reported = self.known.leader_as_unresponsive(now).filter(|_| reports_leader);
+        let mut reported = self.known.leader_as_unresponsive(now).filter(|_| reports_leader);
+        // While a large write is in flight, a cut link looks like a slow one for seconds. A renewal cannot wait
+        // that long, and is cheap to relay.
+        if let Some(leader) = &mut reported {
+            leader.relay |= is_overdue && pending.has_living_leader && !pending.asked.has_effect();
+        }
         let is_relayed = reported.is_some_and(|leader| leader.relay);
         let hedge_delay = match is_relayed {
             true => pending.hedge_delay(true, self.usual).max(pending.hedge_delay(false, self.usual)),

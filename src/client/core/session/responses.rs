@@ -24,7 +24,7 @@ impl Session {
     ) {
         match response.body {
             ResponseBody::Error(error) => {
-                self.note_living_leader(now, &attempt, &error);
+                self.note_living_leader(&mut pending, now, &attempt, &error);
                 match self.on_error_response(&mut pending, now, index, &error) {
                     Some(error) => self.finish(&pending, Err(error)),
                     None => self.calls.put(pending, Wake::NOW),
@@ -71,11 +71,18 @@ impl Session {
     }
 
     /// Records that the leader is alive, if a follower redirects to the leader that the attempt reported.
-    fn note_living_leader(&mut self, now: Instant, attempt: &Attempt, rejection: &RequestError) {
+    fn note_living_leader(
+        &mut self,
+        pending: &mut Pending,
+        now: Instant,
+        attempt: &Attempt,
+        rejection: &RequestError,
+    ) {
         if let RequestError::NotLeader { leader: Some(leader), .. } = rejection
             && attempt.reported.is_some_and(|reported| reported.id == leader.id)
             && self.leader() == Some(leader.id)
         {
+            pending.has_living_leader = true;
             self.known.on_leader_alive(now);
         }
     }

@@ -238,6 +238,15 @@ fn large_write_is_relayed_in_time_however_slow_the_link_seems() {
 }
 
 #[test]
+fn renewal_is_relayed_while_a_large_write_still_hides_the_cut() {
+    let mut link = SlowLink::frozen(A);
+    link.put(3 * MIB / 2, 7_000);
+    let renewal = link.renew(7_000);
+    link.run(600);
+    assert!(link.results.get(&renewal).is_some_and(Result::is_ok));
+}
+
+#[test]
 fn one_stall_of_the_leader_does_not_make_the_link_seem_slow() {
     let mut link = SlowLink::new(1_000);
     link.put(MIB, 5_000);
