@@ -1,6 +1,6 @@
 //! The limits that all callers share, and each caller's fair share of them.
 //!
-//! Every such limit is a [`Quota`], which applies the nodes' [rule](kvstore::types::account) to [`Caller`]s. The
+//! Every such limit is a `Quota`, which applies the nodes' [rule](kvstore::types::account) to [`Caller`]s. The
 //! option `--limit NAME=N` sets it, and the error at the limit says so.
 
 use std::cell::RefCell;
@@ -31,7 +31,7 @@ pub enum Limit {
     WatchKeyBytes,
     /// Open keep-alive streams.
     KeepAliveStreams,
-    /// The bytes that connections hold in buffers. They cannot be rejected in advance, so this limit has no [`Quota`].
+    /// The bytes that connections hold in buffers. They cannot be rejected in advance, so this limit has no `Quota`.
     /// The clients that hold the most lose connections instead.
     BufferBytes,
 }
@@ -136,7 +136,7 @@ pub(crate) struct Quota {
     holdings: Rc<RefCell<Holdings>>,
 }
 
-/// An amount of a [`Quota`], which is released on drop.
+/// An amount of a `Quota`, which is released on drop.
 #[must_use]
 pub(crate) struct Permit {
     holdings: Rc<RefCell<Holdings>>,

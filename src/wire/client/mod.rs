@@ -26,6 +26,7 @@ pub use limits::{
     DEFAULT_MAX_LEASES, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MAX_TXN_OPS, MIN_LEASE_TTL_MS,
 };
 pub use members::{MemberChange, MemberInfo, MemberList, SeenMembers};
+#[cfg(feature = "server")]
 pub(crate) use range::ITEM_BYTES;
 pub use range::{
     Event, EventKind, KeyRange, KeyValue, MAX_BOUND_BYTES, Range, RangeEnd, RangeResult, RevisionBounds,
