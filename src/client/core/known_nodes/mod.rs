@@ -325,10 +325,9 @@ impl KnownNodes {
         node.id = Some(server_hello.node);
         node.named_cluster = server_hello.cluster.is_some();
         node.follows = server_hello.leader;
-        match server_hello.leader {
+        if server_hello.leader.is_some() {
             // The dial may have been the first half of a recheck.
-            Some(_) => node.recheck_at = Instant::ZERO,
-            None => node.holds_reads |= node.named_cluster,
+            node.recheck_at = Instant::ZERO;
         }
         node.hides.take_if(|hidden| *hidden == server_hello.node);
         node.failed_dial = None;

@@ -55,14 +55,15 @@ fn new_watch_avoids_an_endpoint_without_a_leader() {
     assert!(script.pull().starts_with("ask b, wait"));
 }
 
+/// The endpoint may be about to elect one, and the other nodes that it lists may be out of date.
 #[test]
-fn first_read_skips_an_endpoint_whose_hello_names_no_leader() {
+fn first_read_stays_with_an_endpoint_whose_hello_names_no_leader() {
     let mut script = Script::new(&[A, B]);
     script.get(false);
     script.pull();
     script.leader = None;
     script.server_hello(A);
-    assert_eq!(script.pull(), "dial b, wait 100");
+    assert!(script.pull().starts_with("ask a, wait"));
 }
 
 #[test]
