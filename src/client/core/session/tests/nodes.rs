@@ -328,6 +328,8 @@ fn member_addresses_are_kept_when_a_restarted_node_omits_them() {
     script.get(false);
     assert!(script.pull().starts_with("dial a, "));
     script.server_hello_of(A, &[A]);
+    assert!(script.pull().starts_with("ask a, "));
+    script.rejected(A, RequestError::NoLeader);
     assert!(script.pull().starts_with("dial b, "), "b and c were learned before");
 }
 
