@@ -14,7 +14,7 @@ use kvstore::raft::invariants::{self, InvariantState};
 use kvstore::replica::Replica;
 use kvstore::storage::Recovered;
 use kvstore::types::{BootNumber, LogIndex, Term};
-use kvstore::wire::client::{ResponseBody, RoleName};
+use kvstore::wire::client::{Command, ResponseBody, RoleName};
 use kvstore::wire::entry::{Entry, HardState, Member, Payload};
 use kvstore::wire::peer::{AppendResult, InstallResult, Message};
 use testkit::sim_disk::SimDisk;
@@ -491,11 +491,17 @@ fn check_log_limit(node: Member, raft: &Raft) {
     // The leader accepts an entry whenever it is below the limit, so it may exceed the limit by one entry.
     let slack = kvstore::wire::entry::MAX_ENTRY_BYTES;
     let used = raft.log().uncommitted_bytes();
-    // After a restart it may also inherit any number of entries that it does not yet know to be committed.
-    let is_accepted = |last: &Entry| last.term == raft.term() && matches!(last.payload, Payload::Command(_));
-    let is_leader = raft.role_name() == RoleName::Leader;
-    let has_accepted = is_leader && raft.log().entry(raft.log().last_index()).is_some_and(is_accepted);
-    if has_accepted && used > raft.config().max_uncommitted_bytes + slack {
+    // After a restart it may also inherit any number of entries that it does not yet know to be committed. It must
+    // then accept no write, but still appends lease renewals and expiries.
+    let is_accepted_write = |last: &Entry| {
+        let Payload::Command(command) = &last.payload else { return false };
+        last.term == raft.term()
+            && Command::decode(command.clone()).is_ok_and(|command| command.as_write().is_some())
+    };
+    if raft.role_name() == RoleName::Leader
+        && used > raft.config().max_uncommitted_bytes + slack
+        && raft.log().entry(raft.log().last_index()).is_some_and(is_accepted_write)
+    {
         violated!("limits hold", "node {} holds {used} uncommitted bytes", node);
     }
 }
