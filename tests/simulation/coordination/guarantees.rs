@@ -32,7 +32,7 @@ impl Guarantees {
 
     /// Reads the fastest clock at world time `now`.
     fn clock(&self, now: Instant) -> Instant {
-        let jumps: Duration = self.jumps.iter().filter(|(at, _)| *at < now).map(|(_, by)| *by).sum();
+        let jumps: Duration = self.jumps.iter().filter(|(at, _)| *at <= now).map(|(_, by)| *by).sum();
         now + Duration::from_nanos(now.as_nanos() / 1_000 * self.clock_error_ppm / 1_000) + jumps
     }
 
