@@ -18,6 +18,9 @@ use kvstore::terminal::{
     print_help, stderr,
 };
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The environment variables for a gateway's options.
 const VARIABLES: Variables = Variables { prefix: "KVSTORE_GATEWAY", alternatives: &["port", "endpoints"] };
 /// The exit status for a usage error.

@@ -31,6 +31,9 @@ use kvstore::terminal::{
 use kvstore::types::Incarnation;
 use kvstore::wire::address;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The environment variables for a node's options.
 const VARIABLES: Variables = Variables { prefix: "KVSTORE_NODE", alternatives: &[] };
 /// The exit status for a usage error.
