@@ -77,6 +77,7 @@ fn serve(words: &[String]) -> Result<()> {
         http: None,
         upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
         max_watches: DEFAULT_MAX_WATCHES,
+        max_memory_bytes: 8 << 30,
         tls: None,
         insecure: false,
         unsafe_no_fsync: false,

@@ -42,6 +42,7 @@ mod estimate;
 mod etcd_snapshot;
 mod keyspace;
 mod lease;
+mod quota;
 mod sessions;
 mod snapshot;
 mod store;

@@ -85,6 +85,8 @@ pub struct ReplicaOptions {
     pub upgrade_after: Duration,
     /// The maximum number of watches on this node.
     pub max_watches: usize,
+    /// The memory that this node may use, in bytes.
+    pub memory_bytes: u64,
     /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only reports this in
     /// `status`.
     pub fsync: bool,

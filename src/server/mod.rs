@@ -287,6 +287,7 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
         versions: VersionRange::SUPPORTED,
         upgrade_after: config.upgrade_after,
         max_watches: config.max_watches,
+        memory_bytes: config.memory_bytes,
         fsync: config.fsync,
     }
 }

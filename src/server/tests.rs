@@ -32,6 +32,7 @@ fn open() -> (Server<FileDisk>, String, TempDir) {
         http: None,
         upgrade_after_secs: config::DEFAULT_UPGRADE_AFTER_SECS,
         max_watches: config::DEFAULT_MAX_WATCHES,
+        max_memory_bytes: 8 << 30,
         tls: None,
         insecure: false,
         unsafe_no_fsync: true,

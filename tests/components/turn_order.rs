@@ -174,6 +174,7 @@ impl Node {
             versions: VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
             max_watches: 1 << 16,
+            memory_bytes: 8 << 30,
             fsync: true,
             snapshots: SnapshotOptions::default(),
         };

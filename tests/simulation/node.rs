@@ -283,6 +283,7 @@ impl SimNode {
             versions,
             upgrade_after: election_max * 2,
             max_watches: 1 << 16,
+            memory_bytes: 8 << 30,
             fsync: true,
             snapshots: start.snapshots,
         };

@@ -228,6 +228,7 @@ mod tests {
             versions: crate::wire::cluster_version::VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
             max_watches: 1 << 16,
+            memory_bytes: 8 << 30,
             fsync: false,
             snapshots: SnapshotOptions::default(),
         };

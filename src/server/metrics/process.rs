@@ -37,7 +37,7 @@ pub(super) fn max_descriptors() -> Option<u64> {
 
 /// Returns the most memory that this process may use, in bytes: that of the machine, or the limit of a container or
 /// systemd unit if it is lower. Like `/proc`, the cgroup file system never waits for a disk.
-pub(super) fn memory_limit_bytes() -> u64 {
+pub(crate) fn memory_limit_bytes() -> u64 {
     let machine = sysinfo();
     #[cfg_attr(target_pointer_width = "64", expect(clippy::useless_conversion))]
     let machine_bytes = u64::from(machine.totalram).saturating_mul(machine.mem_unit.into());

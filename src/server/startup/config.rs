@@ -1,6 +1,6 @@
 //! Defines and validates the server's command-line flags.
 //!
-//! This module does no I/O. Names are resolved and files are opened later, so every rule can be tested with
+//! Validation does no I/O. Names are resolved and files are opened later, so every rule can be tested with
 //! plain values.
 
 use std::path::PathBuf;
@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use thiserror::Error;
 
+use crate::server::metrics::memory_limit_bytes;
 use crate::server::peers::PeerEntry;
 use crate::time::Duration;
 use crate::types::NodeId;
@@ -84,6 +85,10 @@ pub struct Flags {
     /// The maximum number of watches on this node. Their keys may take 512 bytes per watch on average.
     #[arg(long, value_name = "N", default_value_t = DEFAULT_MAX_WATCHES)]
     pub max_watches: u32,
+    /// The memory that this node may use. Set it if other programs share the memory [default: the cgroup's
+    /// limit, or the machine's memory].
+    #[arg(long, value_name = "BYTES", default_value_t = memory_limit_bytes(), hide_default_value = true)]
+    pub max_memory_bytes: u64,
     /// Enable TLS with this node's private key, certificate and CA, given as one PEM file or a directory.
     /// A directory holds either node-N.pem, where N is the id, or tls.key, tls.crt and ca.crt.
     #[arg(long, value_name = "FILE|DIR")]
@@ -140,6 +145,8 @@ pub struct ServerConfig {
     pub upgrade_after: Duration,
     /// The maximum number of watches.
     pub max_watches: usize,
+    /// The memory that the process may use, in bytes.
+    pub memory_bytes: u64,
     /// The file or directory with this node's key and certificates. `None` disables TLS.
     pub tls: Option<PathBuf>,
     /// Whether plain-text connections are accepted even with TLS or on a non-loopback address.
@@ -295,6 +302,7 @@ impl ServerConfig {
             http,
             upgrade_after: Duration::from_secs(flags.upgrade_after_secs.into()),
             max_watches: flags.max_watches as usize,
+            memory_bytes: flags.max_memory_bytes,
             tls: flags.tls,
             insecure: flags.insecure,
             fsync: !flags.unsafe_no_fsync,
@@ -442,6 +450,7 @@ mod tests {
             http: None,
             upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
             max_watches: DEFAULT_MAX_WATCHES,
+            max_memory_bytes: 8 << 30,
             tls: None,
             insecure: false,
             unsafe_no_fsync: false,

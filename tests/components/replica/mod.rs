@@ -131,6 +131,7 @@ fn open_with(
         versions: VersionRange::SUPPORTED,
         upgrade_after: Duration::ZERO,
         max_watches: 1 << 16,
+        memory_bytes: 8 << 30,
         fsync: true,
         snapshots,
     };
