@@ -1,6 +1,8 @@
 //! The messages of the KV service.
 
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
+use prost::DecodeError;
+use prost::encoding::{DecodeContext, WireType};
 
 use super::json;
 
@@ -354,5 +356,52 @@ messages! {
         /// The state of the cluster when it responded.
         #[prost(message, optional, tag = 1)]
         pub header: Option<ResponseHeader>,
+    }
+}
+
+impl RangeRequest {
+    /// Returns whether the request selects keys by their create or mod revision.
+    pub(crate) fn has_filters(&self) -> bool {
+        [self.min_mod_revision, self.max_mod_revision, self.min_create_revision, self.max_create_revision]
+            != [0; 4]
+    }
+}
+
+/// Reads the keys in a range as several responses. etcd uses the same message as for `Range`, but here a request's type
+/// determines its method.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct RangeStreamRequest(pub RangeRequest);
+
+impl prost::Message for RangeStreamRequest {
+    fn encode_raw(&self, buffer: &mut impl BufMut) {
+        self.0.encode_raw(buffer);
+    }
+
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buffer: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        self.0.merge_field(tag, wire_type, buffer, context)
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.0.encoded_len()
+    }
+
+    fn clear(&mut self) {
+        self.0.clear();
+    }
+}
+
+messages! {
+    /// One part of a streamed range.
+    pub struct RangeStreamResponse {
+        /// The next pairs. Only the last part of a stream that succeeds has `header`, `more` and `count`.
+        #[prost(message, optional, tag = 1)]
+        #[serde(alias = "rangeResponse")]
+        pub range_response: Option<RangeResponse>,
     }
 }

@@ -135,6 +135,7 @@ methods! {
     HealthCheck(HealthCheckRequest) -> HealthCheckResponse, "grpc.health.v1.Health/Check", [];
     HealthWatch(HealthWatchRequest) -> HealthWatchResponse, "grpc.health.v1.Health/Watch", [];
     Range(RangeRequest) -> RangeResponse, "etcdserverpb.KV/Range", ["kv/range"];
+    RangeStream(RangeStreamRequest) -> RangeStreamResponse, "etcdserverpb.KV/RangeStream", [];
     Put(PutRequest) -> PutResponse, "etcdserverpb.KV/Put", ["kv/put"];
     DeleteRange(DeleteRangeRequest) -> DeleteRangeResponse, "etcdserverpb.KV/DeleteRange", ["kv/deleterange"];
     Txn(TxnRequest) -> TxnResponse, "etcdserverpb.KV/Txn", ["kv/txn"];
@@ -185,6 +186,7 @@ impl Method {
     }
 
     /// Returns whether a call of this method carries any number of requests and responses, rather than one of each.
+    /// `RangeStream` counts as unary, because it is scheduled and limited like a `Range` of several pages.
     #[must_use]
     pub fn is_streaming(self) -> bool {
         matches!(

@@ -475,7 +475,7 @@ impl Output for TurnOutput<'_> {
         if connections.held_bytes >= connections.budget_bytes
             && matches!(
                 connections.method(call),
-                Some(Method::Watch | Method::Range | Method::Leader | Method::Observe)
+                Some(Method::Watch | Method::Range | Method::RangeStream | Method::Leader | Method::Observe)
             )
         {
             connections.starved.insert(call);

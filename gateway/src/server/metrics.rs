@@ -153,7 +153,7 @@ fn labels(method: Method) -> String {
         method.grpc_path()[1..].split_once('/').expect("a path names a service and a method");
     let kind = match method {
         Method::Watch | Method::LeaseKeepAlive => "bidi_stream",
-        _ if method.is_streaming() => "server_stream",
+        _ if method.is_streaming() || method == Method::RangeStream => "server_stream",
         _ => "unary",
     };
     format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")

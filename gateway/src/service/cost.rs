@@ -3,7 +3,7 @@
 //! Only a node knows how many keys a range holds, and it serves cheap requests first. The gateway merely has to keep
 //! the requests that may be expensive from taking the slots of those that cannot be.
 
-use crate::api::{RangeRequest, Request, TxnRequest};
+use crate::api::{RangeRequest, RangeStreamRequest, Request, TxnRequest};
 
 /// A transaction with more compares and operations than this counts as a scan.
 const MAX_SMALL_ITEMS: usize = 16;
@@ -21,7 +21,9 @@ pub(super) enum Cost {
 impl Cost {
     pub(super) fn of(request: &Request) -> Self {
         let scans = match request {
-            Request::Range(range) => usize::from(examines_more_than_it_returns(range)),
+            Request::Range(range) | Request::RangeStream(RangeStreamRequest(range)) => {
+                usize::from(examines_more_than_it_returns(range))
+            }
             Request::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
             Request::LeaseRevoke(_) => 1,
             Request::Txn(txn) => {
@@ -40,13 +42,7 @@ impl Cost {
 
 /// Returns whether `range` reads the past, or sorts or filters several keys.
 fn examines_more_than_it_returns(range: &RangeRequest) -> bool {
-    let filters = [
-        range.min_mod_revision,
-        range.max_mod_revision,
-        range.min_create_revision,
-        range.max_create_revision,
-    ];
-    range.revision > 0 || !range.range_end.is_empty() && (range.sort_target != 0 || filters != [0; 4])
+    range.revision > 0 || !range.range_end.is_empty() && (range.sort_target != 0 || range.has_filters())
 }
 
 /// Counts the scans, and all compares and operations, in both branches of `txn` and at every level.

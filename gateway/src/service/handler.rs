@@ -10,8 +10,8 @@ use super::cluster::{Cluster, NodeRequest};
 use super::{convert, kv, lease, members};
 use crate::api::{
     AlarmAction, AlarmResponse, Code, CompactionResponse, DefragmentResponse, LeaseGrantResponse,
-    LeaseLeasesResponse, LeaseRevokeResponse, LeaseStatus, MemberListResponse, MoveLeaderResponse, Request,
-    Response, ResponseHeader, Status,
+    LeaseLeasesResponse, LeaseRevokeResponse, LeaseStatus, MemberListResponse, MoveLeaderResponse,
+    RangeResponse, RangeStreamRequest, RangeStreamResponse, Request, Response, ResponseHeader, Status,
 };
 
 /// The maximum size of the pairs in one response, in bytes.
@@ -19,12 +19,14 @@ const MAX_RESULT_BYTES: usize = 1 << 30;
 
 /// The state of a unary call whose request has passed all checks. It does no I/O.
 ///
-/// Only [`on_result`](Self::on_result) changes it, so a read whose response was discarded can be repeated.
+/// Only a result that it is given advances it, so a read whose response was discarded can be repeated.
 pub(super) enum Handler {
     /// A range or a read-only transaction.
     Read {
         pager: Pager,
         is_serializable: bool,
+        /// Whether each page is a response of its own.
+        is_streamed: bool,
         request_bytes: usize,
     },
     Write {
@@ -77,6 +79,16 @@ impl Handler {
                     request_bytes: range.keys.payload_bytes(),
                     pager: Pager::range(range),
                     is_serializable,
+                    is_streamed: false,
+                }
+            }
+            Request::RangeStream(RangeStreamRequest(request)) => {
+                let (is_serializable, range) = (request.serializable, kv::streamed_range(request)?);
+                Self::Read {
+                    request_bytes: range.keys.payload_bytes(),
+                    pager: Pager::range(range),
+                    is_serializable,
+                    is_streamed: true,
                 }
             }
             Request::Put(request) => write(WriteMethod::Put, kv::put_operation(kv::put(&request)?)),
@@ -91,6 +103,7 @@ impl Handler {
                         request_bytes: txn_bytes(&txn),
                         pager: Pager::read_only(txn),
                         is_serializable,
+                        is_streamed: false,
                     },
                     txn => write(WriteMethod::Txn, Operation::Txn(txn)),
                 }
@@ -145,6 +158,19 @@ impl Handler {
             Self::Status => true,
             _ => false,
         }
+    }
+
+    /// Returns whether the call has a response for each page of its result.
+    pub(super) fn is_streamed(&self) -> bool {
+        matches!(self, Self::Read { is_streamed: true, .. })
+    }
+
+    /// Takes the response that a streamed range has before its last one, after [`on_result`](Self::on_result) has
+    /// returned `None`.
+    pub(super) fn take_part(&mut self) -> Option<Response> {
+        let Self::Read { pager, is_streamed: true, .. } = self else { return None };
+        let kvs = pager.take_pairs()?.into_iter().map(convert::key_value).collect();
+        Some(RangeStreamResponse { range_response: Some(RangeResponse { kvs, ..Default::default() }) }.into())
     }
 
     /// Returns whether the next request changes the cluster, and so must not be repeated.
@@ -209,6 +235,9 @@ impl Handler {
         };
         let header = cluster.header(revision);
         Ok(Some(match (&mut *self, value) {
+            (Self::Read { is_streamed: true, .. }, ResponseBody::Range(result)) => {
+                RangeStreamResponse { range_response: Some(kv::range_response(header, result)) }.into()
+            }
             (Self::Read { .. }, ResponseBody::Range(result)) => kv::range_response(header, result).into(),
             (Self::Read { .. }, ResponseBody::Txn(result)) => {
                 kv::txn_response(header, revision, result).into()

@@ -38,6 +38,22 @@ pub(super) fn range(request: RangeRequest) -> Result<Range, Status> {
     })
 }
 
+/// Checks and translates a range that is to be streamed. etcd 3.7 accepts a sort target without an order, but then
+/// repeats and omits keys, so that is rejected too.
+pub(super) fn streamed_range(request: RangeRequest) -> Result<Range, Status> {
+    let has_filters = request.has_filters();
+    let range = range(request)?;
+    let unsupported =
+        |what| Err(Status::new(Code::UNIMPLEMENTED, format!("RangeStream does not support {what}")));
+    if range.sort != SortTarget::Key || range.descending {
+        unsupported("custom sort orders")
+    } else if has_filters {
+        unsupported("revision filters")
+    } else {
+        Ok(range)
+    }
+}
+
 /// Checks and translates a put.
 pub(super) fn put(request: &PutRequest) -> Result<Put, Status> {
     if request.key.is_empty() {

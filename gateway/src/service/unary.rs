@@ -20,6 +20,11 @@
 //! its caller has capacity, and only a few of one connection are at the nodes at a time. Neither kind of call
 //! waits for capacity for longer than [`BLOCKED_TIMEOUT`].
 //!
+//! # Streamed ranges
+//!
+//! `RangeStream` is a large read that sends each page instead of keeping it. It holds nothing here while it waits for
+//! capacity, so only its caller's deadline limits that wait.
+//!
 //! # Serializable reads
 //!
 //! They are served linearizably while the cluster has a leader. Otherwise a caller would miss its own writes,
@@ -133,7 +138,8 @@ struct Call {
     class: Class,
     /// The class to which the call returns, while it has borrowed a place of [`Class::LargeRead`].
     own_class: Option<Class>,
-    /// When the call fails. If the caller gave no deadline, each page of a result moves it.
+    /// When the call fails. If the caller gave no deadline, each page of a result moves it, and so does the end of
+    /// a wait for capacity.
     deadline: Instant,
     /// Whether the next request is served from one node's local state.
     is_stale: bool,
@@ -231,7 +237,8 @@ impl UnaryCalls {
             }
             Input::Writable => {
                 if self.calls.get(&key).is_some_and(|call| matches!(call.stage, Stage::Blocked(_))) {
-                    let call = self.take(key);
+                    let mut call = self.take(key);
+                    call.deadline = deadline(&call.head, now);
                     self.enqueue(key, call);
                 }
             }
@@ -367,6 +374,11 @@ impl UnaryCalls {
         match call.handler.on_result(result, cluster, &self.advertise) {
             Ok(Some(response)) => respond(key, response, out),
             Ok(None) => {
+                if let Some(part) = call.handler.take_part() {
+                    out.send(key, part);
+                    // However small this page was, the next one must wait for capacity.
+                    call.class = Class::LargeRead;
+                }
                 if let Err(status) = self.reserve_result(&mut call, cluster, out) {
                     return out.finish(key, Err(call.handler.failure(status)));
                 }
@@ -412,6 +424,9 @@ impl UnaryCalls {
             (_, true) => Some(Status::NO_LEADER),
             // The driver ends a started request by its deadline, and knows what delayed it.
             (Stage::Started(_), false) => None,
+            (Stage::Blocked(_), false) if call.handler.is_streamed() => {
+                call.head.deadline.is_some_and(|deadline| deadline <= now).then_some(Status::TIMED_OUT)
+            }
             (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= now => Some(Status::TIMED_OUT),
             (_, false) => (call.deadline <= now).then(|| timeout_status(is_leaderless)),
         };

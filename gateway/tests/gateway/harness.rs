@@ -101,6 +101,13 @@ impl Gateway {
         Pid::from_child(&self.process.0)
     }
 
+    /// Returns the most memory that the gateway has used so far.
+    pub(crate) fn peak_mib(&self) -> Result<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid().as_raw_nonzero()))?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
+        Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? >> 10)
+    }
+
     /// Consumes the log up to the first line that contains `text`, and returns those lines.
     pub(crate) fn wait_for_log(&mut self, text: &str) -> Result<String> {
         let (log, mut lines) = (self.log.get_mut().expect("it is never locked"), String::new());

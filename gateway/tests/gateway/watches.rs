@@ -64,13 +64,6 @@ impl Store {
     fn put_large(&self, key: &str, count: usize) -> Result<Vec<i64>> {
         (0..count).map(|_| self.put(key, vec![0; 128 << 10])).collect()
     }
-
-    /// Returns the most memory that the gateway has used so far.
-    fn gateway_peak_mib(&self) -> Result<u64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.gateway.pid().as_raw_nonzero()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
-        Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? >> 10)
-    }
 }
 
 /// A watch stream on its own connection.
@@ -469,7 +462,7 @@ fn stalled_reader_takes_limited_memory_and_gets_all_events_before_the_progress()
         received.entry(response.watch_id).or_default().extend(revisions(&response.events));
     }
     assert_eq!(Vec::from_iter(received.into_values()), vec![puts; WATCHES]);
-    let peak = store.gateway_peak_mib()?;
+    let peak = store.gateway.peak_mib()?;
     ensure!(peak < 60, "the gateway used {peak} MiB");
     Ok(())
 }
@@ -650,7 +643,7 @@ fn stream_with_many_watches_resumes_in_50_mib_per_10_000_watches() -> Result<()>
     store.cluster.start(0)?;
     let put = store.put("k", "")?;
     assert_eq!(revisions(&stream.events()?), [put; LIMIT]);
-    let peak = store.gateway_peak_mib()?;
+    let peak = store.gateway.peak_mib()?;
     eprintln!("the gateway's peak memory with {LIMIT} watches: {peak} MiB");
     ensure!(peak < 50 * LIMIT as u64 / 10_000);
     Ok(())

@@ -4,6 +4,7 @@ mod kv;
 mod leases;
 mod members;
 mod outages;
+mod range_stream;
 mod scheduling;
 
 use anyhow::Result;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kv_gateway::api::{
-    Code, Compare, LeaseKeepAliveRequest, LockRequest, PutRequest, RangeRequest, RangeResponse, Request,
-    Response, Rpc, SnapshotRequest, Status, TxnRequest,
+    Code, Compare, LeaseKeepAliveRequest, LockRequest, PutRequest, RangeRequest, RangeResponse,
+    RangeStreamRequest, Request, Response, Rpc, SnapshotRequest, Status, TxnRequest,
 };
 use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output};
 use kv_gateway::service::{Service, ServiceConfig, Tuning};
@@ -260,6 +260,46 @@ fn compaction_between_pages_fails_only_a_read_of_the_past() -> Result<()> {
     assert_eq!(fixture.wait_for(past)?, Err(Status::COMPACTED));
     let response = fixture.range_response(current)?;
     assert_eq!((keys(&response.kvs).concat(), revision(&response.header)), ("bcd".to_owned(), 6));
+    Ok(())
+}
+
+#[test]
+fn streamed_range_waits_for_its_caller_and_stays_at_one_revision() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    fixture.fill()?;
+    fixture.timeout = Duration::from_secs(3600);
+    let [first, second] = [(); 2].map(|()| fixture.call(RangeStreamRequest(get_all())));
+    fixture.callers.capacity.insert(second, 2);
+    fixture.block(first, 2)?;
+    fixture.run_until(|fixture| fixture.callers.blocked.contains(&second))?;
+    let parts = |fixture: &Fixture, call| -> Vec<_> {
+        let describe = |response: &Response| {
+            let Response::RangeStream(part) = response else { panic!("not a part of a range") };
+            let range = part.range_response.as_ref().expect("every part has a range");
+            (keys(&range.kvs).concat(), range.header.as_ref().map(|header| header.revision), range.count)
+        };
+        fixture.callers.responses[&call].iter().map(describe).collect()
+    };
+    let expected = [("a", None, 0), ("b", None, 0), ("c", None, 0), ("d", Some(5), 4)]
+        .map(|(key, revision, count)| (key.to_owned(), revision, count));
+    assert_eq!(parts(&fixture, first), expected[..1]);
+
+    let deleted = fixture.native.delete("c")?.revision;
+    fixture.unblock(first);
+    fixture.wait_for(first)??;
+    assert_eq!(parts(&fixture, first), expected);
+
+    fixture.native.compact(deleted)?;
+    kill(&mut fixture.cluster, 0)?;
+    fixture.cluster.start(0)?;
+    fixture.unblock(second);
+    assert_eq!(fixture.wait_for(second)?, Err(Status::COMPACTED));
+    assert_eq!(parts(&fixture, second), expected[..1]);
+
+    let unread = fixture.call(RangeStreamRequest(get_all()));
+    fixture.block(unread, 2)?;
+    fixture.service.turn(fixture.clock.now() + Duration::from_secs(60), &mut fixture.callers);
+    assert_eq!(fixture.result(unread), None);
     Ok(())
 }
 

@@ -14,7 +14,9 @@ use self::txn::TxnPager;
 use super::session::Completion;
 use super::{Error, Reply};
 use crate::types::LeaseId;
-use crate::wire::client::{LeaseInfo, Operation, Outcome, Range, RequestBody, ResponseBody, StoreError, Txn};
+use crate::wire::client::{
+    KeyValue, LeaseInfo, Operation, Outcome, Range, RequestBody, ResponseBody, StoreError, Txn,
+};
 
 /// How often a read starts again because the revision of its first response is no longer available.
 const MAX_RESTARTS: u32 = 3;
@@ -31,6 +33,8 @@ pub struct Pager {
     /// The header of the first response, which becomes that of the whole result.
     first: Option<Reply<()>>,
     restarts: u32,
+    /// Whether the caller has taken pairs, so that the read cannot start again at another revision.
+    is_committed: bool,
 }
 
 #[derive(Debug)]
@@ -98,7 +102,7 @@ impl Pager {
     }
 
     fn new(state: State) -> Self {
-        Self { state: Box::new(state), first: None, restarts: 0 }
+        Self { state: Box::new(state), first: None, restarts: 0, is_committed: false }
     }
 
     /// Returns the next request, which never changes the store. With `stale`, a node reads pairs from its local
@@ -128,6 +132,14 @@ impl Pager {
         }
     }
 
+    /// Takes the next pairs of a [range](Self::range), if any are known before it is complete. The whole response then
+    /// omits them. The read stays at their revision, and fails with [`StoreError::Compacted`] if the history drops it.
+    pub fn take_pairs(&mut self) -> Option<Vec<KeyValue>> {
+        let State::Range(pager) = &mut *self.state else { return None };
+        self.is_committed |= pager.has_output();
+        pager.has_output().then(|| pager.take().pairs)
+    }
+
     /// Returns [`Error::ResultsLost`] if this pager reads the results of a write. A caller that gives up on it must
     /// report that error, because any other would say that the write was not applied.
     #[must_use]
@@ -146,9 +158,11 @@ impl Pager {
             self.first.get_or_insert(reply.header());
         }
         match self.state.on_result(result).map_err(|error| self.results_lost().unwrap_or(error)) {
+            // Only a stale read from a lagging node lacks the revision of an earlier page.
+            Err(Error::Store(StoreError::FutureRevision { .. })) if self.is_committed => Err(Error::NoLeader),
             // The caller may not have named that revision. A future one comes from a lagging node, in a stale read.
             Err(Error::Store(StoreError::Compacted { .. } | StoreError::FutureRevision { .. }))
-                if self.first.is_some() =>
+                if self.first.is_some() && !self.is_committed =>
             {
                 self.restart().map(|()| None)
             }
