@@ -50,7 +50,7 @@ pub(super) trait Client {
     fn name(&self) -> &'static str;
 
     /// Returns how many times etcd's throughput the gateway should reach with many callers.
-    fn target_ratio(&self) -> f64;
+    fn target_ratio(&self, operation: Operation) -> f64;
 
     /// Keeps one call in flight for each of `callers`, for `time`. Fails if any call fails.
     fn saturate(

@@ -64,8 +64,12 @@ impl Client for GoClient {
         "etcd's Go client"
     }
 
-    fn target_ratio(&self) -> f64 {
-        2.0
+    fn target_ratio(&self, operation: Operation) -> f64 {
+        match operation {
+            Operation::Put => 2.4,
+            Operation::Get => 1.6,
+            Operation::Txn => 2.0,
+        }
     }
 
     fn saturate(

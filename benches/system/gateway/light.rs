@@ -25,7 +25,7 @@ impl Client for LightClient {
         "light client"
     }
 
-    fn target_ratio(&self) -> f64 {
+    fn target_ratio(&self, _: Operation) -> f64 {
         3.0
     }
 

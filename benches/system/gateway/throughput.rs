@@ -72,7 +72,7 @@ fn run_loads(plan: &Plan, client: &dyn Client, sides: &[Box<dyn Servers>]) -> Re
             sides.iter().zip(&totals).map(|(side, total)| total.row(format!("{load}: {}", side.name()))),
         );
         if let [ours, etcd] = &totals[..] {
-            let target = Target::AtLeast(if callers == 1 { 1.2 } else { client.target_ratio() });
+            let target = Target::AtLeast(if callers == 1 { 1.2 } else { client.target_ratio(operation) });
             let (rate, cpu) = (ours.rate() / etcd.rate(), ours.cpu_us_per_call() / etcd.cpu_us_per_call());
             rows.push(Row::judged("  rate, kvstore / etcd", rate, 2, "times", target));
             rows.push(Row::judged("  CPU per call, kvstore / etcd", cpu, 2, "times", Target::AtMost(0.5)));

@@ -22,6 +22,7 @@ const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 
 // Frame types.
 const HEADERS: u8 = 0x01;
+const PING: u8 = 0x06;
 const CONTINUATION: u8 = 0x09;
 
 // Frame flags.
@@ -77,9 +78,14 @@ impl AuthorityFilter {
         Self { to_copy: HTTP2_PREFACE.len(), incomplete: BytesMut::new(), block: None, authorities: 0 }
     }
 
-    /// Takes the next bytes of the connection, and appends those that are ready for `h2` to `output`. The filter must
-    /// not be used after an error.
-    pub(super) fn apply(&mut self, bytes: BytesMut, output: &mut BytesMut) -> Result<(), FrameError> {
+    /// Takes the next bytes of the connection, and appends those that are ready for `h2` to `output`. Omits each PING
+    /// frame for which `takes_ping` returns `true`. The filter must not be used after an error.
+    pub(super) fn apply(
+        &mut self,
+        bytes: BytesMut,
+        output: &mut BytesMut,
+        mut takes_ping: impl FnMut(&[u8]) -> bool,
+    ) -> Result<(), FrameError> {
         self.incomplete.unsplit(bytes);
         let input = std::mem::take(&mut self.incomplete);
         output.reserve(input.len());
@@ -93,15 +99,24 @@ impl AuthorityFilter {
             if head.length > MAX_PAYLOAD_BYTES {
                 return Err((Reason::FRAME_SIZE_ERROR, "a frame is larger than 16 KiB"));
             }
-            if head.kind != HEADERS && self.block.is_none() {
+            if !matches!(head.kind, HEADERS | PING) && self.block.is_none() {
                 self.to_copy = FRAME_HEAD_BYTES + head.length;
                 continue;
             }
             let Some(frame) = rest.split_off(..FRAME_HEAD_BYTES + head.length) else { break };
-            self.on_header_frame(head, &frame[FRAME_HEAD_BYTES..], output)?;
+            if head.kind == HEADERS || self.block.is_some() {
+                self.on_header_frame(head, &frame[FRAME_HEAD_BYTES..], output)?;
+            } else if !takes_ping(frame) {
+                output.extend_from_slice(frame);
+            }
         }
         self.incomplete = rest.into(); // A slice would keep the whole read buffer.
         Ok(())
+    }
+
+    /// Returns whether the output so far ends with a complete frame, so that another may be inserted.
+    pub(super) fn is_between_frames(&self) -> bool {
+        self.to_copy == 0
     }
 
     /// Returns the bytes that wait for the rest of their frame or block.

@@ -4,6 +4,7 @@
 //! machines, so this module polls them directly, on two buffers in memory.
 
 mod authority;
+mod bandwidth;
 mod call;
 mod calls;
 mod pipe;
@@ -23,6 +24,7 @@ use kvstore::time::{Duration, Instant};
 use kvstore::types::account::Caller;
 
 use self::authority::AuthorityFilter;
+use self::bandwidth::{BANDWIDTH_PING, DelayedPing};
 use self::calls::Calls;
 use self::pipe::{Buffers, CountedBuffer, Pipe};
 use super::limits::{MAX_HEAD_BYTES, MAX_RESETS_PER_SECOND, MAX_STREAMS};
@@ -54,6 +56,7 @@ pub(super) struct GrpcProtocol {
     buffers: Rc<RefCell<Buffers>>,
     /// `None` after an error, when all further input is discarded.
     filter: Option<AuthorityFilter>,
+    ping: DelayedPing,
     calls: Calls,
     state: State,
     /// During a shutdown, the next time at which to close the connection if it is idle.
@@ -79,6 +82,7 @@ impl GrpcProtocol {
             authentication,
             buffers,
             filter: Some(AuthorityFilter::new()),
+            ping: DelayedPing::default(),
             calls,
             state,
             close_at: Instant::MAX,
@@ -166,7 +170,8 @@ impl Protocol for GrpcProtocol {
 
     fn receive(&mut self, now: Instant, bytes: BytesMut) {
         let Some(filter) = &mut self.filter else { return };
-        let result = filter.apply(bytes, &mut self.buffers.borrow_mut().input);
+        let result =
+            filter.apply(bytes, &mut self.buffers.borrow_mut().input, |ping| self.ping.hold(now, ping));
         self.drive(now);
         if let Err((reason, description)) = result {
             (self.filter, self.rejection) = (None, Some(format!("invalid HTTP/2: {description}")));
@@ -193,8 +198,12 @@ impl Protocol for GrpcProtocol {
     }
 
     fn take_output(&mut self, now: Instant) -> Vec<u8> {
+        if self.filter.as_ref().is_some_and(AuthorityFilter::is_between_frames) && self.ping.release() {
+            self.buffers.borrow_mut().input.extend_from_slice(BANDWIDTH_PING);
+        }
         self.drive(now);
         let mut buffers = self.buffers.borrow_mut();
+        self.ping.count_output(buffers.output.len());
         if !buffers.is_output_full() {
             self.calls.unsent_trailers = 0;
         }
@@ -226,11 +235,12 @@ impl Protocol for GrpcProtocol {
     }
 
     fn deadline(&self) -> Instant {
-        self.calls.deadline().min(self.close_at)
+        self.calls.deadline().min(self.ping.deadline()).min(self.close_at)
     }
 
     fn on_deadline(&mut self, now: Instant) {
         self.calls.on_deadline(now);
+        self.ping.on_deadline(now);
         if now >= self.close_at {
             self.close_at = now + GOAWAY_TIMEOUT;
             if self.calls.is_idle() {

@@ -6,7 +6,7 @@ use kv_gateway::api::{
 };
 use kv_gateway::call::Input;
 use kv_gateway::server::limits::*;
-use kvstore::time::Duration;
+use kvstore::time::{Duration, Instant};
 use prost::Message;
 
 use super::frames::*;
@@ -14,6 +14,8 @@ use super::wire::Wire;
 
 const MIB: usize = 1 << 20;
 const ENHANCE_YOUR_CALM: u8 = 11;
+/// The payload of the pings with which grpc-go estimates bandwidth.
+const GO_PING_PAYLOAD: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
 
 fn pair(value_bytes: usize) -> KeyValue {
     KeyValue { value: vec![0; value_bytes].into(), ..KeyValue::default() }
@@ -43,13 +45,42 @@ fn respond_to_all(wire: &mut Wire, response: &Response) -> usize {
 
 #[test]
 fn pings_and_settings_whose_replies_are_not_read_stop_the_reading() {
-    for flood in [frame(PING, 0, 0, &[0; 8]), frame(SETTINGS, 0, 0, &[])] {
+    for flood in [frame(PING, 0, 0, &[0; 8]), frame(PING, 0, 0, &GO_PING_PAYLOAD), frame(SETTINGS, 0, 0, &[])]
+    {
         let mut wire = Wire::http2();
         assert!(wire.write(&flood.repeat(200_000)) < MIB / 4);
         assert!(wire.protocol.held_bytes() < MIB / 4);
         wire.read();
         assert!(wire.protocol.wants_input(), "reading resumes with the caller's");
     }
+}
+
+#[test]
+fn a_bandwidth_ping_is_acknowledged_after_100_ms_or_a_large_response_and_others_immediately() {
+    let ping = frame(PING, 0, 0, &GO_PING_PAYLOAD);
+    let acknowledgements =
+        |wire: &mut Wire| parse(&wire.read()).iter().filter(|(kind, ..)| *kind == PING).count();
+    let respond = |wire: &mut Wire, stream, value_bytes| {
+        wire.write(&call(stream, &RangeRequest::default()));
+        let (number, _) = wire.take_requests().remove(0);
+        wire.protocol.send(number, range_response(value_bytes));
+        acknowledgements(wire)
+    };
+    let wire = &mut Wire::http2();
+    wire.write(&ping);
+    assert_eq!(respond(wire, 1, 100), 0);
+    wire.write(&frame(PING, 0, 0, &[0; 8]));
+    assert_eq!(acknowledgements(wire), 1);
+    assert_eq!(respond(wire, 3, 20_000), 1);
+
+    // The ping becomes due while another frame is incomplete, and must not be inserted into that.
+    let update = window_update(0, 1);
+    wire.write(&[&ping, &update[..10]].concat());
+    wire.wait(Duration::from_millis(100));
+    assert_eq!((acknowledgements(wire), wire.protocol.deadline()), (0, Instant::MAX));
+    wire.write(&update[10..]);
+    assert_eq!(acknowledgements(wire), 1);
+    assert!(!wire.protocol.is_closed());
 }
 
 #[test]
