@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
 
-.PHONY: all deb test planted demo soak fuzz figures compare conformance growth ci clean
+.PHONY: all deb test planted demo soak fuzz figures compare capacity conformance growth ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/testing.md).
 SOAK_SECONDS ?= 600
@@ -50,6 +50,12 @@ compare:
 	cargo build --release --bin kv_gateway --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --client go --etcd-kills 10
 	python3 benches/system/plot.py docs/plots/leader-kill.jsonl
+
+# Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it downloads.
+# `make capacity OPTIONS=--help` lists the steps and sizes. See docs/performance.md.
+capacity:
+	cargo build --release --bin kv_gateway --bench system
+	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- capacity $(OPTIONS)
 
 # Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client against kv_gateway.
 # Without NAME, it then moves 100,000 keys from etcd and back.

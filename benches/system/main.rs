@@ -4,6 +4,7 @@
 //! a name, all of them run. `--quick` shortens each to a check that it still works.
 
 mod bounded;
+mod capacity;
 mod compare;
 mod coordination;
 mod failover;
@@ -20,7 +21,7 @@ use anyhow::{Result, bail};
 /// Runs one benchmark with the arguments that follow its name.
 type Bench = fn(&[String]) -> Result<()>;
 
-const BENCHES: [(&str, Bench); 9] = [
+const BENCHES: [(&str, Bench); 10] = [
     ("floor", floor::run),
     ("failover", failover::run),
     ("growth", growth::run),
@@ -30,6 +31,7 @@ const BENCHES: [(&str, Bench); 9] = [
     ("compare", compare::run),
     ("coordination", coordination::run),
     ("gateway", gateway::run),
+    ("capacity", capacity::run),
 ];
 
 fn main() -> Result<()> {

@@ -1,5 +1,6 @@
 //! The table of results that each part prints.
 
+use std::array;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
@@ -12,6 +13,25 @@ pub(crate) enum Target {
     AtLeast(f64),
     AtMost(f64),
     Under(f64),
+}
+
+impl Target {
+    pub(crate) fn is_met(self, value: f64) -> bool {
+        match self {
+            Target::AtLeast(limit) => value >= limit,
+            Target::AtMost(limit) => value <= limit,
+            Target::Under(limit) => value < limit,
+        }
+    }
+
+    pub(crate) fn describe(self, unit: &str) -> String {
+        match self {
+            Target::AtLeast(limit) => format!("at least {limit} {unit}"),
+            Target::AtMost(0.0) => "none".to_owned(),
+            Target::AtMost(limit) => format!("at most {limit} {unit}"),
+            Target::Under(limit) => format!("under {limit} {unit}"),
+        }
+    }
 }
 
 /// One line of the table.
@@ -37,21 +57,16 @@ impl Row {
         unit: &str,
         target: Target,
     ) -> Self {
-        let (relation, limit, is_met) = match target {
-            Target::AtLeast(limit) => ("at least", limit, value >= limit),
-            Target::AtMost(limit) => ("at most", limit, value <= limit),
-            Target::Under(limit) => ("under", limit, value < limit),
-        };
         Self {
-            target: format!("{relation} {limit} {unit}"),
-            result: if is_met { "met" } else { "MISSED" }.to_owned(),
+            target: target.describe(unit),
+            result: if target.is_met(value) { "met" } else { "MISSED" }.to_owned(),
             ..Self::new(what, value, decimals, unit)
         }
     }
 
     /// Creates a row for something that should never happen, and happened `count` times.
     pub(crate) fn none(what: impl Into<String>, count: usize, unit: &str) -> Self {
-        Self { target: "none".to_owned(), ..Self::judged(what, count as f64, 0, unit, Target::AtMost(0.0)) }
+        Self::judged(what, count as f64, 0, unit, Target::AtMost(0.0))
     }
 
     /// Creates a row that names the rows below it.
@@ -107,13 +122,16 @@ fn print(rows: &[Row]) {
     let cells =
         rows.iter().map(|row| [&row.what, &row.measured, &row.target, &row.result].map(String::as_str));
     let lines: Vec<[&str; 4]> = [["", "measured", "target", "result"]].into_iter().chain(cells).collect();
-    let [first, second, third] =
-        [0, 1, 2].map(|column| lines.iter().map(|line| line[column].len()).max().unwrap_or(0));
+    print_columns(&lines);
+}
+
+/// Prints an empty line, and then `lines` in aligned columns.
+pub(crate) fn print_columns<const N: usize>(lines: &[[impl AsRef<str>; N]]) {
+    let width = |column: usize| lines.iter().map(|line| line[column].as_ref().len()).max().unwrap_or(0);
     println!();
-    for [what, measured, target, result] in lines {
-        println!(
-            "{}",
-            format!("  {what:first$}   {measured:second$}   {target:third$}   {result}").trim_end()
-        );
+    for line in lines {
+        let cells: [String; N] =
+            array::from_fn(|column| format!("{:1$}", line[column].as_ref(), width(column)));
+        println!("  {}", cells.join("   ").trim_end());
     }
 }

@@ -152,7 +152,19 @@ impl GrpcClient {
     /// # Errors
     /// Returns the server's status, or [`Code::UNAVAILABLE`] if the connection fails or times out.
     pub fn call<R: Rpc>(&mut self, request: &R) -> Result<R::Response, Status> {
-        let mut stream = self.open::<R>()?;
+        self.call_with(request, &[])
+    }
+
+    /// Like [`call`](Self::call), but also sends the names and values in `metadata` as headers.
+    ///
+    /// # Errors
+    /// Also fails if `metadata` is not valid in a header.
+    pub fn call_with<R: Rpc>(
+        &mut self,
+        request: &R,
+        metadata: &[(&str, &str)],
+    ) -> Result<R::Response, Status> {
+        let mut stream = self.open_with::<R>(metadata)?;
         stream.requests.send_data(frame(request)?, true).map_err(unavailable)?;
         let response = self.receive(&mut stream)?;
         if !R::METHOD.is_streaming() && self.receive(&mut stream)?.is_some() {
@@ -214,6 +226,12 @@ impl GrpcClient {
             }
             self.drive(|_, context| stream.poll_advance(context).map_err(unavailable))?;
         }
+    }
+
+    /// Returns `false` once a method has found the connection closed.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.connection.is_some()
     }
 
     /// Runs the connection until `poll` is ready.

@@ -33,12 +33,19 @@ pub(crate) struct Etcd {
     /// The index of the leader.
     leader: usize,
     directory: TempDir,
+    /// The options that differ from the defaults.
+    options: Vec<String>,
 }
 
 impl Etcd {
     pub(crate) fn start() -> Result<Self> {
+        Self::start_with(Vec::new())
+    }
+
+    /// Starts a cluster whose nodes have the additional `options`.
+    pub(crate) fn start_with(options: Vec<String>) -> Result<Self> {
         let (ports, directory) = (Ports::claim(6)?, TempDir::with_prefix("kvstore-compare-etcd-")?);
-        let mut etcd = Self { processes: Vec::new(), ports, leader: 0, directory };
+        let mut etcd = Self { processes: Vec::new(), ports, leader: 0, directory, options };
         for node in 0..3 {
             etcd.processes.push(etcd.spawn(node)?);
         }
@@ -64,9 +71,14 @@ impl Etcd {
         self.processes.iter().map(Pid::from_child).collect()
     }
 
+    /// Returns the client port of `node`.
+    pub(crate) fn port(&self, node: usize) -> u16 {
+        self.ports.number(node)
+    }
+
     /// Returns the nodes' client ports, with the leader first.
     pub(crate) fn ports(&self) -> [u16; 3] {
-        [0, 1, 2].map(|offset| self.ports.number((self.leader + offset) % 3))
+        [0, 1, 2].map(|offset| self.port((self.leader + offset) % 3))
     }
 
     pub(super) fn run(&self, work: Work, time: Duration) -> Result<Measured> {
@@ -88,7 +100,7 @@ impl Etcd {
         command.arg("--data-dir").arg(self.directory.path().join(node.to_string()));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-        command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]);
+        command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]).args(&self.options);
         command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().context(PROGRAM)
     }
 

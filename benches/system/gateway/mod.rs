@@ -14,7 +14,7 @@ mod client;
 mod faults;
 mod go;
 mod light;
-mod servers;
+pub(crate) mod servers;
 mod throughput;
 mod timeline;
 mod watches;

@@ -12,14 +12,14 @@ use testkit::load::Ports;
 
 use crate::compare::etcd::Etcd;
 
-const NODES: usize = 3;
+pub(crate) const NODES: usize = 3;
 /// The index of kvstore's first gateway in [`Servers::processes`].
-pub(super) const FIRST_GATEWAY: usize = NODES;
+pub(crate) const FIRST_GATEWAY: usize = NODES;
 /// The unit of CPU time in `/proc`, which Linux fixes at a hundredth of a second.
 const SECONDS_PER_TICK: f64 = 0.01;
 
 /// A running system with its default settings. Its processes are killed on drop.
-pub(super) trait Servers {
+pub(crate) trait Servers {
     fn name(&self) -> &'static str;
 
     /// Returns the ports that serve etcd's API.
@@ -48,15 +48,16 @@ pub(super) trait Servers {
 
     /// Returns the resident memory of each process, in MiB.
     fn resident_mib(&self) -> Result<Vec<f64>> {
-        let resident = |process: Pid| {
-            let status = fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero()))?;
-            let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-            let kib: f64 =
-                line.context("no VmRSS in a process' status")?.trim_end_matches("kB").trim().parse()?;
-            Ok(kib / 1024.0)
-        };
-        self.processes()?.into_iter().map(resident).collect()
+        self.processes()?.into_iter().map(|process| memory_mib(process, "VmRSS:")).collect()
     }
+}
+
+/// Returns a `field` of a process' status, such as `VmRSS:`, in MiB.
+pub(crate) fn memory_mib(process: Pid, field: &str) -> Result<f64> {
+    let status = fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero()))?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
+    let kib: f64 = line.context("a server process has exited")?.trim_end_matches("kB").trim().parse()?;
+    Ok(kib / 1024.0)
 }
 
 impl Servers for Etcd {
@@ -82,14 +83,14 @@ impl Servers for Etcd {
 }
 
 /// Three nodes and their gateways.
-pub(super) struct Kvstore {
+pub(crate) struct Kvstore {
     gateways: Vec<Gateway>,
     ports: Ports,
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
 }
 
 impl Kvstore {
-    pub(super) fn start(gateways: usize) -> Result<Self> {
+    pub(crate) fn start(gateways: usize) -> Result<Self> {
         let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_kvstore").into(), NODES, list_of_others)?;
         (0..NODES).try_for_each(|node| cluster.start(node))?;
         cluster.wait_until_whole()?;
