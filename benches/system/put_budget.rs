@@ -78,6 +78,7 @@ fn serve(words: &[String]) -> Result<()> {
         upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
         max_watches: DEFAULT_MAX_WATCHES,
         max_memory_bytes: 8 << 30,
+        max_data_bytes: None,
         tls: None,
         insecure: false,
         unsafe_no_fsync: false,

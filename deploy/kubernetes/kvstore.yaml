@@ -159,11 +159,13 @@ spec:
             initialDelaySeconds: 40
             periodSeconds: 5
             timeoutSeconds: 5
-          # There are no limits. CPU throttling would pause the event loop and with it the heartbeats. All nodes hold the
-          # same data in memory, so a memory limit would kill them together. Raise the request as the data grows.
+          # The nodes derive their quota from the memory limit: 1Gi stores 288 MiB. Raise the request and the limit together.
+          # There is no CPU limit, because throttling would pause the event loop and with it the heartbeats.
           resources:
             requests:
               cpu: 500m
+              memory: 1Gi
+            limits:
               memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false

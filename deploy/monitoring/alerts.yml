@@ -130,13 +130,19 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full, so writes may soon be rejected"
-      # All nodes hold the same data, so they run out of memory together. The rest is for snapshots and buffers.
-      - alert: KvstoreMemoryNearLimit
-        expr: process_resident_memory_bytes > 0.6 * kvstore_memory_limit_bytes
+      - alert: KvstoreQuotaNearlyReached
+        expr: kvstore_live_bytes > 0.8 * kvstore_quota_bytes
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} uses more than 60% of the memory that it may use"
+          summary: "The data on {{ $labels.instance }} is above 80% of the quota, so writes may soon be rejected"
+      # At 85%, a node makes the cluster reject puts.
+      - alert: KvstoreMemoryNearLimit
+        expr: process_resident_memory_bytes > 0.75 * kvstore_memory_limit_bytes
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} uses more than 75% of the memory that it may use"
       # The threshold is a generous estimate of normal usage.
       - alert: KvstoreMemoryHigh
         expr: process_resident_memory_bytes > 3 * (kvstore_data_bytes + kvstore_history_bytes) + 256 * kvstore_keys + 2 * 2^30

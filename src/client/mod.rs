@@ -73,8 +73,8 @@ pub use crate::{
     wire::client::{
         Compare, CompareTarget, DeleteRange, DiskStatus, Event, EventKind, HistoryInfo, KeyRange, KeyValue,
         LeaseInfo, MemberChange, MemberInfo, MemberList, NodeStatus, Op, OpResult, Operation, Outcome, Put,
-        Range, RangeEnd, RangeResult, Relation, ResourceUsage, RevisionBounds, RoleName, SecurityStatus,
-        SeenMembers, SessionInfo, SortTarget, StoreError, Txn, TxnResult,
+        QuotaStatus, Range, RangeEnd, RangeResult, Relation, ResourceUsage, RevisionBounds, RoleName,
+        SecurityStatus, SeenMembers, SessionInfo, SortTarget, StoreError, Txn, TxnResult,
     },
     wire::entry::{Goal, Member, MemberRecord, MemberRole, SnapshotId},
     wire::hello::MemberAddress,

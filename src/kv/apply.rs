@@ -74,6 +74,10 @@ impl StateMachine {
                 let ttls_ms = ids.iter().map(|id| state.leases.renew(*id, timestamp)).collect();
                 Ok(Report::Known(Applied::Renewed { ttls_ms }))
             }),
+            Command::SetStorageLimits(limits) => self.execute(index, timestamp, Plan::default(), |state| {
+                state.storage_limits = limits;
+                Ok(Report::Known(Applied::LimitsSet))
+            }),
             Command::ExpireLeases => {
                 let expired = self.leases.expired(timestamp).next();
                 let plan = expired.map(|id| Plan::end_lease(&self.leases, id)).unwrap_or_default();
@@ -178,7 +182,11 @@ impl StateMachine {
             self.advance(index, timestamp);
             return Applied::Rejected(error);
         }
-        let (plan, summary) = self.plan(caller, &write);
+        let (mut plan, mut summary) = self.plan(caller, &write);
+        if let Err(error) = self.check_quota(&plan) {
+            plan.steps.clear();
+            summary = Summary::Failed(error);
+        }
         let revision = if plan.changes_keys() { self.revision().next() } else { self.revision() };
         let budget = plan.budget.rest();
         self.execute(index, timestamp, plan, |state| {
@@ -221,7 +229,7 @@ impl StateMachine {
             Operation::Delete { .. } | Operation::CloseSession { .. } => unchanged(Summary::NotFound),
             &Operation::GrantLease { id, ttl_ms, caller } => {
                 let payer = Payer { account, caller };
-                let has_capacity = self.leases.check_capacity(payer);
+                let has_capacity = self.leases.check_capacity(payer, self.max_leases_in_quota());
                 match has_capacity.and_then(|()| self.leases.new_id(id, self.cluster, self.index)) {
                     Ok(id) => (
                         Plan::of(Step::GrantLease { id, ttl_ms, payer }),
@@ -328,7 +336,7 @@ impl StateMachine {
             }
         };
         // The results come first, because they may need the history that this drops.
-        if let Some(revision) = self.keyspace.history.excess() {
+        if let Some(revision) = self.keyspace.history.excess(self.history_capacity_bytes()) {
             self.compact(revision);
         }
         applied

@@ -25,6 +25,11 @@ use crate::wire::layout::layout;
 const LEASE_DOMAIN: u64 = 20;
 const LEASE_ID_DOMAIN: u64 = 21;
 
+/// Returns what attaching `key` to a lease counts towards the quota, in bytes: a copy of the key, and its place in a tree.
+pub(super) fn attachment_bytes(key: &[u8]) -> u64 {
+    key.len() as u64 + 80
+}
+
 /// One lease, as it is stored in memory and in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRecord {
@@ -70,13 +75,14 @@ impl Payer {
 /// Invariants:
 /// - `deadlines` has exactly one item per lease, and `grants` counts the leases in each share.
 /// - `attachments` has exactly one item per stored key that has a lease. It is derived from the keys, so it
-///   is not part of snapshots or digests.
+///   is not part of snapshots or digests. `attached_bytes` is the sum of their [`attachment_bytes`].
 /// - `digest` is the wrapping sum of the hashes of all leases.
 #[derive(Clone)]
 pub struct Leases {
     records: Tree<Vec<LeaseRecord>>,
     deadlines: Tree<Vec<Deadline>>,
     attachments: Tree<Vec<Attachment>>,
+    attached_bytes: u64,
     grants: Tree<Vec<Grants>>,
     digest: u64,
     /// The number of leases at which grants fail.
@@ -89,6 +95,7 @@ impl Default for Leases {
             records: Tree::default(),
             deadlines: Tree::default(),
             attachments: Tree::default(),
+            attached_bytes: 0,
             grants: Tree::default(),
             digest: 0,
             limit: DEFAULT_MAX_LEASES,
@@ -200,18 +207,24 @@ impl Leases {
         }
     }
 
+    /// Returns what all attachments of keys count towards the quota, in bytes.
+    pub(super) fn attached_bytes(&self) -> u64 {
+        self.attached_bytes
+    }
+
     /// Returns the number of leases at which grants fail.
     pub(super) fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// Rejects a grant if the table is full, or `payer` has used one of its shares.
-    pub(super) fn check_capacity(&self, payer: Payer) -> Result<(), StoreError> {
-        let free = self.limit.saturating_sub(self.len() as u64);
+    /// Rejects a grant if the table is full or has `max_leases`, or `payer` has used one of its shares.
+    pub(super) fn check_capacity(&self, payer: Payer, max_leases: u64) -> Result<(), StoreError> {
+        let limit = self.limit.min(max_leases);
+        let free = limit.saturating_sub(self.len() as u64);
         let allowance = payer.shares().fold(free, |free, (account, share)| {
             account.allowance(self.grants.get(&share).map_or(0, |grants| grants.count), free)
         });
-        if allowance == 0 { Err(StoreError::TooManyLeases { limit: self.limit }) } else { Ok(()) }
+        if allowance == 0 { Err(StoreError::TooManyLeases { limit }) } else { Ok(()) }
     }
 
     /// Returns the id for a new lease: `requested`, or an unused positive id if that is [`LeaseId::NONE`].
@@ -315,6 +328,7 @@ impl Leases {
     pub(super) fn attach(&mut self, id: LeaseId, key: &[u8]) {
         if id != LeaseId::NONE {
             self.attachments.insert(Attachment(id, Bytes::copy_from_slice(key)));
+            self.attached_bytes += attachment_bytes(key);
         }
     }
 
@@ -322,6 +336,7 @@ impl Leases {
     pub(super) fn detach(&mut self, id: LeaseId, key: &[u8]) {
         if id != LeaseId::NONE {
             self.attachments.remove(&Attachment(id, Bytes::copy_from_slice(key)));
+            self.attached_bytes -= attachment_bytes(key);
         }
     }
 
@@ -392,7 +407,7 @@ mod tests {
     /// Grants leases for these accounts until one is rejected, and returns how many they got.
     fn fill(leases: &mut Leases, accounts: [u64; 3]) -> usize {
         let before = leases.len();
-        while leases.check_capacity(payer(accounts)).is_ok() {
+        while leases.check_capacity(payer(accounts), u64::MAX).is_ok() {
             leases.grant(LeaseId(leases.len() as i64 + 1), 500, payer(accounts), ClusterTime::ZERO);
         }
         leases.len() - before
@@ -402,10 +417,13 @@ mod tests {
     fn one_identity_cannot_fill_the_lease_table() {
         let mut leases = Leases { limit: 4096, ..Leases::default() };
         assert_eq!([[1, 0, 0], [0, 0, 0]].map(|accounts| fill(&mut leases, accounts)), [3840, 256]);
-        assert_eq!(leases.check_capacity(payer([2, 0, 0])), Err(StoreError::TooManyLeases { limit: 4096 }));
+        assert_eq!(
+            leases.check_capacity(payer([2, 0, 0]), u64::MAX),
+            Err(StoreError::TooManyLeases { limit: 4096 })
+        );
         leases.remove(LeaseId(1));
-        assert!(leases.check_capacity(payer([1, 0, 0])).is_err());
-        assert_eq!(leases.check_capacity(payer([2, 0, 0])), Ok(()));
+        assert!(leases.check_capacity(payer([1, 0, 0]), u64::MAX).is_err());
+        assert_eq!(leases.check_capacity(payer([2, 0, 0]), u64::MAX), Ok(()));
     }
 
     #[test]

@@ -68,7 +68,7 @@ use crate::types::account::Account;
 use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use crate::wire::client::{
     HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage, ResponseBody,
-    SessionInfo, StoreError, Txn, Write,
+    SessionInfo, StorageLimits, StoreError, Txn, Write,
 };
 use apply::Unfinished;
 use keyspace::{Budget, Keyspace};
@@ -105,6 +105,8 @@ pub enum Applied {
     },
     /// An `ExpireLeases` entry ended this lease, or none if no lease had expired.
     LeaseExpired(Option<LeaseId>),
+    /// A `SetStorageLimits` entry was applied.
+    LimitsSet,
     /// The entry changes too many keys for one call. [`StateMachine::resume`] continues it.
     InProgress,
 }
@@ -152,6 +154,7 @@ pub struct StateMachine {
     keyspace: Keyspace,
     leases: Leases,
     sessions: Sessions,
+    storage_limits: StorageLimits,
     // The remaining fields are local: they are in neither snapshots nor the digest.
     /// The part of `work_bytes` that the store does not count.
     other_work_bytes: u64,
@@ -177,6 +180,7 @@ impl StateMachine {
             keyspace: Keyspace::default(),
             leases: Leases::default(),
             sessions: Sessions::new(limits, ClusterTime::ZERO),
+            storage_limits: StorageLimits::NONE,
             other_work_bytes: 0,
             unfinished: None,
             pinned: None,
@@ -434,6 +438,8 @@ impl StateMachine {
             .number(self.changes().digest())
             .number(self.leases.digest())
             .number(self.sessions.digest())
+            .number(self.storage_limits.quota_bytes)
+            .number(self.storage_limits.history_bytes)
             .finish()
     }
 }

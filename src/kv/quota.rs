@@ -1,23 +1,46 @@
 //! The quota: how stored data is measured, and which writes it rejects.
+//!
+//! **Live** data is the current keys, values and leases. It may grow up to the quota, and the history gets what is
+//! left. The quota is replicated state, so every node rejects the same writes. A write that does not grow the live
+//! data is never rejected, even if the quota has been lowered below that data.
 
 use super::StateMachine;
+use super::lease::attachment_bytes;
+use super::store::Pair;
+use super::txn::{Plan, Step};
+use crate::types::LeaseId;
+use crate::wire::MAX_CLIENT_FRAME_BYTES;
+use crate::wire::client::{StorageLimits, StoreError};
 
 /// What a key-value pair counts besides its key and value: its metadata, its place in the tree, and the header of a
 /// separately allocated value.
 const PAIR_OVERHEAD_BYTES: u64 = 96;
+/// What a lease counts: its record, its deadline, and its shares of the lease table.
+const LEASE_BYTES: u64 = 192;
+/// The history may always use this fraction of the quota. Without any history, a full store would end its watches.
+const MIN_HISTORY_DIVISOR: u64 = 32;
+/// The store counts as full only with less than this fraction of the quota left.
+const FULL_DIVISOR: u64 = 8;
 
 impl StateMachine {
-    /// Returns the cluster's limit on stored data in bytes, or `u64::MAX` until a leader has set one.
+    /// Returns the limits that a leader last set.
+    #[must_use]
+    pub fn storage_limits(&self) -> StorageLimits {
+        self.storage_limits
+    }
+
+    /// Returns the cluster's limit on live data in bytes, or `u64::MAX` until a leader has set one.
     #[must_use]
     pub fn quota_bytes(&self) -> u64 {
-        u64::MAX
+        self.storage_limits.quota_bytes
     }
 
     /// Returns what the current keys, values and leases count towards the quota, in bytes. It is close to the memory
     /// that they use.
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
-        self.data_bytes() + PAIR_OVERHEAD_BYTES * self.key_count() as u64
+        let pairs = self.data_bytes() + PAIR_OVERHEAD_BYTES * self.key_count() as u64;
+        pairs + LEASE_BYTES * self.leases.len() as u64 + self.leases.attached_bytes()
     }
 
     /// Returns the live data plus the history, in bytes.
@@ -25,4 +48,57 @@ impl StateMachine {
     pub fn stored_bytes(&self) -> u64 {
         self.live_bytes() + self.changes().bytes()
     }
+
+    /// Returns whether the quota has no space for the largest write. Smaller writes may still fit.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.free_quota_bytes() < u64::from(MAX_CLIENT_FRAME_BYTES).min(self.quota_bytes() / FULL_DIVISOR)
+    }
+
+    fn free_quota_bytes(&self) -> u64 {
+        self.quota_bytes().saturating_sub(self.live_bytes())
+    }
+
+    /// Returns the size to which the quota and the nodes' free space limit the history, in bytes.
+    pub(super) fn history_capacity_bytes(&self) -> u64 {
+        let left_bytes = self.free_quota_bytes().max(self.quota_bytes() / MIN_HISTORY_DIVISOR);
+        left_bytes.min(self.storage_limits.history_bytes)
+    }
+
+    /// Returns how many leases fit half of the quota. With more, deleting every key might not make space for writes.
+    pub(super) fn max_leases_in_quota(&self) -> u64 {
+        self.quota_bytes() / 2 / LEASE_BYTES
+    }
+
+    /// Rejects `plan` if it grows the live data, and the result exceeds the quota.
+    pub(super) fn check_quota(&self, plan: &Plan) -> Result<(), StoreError> {
+        let added = plan.steps.iter().map(|step| match step {
+            Step::Put { key, value, lease } => {
+                pair_bytes(Pair { key, value, lease: *lease, ..Pair::default() })
+            }
+            Step::GrantLease { .. } => LEASE_BYTES,
+            _ => 0,
+        });
+        let mut missing_bytes = added.sum::<u64>().saturating_sub(self.free_quota_bytes());
+        if missing_bytes == 0 {
+            return Ok(());
+        }
+        // The search stops once enough is freed, so its cost depends on the puts and not on the size of a delete.
+        let mut suffices = |freed: Pair<'_>| {
+            missing_bytes = missing_bytes.saturating_sub(pair_bytes(freed));
+            missing_bytes == 0
+        };
+        let store = &self.keyspace.store;
+        let fits = plan.steps.iter().any(|step| match step {
+            Step::Put { key, .. } => store.pair(key).is_some_and(&mut suffices),
+            Step::DeleteAll(span) => store.within(span).any(&mut suffices),
+            _ => false,
+        });
+        if fits { Ok(()) } else { Err(StoreError::QuotaExceeded { quota_bytes: self.quota_bytes() }) }
+    }
+}
+
+fn pair_bytes(pair: Pair<'_>) -> u64 {
+    let attached_bytes = if pair.lease == LeaseId::NONE { 0 } else { attachment_bytes(pair.key) };
+    PAIR_OVERHEAD_BYTES + pair.len() as u64 + attached_bytes
 }

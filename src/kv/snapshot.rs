@@ -13,14 +13,15 @@
 //!   type 5   closed   born u64 | nonce u64 | holder        (the id of a closed ephemeral session)
 //!   type 6   change   revision u64 | timestamp u64 | record (see `keyspace/history.rs`)
 //!   type 7   lease    id i64 | TTL u64 (ms) | deadline u64 | account u64 | client u64 | connection u64
+//!   type 8   limits   quota u64 | limit that disks and memory put on the history u64
 //! holder:    account u64 | postdated u8
 //! ```
 //!
 //! `forgotten` is the latest creation time of any ephemeral id that had a session and is no longer
 //! remembered.
 //!
-//! The order is: header, key-value pairs, changes, leases, ephemeral sessions, named sessions, closed ids, end. Each
-//! group is sorted, so two nodes at the same index produce identical bytes. Checksums are left to the storage
+//! The order is: header, limits, key-value pairs, changes, leases, ephemeral sessions, named sessions, closed ids,
+//! end. Each group is sorted, so two nodes at the same index produce identical bytes. Checksums are left to the storage
 //! and network layers. The final digest verifies that the rebuilt state equals the original.
 //!
 //! The writer consumes its clone of the state leaf by leaf, so memory that only the clone holds is freed
@@ -38,7 +39,7 @@ use crate::wire::layout::{put, take};
 use crate::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 
 /// The version of the snapshot's state format.
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 /// The maximum size of one item in a snapshot: a session that keeps the maximum number of the largest results.
 const MAX_ITEM_BYTES: usize = SESSION_WINDOW * (MAX_TRACE_BYTES + 64) + (1 << 10);
 // A change with two of the largest key-value pairs is smaller.
@@ -51,6 +52,7 @@ const END: u8 = 4;
 const CLOSED: u8 = 5;
 const CHANGE: u8 = 6;
 const LEASE: u8 = 7;
+const LIMITS: u8 = 8;
 
 /// The writer encodes about this many bytes of changes at a time, as much as in a leaf of pairs.
 const CHANGE_BATCH_BYTES: usize = 8 << 10;
@@ -94,6 +96,7 @@ impl SnapshotWriter {
             out.u64(state.leases.limit());
             put(&state.cluster, out);
         });
+        put_item(&mut pending, LIMITS, |out| put(&state.storage_limits, out));
         let mut sessions: Vec<SessionLeaves> = state.sessions.into_leaves().into();
         sessions.reverse();
         let oldest = state.keyspace.history.oldest();
@@ -301,6 +304,7 @@ impl SnapshotReader {
                     return Err(SnapshotError::Contradiction("it contains an invalid or duplicate lease id"));
                 }
             }
+            LIMITS => self.state.storage_limits = take(item, "limits")?,
             END => return self.take_end(item),
             tag => return Err(DecodeError::UnknownTag { what: "item", tag }.into()),
         }

@@ -447,7 +447,9 @@ impl<D: Disk> Replica<D> {
                 }
                 body
             }
-            RequestBody::History => ResponseBody::History(self.state.history()),
+            RequestBody::History => {
+                ResponseBody::History(self.state.history(), self.space.quota_status(&self.raft, &self.state))
+            }
             RequestBody::Watch { keys, from, previous, credit, resumed } => self
                 .watches
                 .start(waiter, NewWatch { keys, from, previous, credit, resumed }, self.state.changes())

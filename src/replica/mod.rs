@@ -19,7 +19,7 @@
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
 //! | `snapshots/` | taking, sending and receiving snapshots; backups |
-//! | `space/` | the free disk space of this node and its peers |
+//! | `space/` | the free disk space and memory of this node and its peers; proposing the quota |
 //! | `time/` | timers, the cluster clock and session expiry |
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
 //!
@@ -87,6 +87,8 @@ pub struct ReplicaOptions {
     pub max_watches: usize,
     /// The memory that this node may use, in bytes.
     pub memory_bytes: u64,
+    /// The most live data that this node can store, in bytes. The smallest voter's value is the cluster's quota.
+    pub max_data_bytes: u64,
     /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only reports this in
     /// `status`.
     pub fsync: bool,
@@ -169,7 +171,8 @@ impl<D: Disk> Replica<D> {
             boot: recovered.boot,
             versions: options.versions,
         };
-        let space = Space::new(options.fsync, storage.segment_bytes());
+        let space =
+            Space::new(options.fsync, storage.segment_bytes(), options.memory_bytes, options.max_data_bytes);
         Ok(Self {
             raft: Raft::recover(config, recovered.hard_state, snapshot, recovered.entries, now),
             state,
@@ -351,6 +354,11 @@ impl<D: Disk> Replica<D> {
         }
     }
 
+    /// Records that the process uses `bytes` of memory that the system cannot reclaim. Call it several times per second.
+    pub fn on_memory_measured(&mut self, bytes: u64) {
+        self.space.on_memory_measured(bytes);
+    }
+
     /// Records when this turn of the event loop ended, so that the replica can measure how long snapshot work
     /// delayed the turn.
     pub fn on_turn_end(&mut self, now: Instant) {
@@ -440,16 +448,11 @@ impl<D: Disk> Replica<D> {
 
         self.membership.step(now, &mut self.raft, &self.space);
         self.check_disk_space(now);
+        self.space.propose_limits(now, &self.clock, &mut self.raft, &self.state);
         self.space.prepare_segment(now, &self.raft, &mut self.storage);
         self.membership.note_acknowledged(&self.raft);
         self.membership.forward_join_requests(&self.raft, transport);
-        self.membership.send_status(
-            now,
-            self.space.disk_space(),
-            self.pacer.is_lagging(),
-            &self.raft,
-            transport,
-        );
+        self.membership.send_status(now, &self.space, self.pacer.is_lagging(), &self.raft, transport);
         self.work_on_snapshots(now, &mut clock, transport)?;
         self.scans.end_turn(now, &mut self.storage);
         self.storage.mark_synced()?;
@@ -702,7 +705,7 @@ impl<D: Disk> Replica<D> {
             expiry: self.session_expiry.deadline(&self.clock, &self.state),
             leases: self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
             pacing: self.pacer.deadline(now),
-            announcements: self.membership.status_deadline(self.space.disk_space(), &self.raft),
+            announcements: self.membership.status_deadline(&self.space, &self.raft),
             snapshot: self.snapshots.deadline(now),
             watches: self.watches.deadline(self.state.changes()),
         });

@@ -190,6 +190,7 @@ impl<D: Disk> Replica<D> {
             last_index: log.last_index(),
             cluster_time: self.state.cluster_time(),
             disk: self.space.disk_status(),
+            quota: self.space.quota_status(&self.raft, &self.state),
             security: SecurityStatus::default(), // Filled in by the transport.
             version: env!("CARGO_PKG_VERSION").to_owned(),
             members: self.membership.addresses(&self.raft),
@@ -221,6 +222,12 @@ impl<D: Disk> Replica<D> {
             })
             .chain(self.state.resources())
             .collect()
+    }
+
+    /// Returns the memory that this node may use, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        self.space.memory_bytes()
     }
 
     /// Returns the metrics accumulated since the process started.

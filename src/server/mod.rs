@@ -80,6 +80,8 @@ const WAKER: Token = Token(usize::MAX - 2);
 /// The maximum number of events per poll. It exceeds the number of connections, so that events from thousands
 /// of clients cannot crowd out a leader's event and delay its heartbeats.
 const EVENTS_PER_POLL: usize = 1 << 17;
+/// The minimum interval between measurements of the process's memory.
+const MEMORY_PERIOD: Duration = Duration::from_millis(100);
 
 /// A node together with its real sockets, clock and signal handling.
 pub struct Server<D: Disk> {
@@ -135,6 +137,13 @@ impl<D: Disk> Server<D> {
         drop(ports.responder);
         let now = clock.now();
         peers::warn_of_list(&config.peers, replica.configuration());
+        if config.max_data_bytes > config::default_max_data_bytes(config.memory_bytes) {
+            warn!(
+                "--max-data-bytes {} exceeds the default for this node's {} bytes of memory: puts may be rejected \
+                 below the quota, for example during a backup",
+                config.max_data_bytes, config.memory_bytes
+            );
+        }
         let entries = config.peers.clone();
         let registry = reactor.poll.registry().try_clone()?;
         let mut driver = TcpDriver::listen(registry, ports.main)?;
@@ -176,6 +185,7 @@ impl<D: Disk> Server<D> {
     /// See [`RunError`]. The process must then exit, because its state in memory may be ahead of the disk.
     pub fn run(self) -> Result<(), RunError> {
         let Self { clock, mut reactor, directory, mut node } = self;
+        let mut measure_at = Instant::ZERO;
         loop {
             let now = clock.now();
             for address in node.bus_mut().take_look_ups() {
@@ -192,6 +202,10 @@ impl<D: Disk> Server<D> {
             let renewal = renewal.map(|(renewal, credential)| renewal.on_time(now, credential));
             let wake = node.end_turn(now).into_iter().chain(renewal).min();
             let now = reactor.poll(&mut node, &clock, wake.map(|wake| wake.since(now)))?;
+            if now >= measure_at {
+                measure_at = now + MEMORY_PERIOD;
+                metrics::anonymous_bytes().into_iter().for_each(|bytes| node.on_memory_measured(bytes));
+            }
             let poll_again = |node: &mut _| reactor.poll(node, &clock, Some(Duration::ZERO)).map(drop);
             node.turn(now, poll_again, || clock.now())?;
             if let Some(index) = node.take_removal()? {
@@ -288,6 +302,7 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
         upgrade_after: config.upgrade_after,
         max_watches: config.max_watches,
         memory_bytes: config.memory_bytes,
+        max_data_bytes: config.max_data_bytes,
         fsync: config.fsync,
     }
 }

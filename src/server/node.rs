@@ -65,6 +65,11 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.turns.on_interrupted();
     }
 
+    /// Passes a measurement to [`Replica::on_memory_measured`].
+    pub fn on_memory_measured(&mut self, bytes: u64) {
+        self.replica.on_memory_measured(bytes);
+    }
+
     /// Ends the current turn and returns the deadline for the next one: `now` if work is pending, otherwise
     /// the next timer, or `None` if there is no timer.
     pub fn end_turn(&mut self, now: Instant) -> Option<Instant> {

@@ -33,6 +33,7 @@ fn open() -> (Server<FileDisk>, String, TempDir) {
         upgrade_after_secs: config::DEFAULT_UPGRADE_AFTER_SECS,
         max_watches: config::DEFAULT_MAX_WATCHES,
         max_memory_bytes: 8 << 30,
+        max_data_bytes: None,
         tls: None,
         insecure: false,
         unsafe_no_fsync: true,

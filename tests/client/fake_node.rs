@@ -11,8 +11,9 @@ use std::thread;
 use bytes::{Bytes, BytesMut};
 use kvstore::types::{ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
 use kvstore::wire::client::{
-    DiskStatus, KeyValue, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, Range, RangeEnd, RangeResult,
-    Request, RequestBody, RequestError, Response, ResponseBody, RoleName, SecurityStatus, SessionInfo, Write,
+    DiskStatus, KeyValue, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, QuotaStatus, Range, RangeEnd,
+    RangeResult, Request, RequestBody, RequestError, Response, ResponseBody, RoleName, SecurityStatus,
+    SessionInfo, Write,
 };
 use kvstore::wire::frame::{self, Frame, FrameKind};
 use kvstore::wire::hello::{MemberAddress, ServerHello};
@@ -378,6 +379,7 @@ impl Store {
             last_index: LogIndex(13),
             cluster_time: ClusterTime::ZERO,
             disk: DiskStatus { fsync: true, free_bytes: 3 << 30, reserve_bytes: 1 << 20 },
+            quota: QuotaStatus::default(),
             security: SecurityStatus::default(),
             version: "0.1.0".into(),
             members: self.members.clone(),

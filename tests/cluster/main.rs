@@ -35,6 +35,7 @@ mod nonblocking;
 mod permissions;
 mod power_cuts;
 mod quest;
+mod quota;
 mod raw;
 mod reads;
 mod recipes;

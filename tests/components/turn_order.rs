@@ -175,6 +175,7 @@ impl Node {
             upgrade_after: Duration::ZERO,
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
+            max_data_bytes: u64::MAX,
             fsync: true,
             snapshots: SnapshotOptions::default(),
         };

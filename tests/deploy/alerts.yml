@@ -29,7 +29,9 @@ tests:
       - { series: 'kvstore_disk_free_bytes{job="kvstore",namespace="x",instance="a"}', values: '31x60' }
       - { series: 'kvstore_disk_reserve_bytes{job="kvstore",namespace="x",instance="a"}', values: '16x60' }
       - { series: 'process_resident_memory_bytes{job="kvstore",namespace="x",instance="a"}', values: '3000000000x60' }
-      - { series: 'kvstore_memory_limit_bytes{job="kvstore",namespace="x",instance="a"}', values: '4900000000x60' }
+      - { series: 'kvstore_memory_limit_bytes{job="kvstore",namespace="x",instance="a"}', values: '3900000000x60' }
+      - { series: 'kvstore_live_bytes{job="kvstore",namespace="x",instance="a"}', values: '81x60' }
+      - { series: 'kvstore_quota_bytes{job="kvstore",namespace="x",instance="a"}', values: '100x60' }
       - { series: 'kvstore_data_bytes{job="kvstore",namespace="x",instance="a"}', values: '1000x60' }
       - { series: 'kvstore_keys{job="kvstore",namespace="x",instance="a"}', values: '10x60' }
       - { series: 'kvstore_history_bytes{job="kvstore",namespace="x",instance="a"}', values: '67000000x60' }
@@ -70,7 +72,9 @@ tests:
       - { series: 'kvstore_disk_free_bytes{job="kvstore",namespace="y",instance="a"}', values: '33x60' }
       - { series: 'kvstore_disk_reserve_bytes{job="kvstore",namespace="y",instance="a"}', values: '16x60' }
       - { series: 'process_resident_memory_bytes{job="kvstore",namespace="y",instance="a"}', values: '9000000000x60' }
-      - { series: 'kvstore_memory_limit_bytes{job="kvstore",namespace="y",instance="a"}', values: '15100000000x60' }
+      - { series: 'kvstore_memory_limit_bytes{job="kvstore",namespace="y",instance="a"}', values: '12100000000x60' }
+      - { series: 'kvstore_live_bytes{job="kvstore",namespace="y",instance="a"}', values: '79x60' }
+      - { series: 'kvstore_quota_bytes{job="kvstore",namespace="y",instance="a"}', values: '100x60' }
       - { series: 'kvstore_data_bytes{job="kvstore",namespace="y",instance="a"}', values: '2000000000x60' }
       - { series: 'kvstore_keys{job="kvstore",namespace="y",instance="a"}', values: '1000000x60' }
       - { series: 'kvstore_history_bytes{job="kvstore",namespace="y",instance="a"}', values: '536000000x60' }
@@ -105,6 +109,7 @@ tests:
           - { labels: '{alertname="KvstoreBusy",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreBoundNearlyReached",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreDiskNearlyFull",namespace="x",instance="a"}', value: 1 }
+          - { labels: '{alertname="KvstoreQuotaNearlyReached",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreMemoryNearLimit",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreMemoryHigh",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreWatchesEnded",namespace="x",instance="a"}', value: 1 }

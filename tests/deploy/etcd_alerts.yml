@@ -21,5 +21,7 @@ groups:
         expr: increase(etcd_server_leader_changes_seen_total{job=~".*etcd.*"}[5m]) > 1000
       - alert: EtcdSlowFsync
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 60
+      - alert: EtcdQuotaLowSpace
+        expr: etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"} / etcd_server_quota_backend_bytes{job=~".*etcd.*"} > 0.95
       - alert: EtcdOutOfDescriptors
         expr: process_open_fds{job=~".*etcd.*"} / process_max_fds{job=~".*etcd.*"} > 0.8

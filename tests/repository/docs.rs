@@ -147,7 +147,7 @@ fn tests_that_documents_name_exist() {
         for (line, word) in quoted(&prose(&text)) {
             // Treat a snake_case word with five or more parts as a test name, unless it is a metric.
             let is_metric =
-                ["kvstore_", "kv_gateway_", "etcd_server_"].iter().any(|prefix| word.starts_with(prefix));
+                ["kvstore_", "kv_gateway_", "etcd_"].iter().any(|prefix| word.starts_with(prefix));
             let is_test = word.matches('_').count() >= 4
                 && !is_metric
                 && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');

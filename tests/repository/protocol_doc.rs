@@ -146,6 +146,7 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
         last_index: LogIndex(46),
         cluster_time: ClusterTime(60_000),
         disk: DiskStatus { fsync: true, free_bytes: 3 << 30, reserve_bytes: 100 << 20 },
+        quota: QuotaStatus { live_bytes: 256, stored_bytes: 512, quota_bytes: 1 << 30, alarm: String::new() },
         security: SecurityStatus::default(),
         version: "0.1.0".to_owned(),
         members: vec![member(2, "h:1")],

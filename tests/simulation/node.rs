@@ -141,6 +141,7 @@ pub(crate) struct Start {
     pub(crate) advertise: String,
     pub(crate) timing: Timing,
     pub(crate) limits: NodeLimits,
+    pub(crate) max_data_bytes: u64,
     pub(crate) snapshots: SnapshotOptions,
     pub(crate) segment_bytes: u64,
     pub(crate) seed: u64,
@@ -284,6 +285,7 @@ impl SimNode {
             upgrade_after: election_max * 2,
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
+            max_data_bytes: start.max_data_bytes,
             fsync: true,
             snapshots: start.snapshots,
         };

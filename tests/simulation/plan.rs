@@ -256,6 +256,8 @@ pub(crate) struct Plan {
     pub(crate) disk: DiskPlan,
     pub(crate) clients: ClientPlan,
     pub(crate) limits: NodeLimits,
+    /// The smallest `--max-data-bytes` with which a process starts, or `None` if the run has no quota.
+    pub(crate) quota_bytes: Option<u64>,
     pub(crate) snapshots: SnapshotOptions,
     pub(crate) faults: FaultPlan,
     /// The longest downtime, pause and partition.
@@ -286,6 +288,7 @@ impl Plan {
             disk: draw_disk(rng),
             clients: draw_clients(rng),
             limits: draw_node_limits(rng),
+            quota_bytes: None,
             snapshots: draw_snapshots(rng),
             faults: draw_faults(rng, temper),
             longest_fault: rng.pick(&[ms(300), ms(2_000), ms(6_000)]).max(timing.election_max),
@@ -302,6 +305,8 @@ impl Plan {
             plan.faults.means.retain(|fault, _| !OF_STREAMS.contains(fault));
         }
         plan.draw_changes(&mut Rng::new(seed, 10));
+        let rng = &mut Rng::new(seed, 37);
+        plan.quota_bytes = rng.chance(150_000).then(|| rng.pick(&[1 << 10, 3 << 10, 8 << 10]));
         plan
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvstore::kv::{Applied, SessionLimits, StateMachine};
 use kvstore::types::{ClientId, Revision, Sequence};
-use kvstore::wire::client::{Command, MAX_MISMATCH_BYTES, Operation, Outcome, Write};
+use kvstore::wire::client::{Command, MAX_MISMATCH_BYTES, Operation, Outcome, StoreError, Write};
 use kvstore::wire::entry::{Entry, Payload};
 
 use super::checker::violated;
@@ -32,6 +32,8 @@ pub(crate) struct Reference {
     versions: BTreeMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     effects: BTreeMap<(ClientId, Sequence), Effect>,
     model: Model,
+    /// The number of writes that the quota has rejected.
+    pub(crate) quota_rejections: u64,
 }
 
 impl Reference {
@@ -45,6 +47,7 @@ impl Reference {
             versions: BTreeMap::new(),
             effects: BTreeMap::new(),
             model: Model::default(),
+            quota_rejections: 0,
         }
     }
 
@@ -85,8 +88,12 @@ impl Reference {
 
     /// Applies the next committed entry and checks its outcome against the model.
     pub(crate) fn apply(&mut self, entry: &Entry) {
+        let live_bytes = self.state.live_bytes();
         if let Some((write, outcome)) = apply(&mut self.state, entry) {
             self.take_effect(entry.index.0, write, outcome);
+        }
+        if self.state.live_bytes() > live_bytes.max(self.state.quota_bytes()) {
+            violated!("data never grows beyond the quota", "it has {} bytes", self.state.live_bytes());
         }
         self.model.follow(&self.state);
         let revision = self.model.revision();
@@ -102,6 +109,10 @@ impl Reference {
         let Write { client, sequence, operation, .. } = write;
         let current = operation.key().and_then(|key| self.value_at(key, index)).cloned();
         let (expected, new) = match &operation {
+            _ if self.is_rightly_rejected_for_space(&operation, &outcome) => {
+                self.quota_rejections += 1;
+                (outcome.clone(), None)
+            }
             Operation::Put { value, .. } => (Outcome::Done, Some(Some(value.clone()))),
             Operation::Delete { .. } if current.is_none() => (Outcome::NotFound, None),
             Operation::Delete { .. } => (Outcome::Done, Some(None)),
@@ -130,6 +141,29 @@ impl Reference {
                 "{client} {sequence} at {} and again at {index}",
                 first.index
             );
+        }
+    }
+
+    /// Returns whether `outcome` is a rejection because of the quota, and `operation` may indeed not have fitted.
+    fn is_rightly_rejected_for_space(&self, operation: &Operation, outcome: &Outcome) -> bool {
+        /// More than a key or a lease counts besides its bytes.
+        const OVERHEAD_BYTES: usize = 256;
+        let count = match operation {
+            Operation::Put { .. } | Operation::CompareAndSet { .. } | Operation::GrantLease { .. } => 1,
+            Operation::Txn(txn) => txn.item_count(),
+            _ => return false,
+        };
+        // A lease keeps a second copy of its keys.
+        let most_bytes = (2 * operation.payload_bytes() + OVERHEAD_BYTES * count) as u64;
+        let quota_bytes = self.state.quota_bytes();
+        match outcome {
+            Outcome::Failed(StoreError::QuotaExceeded { .. }) => {
+                self.state.live_bytes() + most_bytes > quota_bytes
+            }
+            Outcome::Failed(StoreError::TooManyLeases { .. }) => {
+                ((self.state.leases().len() + 1) * OVERHEAD_BYTES) as u64 > quota_bytes / 2
+            }
+            _ => false,
         }
     }
 

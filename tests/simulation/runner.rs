@@ -84,6 +84,7 @@ fn play(world: &mut World, case: &Case) {
     stats.secured = u64::from(world.plan.pipes.is_secured);
     stats.responses = world.operations.answered;
     stats.leaders = world.checker.leader_count() as u64;
+    stats.quota_rejections = world.checker.reference.quota_rejections;
     stats.events = world.trace.events;
     stats.members = world.checker.membership.counts;
     stats.snapshots = world.checker.transfers.counts;

@@ -43,6 +43,8 @@ pub(crate) struct Stats {
     pub(crate) runs: u64,
     /// The number of runs that used TLS.
     pub(crate) secured: u64,
+    /// The number of writes that the quota rejected.
+    pub(crate) quota_rejections: u64,
     pub(crate) simulated: Duration,
     /// The simulated time of the runs that averaged at least 20 responses per second.
     pub(crate) counted: Duration,
@@ -107,6 +109,7 @@ impl Stats {
         self.undecided += run.undecided;
         self.snapshots.add(&run.snapshots);
         self.disks.refusing += run.disks.refusing;
+        self.quota_rejections += run.quota_rejections;
         self.faults.add(&run.faults);
         self.coordination.add(&run.coordination);
         self.gateway.add(&run.gateway);
@@ -144,6 +147,9 @@ impl Stats {
         }
         if self.disks.refusing == 0 && self.runs >= RUNS_WITH_ALL_OF_SNAPSHOTS {
             found.push("no request was rejected for lack of disk space".to_owned());
+        }
+        if self.quota_rejections == 0 && self.runs >= RUNS_WITH_ALL_OF_SNAPSHOTS {
+            found.push("no write was rejected at the quota".to_owned());
         }
         let missing = self.members.missing(mode);
         if !missing.is_empty() && self.members.counted >= TIME_WITH_ALL_OF_MEMBERS {
@@ -194,7 +200,7 @@ impl Stats {
         format!(
             "{} runs ({} with TLS), {} simulated cluster-seconds ({} counted) in {:.1} s: {:.0} a second\n\
              {} events, {} answers, {} unknown outcomes, {} leaders, {} disk images read back, {} damaged ones refused, {} undecided\n\
-             {:?}, {} requests without space\n{} faults: {:?}\nmessages by type: {:?}\n\
+             {:?}, {} requests without space, {} writes over the quota\n{} faults: {:?}\nmessages by type: {:?}\n\
              sockets: {} messages late, {:?}\n\
              members changed in {} of the counted seconds: {:?}\ncoordination: {:?}",
             self.runs,
@@ -212,6 +218,7 @@ impl Stats {
             self.undecided,
             self.snapshots,
             self.disks.refusing,
+            self.quota_rejections,
             self.fault_count(),
             self.faults.planned,
             &self.messages[1..],

@@ -16,6 +16,16 @@ enumeration! {
     }
 }
 
+enumeration! {
+    /// What an alarm reports.
+    pub enum AlarmType {
+        /// Stands for every type in a request.
+        None = 0 as "NONE",
+        /// The data has reached the quota, or a voter is nearly out of memory.
+        NoSpace = 1 as "NOSPACE",
+    }
+}
+
 messages! {
     /// One node of the cluster.
     pub struct Member {
@@ -98,6 +108,10 @@ messages! {
         #[prost(bool, tag = 10)]
         #[serde(rename = "isLearner")]
         pub is_learner: bool,
+        /// The limit on `db_size`, in bytes.
+        #[prost(int64, tag = 12)]
+        #[serde(rename = "dbSizeQuota")]
+        pub db_size_quota: i64,
     }
 
     /// Lists or changes the alarms.
@@ -107,11 +121,25 @@ messages! {
         pub action: i32 as "json::Names::<AlarmAction>",
     }
 
-    /// The alarms, of which kvstore never has any.
+    /// An active alarm.
+    pub struct AlarmMember {
+        /// The id of the member that reports the alarm.
+        #[prost(uint64, tag = 1)]
+        #[serde(rename = "memberID")]
+        pub member_id: u64,
+        /// An [`AlarmType`].
+        #[prost(int32, tag = 2)]
+        pub alarm: i32 as "json::Names::<AlarmType>",
+    }
+
+    /// The alarms that were listed or cleared.
     pub struct AlarmResponse {
         /// The state of the cluster when it responded.
         #[prost(message, optional, tag = 1)]
         pub header: Option<ResponseHeader>,
+        /// The alarms.
+        #[prost(message, repeated, tag = 2)]
+        pub alarms: Vec<AlarmMember>,
     }
 
     /// Transfers leadership.

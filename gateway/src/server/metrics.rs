@@ -212,6 +212,12 @@ pub(super) fn render(
     ] {
         out.single("counter", name, help, value);
     }
+    for (name, help, value) in [
+        ("etcd_server_quota_backend_bytes", "The cluster's quota.", service.quota_bytes),
+        ("etcd_mvcc_db_total_size_in_bytes", "The data that counts towards the quota.", service.live_bytes),
+    ] {
+        out.single("gauge", name, help, value);
+    }
     let help = "When the first certificate of each kind expires, in seconds since 1970.";
     out.family("gauge", "kv_gateway_certificate_expiry_timestamp_seconds", help);
     for (kind, expiry) in certificates {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kvstore::client::nonblocking::{
     CallId, Completion, Driver, Identity, Instant, RequestBody, ResponseBody,
 };
-use kvstore::client::{ClusterId, Error, NodeId, Operation, Revision, Term};
+use kvstore::client::{ClusterId, Error, NodeId, Operation, QuotaStatus, Revision, Term};
 use kvstore::net::Readiness;
 use mio::Token;
 
@@ -116,7 +116,7 @@ pub(super) struct Cluster {
     member: NodeId,
     term: Term,
     revision: Revision,
-    history_bytes: u64,
+    quota: QuotaStatus,
     /// The last term in which a leader has responded.
     leader_term: Term,
     leader_changes: u64,
@@ -142,7 +142,7 @@ impl Cluster {
             member: NodeId::MIN,
             term: Term::ZERO,
             revision: Revision::FIRST,
-            history_bytes: 0,
+            quota: QuotaStatus::default(),
             leader_term: Term::ZERO,
             leader_changes: 0,
             writes: BTreeSet::new(),
@@ -168,9 +168,9 @@ impl Cluster {
         self.revision
     }
 
-    /// Returns the size of the history at the last successful probe, in bytes.
-    pub(super) fn history_bytes(&self) -> u64 {
-        self.history_bytes
+    /// Returns the size of the data and the quota at the last successful probe. Both are 0 before the first.
+    pub(super) fn quota(&self) -> &QuotaStatus {
+        &self.quota
     }
 
     /// Returns the number of terms in which a leader has responded. As in etcd, the first leader counts.
@@ -287,7 +287,7 @@ impl Cluster {
         self.revision = self.revision.max(reply.revision);
         match &reply.value {
             ResponseBody::Written { .. } | ResponseBody::Members(_) => self.member = reply.node,
-            ResponseBody::History(history) => self.history_bytes = history.bytes,
+            ResponseBody::History(_, quota) => self.quota.clone_from(quota),
             ResponseBody::Status(status) => {
                 self.id = self.id.or(status.cluster.as_ref().ok().copied().map(short_id));
                 self.member = status.leader.unwrap_or(status.id);

@@ -107,6 +107,7 @@ fn store_status(error: StoreError) -> Status {
         StoreError::TooManyOperations | StoreError::TooDeep => Status::TOO_MANY_OPERATIONS,
         StoreError::TtlOutOfRange => Status::LEASE_TTL_TOO_LARGE,
         StoreError::LeaseForbidden(_) => Status::PERMISSION_DENIED,
+        StoreError::QuotaExceeded { .. } => Status::NO_SPACE,
         StoreError::TooExpensive
         | StoreError::TooManyLeases { .. }
         | StoreError::TooManyWatches { .. }

@@ -48,9 +48,11 @@ pub(super) enum Handler {
         is_serializable: bool,
     },
     Status,
-    /// kvstore has no alarms. The call makes a read, so that it fails if the cluster is unavailable.
-    Alarm,
-    /// kvstore has nothing to defragment. The call makes a read, like `Alarm`.
+    ListAlarms,
+    /// An alarm ends by itself, so there is nothing to disarm. The call makes a read, so that it fails if the cluster
+    /// is unavailable.
+    Disarm,
+    /// kvstore has nothing to defragment. The call makes a read, like `Disarm`.
     Defragment,
     /// The first step of a leadership transfer, which tells a wrong target from a transfer that fails.
     CheckTransferee(NodeId),
@@ -124,7 +126,8 @@ impl Handler {
             Request::MemberList(request) => Self::MemberList { is_serializable: !request.linearizable },
             Request::Status(_) => Self::Status,
             Request::Alarm(request) => match AlarmAction::from_number(request.action) {
-                Some(AlarmAction::Get | AlarmAction::Deactivate) => Self::Alarm,
+                Some(AlarmAction::Get) => Self::ListAlarms,
+                Some(AlarmAction::Deactivate) => Self::Disarm,
                 Some(AlarmAction::Activate) | None => {
                     return Err(Status::new(Code::UNIMPLEMENTED, "kvstore: alarms cannot be raised"));
                 }
@@ -146,7 +149,7 @@ impl Handler {
             Self::LeaseLeases => RequestBody::ListLeases,
             Self::MemberList { .. } | Self::Status if stale => RequestBody::Status,
             Self::MemberList { .. } | Self::Status | Self::CheckTransferee(_) => RequestBody::Members,
-            Self::Alarm | Self::Defragment => RequestBody::History,
+            Self::ListAlarms | Self::Disarm | Self::Defragment => RequestBody::History,
             &Self::Transfer(to) => RequestBody::Transfer { to },
         })
     }
@@ -265,8 +268,11 @@ impl Handler {
             (Self::Status, ResponseBody::Status(status)) => {
                 members::status_response(cluster, status.leader, revision, index).into()
             }
-            (Self::Alarm, ResponseBody::History(_)) => AlarmResponse { header }.into(),
-            (Self::Defragment, ResponseBody::History(_)) => DefragmentResponse {}.into(),
+            (Self::ListAlarms, ResponseBody::History(_, quota)) => {
+                AlarmResponse { alarms: members::alarms(header.as_ref(), &quota), header }.into()
+            }
+            (Self::Disarm, ResponseBody::History(..)) => AlarmResponse { header, alarms: Vec::new() }.into(),
+            (Self::Defragment, ResponseBody::History(..)) => DefragmentResponse {}.into(),
             (&mut Self::CheckTransferee(to), ResponseBody::Members(list)) => {
                 *self = Self::Transfer(to);
                 return if members::is_voter(&list, to) {

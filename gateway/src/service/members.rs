@@ -1,10 +1,10 @@
 //! Translates the results of the Cluster and Maintenance services.
 
-use kvstore::client::{LogIndex, MemberList, MemberRole, NodeId, NodeStatus, Revision};
+use kvstore::client::{LogIndex, MemberList, MemberRole, NodeId, NodeStatus, QuotaStatus, Revision};
 
 use super::cluster::Cluster;
 use super::convert::signed;
-use crate::api::{API_VERSION, Member, Status, StatusResponse};
+use crate::api::{API_VERSION, AlarmMember, AlarmType, Member, ResponseHeader, Status, StatusResponse};
 
 /// Translates the leader's list of the members. Each gets the URLs of all gateways, because clients replace
 /// their endpoints with the members' client URLs.
@@ -40,6 +40,14 @@ pub(super) fn is_voter(list: &MemberList, id: NodeId) -> bool {
     list.members.iter().any(|member| member.record.id == id && member.record.role == MemberRole::Voter)
 }
 
+/// Returns the active alarms. They belong to the member that the gateway claims to be in `header`.
+pub(super) fn alarms(header: Option<&ResponseHeader>, quota: &QuotaStatus) -> Vec<AlarmMember> {
+    let member_id = header.map_or(0, |header| header.member_id);
+    Vec::from_iter(
+        (!quota.alarm.is_empty()).then_some(AlarmMember { member_id, alarm: AlarmType::NoSpace as i32 }),
+    )
+}
+
 /// Returns the status of the gateway, given the state of the node that was asked.
 pub(super) fn status_response(
     cluster: &Cluster,
@@ -48,8 +56,11 @@ pub(super) fn status_response(
     applied: LogIndex,
 ) -> StatusResponse {
     let header = cluster.header(revision);
-    // The history is the only part of the data whose size the nodes report to clients. etcdctl divides by it.
-    let db_size = signed(cluster.history_bytes()).max(1);
+    // The history is left out: it fills what the live data leaves of the quota, so the store would always look full.
+    let db_size = signed(cluster.quota().live_bytes).max(1);
+    let no_leader = leader.is_none().then(|| Status::NO_LEADER.message.into_owned());
+    let alarms = alarms(header.as_ref(), cluster.quota());
+    let alarms = alarms.iter().map(|alarm| format!("memberID:{} alarm:NOSPACE ", alarm.member_id));
     StatusResponse {
         raft_term: header.as_ref().map_or(0, |header| header.raft_term),
         header,
@@ -58,8 +69,9 @@ pub(super) fn status_response(
         leader: leader.map_or(0, |leader| leader.0),
         raft_index: applied.0,
         raft_applied_index: applied.0,
-        errors: leader.is_none().then(|| Status::NO_LEADER.message.into_owned()).into_iter().collect(),
+        errors: no_leader.into_iter().chain(alarms).collect(),
         db_size_in_use: db_size,
         is_learner: false,
+        db_size_quota: signed(cluster.quota().quota_bytes),
     }
 }

@@ -55,6 +55,13 @@ impl<'a> ClusterStatus<'a> {
             false => print_error(format_args!("kv_client: {}", self.sentence())),
         }
         write_table(out, &HEAD, self.nodes.iter().map(|node| self.row(node)))?;
+        // The node that has applied the most has the most recent view.
+        if let Some(status) =
+            self.statuses().max_by_key(|status| (status.applied, status.role == RoleName::Leader))
+            && !status.quota.alarm.is_empty()
+        {
+            writeln!(out, "WARNING: {}", status.quota.alarm.replace(char::is_control, " "))?;
+        }
         for NodeStatus { id, disk, security, .. } in self.statuses() {
             if !disk.fsync {
                 writeln!(

@@ -76,7 +76,7 @@ impl Client {
 
     /// Returns the oldest revision that can be read or watched, and the size and age of the history.
     pub fn history(&self) -> Result<Reply<HistoryInfo>, Error> {
-        self.call(RequestBody::History, part!(ResponseBody::History(history) => history))
+        self.call(RequestBody::History, part!(ResponseBody::History(history, _) => history))
     }
 
     /// Sets how many bytes of history every node keeps. The oldest revisions are dropped to stay within it.

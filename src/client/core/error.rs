@@ -251,6 +251,7 @@ impl Error {
                 StoreError::TooManyLeases { .. } => "too_many_leases",
                 StoreError::TooManyWatches { .. } => "too_many_watches",
                 StoreError::ResultTooLarge => "too_large",
+                StoreError::QuotaExceeded { .. } => "quota_exceeded",
                 StoreError::TooDeep => "too_deep",
                 StoreError::TtlOutOfRange => "ttl_out_of_range",
                 StoreError::LeaseForbidden(_) => "forbidden",

@@ -302,13 +302,14 @@ impl History {
         self.max_bytes = max_bytes;
     }
 
-    /// Returns the revision to compact to if the history exceeds its limit. The newest revision is always
-    /// kept, whatever its size.
-    pub(crate) fn excess(&self) -> Option<Revision> {
-        if self.bytes() <= self.max_bytes || self.oldest() == self.newest {
+    /// Returns the revision to compact to if the history exceeds its limit or `capacity_bytes`. The newest
+    /// revision is always kept, whatever its size.
+    pub(crate) fn excess(&self, capacity_bytes: u64) -> Option<Revision> {
+        let max_bytes = self.max_bytes.min(capacity_bytes);
+        if self.bytes() <= max_bytes || self.oldest() == self.newest {
             return None;
         }
-        Some(self.oldest_within(self.max_bytes - self.max_bytes / SLACK_DIVISOR))
+        Some(self.oldest_within(max_bytes - max_bytes / SLACK_DIVISOR))
     }
 
     /// Returns the oldest revision from which the changes take at most half of the size limit, or else the newest

@@ -147,12 +147,12 @@ fn snapshot_with_unsorted_keys_is_rejected() {
     while let (before, Some(_)) = (rest, next_item(&mut rest).unwrap()) {
         items.push(&before[..before.len() - rest.len()]);
     }
-    assert_eq!((items[1][4], items[2][4]), (PAIR, PAIR));
+    assert_eq!((items[2][4], items[3][4]), (PAIR, PAIR));
     let read = |items: &[&[u8]]| decoded(&[Bytes::from(items.concat())]).map(|state| state.key_count());
     assert!(read(&items).is_ok());
     let ascend = Err(SnapshotError::Contradiction("its keys are not in ascending order"));
-    assert_eq!(read(&[&items[..1], &[items[1], items[1]], &items[2..]].concat()), ascend, "a duplicate key");
-    items.swap(1, 2);
+    assert_eq!(read(&[&items[..2], &[items[2], items[2]], &items[3..]].concat()), ascend, "a duplicate key");
+    items.swap(2, 3);
     assert_eq!(read(&items), ascend);
 }
 

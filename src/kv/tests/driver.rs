@@ -73,6 +73,7 @@ impl Driver {
         reader.feed(&bytes).unwrap();
         let read = reader.finish().unwrap();
         assert_eq!((read.digest(), read.history()), (self.state.digest(), self.state.history()));
+        assert_eq!(read.live_bytes(), self.state.live_bytes());
         self.state = read;
     }
 }

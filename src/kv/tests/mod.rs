@@ -16,6 +16,7 @@ mod driver;
 mod leases;
 mod life;
 mod model;
+mod quota;
 mod scenarios;
 
 const LIFETIME_MS: u64 = 1000;

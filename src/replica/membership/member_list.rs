@@ -128,6 +128,12 @@ fn describe_lag(
             "node {id} does not have enough disk space for the data: {free} free, {needed} needed"
         ));
     }
+    if let Some(bytes) = space.insufficient_quota(member) {
+        return Some(format!(
+            "node {id} is too small for the data: its --max-data-bytes is {}",
+            mebibytes(bytes)
+        ));
+    }
     if record.role == MemberRole::Reader {
         return (!facts.is_ready(Some(member))).then(|| format!("node {id} is catching up"));
     }

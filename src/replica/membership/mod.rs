@@ -35,7 +35,7 @@ use crate::wire::client::{MemberChange, MemberList, RequestError, SeenMembers};
 use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member, MemberRole};
 use crate::wire::hello::MemberAddress;
-use crate::wire::peer::{DiskSpace, JoinAccept, JoinRequest, PeerStatus};
+use crate::wire::peer::{JoinAccept, JoinRequest, PeerStatus};
 use join::JoinState;
 use member_list::member_list;
 use members::Members;
@@ -179,7 +179,7 @@ impl Membership {
         // behind, its configuration may list none of the current members.
         if is_known || self.members.is_linked(from) {
             self.members.on_status(from, status);
-            space.on_peer_report(from, status.disk_space);
+            space.on_peer_report(from, status);
         }
         if !is_known {
             return;
@@ -203,7 +203,7 @@ impl Membership {
     pub(super) fn send_status(
         &mut self,
         now: Instant,
-        space: DiskSpace,
+        space: &Space,
         is_lagging: bool,
         raft: &Raft,
         transport: &mut impl Transport,
@@ -214,7 +214,7 @@ impl Membership {
     }
 
     /// Returns when this node must next send its status to its peers, or `None` while it knows no members.
-    pub(super) fn status_deadline(&self, space: DiskSpace, raft: &Raft) -> Option<Instant> {
+    pub(super) fn status_deadline(&self, space: &Space, raft: &Raft) -> Option<Instant> {
         self.join.known_members(raft).map(|_| self.announcements.deadline(space, raft, &self.members))
     }
 

@@ -38,7 +38,7 @@ pub(super) struct MemberFacts {
     /// This proves that the member was alive after the operator's command. `is_responsive` does not, because
     /// it stays true briefly after a member freezes.
     pub(super) is_current: bool,
-    /// Whether the member keeps up with commits and has enough disk space.
+    /// Whether the member keeps up with commits and has enough disk space and memory.
     pub(super) is_ready: bool,
     /// The nodes to which the member reports having a connection.
     pub(super) links: Vec<Member>,

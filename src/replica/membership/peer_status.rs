@@ -1,4 +1,4 @@
-//! The status message that members exchange outside Raft: their high-water marks, their free disk space (see
+//! The status message that members exchange outside Raft: their high-water marks, their free space (see
 //! `replica/space`) and whether they are lagging (see `replica/requests/pacing.rs`).
 //!
 //! A node restored from an old copy of its data directory has forgotten entries that it acknowledged, and its
@@ -15,11 +15,12 @@ use std::collections::BTreeSet;
 
 use super::members::Members;
 use crate::raft::Raft;
+use crate::replica::space::Space;
 use crate::replica::transport::Transport;
 use crate::time::Instant;
 use crate::types::BootNumber;
 use crate::wire::entry::{Configuration, HighWaterMark, Member};
-use crate::wire::peer::{DiskSpace, JoinRequest, Message, PeerStatus, SpaceLevel};
+use crate::wire::peer::{Capacity, DiskSpace, JoinRequest, Message, PeerStatus, SpaceLevel};
 
 /// An unchanged status is sent again after this many heartbeat intervals.
 const REPEATED_AFTER_HEARTBEATS: u32 = 10;
@@ -29,9 +30,9 @@ const REPEATED_AFTER_HEARTBEATS: u32 = 10;
 pub(super) struct Announcements {
     /// The boot number of this process, which increases each time the node starts.
     boot: BootNumber,
-    /// This node's high-water mark (boot number and log progress) and disk space, as last sent to all
+    /// This node's high-water mark (boot number and log progress), disk space and capacity, as last sent to all
     /// members.
-    last_sent: Option<(HighWaterMark, DiskSpace)>,
+    last_sent: Option<(HighWaterMark, DiskSpace, Capacity)>,
     sent_at: Instant,
     /// The value of [`Members::progress_version`] when the status was last sent to all members.
     sent_progress_version: u64,
@@ -68,11 +69,12 @@ impl Announcements {
 
     /// Returns when the status must next be sent to all members: one heartbeat interval after the last
     /// broadcast if the status has changed, and otherwise after [`REPEATED_AFTER_HEARTBEATS`] intervals.
-    pub(super) fn deadline(&self, space: DiskSpace, raft: &Raft, members: &Members) -> Instant {
-        let Some((sent_mark, sent_space)) = self.last_sent else { return Instant::ZERO };
+    pub(super) fn deadline(&self, space: &Space, raft: &Raft, members: &Members) -> Instant {
+        let Some((sent_mark, sent_space, sent_capacity)) = self.last_sent else { return Instant::ZERO };
         let has_update = members.progress_version() != self.sent_progress_version
             || self.high_water_mark(raft) != sent_mark
-            || is_worth_reporting(sent_space, space);
+            || sent_capacity.is_low_on_memory != space.capacity().is_low_on_memory
+            || is_worth_reporting(sent_space, space.disk_space());
         let heartbeats = if has_update { 1 } else { REPEATED_AFTER_HEARTBEATS };
         self.sent_at + raft.config().heartbeat * heartbeats
     }
@@ -82,7 +84,7 @@ impl Announcements {
     pub(super) fn send(
         &mut self,
         now: Instant,
-        (space, is_lagging): (DiskSpace, bool),
+        (space, is_lagging): (&Space, bool),
         configuration: &Configuration,
         raft: &Raft,
         members: &Members,
@@ -90,7 +92,7 @@ impl Announcements {
     ) {
         if self.deadline(space, raft, members) <= now {
             self.newcomers.extend(configuration.members().filter(|member| *member != raft.member()));
-            self.last_sent = Some((self.high_water_mark(raft), space));
+            self.last_sent = Some((self.high_water_mark(raft), space.disk_space(), space.capacity()));
             self.sent_at = now;
             self.sent_progress_version = members.progress_version();
             report_address_to_leader(raft, members, transport);
@@ -106,7 +108,7 @@ impl Announcements {
 
     fn peer_status(
         &self,
-        space: DiskSpace,
+        space: &Space,
         is_lagging: bool,
         configuration: &Configuration,
         raft: &Raft,
@@ -121,7 +123,14 @@ impl Announcements {
         // nodes in this list.
         let links = members.linked().into_iter().filter(is_member).collect();
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        PeerStatus { disk_space: space, high_water_mark, links, version, is_lagging }
+        PeerStatus {
+            disk_space: space.disk_space(),
+            high_water_mark,
+            links,
+            version,
+            is_lagging,
+            capacity: space.capacity(),
+        }
     }
 }
 

@@ -212,7 +212,8 @@ impl Reconfiguration {
         let second_ago = self.lengths.front().map_or(LogIndex::ZERO, |(_, length)| *length);
         let fact = |member: Member| {
             let progress = raft.progress_of(member)?;
-            let has_space = space.peer_space(member).level == SpaceLevel::Enough;
+            let has_space = space.peer_space(member).level == SpaceLevel::Enough
+                && space.insufficient_quota(member).is_none();
             let was_heard = now.since(progress.heard_at) < raft.config().election_min;
             let fact = MemberFacts {
                 is_responsive: was_heard && members.is_linked(member),

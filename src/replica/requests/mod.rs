@@ -330,7 +330,7 @@ fn response_of(applied: Applied, revision: Revision) -> (Revision, ResponseBody)
         }
         Applied::Rejected(error) => (revision, ResponseBody::Error(error)),
         Applied::InProgress => unreachable!("a response needs a completed entry"),
-        Applied::Expired { .. } | Applied::LeaseExpired(_) | Applied::Renewed { .. } => {
+        Applied::Expired { .. } | Applied::LeaseExpired(_) | Applied::Renewed { .. } | Applied::LimitsSet => {
             unreachable!("only writes wait here for their entry")
         }
     }

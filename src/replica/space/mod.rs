@@ -1,4 +1,4 @@
-//! Keeps a disk from filling up, because a node that cannot write its log exits.
+//! Keeps a disk from filling up, because a node that cannot write its log exits. [`quota`] does the same for memory.
 //!
 //! Each node keeps a **reserve** of free space: enough for its next snapshot, two log segments, and the
 //! largest possible write. A node is **low on space** while it has less free space than its reserve. It then
@@ -13,7 +13,8 @@
 //! Most of the log space that is left after the last delete is reserved for lease renewals and expiry. Once
 //! that is used up too, the cluster clock stops, so that no lease expires because it could not be renewed.
 
-mod peer_disks;
+mod peer_reports;
+mod quota;
 
 use crate::kv::StateMachine;
 use crate::raft::Raft;
@@ -23,8 +24,9 @@ use crate::types::NodeId;
 use crate::wire::MAX_CLIENT_FRAME_BYTES;
 use crate::wire::client::{DiskStatus, Op, Operation, RequestError, Txn};
 use crate::wire::entry::Member;
-use crate::wire::peer::{DiskSpace, SpaceLevel};
-use peer_disks::PeerDisks;
+use crate::wire::peer::{DiskSpace, PeerStatus, SpaceLevel};
+use peer_reports::PeerReports;
+use quota::QuotaState;
 
 /// The minimum interval between measurements of free disk space.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -42,15 +44,16 @@ const LEASE_MARGIN_DIVISOR: u64 = 4;
 /// An estimate of the log space that a write takes besides its key and values.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// The free space on this node's disk and on its peers' disks.
-#[derive(Debug, Default)]
+/// The free disk space and memory of this node and its peers.
+#[derive(Debug)]
 pub(super) struct Space {
     /// Whether writes to this disk are synced. Only reported in `status`.
     fsync: bool,
     /// The size of a log segment.
     segment_bytes: u64,
     disk_space: DiskSpace,
-    peers: PeerDisks,
+    quota: QuotaState,
+    peers: PeerReports,
     looked_at: Option<Instant>,
     /// The bytes of writes that this leader accepted in the current and the previous measurement period. The
     /// peers' disk space reports may not reflect these writes yet.
@@ -68,8 +71,20 @@ pub(super) struct Space {
 }
 
 impl Space {
-    pub(super) fn new(fsync: bool, segment_bytes: u64) -> Self {
-        Self { fsync, segment_bytes, ..Self::default() }
+    pub(super) fn new(fsync: bool, segment_bytes: u64, memory_bytes: u64, max_data_bytes: u64) -> Self {
+        Self {
+            fsync,
+            segment_bytes,
+            disk_space: DiskSpace::default(),
+            quota: QuotaState::new(memory_bytes, max_data_bytes),
+            peers: PeerReports::default(),
+            looked_at: None,
+            taken_bytes: [0; 2],
+            lease_bytes: [0; 2],
+            last_transfer: None,
+            no_segment_until: None,
+            is_too_full_for_spare: false,
+        }
     }
 
     pub(super) fn disk_space(&self) -> DiskSpace {
@@ -96,8 +111,9 @@ impl Space {
         self.peers.on_link_down(now, peer);
     }
 
-    pub(super) fn on_peer_report(&mut self, peer: Member, space: DiskSpace) {
-        self.peers.on_report(peer, space);
+    pub(super) fn on_peer_report(&mut self, peer: Member, status: &PeerStatus) {
+        self.peers.on_report(peer, status.disk_space, status.capacity);
+        self.quota.on_peer_report();
     }
 
     /// Records that this leader appended a write with `bytes` of keys and values.
@@ -128,7 +144,7 @@ impl Space {
         self.looked_at = Some(now);
         self.taken_bytes = [0, self.taken_bytes[0]];
         self.lease_bytes = [0, self.lease_bytes[0]];
-        self.peers.forget_disk_space(now, raft.config().election_max);
+        self.peers.forget_disconnected(now, raft.config().election_max);
         let before = self.disk_space.level;
         // Reserve space for the leader's snapshot if it is larger than a local one would be.
         self.disk_space = self.space_now(before, offered_bytes.max(state.snapshot_bytes()), storage);
@@ -136,6 +152,7 @@ impl Space {
         if has_changed {
             announce_space(self.disk_space, state);
         }
+        self.measure_capacity(now, state);
         self.transfer_if_low_on_space(now, raft);
         has_changed
     }
@@ -223,7 +240,7 @@ impl Space {
     }
 
     /// Rejects `operation`, whose request has `bytes`, if this leader or too many voters lack the disk space
-    /// for it.
+    /// for it, or any voter lacks the memory.
     pub(super) fn check_write(
         &self,
         operation: &Operation,
@@ -231,7 +248,11 @@ impl Space {
         raft: &Raft,
         state: &StateMachine,
     ) -> Result<(), RequestError> {
-        let needed = if can_add_data(operation, state) { SpaceLevel::Enough } else { SpaceLevel::Low };
+        let adds_data = can_add_data(operation, state);
+        if adds_data && let Some(alarm) = self.memory_alarm(raft, state) {
+            return Err(RequestError::NoSpace(alarm));
+        }
+        let needed = if adds_data { SpaceLevel::Enough } else { SpaceLevel::Low };
         if let Some((id, space)) = self.blocking_disk(raft, |space| space.level >= needed) {
             let (free, reserve) = (mebibytes(space.free_bytes), mebibytes(space.reserve_bytes));
             let advice = advice(space, state);

@@ -524,7 +524,7 @@ fn is_read_response(response: &Response) -> bool {
         ResponseBody::Value(_)
             | ResponseBody::Range(_)
             | ResponseBody::Txn(_)
-            | ResponseBody::History(_)
+            | ResponseBody::History(..)
             | ResponseBody::Lease(_)
             | ResponseBody::Leases(_)
             | ResponseBody::Status(_)

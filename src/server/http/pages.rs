@@ -229,6 +229,7 @@ mod tests {
             upgrade_after: Duration::ZERO,
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
+            max_data_bytes: u64::MAX,
             fsync: false,
             snapshots: SnapshotOptions::default(),
         };

@@ -15,8 +15,17 @@ pub(super) fn processor_time() -> Duration {
 /// Returns the resident memory of this process in bytes, or `None` if `/proc` is not mounted. Reading `/proc`
 /// never waits for a disk, so the event loop may call this.
 pub(super) fn resident_bytes() -> Option<u64> {
+    status_bytes("VmRSS:")
+}
+
+/// Returns the part of [`resident_bytes`] that is not backed by files, and that the system therefore cannot reclaim.
+pub(crate) fn anonymous_bytes() -> Option<u64> {
+    status_bytes("RssAnon:")
+}
+
+fn status_bytes(field: &str) -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"))?;
+    let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"))?;
     kib.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 

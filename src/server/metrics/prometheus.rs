@@ -4,7 +4,6 @@
 //! time series, so labels have few possible values and never contain a client name.
 
 use super::Exposition;
-use super::process::memory_limit_bytes;
 use super::{NodeRef, is_joining};
 use crate::storage::Disk;
 use crate::time::Duration;
@@ -39,8 +38,8 @@ pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     out.single("gauge", "certificate_expiry_timestamp_seconds", help, expires);
     out.family("gauge", "build_info", "Always 1. The label gives the running version.");
     out.sample_of("version", &status.version, 1);
-    let help = "Memory that this process may use: the machine's, or its cgroup's limit.";
-    out.single("gauge", "memory_limit_bytes", help, memory_limit_bytes());
+    let help = "Memory that this process may use: the machine's, its cgroup's limit, or --max-memory-bytes.";
+    out.single("gauge", "memory_limit_bytes", help, node.replica.memory_bytes());
     out.finish()
 }
 
@@ -134,6 +133,16 @@ fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeSt
     out.single("gauge", "snapshot_bytes", "Size of the latest snapshot.", replica.snapshot_bytes());
     out.single("gauge", "keys", "Number of stored keys.", state.key_count());
     out.single("gauge", "data_bytes", "Total size of the stored keys and values.", state.data_bytes());
+    let quota = &status.quota;
+    out.single(
+        "gauge",
+        "live_bytes",
+        "What the keys, values and leases count towards the quota.",
+        quota.live_bytes,
+    );
+    out.single("gauge", "quota_bytes", "The cluster's limit on live data.", quota.quota_bytes);
+    let help = "1 while the data is at the quota or a voter is nearly out of memory, else 0.";
+    out.single("gauge", "quota_alarm", help, u8::from(!quota.alarm.is_empty()));
     // The sample is omitted if the file system does not report its free space.
     out.family("gauge", "disk_free_bytes", "Free space on the data directory's disk.");
     if status.disk.free_bytes < u64::MAX {

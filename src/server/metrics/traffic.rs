@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::client::{
-    Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody,
+    Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError,
 };
 use crate::wire::peer::{Heartbeat, HeartbeatResponse};
 
@@ -61,7 +61,8 @@ impl RequestCounts {
             }
             Lease(None) => 1,
             No(RequestError::Busy(_)) => 2,
-            No(RequestError::NoSpace(_)) => 3,
+            No(RequestError::NoSpace(_))
+            | Written { outcome: Outcome::Failed(StoreError::QuotaExceeded { .. }), .. } => 3,
             No(RequestError::NotLeader { .. }) => 4,
             No(RequestError::NoLeader | RequestError::NoCluster(_) | RequestError::LeadershipLost) => 5,
             No(_) | Written { outcome: Outcome::Failed(_), .. } => 6,

@@ -37,6 +37,15 @@ const MAX_ELECTION_MS: u64 = 60_000;
 const MIN_SNAPSHOT_LOG_KIB: u64 = 64;
 /// The largest accepted `--snapshot-log-kib`: 1 TiB.
 const MAX_SNAPSHOT_LOG_KIB: u64 = 1 << 30;
+/// The memory that a node needs whatever it stores.
+const BASE_MEMORY_BYTES: u64 = 64 << 20;
+/// The default quota, as a percentage of the remaining memory. The allocator's rounding can add a quarter to the data,
+/// and snapshots and exports can keep as much again in old versions. Buffers and queues need an eighth of the memory.
+const DEFAULT_DATA_PERCENT: u64 = 30;
+/// The smallest default quota.
+const MIN_DEFAULT_DATA_BYTES: u64 = 8 << 20;
+/// The smallest accepted `--max-data-bytes`. A smaller value is almost certainly in the wrong unit.
+const MIN_DATA_BYTES: u64 = 1 << 20;
 
 /// The command-line flags of `kvstore`, before validation. The field comments are the `--help` text.
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
@@ -89,6 +98,10 @@ pub struct Flags {
     /// limit, or the machine's memory].
     #[arg(long, value_name = "BYTES", default_value_t = memory_limit_bytes(), hide_default_value = true)]
     pub max_memory_bytes: u64,
+    /// The most keys, values and leases that this node can store. The smallest voter's value is the cluster's quota
+    /// [default: 30% of the memory beyond 64 MiB].
+    #[arg(long, value_name = "BYTES")]
+    pub max_data_bytes: Option<u64>,
     /// Enable TLS with this node's private key, certificate and CA, given as one PEM file or a directory.
     /// A directory holds either node-N.pem, where N is the id, or tls.key, tls.crt and ca.crt.
     #[arg(long, value_name = "FILE|DIR")]
@@ -147,6 +160,8 @@ pub struct ServerConfig {
     pub max_watches: usize,
     /// The memory that the process may use, in bytes.
     pub memory_bytes: u64,
+    /// The most live data that the node can store, in bytes.
+    pub max_data_bytes: u64,
     /// The file or directory with this node's key and certificates. `None` disables TLS.
     pub tls: Option<PathBuf>,
     /// Whether plain-text connections are accepted even with TLS or on a non-loopback address.
@@ -254,6 +269,16 @@ pub enum ConfigError {
          {MAX_SNAPSHOT_LOG_KIB}; the default is {DEFAULT_SNAPSHOT_LOG_KIB}"
     )]
     SnapshotLog(u64),
+    /// `--max-data-bytes` is too small, or does not fit the node's memory.
+    #[error(
+        "invalid --max-data-bytes {bytes}: it must be from {MIN_DATA_BYTES} to {max}, two thirds of this node's memory"
+    )]
+    DataBytes {
+        /// The requested value.
+        bytes: u64,
+        /// The largest value that fits.
+        max: u64,
+    },
 }
 
 impl ServerConfig {
@@ -303,6 +328,7 @@ impl ServerConfig {
             upgrade_after: Duration::from_secs(flags.upgrade_after_secs.into()),
             max_watches: flags.max_watches as usize,
             memory_bytes: flags.max_memory_bytes,
+            max_data_bytes: max_data_bytes(flags.max_data_bytes, flags.max_memory_bytes)?,
             tls: flags.tls,
             insecure: flags.insecure,
             fsync: !flags.unsafe_no_fsync,
@@ -314,6 +340,22 @@ impl ServerConfig {
     pub fn is_exposed(&self) -> bool {
         let host = self.listen.rsplit_once(':').map_or("", |(host, _)| host);
         self.insecure && !address::is_loopback(host)
+    }
+}
+
+/// Returns the default of `--max-data-bytes` for a node that may use `memory_bytes`. It is a whole number of MiB.
+#[must_use]
+pub fn default_max_data_bytes(memory_bytes: u64) -> u64 {
+    let mebibytes = (memory_bytes.saturating_sub(BASE_MEMORY_BYTES) >> 20) * DEFAULT_DATA_PERCENT / 100;
+    MIN_DEFAULT_DATA_BYTES.max(mebibytes << 20)
+}
+
+fn max_data_bytes(flag: Option<u64>, memory_bytes: u64) -> Result<u64, ConfigError> {
+    let max = memory_bytes / 3 * 2;
+    match flag {
+        None => Ok(default_max_data_bytes(memory_bytes)),
+        Some(bytes) if (MIN_DATA_BYTES..=max).contains(&bytes) => Ok(bytes),
+        Some(bytes) => Err(ConfigError::DataBytes { bytes, max }),
     }
 }
 
@@ -451,6 +493,7 @@ mod tests {
             upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
             max_watches: DEFAULT_MAX_WATCHES,
             max_memory_bytes: 8 << 30,
+            max_data_bytes: None,
             tls: None,
             insecure: false,
             unsafe_no_fsync: false,
@@ -489,6 +532,19 @@ mod tests {
         assert_eq!(bytes(1 << 30), Ok(1 << 40));
         for kib in [0, 63, (1 << 30) + 1, u64::MAX] {
             assert_eq!(bytes(kib), Err(ConfigError::SnapshotLog(kib)));
+        }
+    }
+
+    #[test]
+    fn quota_follows_the_memory_and_must_fit_it() {
+        let quota = |max_memory_bytes, max_data_bytes| {
+            ServerConfig::check(Flags { max_memory_bytes, max_data_bytes, ..flags() })
+                .map(|config| config.max_data_bytes)
+        };
+        assert_eq!([quota(1 << 30, None), quota(32 << 20, None)], [Ok(288 << 20), Ok(8 << 20)]);
+        assert_eq!(quota(3 << 30, Some(2 << 30)), Ok(2 << 30));
+        for bytes in [0, 2048, (2 << 30) + 1] {
+            assert_eq!(quota(3 << 30, Some(bytes)), Err(ConfigError::DataBytes { bytes, max: 2 << 30 }));
         }
     }
 

@@ -157,8 +157,25 @@ pub enum Command {
     /// Ends the lease with the earliest deadline, if that is before this entry's timestamp. The leader also
     /// uses this command just to log a timestamp.
     ExpireLeases,
+    /// Sets the limits on stored data. The leader derives them from the voters' memory and disks.
+    SetStorageLimits(StorageLimits),
 }
 
+/// The limits on the stored data of a cluster, in bytes. `u64::MAX` means that there is none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StorageLimits {
+    /// The size up to which writes may grow the keys, values and leases. The history gets what is left.
+    pub quota_bytes: u64,
+    /// A further limit on the history, while a voter is low on disk space or memory.
+    pub history_bytes: u64,
+}
+
+impl StorageLimits {
+    /// The limits of a new cluster, until its first leader has set them.
+    pub const NONE: Self = Self { quota_bytes: u64::MAX, history_bytes: u64::MAX };
+}
+
+layout! { struct StorageLimits { quota_bytes, history_bytes } }
 layout! { struct Write { client, sequence, acknowledged, operation } }
 layout! { struct Caller { client, connection } }
 
@@ -291,7 +308,9 @@ impl Command {
             Self::Write(write) | Self::AuthenticatedWrite(_, write) | Self::RestrictedWrite(_, _, write) => {
                 Some(write)
             }
-            Self::ExpireSessions | Self::RenewLeases(_) | Self::ExpireLeases => None,
+            Self::ExpireSessions | Self::RenewLeases(_) | Self::ExpireLeases | Self::SetStorageLimits(_) => {
+                None
+            }
         }
     }
 
@@ -313,6 +332,7 @@ layout! {
         6 => RenewLeases(ids),
         7 => ExpireLeases,
         8 => RestrictedWrite(account, prefixes: Vec<UpTo<{ Identity::MAX_BYTES }>>, write),
+        9 => SetStorageLimits(limits),
     }
 }
 formats! { whole Command }

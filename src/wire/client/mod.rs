@@ -21,7 +21,8 @@ mod store_error;
 mod txn;
 
 pub use command::{
-    Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW, Write,
+    Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW,
+    StorageLimits, Write,
 };
 pub use export::{ExportId, ExportStep};
 pub use limits::{DEFAULT_MAX_LEASES, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS};
@@ -36,6 +37,6 @@ pub use request::{Request, RequestBody, RequestDecodeError, UnresponsiveLeader};
 pub use response::{
     HistoryInfo, LeaseInfo, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, Response, ResponseBody,
 };
-pub use status::{DiskStatus, NodeStatus, ResourceUsage, RoleName, SecurityStatus, SessionInfo};
+pub use status::{DiskStatus, NodeStatus, QuotaStatus, ResourceUsage, RoleName, SecurityStatus, SessionInfo};
 pub use store_error::StoreError;
 pub use txn::{Compare, CompareTarget, DeleteRange, Op, OpResult, Put, Relation, Txn, TxnResult};

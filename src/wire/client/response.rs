@@ -6,7 +6,7 @@ use super::command::Outcome;
 use super::export::ExportId;
 use super::members::MemberList;
 use super::range::{Event, ITEM_BYTES, RangeResult};
-use super::status::{NodeStatus, SessionInfo};
+use super::status::{NodeStatus, QuotaStatus, SessionInfo};
 use super::store_error::StoreError;
 use super::txn::TxnResult;
 use crate::types::{ClusterTime, LeaseId, LogIndex, Revision, Term};
@@ -92,8 +92,8 @@ pub enum ResponseBody {
     Txn(TxnResult),
     /// The result of a read-only transaction without its pairs. See [`Outcome::Outline`].
     Outline(TxnResult),
-    /// The state of the history.
-    History(HistoryInfo),
+    /// The state of the history, and of the quota that it shares with the live data.
+    History(HistoryInfo, QuotaStatus),
     /// The renewal is committed.
     LeaseRenewed {
         /// The lease's TTL. The lease lives at least this long after the request was sent.
@@ -268,7 +268,7 @@ layout! {
         12 => MembersChanged(message: Line),
         13 => Range(result),
         14 => Txn(result),
-        15 => History(info),
+        15 => History(info, quota),
         16 => LeaseRenewed { ttl_ms },
         17 => Lease(info),
         18 => Leases(ids),

@@ -46,6 +46,8 @@ pub struct NodeStatus {
     pub cluster_time: ClusterTime,
     /// The node's sync setting and disk space.
     pub disk: DiskStatus,
+    /// The size of the node's data, and the cluster's quota.
+    pub quota: QuotaStatus,
     /// Whether the node accepts plain-text connections from other machines, and when its certificates expire.
     pub security: SecurityStatus,
     /// The node's software version.
@@ -66,6 +68,20 @@ pub struct DiskStatus {
     /// The free disk space that the node needs for its next snapshot and its log. The node is low on space
     /// while `free_bytes` is below this value.
     pub reserve_bytes: u64,
+}
+
+/// The size of the stored data, and its limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QuotaStatus {
+    /// What the current keys, values and leases count towards the quota, in bytes.
+    pub live_bytes: u64,
+    /// `live_bytes` plus the size of the history.
+    pub stored_bytes: u64,
+    /// The limit on `live_bytes`, or `u64::MAX` until the cluster's first leader has set it.
+    pub quota_bytes: u64,
+    /// A message that says why writes are rejected, if the data has reached the quota or a voter is nearly out of
+    /// memory. Otherwise empty.
+    pub alarm: String,
 }
 
 /// Whether a node accepts unauthenticated connections, and when its certificates expire.
@@ -156,6 +172,10 @@ impl NodeStatus {
             "fsync": self.disk.fsync,
             "free_bytes": self.disk.free_bytes,
             "reserve_bytes": self.disk.reserve_bytes,
+            "live_bytes": self.quota.live_bytes,
+            "stored_bytes": self.quota.stored_bytes,
+            "quota_bytes": self.quota.quota_bytes,
+            "alarm": self.quota.alarm,
             "insecure": self.security.insecure,
             "certificate_expires": self.security.certificate_expires,
             "expiring_ca": self.security.expiring_ca,
@@ -169,10 +189,11 @@ impl NodeStatus {
 layout! {
     struct NodeStatus {
         id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index, last_index,
-        cluster_time, disk, security, version, members, resources,
+        cluster_time, disk, quota, security, version, members, resources,
     }
 }
 layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }
+layout! { struct QuotaStatus { live_bytes, stored_bytes, quota_bytes, alarm: Line } }
 layout! { struct SecurityStatus { insecure, certificate_expires, expiring_ca: Line, last_error: Line } }
 layout! { struct ResourceUsage { name, used, limit } }
 layout! { struct SessionInfo { name, last_sequence, kept_results, last_write } }

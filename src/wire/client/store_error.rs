@@ -56,7 +56,7 @@ pub enum StoreError {
     /// The lease table is full, or the client has used its share of it.
     #[error(
         "this client has used its share of the cluster's {limit} leases; revoke some, or raise the limit with \
-         `kv_client lease limit N`"
+         `kv_client lease limit N` (leases may fill at most half of the quota)"
     )]
     TooManyLeases {
         /// The cluster's maximum number of leases.
@@ -74,6 +74,15 @@ pub enum StoreError {
     /// The result of a [`Limited`](super::RequestBody::Limited) read exceeds its `max_bytes`.
     #[error("the result exceeds the size that the request allows; repeat the read without that limit")]
     ResultTooLarge,
+    /// The write would grow the keys, values and leases beyond the cluster's quota.
+    #[error(
+        "the write would exceed the cluster's quota of {quota_bytes} bytes; delete keys, or raise the option \
+         --max-data-bytes on every voter"
+    )]
+    QuotaExceeded {
+        /// The cluster's quota, in bytes.
+        quota_bytes: u64,
+    },
 }
 
 layout! {
@@ -93,5 +102,6 @@ layout! {
         13 => TooManyLeases { limit },
         14 => TooManyWatches { limit },
         15 => ResultTooLarge,
+        16 => QuotaExceeded { quota_bytes },
     }
 }

@@ -32,7 +32,7 @@ use crate::types::{LogIndex, Term};
 
 pub use join::{JoinAccept, JoinRequest};
 pub use relay::{RelayRequest, RelayResponse};
-pub use status::{DiskSpace, PeerStatus, SpaceLevel};
+pub use status::{Capacity, DiskSpace, PeerStatus, SpaceLevel};
 
 /// A message from one member to another.
 #[derive(Clone, Debug, PartialEq, Eq)]

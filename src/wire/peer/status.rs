@@ -48,6 +48,27 @@ layout! {
     }
 }
 
+/// How much data a node can store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Capacity {
+    /// The node's `--max-data-bytes`.
+    pub max_data_bytes: u64,
+    /// The largest history for which the node has disk space and memory, in bytes. It is 0 if the disk would be low
+    /// on space even without a history.
+    pub max_history_bytes: u64,
+    /// Whether the process is close to its memory limit.
+    pub is_low_on_memory: bool,
+}
+
+impl Default for Capacity {
+    /// Returns the capacity of a node without limits.
+    fn default() -> Self {
+        Self { max_data_bytes: u64::MAX, max_history_bytes: u64::MAX, is_low_on_memory: false }
+    }
+}
+
+layout! { struct Capacity { max_data_bytes, max_history_bytes, is_low_on_memory } }
+
 /// The status that each member sends to the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
@@ -63,8 +84,13 @@ pub struct PeerStatus {
     /// Whether the sender applies entries more slowly than they are committed. The leader then slows expensive
     /// writes down.
     pub is_lagging: bool,
+    /// How much data the sender can store.
+    pub capacity: Capacity,
 }
 
 layout! {
-    struct PeerStatus { disk_space, high_water_mark: UpTo<MAX_MEMBERS>, links: UpTo<MAX_MEMBERS>, version, is_lagging }
+    struct PeerStatus {
+        disk_space, high_water_mark: UpTo<MAX_MEMBERS>, links: UpTo<MAX_MEMBERS>, version, is_lagging,
+        capacity,
+    }
 }

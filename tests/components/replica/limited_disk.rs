@@ -24,6 +24,8 @@ pub(crate) struct FreeBytes {
     jobs: Cell<usize>,
     /// Whether new jobs are queued instead of run.
     is_stalled: Cell<bool>,
+    /// The `--max-data-bytes` of the node that next starts on this disk. There is initially no limit.
+    pub(crate) max_data_bytes: Cell<u64>,
 }
 
 impl Default for FreeBytes {
@@ -35,6 +37,7 @@ impl Default for FreeBytes {
             rejections: Cell::new(0),
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
+            max_data_bytes: Cell::new(u64::MAX),
         }
     }
 }

@@ -34,6 +34,7 @@ mod limited_disk;
 mod pacing;
 mod peer_status;
 mod quorum;
+mod quota;
 mod ranges;
 mod rejoining;
 mod relay;
@@ -117,6 +118,7 @@ fn open_with(
     (snapshots, free): (SnapshotOptions, Free),
 ) -> Replica<LimitedDisk> {
     let path: PathBuf = directory.join(node.to_string());
+    let max_data_bytes = free.max_data_bytes.get();
     let disk = LimitedDisk::open(&path, free);
     let id = NodeId(node as u64 + 1);
     let small = storage::StorageOptions { segment_bytes, ..storage::StorageOptions::default() };
@@ -132,6 +134,7 @@ fn open_with(
         upgrade_after: Duration::ZERO,
         max_watches: 1 << 16,
         memory_bytes: 8 << 30,
+        max_data_bytes,
         fsync: true,
         snapshots,
     };

@@ -4,7 +4,7 @@ use std::fs;
 
 use kvstore::wire::client::MemberChange;
 use kvstore::wire::entry::HighWaterMark;
-use kvstore::wire::peer::{DiskSpace, PeerStatus};
+use kvstore::wire::peer::{Capacity, DiskSpace, PeerStatus};
 
 use super::*;
 
@@ -84,6 +84,7 @@ fn member_unknown_to_the_local_log_vouches_for_others_once_linked() {
         links,
         version: String::new(),
         is_lagging: false,
+        capacity: Capacity::default(),
     };
     world.node(0).on_message(now, later[0], Message::PeerStatus(status.clone()));
     assert!(!world.node(0).vouched().contains(&later[1]), "the sender is not linked yet");
@@ -217,6 +218,7 @@ fn reported_progress_of_the_local_node_or_a_non_member_is_ignored() {
         links: Vec::new(),
         version: String::new(),
         is_lagging: false,
+        capacity: Capacity::default(),
     };
     let now = world.now;
     world.node(0).on_message(now, member(2), Message::PeerStatus(status));

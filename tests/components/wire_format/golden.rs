@@ -195,6 +195,7 @@ fn peer_status_with_a_high_water_mark() {
             links: vec![member(1, 10)],
             version: "0.1.0".to_owned(),
             is_lagging: true,
+            capacity: Capacity { max_data_bytes: 0x0304, max_history_bytes: 0x0305, is_low_on_memory: true },
         }),
         "0F  type: peer status
          02 03 00 00 00 00 00 00  bytes free
@@ -210,7 +211,10 @@ fn peer_status_with_a_high_water_mark() {
          01 00 00 00 00 00 00 00  node: 1
          0A 00 00 00 00 00 00 00  its directory: 10
          05 00 00 00 30 2E 31 2E 30  version: 0.1.0
-         01  lagging",
+         01  lagging
+         04 03 00 00 00 00 00 00  most bytes of data
+         05 03 00 00 00 00 00 00  most bytes of history
+         01  low on memory",
     );
 }
 

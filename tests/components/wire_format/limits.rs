@@ -82,6 +82,7 @@ fn status_without_members() -> NodeStatus {
         last_index: index,
         cluster_time: ClusterTime(1),
         disk: DiskStatus { fsync: true, free_bytes: 1, reserve_bytes: 1 },
+        quota: QuotaStatus::default(),
         security: SecurityStatus::default(),
         version: String::new(),
         members: vec![],

@@ -122,6 +122,7 @@ pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
             StoreError::TooManyLeases { limit: revision.0 },
             StoreError::TooManyWatches { limit: revision.0 },
             StoreError::ResultTooLarge,
+            StoreError::QuotaExceeded { quota_bytes: revision.0 },
         ])
     })
 }
@@ -189,7 +190,7 @@ pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
         range_result().prop_map(ResponseBody::Range),
         txn_result(3).prop_map(ResponseBody::Txn),
         txn_result(3).prop_map(ResponseBody::Outline),
-        history.prop_map(ResponseBody::History),
+        history.prop_map(|history| ResponseBody::History(history, QuotaStatus::default())),
         any::<u64>().prop_map(|ttl_ms| ResponseBody::LeaseRenewed { ttl_ms }),
         option::of(info).prop_map(ResponseBody::Lease),
         vec(lease(), 0..3).prop_map(ResponseBody::Leases),

@@ -98,6 +98,8 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         1 => Just(Command::ExpireSessions),
         1 => vec(lease(), 0..4).prop_map(Command::RenewLeases),
         1 => Just(Command::ExpireLeases),
+        1 => any::<[u64; 2]>()
+            .prop_map(|[quota_bytes, history_bytes]| Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes })),
     ]
 }
 
@@ -209,6 +211,14 @@ fn disk_space() -> impl Strategy<Value = DiskSpace> {
     })
 }
 
+fn capacity() -> impl Strategy<Value = Capacity> {
+    any::<(u64, u64, bool)>().prop_map(|(max_data_bytes, max_history_bytes, is_low_on_memory)| Capacity {
+        max_data_bytes,
+        max_history_bytes,
+        is_low_on_memory,
+    })
+}
+
 fn high_water_mark() -> impl Strategy<Value = HighWaterMark> {
     any::<(u64, u64, u64)>().prop_map(|(boot, one, other)| HighWaterMark {
         boot: BootNumber(boot),
@@ -237,8 +247,8 @@ pub(super) fn message() -> impl Strategy<Value = Message> {
             Message::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
         }),
         1 => (member(), text()).prop_map(|(member, address)| Message::JoinRequest(JoinRequest { member, address })),
-        1 => (disk_space(), vec((member(), high_water_mark()), 0..5), vec(member(), 0..5), text(), any::<bool>()).prop_map(
-            |(space, high_water_mark, links, version, is_lagging)| Message::PeerStatus(PeerStatus { disk_space: space, high_water_mark, links, version, is_lagging }),
+        1 => (disk_space(), vec((member(), high_water_mark()), 0..5), vec(member(), 0..5), text(), any::<bool>(), capacity()).prop_map(
+            |(disk_space, high_water_mark, links, version, is_lagging, capacity)| Message::PeerStatus(PeerStatus { disk_space, high_water_mark, links, version, is_lagging, capacity }),
         ),
     ]
 }
@@ -340,6 +350,12 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
             last_index,
             cluster_time: ClusterTime(!applied.0),
             disk: DiskStatus { fsync, free_bytes, reserve_bytes },
+            quota: QuotaStatus {
+                live_bytes: id,
+                stored_bytes: term,
+                quota_bytes: free_bytes,
+                alarm: version.clone(),
+            },
             security: SecurityStatus {
                 insecure: fsync,
                 certificate_expires: leader,

@@ -71,12 +71,19 @@ impl World {
         let ppm = self.plan.clock_error_ppm;
         let rate = 1_000_000 - ppm + self.streams.starts.between(0, 2 * ppm);
         let origin = Instant::from_millis(self.streams.starts.pick(&[0, 0, 1 << 31, 1 << 42]));
+        let max_data_bytes = match self.plan.quota_bytes {
+            None => u64::MAX,
+            // A learner that is smaller than the voters might never be promoted.
+            Some(bytes) if self.plan.spares > 0 => bytes,
+            Some(bytes) => self.streams.starts.between(bytes, 2 * bytes),
+        };
         Start {
             number: self.take_number(),
             site: node,
             advertise: self.advertise(node),
             timing: self.plan.timing,
             limits: self.plan.limits,
+            max_data_bytes,
             snapshots: self.plan.snapshots,
             segment_bytes: self.plan.disk.segment_bytes,
             seed: self.streams.starts.u64(),

@@ -2,11 +2,13 @@
 
 use anyhow::Result;
 use kv_gateway::api::{
-    AlarmAction, AlarmRequest, Code, DefragmentRequest, MemberListRequest, MoveLeaderRequest, Status,
-    StatusRequest,
+    AlarmAction, AlarmMember, AlarmRequest, AlarmType, Code, DefragmentRequest, DeleteRangeRequest,
+    HealthCheckRequest, MemberListRequest, MoveLeaderRequest, ServingStatus, Status, StatusRequest,
 };
+use testkit::setup::{CALM, bootstrapped_with};
 
-use super::start;
+use super::{put, put_op, start, txn};
+use crate::harness::Gateway;
 
 #[test]
 fn gateway_claims_to_be_the_leader_and_can_move_it() -> Result<()> {
@@ -33,11 +35,33 @@ fn gateway_claims_to_be_the_leader_and_can_move_it() -> Result<()> {
 }
 
 #[test]
-fn alarms_and_defragmentation_do_nothing() -> Result<()> {
+fn defragmentation_does_nothing_and_no_alarm_can_be_raised() -> Result<()> {
     let (_cluster, _gateway, mut client) = start(1)?;
     client.call(&DefragmentRequest {})?;
     client.call(&AlarmRequest { action: AlarmAction::Get as i32 })?;
     let raise = AlarmRequest { action: AlarmAction::Activate as i32 };
     assert_eq!(client.call(&raise).unwrap_err().code, Code::UNIMPLEMENTED);
+    Ok(())
+}
+
+#[test]
+fn full_store_raises_an_alarm_that_ends_once_keys_are_deleted() -> Result<()> {
+    let cluster = bootstrapped_with(1, &[&CALM[..], &["--max-data-bytes", "1048576"]].concat())?;
+    let gateway = Gateway::start(&cluster)?;
+    let mut client = gateway.client()?;
+    let (list, value) = (AlarmRequest { action: AlarmAction::Get as i32 }, "x".repeat(1_000_000));
+    client.call(&put("a", &value))?;
+    assert_eq!(client.call(&put("b", &value)), Err(Status::NO_SPACE));
+    assert_eq!(client.call(&txn([put_op(put("b", &value))])), Err(Status::NO_SPACE));
+    client.call(&AlarmRequest { action: AlarmAction::Deactivate as i32 })?;
+    assert_eq!(client.call(&list)?.alarms, [AlarmMember { member_id: 1, alarm: AlarmType::NoSpace as i32 }]);
+    let status = client.call(&StatusRequest {})?;
+    assert_eq!((status.db_size / 1_000, status.db_size_quota), (1_000, 1 << 20));
+    assert_eq!(status.errors, ["memberID:1 alarm:NOSPACE "]);
+    assert_eq!(client.call(&HealthCheckRequest::default())?.status, ServingStatus::Serving as i32);
+
+    client.call(&DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() })?;
+    assert_eq!(client.call(&list)?.alarms, []);
+    client.call(&put("b", &value))?;
     Ok(())
 }

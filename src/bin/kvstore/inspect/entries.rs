@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use kvstore::types::{LeaseId, LogIndex, in_words};
 use kvstore::wire::client::{
-    Command, Compare, CompareTarget, KeyRange, Op, Operation, RangeEnd, Relation, Txn, Write,
+    Command, Compare, CompareTarget, KeyRange, Op, Operation, RangeEnd, Relation, StorageLimits, Txn, Write,
 };
 use kvstore::wire::entry::{Entry, Payload};
 use serde_json::{Value, json};
@@ -70,11 +70,19 @@ pub(super) fn describe(entry: &Entry) -> Value {
             Ok(Command::ExpireSessions) => ("expire sessions", String::new()),
             Ok(Command::RenewLeases(ids)) => ("renew leases", in_words(&ids)),
             Ok(Command::ExpireLeases) => ("expire leases", String::new()),
+            Ok(Command::SetStorageLimits(limits)) => ("set limits", storage_limits(limits)),
             Err(error) => ("unknown", format!("a command of another version: {error}")),
         },
     };
     let (index, term) = (entry.index.0, entry.term.0);
     json!({ "index": index, "term": term, "kind": kind, "client": client, "seq": sequence, "content": content })
+}
+
+fn storage_limits(StorageLimits { quota_bytes, history_bytes }: StorageLimits) -> String {
+    match history_bytes {
+        u64::MAX => format!("quota {quota_bytes} bytes"),
+        _ => format!("quota {quota_bytes} bytes, history {history_bytes} bytes"),
+    }
 }
 
 fn operation(write: &Write) -> (&'static str, String) {

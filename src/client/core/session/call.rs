@@ -102,7 +102,7 @@ impl Call {
                 matches!(body, ResponseBody::Range(_))
             }
             RequestBody::Read { .. } => matches!(body, ResponseBody::Txn(_) | ResponseBody::Outline(_)),
-            RequestBody::History => matches!(body, ResponseBody::History(_)),
+            RequestBody::History => matches!(body, ResponseBody::History(..)),
             RequestBody::RenewLease { .. } => matches!(body, ResponseBody::LeaseRenewed { .. }),
             RequestBody::LeaseInfo { .. } => matches!(body, ResponseBody::Lease(_)),
             RequestBody::ListLeases => matches!(body, ResponseBody::Leases(_)),

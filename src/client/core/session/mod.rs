@@ -502,7 +502,7 @@ impl Session {
         self.queue(link).on_response(now, sent.call, response.id);
         // These count even if no call awaits them, as for a recheck.
         match response.body {
-            ResponseBody::History(_) => self.known.on_serves_reads(index),
+            ResponseBody::History(..) => self.known.on_serves_reads(index),
             ResponseBody::Error(RequestError::NoLeader) => self.known.on_no_leader(index, now),
             _ => {}
         }

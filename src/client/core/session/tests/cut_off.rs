@@ -1,7 +1,7 @@
 //! Tests of reads while the first endpoint cannot serve them.
 
 use super::*;
-use crate::wire::client::HistoryInfo;
+use crate::wire::client::{HistoryInfo, QuotaStatus};
 
 impl Script {
     /// Returns a session with connections to `a` and `b`, whose read `a` has rejected and `b` has served.
@@ -44,7 +44,7 @@ fn reads_avoid_an_endpoint_without_a_leader_until_it_has_one_again() {
     }
     script.advance(5_000);
     script.get_from(B, false);
-    script.respond(A, 10, ResponseBody::History(HistoryInfo::default()));
+    script.respond(A, 10, ResponseBody::History(HistoryInfo::default(), QuotaStatus::default()));
     assert_eq!(script.get_from(A, false), "ask a");
 }
 
@@ -77,7 +77,7 @@ fn no_read_waits_for_the_checks_of_an_unresponsive_endpoint() {
     assert!(script.get_from(B, false).starts_with("ask b, dial a"));
     script.server_hello(A);
     assert_eq!(script.get_from(B, false), "ask b, ask a", "a server hello does not show that reads work");
-    script.respond(A, 10, ResponseBody::History(HistoryInfo::default()));
+    script.respond(A, 10, ResponseBody::History(HistoryInfo::default(), QuotaStatus::default()));
     assert_eq!(script.get_from(A, false), "ask a");
 }
 

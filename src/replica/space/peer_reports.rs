@@ -1,22 +1,24 @@
-//! The free disk space that other members have reported.
+//! The free disk space and the capacity that other members have reported.
 
 use std::collections::BTreeMap;
 
 use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
-use crate::wire::peer::DiskSpace;
+use crate::wire::peer::{Capacity, DiskSpace};
 
-/// The last disk space report of each peer that is connected, or was connected recently.
+/// The last report of each peer that is connected, or was connected recently.
 #[derive(Debug, Default)]
-pub(super) struct PeerDisks {
+pub(super) struct PeerReports {
     /// The disk space of each peer, assumed sufficient until the peer reports. A report is kept briefly after
     /// a disconnect, because the disk is unlikely to have changed if the peer reconnects soon.
     rooms: BTreeMap<Member, DiskSpace>,
+    /// The capacity of each of those peers that has reported.
+    capacities: BTreeMap<Member, Capacity>,
     /// The peers that are currently disconnected, and since when.
     unlinked: BTreeMap<Member, Instant>,
 }
 
-impl PeerDisks {
+impl PeerReports {
     pub(super) fn on_link_up(&mut self, peer: Member) {
         self.unlinked.remove(&peer);
         self.rooms.entry(peer).or_default();
@@ -26,14 +28,16 @@ impl PeerDisks {
         self.unlinked.entry(peer).or_insert(now);
     }
 
-    pub(super) fn on_report(&mut self, peer: Member, space: DiskSpace) {
+    pub(super) fn on_report(&mut self, peer: Member, space: DiskSpace, capacity: Capacity) {
         self.rooms.insert(peer, space);
+        self.capacities.insert(peer, capacity);
     }
 
     /// Forgets the reports of peers that have been disconnected for at least `unlinked_for`.
-    pub(super) fn forget_disk_space(&mut self, now: Instant, unlinked_for: Duration) {
+    pub(super) fn forget_disconnected(&mut self, now: Instant, unlinked_for: Duration) {
         for (peer, _) in self.unlinked.extract_if(.., |_, since| now.since(*since) >= unlinked_for) {
             self.rooms.remove(&peer);
+            self.capacities.remove(&peer);
         }
     }
 
@@ -41,6 +45,11 @@ impl PeerDisks {
     /// enough space.
     pub(super) fn disk_space(&self, member: Member) -> DiskSpace {
         self.rooms.get(&member).copied().unwrap_or_default()
+    }
+
+    /// Returns the capacity that `member` last reported, if any.
+    pub(super) fn capacity(&self, member: Member) -> Option<Capacity> {
+        self.capacities.get(&member).copied()
     }
 
     /// Returns the disk space of each peer that is connected or was connected recently.
@@ -57,16 +66,16 @@ mod tests {
     #[test]
     fn disk_report_is_forgotten_after_a_long_disconnect() {
         let peer = Member { id: NodeId(2), incarnation: Incarnation(2) };
-        let mut disks = PeerDisks::default();
+        let mut disks = PeerReports::default();
         disks.on_link_up(peer);
         disks.on_link_down(Instant::from_millis(10), peer);
         disks.on_link_up(peer);
-        disks.forget_disk_space(Instant::from_millis(500), Duration::from_millis(250));
+        disks.forget_disconnected(Instant::from_millis(500), Duration::from_millis(250));
         assert_eq!(disks.rooms().count(), 1, "a connected peer is not forgotten");
         disks.on_link_down(Instant::from_millis(500), peer);
-        disks.forget_disk_space(Instant::from_millis(749), Duration::from_millis(250));
+        disks.forget_disconnected(Instant::from_millis(749), Duration::from_millis(250));
         assert_eq!(disks.rooms().count(), 1);
-        disks.forget_disk_space(Instant::from_millis(750), Duration::from_millis(250));
+        disks.forget_disconnected(Instant::from_millis(750), Duration::from_millis(250));
         assert_eq!(disks.rooms().count(), 0);
     }
 }

@@ -1,0 +1,162 @@
+//! Tests that a writer that never stops kills no node, and that deleting everything lets writes resume.
+//!
+//! Each node runs in a cgroup of its own. Where none can be created, the test compares each node's peak memory with
+//! the limit instead. `QUOTA_MEMORY_MIB=512` sets another limit, and also runs each kind of write on its own.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use anyhow::{Context, Result, ensure};
+use kvstore::client::{Client, Error, LeaseId, Put, StoreError, Txn};
+use kvstore::local_cluster::Cluster;
+use testkit::footprint::Footprint;
+use testkit::setup::{CALM, client_of, kv, kv_client, prepared_with};
+
+const DEFAULT_MEMORY_MIB: u64 = 160;
+const LARGE_BYTES: usize = 1 << 20;
+/// The number of rejections after which a writer stops, once it has also sent its share of the bytes.
+const REJECTIONS: u64 = 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Writer {
+    LargeValues,
+    TinyKeys,
+    /// Fills the store with values of all sizes, and then keeps replacing them.
+    Overwrites,
+    Leases,
+}
+
+const WRITERS: [Writer; 4] = [Writer::LargeValues, Writer::TinyKeys, Writer::Overwrites, Writer::Leases];
+
+/// A cgroup with a memory limit, below the one of this process.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    fn create(node: usize, bytes: u64) -> Option<Self> {
+        let memberships = fs::read_to_string("/proc/self/cgroup").ok()?;
+        let of = |controllers| memberships.lines().find_map(|line| Some(line.split_once(controllers)?.1));
+        let (parent, limit) = match of(":memory:/") {
+            Some(group) => (format!("/sys/fs/cgroup/memory/{group}"), "memory.limit_in_bytes"),
+            None => (format!("/sys/fs/cgroup/{}", of("::/")?), "memory.max"),
+        };
+        let group = Self(PathBuf::from(parent).join(format!("kvstore-{}-{node}", std::process::id())));
+        fs::create_dir(&group.0).ok()?;
+        // In a directory that is not a cgroup, the write would create the file.
+        fs::exists(group.0.join(limit)).ok()?.then_some(())?;
+        fs::write(group.0.join(limit), bytes.to_string()).ok()?;
+        Some(group)
+    }
+
+    fn wrap(&self, node: &Command) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-c", r#"echo $$ > "$0/cgroup.procs" && exec "$@""#]).arg(&self.0);
+        command.arg(node.get_program()).args(node.get_args());
+        for (name, value) in node.get_envs() {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
+        }
+        command
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir(&self.0);
+    }
+}
+
+/// Writes until the quota has rejected many writes and, for large values, `bytes` have been sent.
+fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<()> {
+    let has_large_values = matches!(writer, Writer::LargeValues | Writer::Overwrites);
+    let (mut rejections, mut sent_bytes, mut stored_keys) = (0, 0, u64::MAX);
+    for n in 0_u64.. {
+        let key = n % stored_keys;
+        let value_bytes = LARGE_BYTES >> if writer == Writer::Overwrites { key % 8 } else { 0 };
+        let keys = |lease, padding: usize| {
+            let put = |i| Put::new(format!("{n:x}.{i:0padding$x}"), "").with_lease(lease);
+            (0..128).map(put).fold(Txn::default(), Txn::then)
+        };
+        let result = match writer {
+            Writer::LargeValues | Writer::Overwrites => {
+                sent_bytes += value_bytes;
+                client.put(format!("{writer:?}/{key}"), vec![1; value_bytes]).map(drop)
+            }
+            Writer::TinyKeys => client.txn(keys(LeaseId::NONE, 0)).map(drop),
+            Writer::Leases => client
+                .grant_lease(Duration::from_secs(3_600))
+                .and_then(|lease| client.txn(keys(lease.value, 100)).map(drop)),
+        };
+        match result {
+            Ok(()) => {}
+            Err(Error::Store(StoreError::QuotaExceeded { .. }) | Error::NoSpace(_)) => {
+                rejections += 1;
+                if writer == Writer::Overwrites {
+                    stored_keys = stored_keys.min(n.max(1));
+                    rejections = REJECTIONS;
+                }
+            }
+            Err(error) => return Err(error).context(format!("{writer:?}")),
+        }
+        if rejections >= REJECTIONS && (sent_bytes >= bytes || !has_large_values) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn fill_and_recover(cluster: &mut Cluster, writers: &[Writer], memory_bytes: u64) -> Result<()> {
+    let since = Instant::now();
+    let client = client_of(cluster, &[0, 1, 2], Duration::from_secs(60))?;
+    let bytes = 4 * usize::try_from(memory_bytes)? / writers.len();
+    thread::scope(|scope| {
+        let start = |writer: &Writer| {
+            let (client, writer) = (&client, *writer);
+            scope.spawn(move || write_without_pause(client, writer, bytes))
+        };
+        let threads: Vec<_> = writers.iter().map(start).collect();
+        threads.into_iter().try_for_each(|thread| thread.join().expect("a writer does not panic"))
+    })?;
+    cluster.wait_for_line(0, since, |line| line.contains("the data has reached the quota"))?;
+    ensure!(kv(cluster, 0, "status")?.text().contains("WARNING: the data has reached the quota"));
+    let rejected = client.put("key", vec![1; LARGE_BYTES * 3 / 2]);
+    ensure!(matches!(rejected, Err(ref error) if error.exit_status() == 4), "{rejected:?}");
+
+    let since = Instant::now();
+    let deleted = kv_client(cluster, 0, &["--timeout-ms", "60000", "delete", "--prefix", ""])?;
+    ensure!(deleted.status == 0, "{deleted:?}");
+    client.put("key", vec![1; LARGE_BYTES])?;
+    cluster.wait_for_line(0, since, |line| line.contains("the data is below the quota again"))?;
+    cluster.wait_until_whole().map(drop)
+}
+
+#[test]
+fn writer_that_never_stops_kills_no_node_and_deleting_everything_lets_writes_resume() -> Result<()> {
+    let chosen_mib = env::var("QUOTA_MEMORY_MIB").ok().map(|mib| mib.parse()).transpose()?;
+    let memory_bytes = chosen_mib.unwrap_or(DEFAULT_MEMORY_MIB) << 20;
+    // The cgroups are declared first, so that they are removed after the nodes have exited.
+    let cgroups: Option<Vec<Cgroup>> = (0..3).map(|node| Cgroup::create(node, memory_bytes)).collect();
+    let mut cluster = prepared_with(3, &CALM)?;
+    for node in 0..3 {
+        let mut command = cluster.command(node);
+        match &cgroups {
+            Some(cgroups) => command = cgroups[node].wrap(&command),
+            None => _ = command.args(["--max-memory-bytes", &memory_bytes.to_string()]),
+        }
+        cluster.start_as(node, command)?;
+    }
+    cluster.wait_until_whole()?;
+    ensure!(cluster.status(0)?.quota.quota_bytes < memory_bytes / 3, "the node has not found its limit");
+
+    let alone = WRITERS.chunks(1).filter(|_| chosen_mib.is_some());
+    for writers in alone.chain([&WRITERS[..]]) {
+        fill_and_recover(&mut cluster, writers, memory_bytes)?;
+        let peaks_mib: Vec<u64> = Footprint::of_each(&cluster, 3)?.iter().map(Footprint::peak_mib).collect();
+        println!("{writers:?}: peaks of {peaks_mib:?} MiB, in cgroups: {}", cgroups.is_some());
+        ensure!(cgroups.is_some() || peaks_mib.iter().all(|peak| peak << 20 < memory_bytes));
+    }
+    Ok(())
+}
