@@ -3,13 +3,17 @@
 //! A *call* is one gRPC stream or one HTTP request. A unary call has one request and one response. A streaming
 //! call (a watch or keep-alive stream) has any number of each.
 
+use std::ops::Range;
+use std::rc::Rc;
 use std::sync::Arc;
 
+use kvstore::client::KeyRange;
 use kvstore::client::nonblocking::Instant;
 use kvstore::types::account::Caller;
 use kvstore::types::identity::Identity;
 
-use crate::api::{Method, Request, Response, Status};
+use crate::api::{Event, EventType, Method, Request, Response, Status, WatchResponse};
+use crate::shares::Permit;
 
 /// Identifies a call. A key is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -75,6 +79,19 @@ pub trait Output {
     /// [`has_capacity`](Self::has_capacity) before each.
     fn send(&mut self, call: CallKey, response: Response);
 
+    /// Queues the responses of a watch for one large revision. A transport encodes them as the caller reads, and the
+    /// call has no capacity until then.
+    fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
+        responses.into_iter().for_each(|response| self.send(call, response.into()));
+    }
+
+    /// Queues the last response of a unary call, and ends the call. `permit` has counted the response while it was
+    /// assembled. A transport keeps it until a large response has been sent.
+    fn respond(&mut self, call: CallKey, response: Response, _permit: Permit) {
+        self.send(call, response);
+        self.finish(call, Ok(()));
+    }
+
     /// Ends the call after its queued responses. A unary call that succeeds must have had one response.
     fn finish(&mut self, call: CallKey, result: Result<(), Status>);
 
@@ -88,7 +105,72 @@ pub trait Output {
         self.has_capacity(call)
     }
 
+    /// Returns whether the call's connection has recently taken responses, so that a wait for capacity will end.
+    fn is_reading(&mut self, _call: CallKey) -> bool {
+        false
+    }
+
     /// Stops or resumes the delivery of a streaming call's requests. A handler uses it to limit the requests that
     /// it holds.
     fn pause_requests(&mut self, call: CallKey, is_paused: bool);
+}
+
+/// A watch response whose events are not its own.
+#[derive(Debug)]
+pub struct SharedResponse {
+    /// The response without its events.
+    pub head: WatchResponse,
+    /// The events. There is at least one.
+    pub events: SharedEvents,
+}
+
+impl From<SharedResponse> for Response {
+    fn from(SharedResponse { head, events }: SharedResponse) -> Self {
+        WatchResponse { events: events.collect(), ..head }.into()
+    }
+}
+
+/// Iterates over the events that one watch receives from a list that several watches share.
+#[derive(Clone, Debug)]
+pub struct SharedEvents {
+    /// The shared list.
+    pub all: Rc<Vec<Event>>,
+    /// The indexes in `all` that are left.
+    pub indexes: Range<usize>,
+    /// The events at those indexes that the watch receives.
+    pub filter: EventFilter,
+}
+
+/// The events that a watch receives, and their form.
+#[derive(Clone, Debug)]
+pub struct EventFilter {
+    /// The watched keys.
+    pub keys: KeyRange,
+    /// Whether events include the previous pair.
+    pub with_previous: bool,
+    /// Whether puts are left out.
+    pub omits_puts: bool,
+    /// Whether deletes are left out.
+    pub omits_deletes: bool,
+}
+
+impl EventFilter {
+    /// Returns whether the watch receives puts, or deletes if `is_put` is `false`.
+    pub(crate) fn includes(&self, is_put: bool) -> bool {
+        if is_put { !self.omits_puts } else { !self.omits_deletes }
+    }
+}
+
+impl Iterator for SharedEvents {
+    type Item = Event;
+
+    fn next(&mut self) -> Option<Event> {
+        let Self { all, indexes, filter } = self;
+        let Event { r#type, kv, prev_kv } = indexes.map(|index| &all[index]).find(|event| {
+            filter.includes(event.r#type == EventType::Put as i32)
+                && event.kv.as_ref().is_some_and(|pair| filter.keys.contains(&pair.key))
+        })?;
+        let prev_kv = prev_kv.as_ref().filter(|_| filter.with_previous).cloned();
+        Some(Event { r#type: *r#type, kv: kv.clone(), prev_kv })
+    }
 }

@@ -74,7 +74,7 @@ pub struct Flags {
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(2..=MAX_TXN_ITEMS as i64 / 3))]
     max_txn_ops: Option<u16>,
     /// Change limits that all callers share: connections, calls, request-bytes, result-bytes, watches,
-    /// watch-key-bytes, keep-alive-streams, waiters, snapshots or buffer-bytes
+    /// watch-key-bytes, event-bytes, keep-alive-streams, waiters, snapshots or buffer-bytes
     #[arg(long, value_name = "NAME=N[,...]")]
     limit: Vec<String>,
 }

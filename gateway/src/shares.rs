@@ -23,12 +23,15 @@ pub enum Limit {
     Calls,
     /// The requests of those calls, in bytes.
     RequestBytes,
-    /// The results that are being assembled from pages, in bytes.
+    /// The results that are being assembled from pages, or are large and being sent, in bytes.
     ResultBytes,
     /// Watches, including those that are being created or are suspended.
     Watches,
     /// The keys that delimit the watched ranges, in bytes.
     WatchKeyBytes,
+    /// The events of large revisions, in bytes. They belong to no single caller, so this limit has no `Quota`. Watches
+    /// that need another large revision wait instead.
+    EventBytes,
     /// Open keep-alive streams.
     KeepAliveStreams,
     /// Open `Lock`, `Campaign` and `Observe` calls, and those that have ended but not left their queue yet.
@@ -50,6 +53,7 @@ impl Limit {
             // Half of a node's default.
             Self::Watches => 32_768,
             Self::WatchKeyBytes => 8 << 20,
+            Self::EventBytes => 512 << 20,
             // A waiter uses one call or two watches, so waiters leave half of each to other calls.
             Self::Waiters => 8_192,
             Self::Snapshots => 8,
@@ -143,9 +147,9 @@ pub(crate) struct Quota {
     holdings: Rc<RefCell<Holdings>>,
 }
 
-/// An amount of a `Quota`, which is released on drop.
+/// An amount of a [`Limit`], which is released on drop.
 #[must_use]
-pub(crate) struct Permit {
+pub struct Permit {
     holdings: Rc<RefCell<Holdings>>,
     caller: Caller,
     amount: usize,

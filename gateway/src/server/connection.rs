@@ -10,7 +10,7 @@ use kvstore::time::{Duration, Instant};
 use kvstore::tls::Tls;
 use kvstore::types::account::Caller;
 
-use super::limits::{FIRST_BYTES_TIMEOUT, REQUEST_TIMEOUT};
+use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
 use super::protocol::{self, Protocol, Shared};
 use super::tls::{Certified, ListenerTls};
 
@@ -43,6 +43,8 @@ pub(super) struct Connection {
     phase: Phase,
     /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
     has_more_output: bool,
+    /// The time until which the caller counts as reading, and the bytes that it has taken since that was set.
+    reading: (Instant, usize),
     /// Whether the caller has shown a certificate that was accepted.
     is_authenticated: bool,
     is_accepted: bool,
@@ -62,6 +64,7 @@ impl Connection {
             stream,
             phase,
             has_more_output: false,
+            reading: (now, 0),
             is_authenticated: false,
             is_accepted: false,
         }
@@ -180,6 +183,10 @@ impl Connection {
             self.stream.output().put(&output);
             self.stream.flush()?;
         }
+        self.reading.1 += written;
+        if self.reading.1 >= READING_BYTES {
+            self.reading = (now + READING_TIME, 0);
+        }
         if let Phase::Closing { quiet_since: quiet_since @ None, .. } = &mut self.phase
             && !self.stream.has_output()
         {
@@ -227,6 +234,11 @@ impl Connection {
         self.has_more_output
             || self.stream.is_readable() && self.wants_input() && !self.awaits_handshake_step()
             || matches!(&self.phase, Phase::Open(protocol) if protocol.has_work())
+    }
+
+    /// Returns whether the caller has recently taken a substantial amount of output.
+    pub(super) fn is_reading(&self, now: Instant) -> bool {
+        now < self.reading.0
     }
 
     /// Returns whether closing the connection would interrupt no call.

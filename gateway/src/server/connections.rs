@@ -8,18 +8,18 @@ use kvstore::net::{Readiness, TcpSocket};
 use kvstore::server::RateLimitedLog;
 use kvstore::time::Instant;
 use kvstore::timer_wheel::{TimerKey, TimerWheel};
-use kvstore::types::account::Caller;
+use kvstore::types::account::{Account, Caller};
 
 use super::connection::Connection;
 use super::limits::{
-    HANDSHAKE_STEPS_PER_TURN, LARGE_RESPONSE_BYTES, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
-    OVER_BUDGET_GRACE,
+    CONNECTION_UNSENT_BYTES, HANDSHAKE_STEPS_PER_TURN, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
+    OVER_BUDGET_GRACE, STALL_TIMEOUT,
 };
 use super::metrics::ConnectionMetrics;
 use super::protocol::{Protocol, Shared};
 use super::tls::{self, ListenerTls, TrustChange};
 use crate::api::{Method, Response, Status};
-use crate::call::{CallKey, Input, Output};
+use crate::call::{CallKey, Input, Output, SharedResponse};
 use crate::shares::{Limit, Permit, Quota};
 
 /// The most bytes that one connection reads in a turn.
@@ -33,8 +33,11 @@ struct Entry {
     is_queued: bool,
     /// The connection's share of the table's `held_bytes`.
     held_bytes: usize,
-    /// The size of the response that is exempt from the budget, if this connection has it.
-    exempt_bytes: usize,
+    /// The size of a response that counts against its permit instead of the budget. It alone exceeds the connection's
+    /// limit on unsent bytes, so there is at most one.
+    exempt: Option<(usize, Permit)>,
+    /// The last value of [`Protocol::large_progress`], and the time at which the connection is closed if that stays.
+    large_progress: Option<(usize, Instant)>,
     /// The connection's share of `quota`, from the start of an authorized call until it is idle again. Without one, it
     /// is in `idle`.
     permit: Option<Permit>,
@@ -50,7 +53,8 @@ struct Entry {
 impl Entry {
     /// Brings the connection's share of `total` up to date.
     fn recount(&mut self, total: &mut usize) {
-        let share = self.connection.held_bytes().saturating_sub(self.exempt_bytes);
+        let share =
+            self.connection.held_bytes().saturating_sub(self.exempt.as_ref().map_or(0, |(bytes, _)| *bytes));
         *total = *total - std::mem::replace(&mut self.held_bytes, share) + share;
     }
 }
@@ -77,8 +81,8 @@ pub(super) struct Connections {
     timers: TimerWheel<u64>,
     held_bytes: usize,
     over_budget_since: Option<Instant>,
-    /// The connection whose large response is exempt from the budget.
-    exempt: Option<u64>,
+    /// The clients that keep the table above its budget with connections that are reading.
+    spared: BTreeSet<Account>,
     /// The calls that wait for `held_bytes` to fall below the budget.
     starved: BTreeSet<CallKey>,
     /// The calls of closed connections, which have not been reported to the service yet.
@@ -102,7 +106,7 @@ impl Connections {
             timers: TimerWheel::new(now),
             held_bytes: 0,
             over_budget_since: None,
-            exempt: None,
+            spared: BTreeSet::new(),
             starved: BTreeSet::new(),
             cancelled: VecDeque::new(),
             evicted: 0,
@@ -139,7 +143,8 @@ impl Connections {
             is_scheduled: false,
             is_queued: false,
             held_bytes: 0,
-            exempt_bytes: 0,
+            exempt: None,
+            large_progress: None,
             permit: None,
             has_been_busy: false,
             idle_since: None,
@@ -227,12 +232,7 @@ impl Connections {
     ) -> Option<T> {
         self.schedule(id)?;
         let entry = self.entries.get_mut(&id)?;
-        let before = entry.connection.held_bytes();
         let result = action(entry.connection.protocol()?);
-        let added = entry.connection.held_bytes().saturating_sub(before);
-        if added >= LARGE_RESPONSE_BYTES && self.exempt.is_none() {
-            (self.exempt, entry.exempt_bytes) = (Some(id), added);
-        }
         entry.recount(&mut self.held_bytes);
         Some(result)
     }
@@ -254,13 +254,31 @@ impl Connections {
         if let Some(call) = self.cancelled.pop_front() {
             return Some((call, Input::Cancelled));
         }
-        while self.held_bytes < self.budget_bytes {
-            let call = self.starved.pop_first()?;
+        loop {
+            let call = self.next_to_resume()?;
+            self.starved.remove(&call);
             if self.method(call).is_some() {
                 return Some((call, Input::Writable));
             }
         }
-        None
+    }
+
+    /// Returns the bytes that the table may hold before the large responses of every client wait.
+    fn max_held_bytes(&self) -> usize {
+        self.budget_bytes.saturating_add(if self.spared.is_empty() { 0 } else { self.budget_bytes / 2 })
+    }
+
+    /// Returns whether the large responses of a connection must wait for memory.
+    fn must_wait(&self, id: u64) -> bool {
+        let is_spared = |entry: &Entry| self.spared.contains(&entry.connection.caller().client);
+        self.held_bytes >= self.max_held_bytes()
+            || self.held_bytes >= self.budget_bytes
+                && self.entries.get(&id).is_some_and(|entry| is_spared(entry))
+    }
+
+    fn next_to_resume(&self) -> Option<CallKey> {
+        let calls = self.starved.iter().take_while(|_| self.held_bytes < self.max_held_bytes());
+        calls.copied().find(|call| !self.must_wait(call.connection))
     }
 
     fn method(&mut self, call: CallKey) -> Option<Method> {
@@ -285,6 +303,7 @@ impl Connections {
         }
         if self.held_bytes < self.budget_bytes {
             self.over_budget_since = None;
+            self.spared.clear();
             return;
         }
         let since = *self.over_budget_since.get_or_insert(now);
@@ -296,10 +315,20 @@ impl Connections {
     /// Brings the table's records of a connection up to date.
     fn update(&mut self, now: Instant, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        if self.exempt == Some(id) && entry.connection.held_bytes() < LARGE_RESPONSE_BYTES {
-            (self.exempt, entry.exempt_bytes) = (None, 0);
-        }
+        entry.exempt.take_if(|_| entry.connection.held_bytes() < CONNECTION_UNSENT_BYTES);
         entry.recount(&mut self.held_bytes);
+
+        let progress = entry.connection.protocol().and_then(|protocol| protocol.large_progress());
+        if progress != entry.large_progress.map(|(bytes, _)| bytes) {
+            entry.large_progress = progress.map(|bytes| (bytes, now + STALL_TIMEOUT));
+        }
+        let stalled_at = entry.large_progress.map_or(Instant::MAX, |(_, at)| at);
+        if stalled_at <= now {
+            self.evicted += 1;
+            let reason = format!("it read nothing of a large response for {} s", STALL_TIMEOUT.as_secs());
+            self.log_rejection(now, id, &reason);
+            return self.close(now, id);
+        }
 
         if let Some(since) = entry.idle_since.take_if(|_| entry.has_been_busy) {
             self.idle.remove(&(since, id));
@@ -319,7 +348,7 @@ impl Connections {
             self.handshakes.push_back(id);
         }
 
-        let deadline = entry.connection.deadline();
+        let deadline = entry.connection.deadline().min(stalled_at);
         if deadline < entry.timer.map_or(Instant::MAX, |(at, _)| at)
             && let Some((_, replaced)) = entry.timer.replace((deadline, self.timers.insert(deadline, id)))
         {
@@ -336,6 +365,8 @@ impl Connections {
 
     /// Closes the largest connection of the client that holds the most, until a quarter of the budget is free. Freeing
     /// less would let their callers fill it again immediately.
+    ///
+    /// A connection that is reading will free its memory, so it is spared unless the table is far over its budget.
     fn evict_largest(&mut self, now: Instant) {
         let mut holders: Vec<_> = self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
         holders.sort_unstable();
@@ -348,13 +379,31 @@ impl Connections {
         }
         holders.sort_unstable();
         let (before, evicted) = (self.held_bytes, self.evicted);
-        while self.held_bytes > self.budget_bytes / 4 * 3
+        let mut readers = Vec::new();
+        let mut reading_bytes = 0;
+        while self.held_bytes - reading_bytes > self.budget_bytes / 4 * 3
             && let Some((_, id)) = holders.pop()
         {
-            self.close(now, id);
-            self.evicted += 1;
+            if self.entries[&id].connection.is_reading(now) {
+                reading_bytes += self.entries[&id].held_bytes;
+                readers.push(id);
+            } else {
+                self.close(now, id);
+                self.evicted += 1;
+            }
         }
-        self.over_budget_since = None;
+        self.spared = readers.iter().map(|id| self.entries[id].connection.caller().client).collect();
+        let is_far_over_budget = self.is_far_over_budget();
+        for id in readers {
+            if is_far_over_budget && self.held_bytes >= self.max_held_bytes() {
+                self.close(now, id);
+                self.evicted += 1;
+            }
+        }
+        self.over_budget_since = (self.held_bytes >= self.budget_bytes).then_some(now);
+        if self.evicted == evicted {
+            return;
+        }
         let (count, mebibytes) = (self.evicted - evicted, (before - self.held_bytes) >> 20);
         log::warn!(
             "closed {count} connections that held {mebibytes} MiB of requests and unread responses; to allow more, \
@@ -391,7 +440,6 @@ impl Connections {
         let Some(mut entry) = self.entries.remove(&id) else { return };
         self.cancel(id, entry.connection.abort(now));
         self.held_bytes -= entry.held_bytes;
-        self.exempt.take_if(|exempt| *exempt == id);
         self.unauthenticated.remove(&id);
         if let Some(since) = entry.idle_since {
             self.idle.remove(&(since, id));
@@ -416,7 +464,7 @@ impl Connections {
 
     /// Returns the time at which the next turn is due if no event arrives.
     pub(super) fn next_turn(&self) -> Instant {
-        let may_feed = !self.starved.is_empty() && self.held_bytes < self.budget_bytes;
+        let may_feed = self.next_to_resume().is_some();
         if may_feed || !self.scheduled.is_empty() || !self.cancelled.is_empty() || !self.handshakes.is_empty()
         {
             return Instant::ZERO;
@@ -450,6 +498,13 @@ impl TurnOutput<'_> {
         Some(&self.connections.entries.get(&call.connection)?.connection)
     }
 
+    /// One turn can produce any number of responses, so the limit on memory cannot wait for its end.
+    fn enforce_budget(&mut self) {
+        if self.connections.is_far_over_budget() {
+            self.connections.evict_largest(self.now);
+        }
+    }
+
     /// Logs why a call was rejected, with its caller's address and under the rate limit.
     pub(super) fn log_rejection(&mut self, call: CallKey, reason: &str) {
         self.connections.log_rejection(self.now, call.connection, reason);
@@ -459,10 +514,29 @@ impl TurnOutput<'_> {
 impl Output for TurnOutput<'_> {
     fn send(&mut self, call: CallKey, response: Response) {
         self.connections.with_protocol(call.connection, |protocol| protocol.send(call.number, response));
-        // One turn can produce any number of responses, so the limit cannot wait for its end.
-        if self.connections.is_far_over_budget() {
-            self.connections.evict_largest(self.now);
+        self.enforce_budget();
+    }
+
+    fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
+        self.connections
+            .with_protocol(call.connection, |protocol| protocol.send_shared(call.number, responses));
+        self.enforce_budget();
+    }
+
+    fn respond(&mut self, call: CallKey, response: Response, permit: Permit) {
+        let added = self.connections.with_protocol(call.connection, |protocol| {
+            let before = protocol.held_bytes();
+            protocol.send(call.number, response);
+            protocol.finish(call.number, Ok(()));
+            protocol.held_bytes().saturating_sub(before)
+        });
+        if let Some(bytes @ CONNECTION_UNSENT_BYTES..) = added
+            && let Some(entry) = self.connections.entries.get_mut(&call.connection)
+        {
+            entry.exempt.get_or_insert((bytes, permit));
+            entry.recount(&mut self.connections.held_bytes);
         }
+        self.enforce_budget();
     }
 
     fn finish(&mut self, call: CallKey, result: Result<(), Status>) {
@@ -472,7 +546,7 @@ impl Output for TurnOutput<'_> {
     fn has_capacity(&mut self, call: CallKey) -> bool {
         let connections = &mut *self.connections;
         // Writes and keep-alives never wait for the memory that other connections hold.
-        if connections.held_bytes >= connections.budget_bytes
+        if connections.must_wait(call.connection)
             && matches!(
                 connections.method(call),
                 Some(Method::Watch | Method::Range | Method::RangeStream | Method::Leader | Method::Observe)
@@ -489,6 +563,10 @@ impl Output for TurnOutput<'_> {
         let protocol =
             self.connections.entries.get_mut(&call.connection).and_then(|entry| entry.connection.protocol());
         protocol.is_some_and(|protocol| protocol.has_capacity(call.number))
+    }
+
+    fn is_reading(&mut self, call: CallKey) -> bool {
+        self.connection(call).is_some_and(|connection| connection.is_reading(self.now))
     }
 
     fn pause_requests(&mut self, call: CallKey, is_paused: bool) {

@@ -2,7 +2,8 @@
 //!
 //! A caller that reaches a limit of its call or connection waits. The gateway's total, the *memory budget*, is
 //! [`Limit::BufferBytes`](crate::shares::Limit::BufferBytes). Above it, large watch events and large ranges wait. It is
-//! enforced by closing connections of the clients that hold the most, so that other callers do not wait for them.
+//! enforced by closing connections of the clients that hold the most, so that other callers do not wait for them. A
+//! connection that is reading stays open, and only the calls of its client wait.
 
 use std::time::Duration;
 
@@ -52,9 +53,13 @@ pub const MAX_CALLS_IN_FLIGHT: usize = 256;
 
 /// The time for which callers may drain a burst that exceeds the memory budget. At twice the budget, they get none.
 pub const OVER_BUDGET_GRACE: Duration = Duration::from_secs(1);
-/// The size from which one response at a time is exempt from the memory budget, in bytes. The service allows a
-/// range that is larger than the whole budget.
-pub const LARGE_RESPONSE_BYTES: usize = 64 << 20;
+/// A connection is *reading* for [`READING_TIME`] after each time that it has taken this many more bytes.
+pub const READING_BYTES: usize = 64 << 10;
+/// See [`READING_BYTES`].
+pub const READING_TIME: Duration = Duration::from_secs(5);
+/// The time after which a connection that takes nothing of its large responses is closed. These do not count against
+/// the memory budget, but against limits that only their end can free.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The bytes that an open call counts against the budget, which also limits the total number of calls.
 pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;
 

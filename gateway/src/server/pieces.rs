@@ -1,27 +1,47 @@
-//! Encodes a response with many pairs piece by piece, as its caller reads. Encoding it in one turn would delay every
-//! other call, including lease renewals.
+//! Encodes a response with many pairs or events piece by piece, as its caller reads. Encoding it in one turn would delay
+//! every other call, including lease renewals, and would make a copy of shared events.
 
 use std::collections::VecDeque;
 use std::mem::take;
 
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, message};
+use serde::Serialize;
 
+use super::limits::CALL_UNSENT_BYTES;
 use crate::api::{DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, TxnResponse};
-use crate::call::Encoding;
+use crate::call::{Encoding, SharedEvents};
 
 /// A response whose pairs hold up to this many bytes is encoded in one step.
 const MAX_WHOLE_BYTES: usize = 4 << 20;
-/// A piece ends with the pair that brings it to this many bytes.
+/// A piece ends with the pair or event that brings it to this many bytes.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// A list of pairs in a response, with everything between it and the previous list.
+/// A list in a response, with everything between it and the previous list.
 #[derive(Debug)]
 struct Section {
     head: Vec<u8>,
-    pairs: VecDeque<KeyValue>,
-    /// The field number of the pairs in protobuf, or `None` in JSON.
+    list: List,
+    /// The field number of the list in protobuf, or `None` in JSON.
     field: Option<u32>,
+    /// Whether an element has been encoded.
+    has_begun: bool,
+}
+
+#[derive(Debug)]
+enum List {
+    Pairs(VecDeque<KeyValue>),
+    Events(SharedEvents),
+}
+
+impl Section {
+    fn encode(&mut self, element: &(impl Message + Serialize), piece: &mut Vec<u8>) {
+        if let Some(field) = self.field {
+            return message::encode(field, element, piece);
+        }
+        piece.extend(std::mem::replace(&mut self.has_begun, true).then_some(b','));
+        serde_json::to_writer(piece, element).expect("a message always serializes");
+    }
 }
 
 /// The rest of a large response. Its pieces are never empty, and together they equal the encoding of the whole.
@@ -57,8 +77,24 @@ impl Pieces {
         self.held_bytes
     }
 
+    /// Returns the end of the encoding so far, to which the caller may append.
+    pub(super) fn tail(&mut self) -> &mut Vec<u8> {
+        &mut self.tail
+    }
+
+    /// Appends `events`, as the protobuf field `field` or as JSON objects with commas between them. They count as just
+    /// enough bytes to leave their call without capacity, because the service limits their memory.
+    pub(super) fn add_events(&mut self, events: SharedEvents, field: Option<u32>) {
+        self.held_bytes = self.held_bytes.max(CALL_UNSENT_BYTES);
+        self.add_list(List::Events(events), field);
+    }
+
     fn add_pairs(&mut self, pairs: Vec<KeyValue>, field: Option<u32>) {
-        self.sections.push_back(Section { head: take(&mut self.tail), pairs: pairs.into(), field });
+        self.add_list(List::Pairs(pairs.into()), field);
+    }
+
+    fn add_list(&mut self, list: List, field: Option<u32>) {
+        self.sections.push_back(Section { head: take(&mut self.tail), list, field, has_begun: false });
     }
 
     fn add_json(&mut self, response: &mut Response) {
@@ -128,22 +164,20 @@ impl Iterator for Pieces {
     fn next(&mut self) -> Option<Vec<u8>> {
         let mut piece = Vec::new();
         while piece.len() < PIECE_BYTES {
-            let Some(Section { head, pairs, field }) = self.sections.front_mut() else {
+            let Some(section) = self.sections.front_mut() else {
                 piece.append(&mut self.tail);
                 break;
             };
-            piece.append(head);
-            let Some(pair) = pairs.pop_front() else {
-                self.sections.pop_front();
-                continue;
+            piece.append(&mut section.head);
+            let encoded = match &mut section.list {
+                List::Events(events) => events.next().map(|event| section.encode(&event, &mut piece)),
+                List::Pairs(pairs) => pairs.pop_front().map(|pair| {
+                    self.held_bytes -= bytes_held_by(&pair);
+                    section.encode(&pair, &mut piece);
+                }),
             };
-            self.held_bytes -= bytes_held_by(&pair);
-            match field {
-                Some(field) => message::encode(*field, &pair, &mut piece),
-                None => {
-                    serde_json::to_writer(&mut piece, &pair).expect("a pair always serializes");
-                    piece.extend((!pairs.is_empty()).then_some(b','));
-                }
+            if encoded.is_none() {
+                self.sections.pop_front();
             }
         }
         (!piece.is_empty()).then_some(piece)

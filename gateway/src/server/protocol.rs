@@ -15,7 +15,7 @@ use super::metrics::CallMetrics;
 use super::pages::{Page, Reply};
 use super::tls::Authentication;
 use crate::api::{Method, Response, Status};
-use crate::call::Input;
+use crate::call::{Input, SharedResponse};
 
 /// The bytes with which every HTTP/2 connection begins.
 pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -70,6 +70,9 @@ pub trait Protocol {
     /// Queues a response.
     fn send(&mut self, call: u64, response: Response);
 
+    /// Queues the responses of a watch for one large revision.
+    fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>);
+
     /// Ends a call after its queued responses.
     fn finish(&mut self, call: u64, result: Result<(), Status>);
 
@@ -103,6 +106,10 @@ pub trait Protocol {
 
     /// Returns the bytes of memory that the caller's requests and responses hold.
     fn held_bytes(&self) -> usize;
+
+    /// Returns how many bytes of large responses have been taken so far, or `None` if no such response is unsent. A
+    /// response is large if it is encoded as its caller reads.
+    fn large_progress(&self) -> Option<usize>;
 
     /// Ends the protocol, and returns the calls that the service still regards as open.
     fn abort(self: Box<Self>) -> Vec<u64>;

@@ -18,7 +18,7 @@
 //! A large read does not start until its caller has capacity. If the caller has none when the result arrives, that
 //! is discarded, and read again later. A write cannot be repeated, so one that can return pairs does not start until
 //! its caller has capacity, and only a few of one connection are at the nodes at a time. Neither kind of call
-//! waits for capacity for longer than [`BLOCKED_TIMEOUT`].
+//! waits for capacity for longer than [`BLOCKED_TIMEOUT`], unless its caller is reading earlier responses.
 //!
 //! # Streamed ranges
 //!
@@ -42,7 +42,7 @@ use super::cost::Cost;
 use super::handler::Handler;
 use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, ServiceConfig, convert, timeout_status};
-use crate::api::{Response, Status};
+use crate::api::Status;
 use crate::call::{CallHead, CallKey, Input, Output};
 use crate::shares::{Limit, Permit, Quota};
 
@@ -372,7 +372,7 @@ impl UnaryCalls {
             Err(_) => {}
         }
         match call.handler.on_result(result, cluster, &self.advertise) {
-            Ok(Some(response)) => respond(key, response, out),
+            Ok(Some(response)) => out.respond(key, response, call.result_permit),
             Ok(None) => {
                 if let Some(part) = call.handler.take_part() {
                     out.send(key, part);
@@ -416,6 +416,11 @@ impl UnaryCalls {
     pub(super) fn expire(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
         for (key, _) in self.opened.extract_if(.., |_, (_, deadline)| *deadline <= now) {
             out.finish(key, Err(Status::TIMED_OUT));
+        }
+        for (key, call) in &mut self.calls {
+            if matches!(call.stage, Stage::Blocked(_)) && out.is_reading(*key) {
+                (call.stage, call.deadline) = (Stage::Blocked(now), deadline(&call.head, now));
+            }
         }
         let is_leaderless = cluster.is_leaderless(now);
         let failure = |call: &Call| match (call.stage, call.head.requires_leader && is_leaderless) {
@@ -534,9 +539,4 @@ impl Call {
 
 fn deadline(head: &CallHead, now: Instant) -> Instant {
     head.deadline.unwrap_or(now + DEFAULT_TIMEOUT)
-}
-
-fn respond(key: CallKey, response: Response, out: &mut dyn Output) {
-    out.send(key, response);
-    out.finish(key, Ok(()));
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use kv_gateway::api::{
     WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use kv_gateway::grpc_client::{GrpcClient, Stream};
-use kvstore::client::{Client, Put, Revision, Txn};
+use kvstore::client::{Client, DeleteRange, KeyRange, Put, Revision, Txn};
 use kvstore::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{self, eventually};
@@ -316,6 +317,109 @@ fn revisions_share_a_response_and_are_split_only_into_requested_fragments() -> R
     let mut stream = store.stream()?;
     stream.create(key_from("k", small[0]))?;
     assert_eq!(revisions(&stream.next()?.events), small);
+    Ok(())
+}
+
+/// Reads the responses of one revision, which must be fragments exactly if `fragment` is set.
+fn read_revision(stream: &mut WatchStream, fragment: bool) -> Result<Vec<Event>> {
+    let mut response = stream.next()?;
+    ensure!(response.fragment == fragment && !response.canceled, "{}", response.cancel_reason);
+    let mut events = std::mem::take(&mut response.events);
+    while response.fragment {
+        response = stream.next()?;
+        ensure!(prost::Message::encoded_len(&response) < 2 << 20);
+        events.append(&mut response.events);
+    }
+    Ok(events)
+}
+
+/// `KVSTORE_LARGE_REVISION_KEYS=200000` runs it with 420 MB of events.
+#[test]
+fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -> Result<()> {
+    let count: usize =
+        std::env::var("KVSTORE_LARGE_REVISION_KEYS").map_or(Ok(20_000), |count| count.parse())?;
+    let name = |index: usize| format!("k{index:07}");
+    let mut store = Store::start(1)?;
+    for first in (0..count).step_by(500) {
+        let puts = (first..first + 500).map(|index| Put::new(name(index), vec![index as u8; 2048]));
+        store.client.txn(puts.fold(Txn::default(), Txn::then))?;
+    }
+    let open = |create| {
+        let mut stream = store.stream()?;
+        stream.create(create).map(|_| stream)
+    };
+    let whole = |fragment| WatchCreateRequest { prev_kv: true, fragment, ..all_keys() };
+    let mut watchers = Vec::new();
+    for fragment in [false, true].repeat(4) {
+        watchers.push((open(whole(fragment))?, fragment, 0..count, true));
+    }
+    let stalled = open(whole(false))?;
+    let before = store.gateway.peak_mib()?;
+    let delete = DeleteRange { keys: KeyRange::prefix("k"), previous: false };
+    let start_revision = store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed();
+
+    let check = |(stream, fragment, indexes, has_previous): &mut (WatchStream, bool, Range<usize>, bool)| {
+        let events = read_revision(stream, *fragment)?;
+        ensure!(events.len() == indexes.len(), "{} events instead of {indexes:?}", events.len());
+        for (event, index) in events.into_iter().zip(indexes.clone()) {
+            let pair = event.kv.context("no pair")?;
+            ensure!(pair.key == name(index) && pair.mod_revision == start_revision);
+            ensure!(
+                event.prev_kv.map(|pair| pair.value) == has_previous.then(|| vec![index as u8; 2048].into())
+            );
+        }
+        Ok(())
+    };
+    check(&mut watchers[0])?;
+    // These begin while the others are in the middle of their responses.
+    let late = |create| open(WatchCreateRequest { start_revision, ..create });
+    let part = WatchCreateRequest { key: name(7).into(), range_end: name(count / 2).into(), ..whole(true) };
+    watchers.push((late(whole(false))?, false, 0..count, true));
+    watchers.push((late(part)?, true, 7..count / 2, true));
+    watchers.push((late(all_keys())?, false, 0..count, false));
+    let mut filtered =
+        late(WatchCreateRequest { filters: vec![FilterType::Nodelete as i32], ..whole(false) })?;
+    assert_eq!(filtered.events()?, []);
+    // Each reader decodes a whole copy, so only a few run at a time.
+    for group in watchers[1..].chunks_mut(2) {
+        thread::scope(|scope| {
+            let readers = Vec::from_iter(group.iter_mut().map(|watcher| scope.spawn(|| check(watcher))));
+            readers.into_iter().try_for_each(|reader| reader.join().expect("a reader does not panic"))
+        })?;
+    }
+    let (growth, events_mib) = (store.gateway.peak_mib()? - before, (count as u64 * 2048) >> 20);
+    eprintln!("the gateway grew from {before} MiB by {growth} MiB for {events_mib} MiB of values");
+    ensure!(growth < events_mib * 5 / 4 + 64);
+
+    drop(stalled);
+    store.cluster.signal(0, Signal::KILL)?;
+    store.cluster.wait_for_exit(0)?;
+    store.cluster.start(0)?;
+    let put = store.put(&name(7), "")?;
+    for stream in watchers.iter_mut().map(|(stream, ..)| stream).chain([&mut filtered]) {
+        assert_eq!(revisions(&stream.events()?), [put]);
+    }
+    Ok(())
+}
+
+#[test]
+fn large_revisions_take_turns_at_their_limit_without_delaying_small_ones() -> Result<()> {
+    let mut store = Store::start(1)?;
+    store.gateway = Gateway::start_with(&store.cluster, &["--limit", "event-bytes=1"])?;
+    let (mut large, mut small) = (store.stream()?, store.stream()?);
+    small.create(key("small"))?;
+    for index in 0..32 {
+        store.put(&format!("{}{index}", ["a", "b"][index % 2]), vec![0; 1 << 20])?;
+    }
+    for (start, end) in [("a", "b"), ("b", "c")] {
+        large.create(WatchCreateRequest { range_end: end.into(), prev_kv: true, ..key(start) })?;
+    }
+    let delete = DeleteRange { keys: KeyRange::between("a", "c"), previous: false };
+    let deleted = store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed();
+    let put = store.put("small", "")?;
+    assert_eq!(revisions(&small.events()?), [put]);
+    let (events, progress) = large.events_until_progress()?;
+    assert_eq!((revisions(&events), progress), (vec![deleted; 32], put));
     Ok(())
 }
 

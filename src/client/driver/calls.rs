@@ -120,6 +120,12 @@ impl Driver {
         self.session.take_changes(watch)
     }
 
+    /// Returns each watch that has received only a part of a revision, with that revision and the bytes of all events
+    /// that the watch buffers. A consumer with many watches can use it to avoid receiving a large revision many times.
+    pub fn partial_revisions(&self) -> impl Iterator<Item = (WatchId, Revision, u64)> {
+        self.session.partial_revisions()
+    }
+
     /// Returns whether a watch has a request to send, so that a [`turn`](Self::turn) is due immediately.
     /// Taking changes can cause this, because it lets the node send more.
     #[must_use]

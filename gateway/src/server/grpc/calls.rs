@@ -11,7 +11,7 @@ use kvstore::time::{Duration, Instant};
 use super::call::Call;
 use super::pipe::{CallSignal, ConnectionSignal, CountedBuffer};
 use super::wire;
-use crate::api::{Code, Method, Response, Status};
+use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, Input};
 use crate::server::limits::{
     CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, CONNECTION_UPLOAD_BYTES, MAX_CALLS_IN_FLIGHT,
@@ -302,9 +302,9 @@ impl Calls {
         }
     }
 
-    pub(super) fn send(&mut self, number: u64, response: Response) {
+    pub(super) fn send(&mut self, number: u64, message: wire::Outgoing) {
         if let Some(call) = self.open.get_mut(&number) {
-            call.send(wire::encode(response));
+            call.send(message);
         }
     }
 
@@ -382,6 +382,10 @@ impl Calls {
     pub(super) fn held_bytes(&self) -> usize {
         let overhead = (self.open.len() + self.unsent_trailers) * CALL_OVERHEAD_BYTES;
         overhead + self.inbox_bytes + self.in_flight_bytes + self.waiter_bytes + self.signal.unsent()
+    }
+
+    pub(super) fn large_progress(&self) -> Option<usize> {
+        self.signal.large_progress()
     }
 
     /// Counts all calls as cancelled, and returns those that were reported to the service.

@@ -33,6 +33,7 @@ use super::protocol::{Event, Protocol, Shared};
 use super::routes;
 use super::tls::{Authentication, Certified};
 use crate::api::{Method, Response, Status};
+use crate::call::SharedResponse;
 
 /// The bytes that a caller may send on one stream before the gateway asks for more.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
@@ -215,7 +216,11 @@ impl Protocol for GrpcProtocol {
     }
 
     fn send(&mut self, call: u64, response: Response) {
-        self.calls.send(call, response);
+        self.calls.send(call, wire::encode(response));
+    }
+
+    fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>) {
+        self.calls.send(call, wire::encode_shared(responses));
     }
 
     fn finish(&mut self, call: u64, result: Result<(), Status>) {
@@ -272,6 +277,10 @@ impl Protocol for GrpcProtocol {
         let buffers = self.buffers.borrow();
         let filtered = self.filter.as_ref().map_or(0, AuthorityFilter::held_bytes);
         self.calls.held_bytes() + filtered + buffers.input.len() + buffers.output.len()
+    }
+
+    fn large_progress(&self) -> Option<usize> {
+        self.calls.large_progress()
     }
 
     fn abort(self: Box<Self>) -> Vec<u64> {

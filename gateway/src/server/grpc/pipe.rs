@@ -80,9 +80,17 @@ impl AsyncWrite for Pipe {
 pub(super) struct ConnectionSignal {
     woken: Mutex<Vec<u64>>,
     unsent: AtomicUsize,
+    /// The number of large responses that `h2` holds.
+    large: AtomicUsize,
+    large_sent_bytes: AtomicUsize,
 }
 
 impl ConnectionSignal {
+    /// Returns the bytes of large responses that `h2` has sent, or `None` if it holds no such response.
+    pub(super) fn large_progress(&self) -> Option<usize> {
+        (self.large.load(Relaxed) > 0).then(|| self.large_sent_bytes.load(Relaxed))
+    }
+
     /// Returns the numbers of the calls that must be polled.
     pub(super) fn woken(&self) -> MutexGuard<'_, Vec<u64>> {
         self.woken.lock().unwrap_or_else(PoisonError::into_inner)
@@ -137,6 +145,9 @@ impl CountedBuffer {
         let cost = bytes.held_bytes() + FRAME_OVERHEAD_BYTES;
         call.unsent.fetch_add(cost, Relaxed);
         call.connection.unsent.fetch_add(cost, Relaxed);
+        if bytes.is_large() {
+            call.connection.large.fetch_add(1, Relaxed);
+        }
         Self { bytes, cost, call: Arc::clone(call) }
     }
 }
@@ -146,6 +157,9 @@ impl Drop for CountedBuffer {
         let had_capacity = self.call.has_capacity();
         self.call.unsent.fetch_sub(self.cost, Relaxed);
         self.call.connection.unsent.fetch_sub(self.cost, Relaxed);
+        if self.bytes.is_large() {
+            self.call.connection.large.fetch_sub(1, Relaxed);
+        }
         if !had_capacity && self.call.has_capacity() {
             self.call.wake_by_ref();
         }
@@ -163,5 +177,8 @@ impl Buf for CountedBuffer {
 
     fn advance(&mut self, count: usize) {
         self.bytes.advance(count);
+        if self.bytes.is_large() {
+            self.call.connection.large_sent_bytes.fetch_add(count, Relaxed);
+        }
     }
 }

@@ -10,9 +10,11 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use kvstore::time::Instant;
 use kvstore::types::account::Caller;
+use prost::Message;
+use prost::encoding::message;
 
 use crate::api::{Code, Method, Request, Response, Status};
-use crate::call::{CallHead, Encoding};
+use crate::call::{CallHead, Encoding, SharedResponse};
 use crate::server::Certified;
 use crate::server::limits::{MAX_MESSAGE_BYTES, MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS};
 use crate::server::pieces::Pieces;
@@ -141,6 +143,11 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
+    /// Returns whether the response is encoded as it is sent.
+    pub(super) fn is_large(&self) -> bool {
+        self.rest.is_some()
+    }
+
     /// Returns the memory that the response holds, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         self.piece.get_ref().len() + self.rest.as_deref().map_or(0, Pieces::held_bytes)
@@ -172,12 +179,33 @@ pub(super) fn encode(mut response: Response) -> Outgoing {
     let length = response.protobuf_len();
     let rest = Pieces::take(&mut response, Encoding::Grpc).map(Box::new);
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + if rest.is_some() { 0 } else { length });
-    bytes.put_u8(0);
-    bytes.put_u32(length.try_into().expect("the service limits responses to far less than 4 GiB"));
+    put_prefix(length, &mut bytes);
     if rest.is_none() {
         response.encode_protobuf(&mut bytes);
     }
     Outgoing { piece: Cursor::new(bytes), rest, remaining: PREFIX_BYTES + length }
+}
+
+/// Returns the responses for a large revision, each with its prefix. There must be at least one.
+pub(super) fn encode_shared(responses: Vec<SharedResponse>) -> Outgoing {
+    // The number of the last field of `WatchResponse`.
+    const EVENTS: u32 = 11;
+
+    let (mut pieces, mut remaining) = (Box::<Pieces>::default(), 0);
+    for SharedResponse { head, events } in responses {
+        let length = head.encoded_len()
+            + events.clone().map(|event| message::encoded_len(EVENTS, &event)).sum::<usize>();
+        put_prefix(length, pieces.tail());
+        head.encode_raw(pieces.tail());
+        pieces.add_events(events, Some(EVENTS));
+        remaining += PREFIX_BYTES + length;
+    }
+    Outgoing { piece: Cursor::new(pieces.next().unwrap_or_default()), rest: Some(pieces), remaining }
+}
+
+fn put_prefix(length: usize, bytes: &mut Vec<u8>) {
+    bytes.put_u8(0);
+    bytes.put_u32(length.try_into().expect("the service limits responses to far less than 4 GiB"));
 }
 
 /// Returns the length, with its prefix, of the message at the start of `bytes`, or `None` if the prefix is

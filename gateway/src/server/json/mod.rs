@@ -28,7 +28,7 @@ use super::protocol::{Event, Protocol, Shared};
 use super::tls::Authentication;
 use super::{access, routes};
 use crate::api::{Code, Method, Response, Status};
-use crate::call::{CallHead, Encoding, Input};
+use crate::call::{CallHead, Encoding, Input, SharedResponse};
 
 /// What a request asks for.
 #[derive(Debug)]
@@ -68,9 +68,13 @@ pub(super) struct JsonProtocol {
     caller: Caller,
     authentication: Authentication,
     input: BytesMut,
+    /// The output up to the end of a large revision, which precedes `output`.
+    revision: Option<Box<Pieces>>,
     output: Vec<u8>,
     /// The rest of the last response, which follows `output`. No exchange begins until it has been sent.
     rest: Option<(Responder, Box<Pieces>)>,
+    /// The bytes that have been taken from `revision` and `rest`.
+    large_sent_bytes: usize,
     exchange: Option<Exchange>,
     next_number: u64,
     /// The time by which the request that is arriving must be complete.
@@ -90,6 +94,8 @@ impl JsonProtocol {
             input: BytesMut::new(),
             output: Vec::new(),
             rest: None,
+            revision: None,
+            large_sent_bytes: 0,
             exchange: None,
             next_number: 0,
             deadline: Instant::MAX,
@@ -263,7 +269,11 @@ impl JsonProtocol {
     }
 
     fn is_below_unsent_limit(&self) -> bool {
-        self.rest.is_none() && self.output.len() < CALL_UNSENT_BYTES
+        !self.has_pieces() && self.output.len() < CALL_UNSENT_BYTES
+    }
+
+    fn has_pieces(&self) -> bool {
+        self.revision.is_some() || self.rest.is_some()
     }
 }
 
@@ -383,8 +393,14 @@ impl Protocol for JsonProtocol {
 
     fn take_output(&mut self, _: Instant) -> Vec<u8> {
         self.has_work |= !self.is_below_unsent_limit();
+        if let Some(piece) = self.revision.as_mut().and_then(Iterator::next) {
+            self.large_sent_bytes += piece.len();
+            return piece;
+        }
+        self.revision = None;
         if let Some((responder, pieces)) = &mut self.rest {
             if let Some(piece) = pieces.next() {
+                self.large_sent_bytes += piece.len();
                 responder.body_part(&piece, &mut self.output);
             } else {
                 responder.end_stream(None, &mut self.output);
@@ -407,6 +423,14 @@ impl Protocol for JsonProtocol {
                 None => exchange.reply = Some(response::success(&response)),
             },
             None => {}
+        }
+    }
+
+    fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>) {
+        if let Some(exchange) = self.exchange.as_mut().filter(|exchange| exchange.method_of(call).is_some()) {
+            let pieces = self.revision.get_or_insert_default();
+            pieces.tail().append(&mut self.output);
+            responses.into_iter().for_each(|response| exchange.responder.shared_message(response, pieces));
         }
     }
 
@@ -453,19 +477,24 @@ impl Protocol for JsonProtocol {
     }
 
     fn is_closed(&self) -> bool {
-        self.is_closed && self.rest.is_none()
+        self.is_closed && !self.has_pieces()
     }
 
     fn is_idle(&self) -> bool {
-        self.exchange.is_none() && self.rest.is_none()
+        self.exchange.is_none() && !self.has_pieces()
     }
 
     fn held_bytes(&self) -> usize {
         let held = |exchange: &Exchange| {
             CALL_OVERHEAD_BYTES + exchange.splitter.content.len() + exchange.in_flight_bytes
         };
-        let rest = self.rest.as_ref().map_or(0, |(_, pieces)| pieces.held_bytes());
+        let pieces = self.rest.iter().map(|(_, pieces)| pieces).chain(&self.revision);
+        let rest: usize = pieces.map(|pieces| pieces.held_bytes()).sum();
         self.input.len() + self.output.len() + rest + self.exchange.as_ref().map_or(0, held)
+    }
+
+    fn large_progress(&self) -> Option<usize> {
+        self.has_pieces().then_some(self.large_sent_bytes)
     }
 
     fn abort(self: Box<Self>) -> Vec<u64> {

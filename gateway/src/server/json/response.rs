@@ -5,8 +5,10 @@ use std::io::Write;
 use http::StatusCode;
 use serde::Serialize;
 
-use crate::api::{Response, Status};
+use crate::api::{Event, Response, Status, WatchResponse};
+use crate::call::SharedResponse;
 use crate::server::pages::Reply;
+use crate::server::pieces::Pieces;
 
 /// The form of one response, and how much of it has been written.
 #[derive(Debug, Default)]
@@ -21,6 +23,12 @@ pub(super) struct Responder {
     pub(super) is_streaming: bool,
 }
 
+/// One message of a stream.
+#[derive(Serialize)]
+struct Message<'a> {
+    result: &'a Response,
+}
+
 impl Responder {
     /// Writes a complete response.
     pub(super) fn reply(&self, reply: &Reply, out: &mut Vec<u8>) {
@@ -33,12 +41,32 @@ impl Responder {
 
     /// Writes one message of a stream.
     pub(super) fn stream_message(&mut self, response: &Response, out: &mut Vec<u8>) {
-        #[derive(Serialize)]
-        struct Message<'a> {
-            result: &'a Response,
-        }
         self.begin_stream(StatusCode::OK, out);
         self.chunk(to_json(&Message { result: response }), out);
+    }
+
+    /// Like [`stream_message`](Self::stream_message), but leaves the events to be encoded by `pieces`.
+    pub(super) fn shared_message(
+        &mut self,
+        SharedResponse { head, events }: SharedResponse,
+        pieces: &mut Pieces,
+    ) {
+        // The events are the last field, and an empty one marks their place.
+        const END: &[u8] = b"]}}\n";
+        let mut start =
+            to_json(&Message { result: &WatchResponse { events: vec![Event::default()], ..head }.into() });
+        start.truncate(start.len() - "{}]}}".len());
+        self.begin_stream(StatusCode::OK, pieces.tail());
+        if !self.is_http_1_0 {
+            let with_commas: usize = events.clone().map(|event| json_len(event) + 1).sum();
+            _ = write!(pieces.tail(), "{:x}\r\n", start.len() + with_commas - 1 + END.len());
+        }
+        pieces.tail().append(&mut start);
+        pieces.add_events(events, None);
+        pieces.tail().extend_from_slice(END);
+        if !self.is_http_1_0 {
+            pieces.tail().extend_from_slice(b"\r\n");
+        }
     }
 
     /// Ends a stream, with a last message for the error if there is one.
@@ -106,6 +134,17 @@ pub(super) fn failure(Status { code, message }: &Status) -> Reply {
 /// Returns the reply to a request that is not a call, such as `Not Found`.
 pub(super) fn plain(status: StatusCode) -> Reply {
     Reply::text(status, format!("{}\n", status.canonical_reason().unwrap_or_default()))
+}
+
+/// Returns the length of the JSON form of `event`, without encoding its values.
+fn json_len(mut event: Event) -> usize {
+    let mut omitted = 0;
+    for pair in [&mut event.kv, &mut event.prev_kv].into_iter().flatten() {
+        // Base64 has 4 characters for each 3 bytes. The first group stays, because an empty value has no field.
+        omitted += 4 * pair.value.len().div_ceil(3).saturating_sub(1);
+        pair.value.truncate(3);
+    }
+    to_json(&event).len() + omitted
 }
 
 fn to_json(message: &impl Serialize) -> Vec<u8> {

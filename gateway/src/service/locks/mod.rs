@@ -20,7 +20,7 @@ use super::cluster::Cluster;
 use super::unary::UnaryCalls;
 use super::watch::Watches;
 use crate::api::{Code, Method, ObserveRequest, Request, Response, Status};
-use crate::call::{CallHead, CallKey, Input, Output};
+use crate::call::{CallHead, CallKey, Input, Output, SharedResponse};
 use crate::shares::{Limit, Limits, Permit, Quota};
 
 /// The most waiters of one connection. An HTTP/2 connection has 2,048 streams, and its caller needs some of them to
@@ -296,6 +296,20 @@ impl Output for Intercept<'_> {
         }
     }
 
+    fn send_shared(&mut self, key: CallKey, responses: Vec<SharedResponse>) {
+        match self.locks.calls.contains_key(&key) {
+            true => responses.into_iter().for_each(|response| self.send(key, response.into())),
+            false => self.out.send_shared(key, responses),
+        }
+    }
+
+    fn respond(&mut self, key: CallKey, response: Response, permit: Permit) {
+        match self.locks.calls.contains_key(&key) {
+            true => self.send(key, response),
+            false => self.out.respond(key, response, permit),
+        }
+    }
+
     fn finish(&mut self, key: CallKey, result: Result<(), Status>) {
         match (self.locks.calls.contains_key(&key), result) {
             // A step succeeds only after the response that has ended it.
@@ -311,6 +325,10 @@ impl Output for Intercept<'_> {
 
     fn has_own_capacity(&mut self, key: CallKey) -> bool {
         self.is_contender(key) || self.out.has_own_capacity(key)
+    }
+
+    fn is_reading(&mut self, key: CallKey) -> bool {
+        self.out.is_reading(key)
     }
 
     fn pause_requests(&mut self, key: CallKey, is_paused: bool) {

@@ -1,11 +1,12 @@
 //! The requests of a watch stream, validated and reduced to what must be kept while they wait.
 
 use bytes::Bytes;
-use kvstore::client::{EventKind, KeyRange, Revision};
+use kvstore::client::Revision;
 use kvstore::wire::MAX_KEY_BYTES;
 use kvstore::wire::client::MAX_BOUND_BYTES;
 
 use crate::api::{FilterType, Status, WatchCreateRequest, WatchRequest};
+use crate::call::EventFilter;
 use crate::service::convert;
 
 /// A valid request, or the reason why a create request is not.
@@ -17,16 +18,13 @@ pub(super) enum Command {
     Progress,
 }
 
-/// The events that a watch receives, and their form.
+/// What a create request asks for.
 pub(super) struct Selection {
-    pub(super) keys: KeyRange,
+    pub(super) filter: EventFilter,
     /// The first revision to report, or 0 for the one after the current revision.
     pub(super) start: Revision,
-    pub(super) with_previous: bool,
     pub(super) with_progress: bool,
     pub(super) may_fragment: bool,
-    omits_puts: bool,
-    omits_deletes: bool,
 }
 
 impl Command {
@@ -57,21 +55,15 @@ impl Selection {
         }
         let start = u64::try_from(request.start_revision).map_err(|_| Status::COMPACTED.message)?;
         Ok(Self {
-            keys,
             start: Revision(start),
-            with_previous: request.prev_kv,
             with_progress: request.progress_notify,
             may_fragment: request.fragment,
-            omits_puts: request.filters.contains(&(FilterType::Noput as i32)),
-            omits_deletes: request.filters.contains(&(FilterType::Nodelete as i32)),
+            filter: EventFilter {
+                keys,
+                with_previous: request.prev_kv,
+                omits_puts: request.filters.contains(&(FilterType::Noput as i32)),
+                omits_deletes: request.filters.contains(&(FilterType::Nodelete as i32)),
+            },
         })
-    }
-
-    /// Returns whether events of this kind pass the filters.
-    pub(super) fn includes(&self, kind: EventKind) -> bool {
-        match kind {
-            EventKind::Put => !self.omits_puts,
-            EventKind::Delete => !self.omits_deletes,
-        }
     }
 }

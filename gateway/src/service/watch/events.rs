@@ -1,8 +1,10 @@
 //! Packs the changes of one watch into responses.
 
 use kvstore::client::{Changes, Event, EventKind, Revision};
+use prost::Message;
 
 use crate::api::{self, EventType, WatchResponse};
+use crate::call::{SharedEvents, SharedResponse};
 use crate::service::convert;
 
 /// The size up to which revisions share a response, and at which `fragment` splits one. Many gRPC libraries reject a
@@ -32,9 +34,9 @@ impl Batch {
 
     /// Returns one response without a header, or several fragments if the batch is too large and `may_fragment`.
     pub(super) fn into_responses(self, watch_id: i64, may_fragment: bool) -> Vec<WatchResponse> {
-        let (mut responses, mut events, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for event in self.events {
-            if may_fragment && !events.is_empty() && bytes + event.payload_bytes() > RESPONSE_BYTES {
+        let (mut responses, mut events, mut size) = (Vec::new(), Vec::new(), FragmentSize::default());
+        for event in self.events.into_iter().map(to_api) {
+            if may_fragment && size.begins_next(&event) {
                 let events = std::mem::take(&mut events);
                 responses.push(WatchResponse {
                     watch_id,
@@ -42,21 +44,54 @@ impl Batch {
                     fragment: true,
                     ..WatchResponse::default()
                 });
-                bytes = 0;
             }
-            bytes += event.payload_bytes();
-            events.push(to_api(event));
+            events.push(event);
         }
         responses.push(WatchResponse { watch_id, events, ..WatchResponse::default() });
         responses
     }
 }
 
-fn bytes_of(changes: &Changes) -> usize {
+/// Like [`Batch::into_responses`], for the events of a large revision. Returns nothing if there are none.
+pub(super) fn shared_responses(
+    watch_id: i64,
+    mut events: SharedEvents,
+    may_fragment: bool,
+) -> Vec<SharedResponse> {
+    let head = |fragment| WatchResponse { watch_id, fragment, ..WatchResponse::default() };
+    let (mut responses, mut rest, mut size) = (Vec::new(), events.clone(), FragmentSize::default());
+    while may_fragment && let Some(event) = rest.next() {
+        if size.begins_next(&event) {
+            let (mut fragment, index) = (events.clone(), rest.indexes.start - 1);
+            (fragment.indexes.end, events.indexes.start) = (index, index);
+            responses.push(SharedResponse { head: head(true), events: fragment });
+        }
+    }
+    if events.clone().next().is_some() {
+        responses.push(SharedResponse { head: head(false), events });
+    }
+    responses
+}
+
+/// The bytes of the events in the current fragment.
+#[derive(Default)]
+struct FragmentSize(usize);
+
+impl FragmentSize {
+    /// Adds `event`, and returns whether it is the first of a further fragment.
+    fn begins_next(&mut self, event: &api::Event) -> bool {
+        let bytes = event.encoded_len();
+        let is_full = self.0 > 0 && self.0 + bytes > RESPONSE_BYTES;
+        self.0 = if is_full { bytes } else { self.0 + bytes };
+        is_full
+    }
+}
+
+pub(super) fn bytes_of(changes: &Changes) -> usize {
     changes.events.iter().map(Event::payload_bytes).sum()
 }
 
-fn to_api(event: Event) -> api::Event {
+pub(super) fn to_api(event: Event) -> api::Event {
     let kind = match event.kind {
         EventKind::Put => EventType::Put,
         EventKind::Delete => EventType::Delete,

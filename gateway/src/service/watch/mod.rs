@@ -23,9 +23,12 @@
 //! stream's [`outbox`] instead, which has a limit per stream and in total. A watch whose changes do not fit is
 //! *suspended*: the driver's watch is cancelled, and is opened again from the same position once the caller has read
 //! everything. Meanwhile the store's history holds the changes, at no cost to the gateway.
+//!
+//! A revision that is too large for that is held once for all watches, by [`large`].
 
 mod command;
 mod events;
+mod large;
 mod outbox;
 mod stream;
 
@@ -35,6 +38,7 @@ use std::time::Duration;
 use kvstore::client::Revision;
 use kvstore::client::nonblocking::{Instant, WatchId};
 
+use self::large::LargeRevisions;
 use self::stream::Stream;
 use super::ServiceConfig;
 use super::cluster::Cluster;
@@ -42,8 +46,8 @@ use crate::api::{Request, Status};
 use crate::call::{CallKey, Input, Output};
 use crate::shares::{Limit, Quota};
 
-/// How often to check the two conditions that the driver does not report: that there is no leader, and that an idle
-/// watch has reached a revision.
+/// How often to check the conditions that nothing reports: that there is no leader, that an idle watch has reached a
+/// revision, and that a large revision is unused.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The pause after a search for watches behind the horizon, for each watch of the gateway. It is several times the
@@ -74,6 +78,7 @@ struct Shared {
     awaiting_progress: BTreeSet<CallKey>,
     watches: Quota,
     key_bytes: Quota,
+    large: LargeRevisions,
     /// The bytes of the responses that wait to be sent, summed over all streams.
     queued_bytes: usize,
     /// No watch that accepts progress notifications would resume below this revision. `None` if there is no such watch.
@@ -99,6 +104,7 @@ impl Watches {
                 awaiting_progress: BTreeSet::new(),
                 watches: limits.quota(Limit::Watches),
                 key_bytes: limits.quota(Limit::WatchKeyBytes),
+                large: LargeRevisions::new(limits.get(Limit::EventBytes)),
                 queued_bytes: 0,
                 lowest_resume: None,
                 has_opened: false,
@@ -140,11 +146,27 @@ impl Watches {
     pub(super) fn turn(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) -> Instant {
         self.shared.has_opened = false;
         while let Some(source) = cluster.driver.next_updated_watch() {
+            if self.shared.large.is_fetch(source) {
+                self.shared.large.on_updated(&mut cluster.driver);
+                continue;
+            }
             let (call, id) = self.shared.owners[&source];
             self.serve(call, cluster, out, |stream, context| stream.on_updated(id, context));
         }
+        for (source, revision) in self.shared.large.find_receivers(&cluster.driver) {
+            if let Some(&(call, Some(id))) = self.shared.owners.get(&source) {
+                self.serve(call, cluster, out, |stream, context| {
+                    stream.on_large_revision(id, revision, context)
+                });
+            }
+        }
+        // Measuring a response visits all of its events, so a turn does that for only one stream.
+        if let Some(call) = self.shared.large.next_ready() {
+            self.serve(call, cluster, out, Stream::take_large_revision);
+        }
         if self.next_check <= now {
             self.next_check = now + CHECK_INTERVAL;
+            self.shared.large.drop_unused(now);
             for call in self.shared.awaiting_progress.clone() {
                 self.serve(call, cluster, out, |_, _| {});
             }
@@ -163,9 +185,12 @@ impl Watches {
         if self.next_refresh <= now && self.refresh_idle_watches(cluster, out) {
             self.next_refresh = now + REFRESH_PAUSE_PER_WATCH * self.shared.watches.used() as u32;
         }
-        if self.shared.has_opened {
+        if self.shared.has_opened || self.shared.large.has_ready() {
             now
-        } else if self.requiring_leader.is_empty() && self.shared.awaiting_progress.is_empty() {
+        } else if self.requiring_leader.is_empty()
+            && self.shared.awaiting_progress.is_empty()
+            && self.shared.large.is_empty()
+        {
             self.next_notify
         } else {
             self.next_notify.min(self.next_check)
@@ -190,6 +215,7 @@ impl Watches {
         while let Some((&call, _)) = self.streams.first_key_value() {
             self.end(call, Err(status.clone()), cluster, out);
         }
+        self.shared.large.cancel_fetch(&mut cluster.driver);
         debug_assert_eq!([self.shared.owners.len(), self.shared.queued_bytes], [0; 2]);
     }
 

@@ -8,7 +8,7 @@ use prost::Message;
 
 use super::Context;
 use crate::api::{Event, WatchResponse};
-use crate::call::CallKey;
+use crate::call::{CallKey, SharedResponse};
 
 /// The size at which one outbox is full. Suspending a watch discards up to 1 MiB that its node has already sent, so
 /// this is several times as much.
@@ -86,6 +86,20 @@ impl Outbox {
         self.bytes += bytes;
         context.shared.queued_bytes += bytes;
         if is_deferred { self.deferred.push(response) } else { self.ready.push_back(response) }
+    }
+
+    /// Sends the responses for a large revision. They never wait here, so [`can_bypass`](Self::can_bypass) must hold,
+    /// and there must be no barrier.
+    pub(super) fn send_shared(
+        &mut self,
+        revision: Revision,
+        mut responses: Vec<SharedResponse>,
+        context: &mut Context,
+    ) {
+        debug_assert!(self.is_empty() && self.barrier.is_none());
+        responses.iter_mut().for_each(|response| response.head.header = context.cluster.header(revision));
+        self.highest = self.highest.max(revision);
+        context.out.send_shared(self.call, responses);
     }
 
     /// Passes responses to the transport while it has capacity.

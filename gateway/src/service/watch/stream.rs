@@ -23,14 +23,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore::client::nonblocking::WatchId;
-use kvstore::client::{Error, Event, KeyRange, Revision, StoreError, WatchOptions};
+use kvstore::client::{Error, Event, EventKind, KeyRange, Revision, StoreError, WatchOptions};
 
 use super::Context;
 use super::command::{Command, Selection};
-use super::events::Batch;
+use super::events::{Batch, shared_responses};
 use super::outbox::Outbox;
 use crate::api::{Code, Status, WatchRequest, WatchResponse};
-use crate::call::{CallHead, CallKey, Encoding};
+use crate::call::{CallHead, CallKey, Encoding, SharedEvents};
 use crate::service::convert;
 use crate::shares::{Permit, Quota};
 
@@ -47,7 +47,7 @@ const NO_WATCH: i64 = -1;
 
 /// Invariants:
 /// - `watches` holds the watches whose `created` response has been pushed, and whose `canceled` response has not.
-/// - `suspended` lists exactly the watches whose source is [`Source::Suspended`].
+/// - `suspended` and `awaiting_large` together list exactly the watches whose source is [`Source::Suspended`].
 /// - `creating` is empty while there is a task.
 /// - The outbox has a barrier exactly while the task is [`Task::Progress`]. No watch is suspended then.
 pub(super) struct Stream {
@@ -65,6 +65,10 @@ pub(super) struct Stream {
     next_id: i64,
     /// The suspended watches, longest suspended first.
     suspended: VecDeque<i64>,
+    /// The suspended watches whose next revision is large, longest suspended first.
+    awaiting_large: VecDeque<i64>,
+    /// Whether the stream is in a queue of the large revisions.
+    is_queued: bool,
     /// The watches that were suspended, and that no node has created again yet.
     reopening: BTreeSet<i64>,
     outbox: Outbox,
@@ -129,6 +133,8 @@ impl Stream {
             watches: BTreeMap::new(),
             next_id: 0,
             suspended: VecDeque::new(),
+            awaiting_large: VecDeque::new(),
+            is_queued: false,
             reopening: BTreeSet::new(),
             outbox: Outbox::new(call),
             ending: None,
@@ -164,6 +170,10 @@ impl Stream {
             }
         }
         self.reopen_suspended(context);
+        if !self.awaiting_large.is_empty() && !self.is_queued && self.outbox.can_bypass(0, context) {
+            self.is_queued = true;
+            context.shared.large.enqueue(self.call);
+        }
         if self.is_paused == self.commands.is_empty() {
             self.is_paused = !self.is_paused;
             context.out.pause_requests(self.call, self.is_paused);
@@ -210,6 +220,9 @@ impl Stream {
             None => {}
         }
         self.watches.values().for_each(|watch| watch.source.close(context));
+        if self.is_queued {
+            context.shared.large.remove(self.call);
+        }
         self.outbox.close(context);
     }
 }
@@ -221,7 +234,7 @@ impl Stream {
         if !self.outbox.has_capacity(context) && !self.outbox.can_bypass(0, context) {
             return false;
         }
-        let needs_probe = self.progress_requests > 0 && self.suspended.is_empty();
+        let needs_probe = self.progress_requests > 0 && !self.has_suspended();
         if !self.creating.is_empty() && (needs_probe || !self.may_create_ahead(context)) {
             return false;
         }
@@ -263,7 +276,7 @@ impl Stream {
             |quota: &Quota, amount| quota.take(self.head.caller, amount).map_err(|status| status.message);
         Ok([
             take(&context.shared.watches, 1)?,
-            take(&context.shared.key_bytes, selection.keys.payload_bytes())?,
+            take(&context.shared.key_bytes, selection.filter.keys.payload_bytes())?,
         ])
     }
 
@@ -381,6 +394,7 @@ impl Stream {
         self.reopening.remove(&id);
         if matches!(watch.source, Source::Suspended(_)) {
             self.suspended.retain(|other| *other != id);
+            self.awaiting_large.retain(|other| *other != id);
         }
     }
 
@@ -393,8 +407,8 @@ impl Stream {
     }
 
     fn open_watch(&self, id: i64, selection: &Selection, from: Revision, context: &mut Context) -> WatchId {
-        let options = WatchOptions { from, previous: selection.with_previous };
-        self.open_source(Some(id), selection.keys.clone(), options, context)
+        let options = WatchOptions { from, previous: selection.filter.with_previous };
+        self.open_source(Some(id), selection.filter.keys.clone(), options, context)
     }
 
     /// Opens a watch of the driver, which waits through any outage.
@@ -425,7 +439,7 @@ impl Stream {
                 end => break end,
             };
             let Watch { selection, compacted, .. } = &self.watches[&id];
-            changes.events.retain(|event| selection.includes(event.kind));
+            changes.events.retain(|event| selection.filter.includes(event.kind == EventKind::Put));
             if changes.events.is_empty() || changes.revision < selection.start {
                 continue;
             }
@@ -441,7 +455,8 @@ impl Stream {
             if is_full
                 && !self.outbox.can_bypass(changes.events.iter().map(Event::payload_bytes).sum(), context)
             {
-                return self.suspend(id, source, changes.revision, context);
+                self.suspend(id, source, changes.revision, context);
+                return self.suspended.push_back(id);
             }
             batch.push(changes);
             if is_full {
@@ -467,7 +482,51 @@ impl Stream {
         self.postpone_progress(context);
         close_source(source, context);
         self.watch_mut(id).source = Source::Suspended(next);
-        self.suspended.push_back(id);
+    }
+
+    fn has_suspended(&self) -> bool {
+        !self.suspended.is_empty() || !self.awaiting_large.is_empty()
+    }
+
+    /// Suspends a watch that has been sent all earlier revisions, and is receiving the large `revision`.
+    pub(super) fn on_large_revision(&mut self, id: i64, revision: Revision, context: &mut Context) {
+        let Some(watch @ &Watch { source: Source::Open(source), .. }) = self.watches.get(&id) else { return };
+        if revision < watch.selection.start {
+            self.suspend(id, source, revision.next(), context);
+            self.suspended.push_back(id);
+        } else {
+            self.suspend(id, source, revision, context);
+            self.awaiting_large.push_back(id);
+        }
+    }
+
+    /// Sends its large revision to the watch that has waited longest, after the stream has left its queue. That watch
+    /// is reopened once the caller has read the revision.
+    pub(super) fn take_large_revision(&mut self, context: &mut Context) {
+        self.is_queued = false;
+        let Some(&id) = self.awaiting_large.front().filter(|_| self.outbox.can_bypass(0, context)) else {
+            return;
+        };
+        let watch = self.watches.get_mut(&id).expect("a suspended watch exists");
+        let (revision, mut filter) = (watch.position(context).next(), watch.selection.filter.clone());
+        filter.with_previous &= revision != watch.compacted;
+        let identity = self.head.identity.clone();
+        let all = match context.shared.large.get(revision, &filter, identity, &mut context.cluster.driver) {
+            Some(Ok(all)) => all,
+            Some(Err(error)) => return self.fail(id, &error, context),
+            None => {
+                (self.is_queued, context.shared.has_opened) = (true, true);
+                return context.shared.large.block(self.call);
+            }
+        };
+        let events = SharedEvents { indexes: 0..all.len(), all, filter };
+        let responses = shared_responses(id, events, watch.selection.may_fragment);
+        if !responses.is_empty() {
+            (watch.is_idle, watch.resumes_at) = (false, revision.next());
+            self.outbox.send_shared(revision, responses, context);
+        }
+        watch.source = Source::Suspended(revision.next());
+        self.suspended.extend(self.awaiting_large.pop_front());
     }
 
     fn reopen_suspended(&mut self, context: &mut Context) {
@@ -491,8 +550,12 @@ impl Stream {
 impl Stream {
     fn start_probe(&mut self, context: &mut Context) {
         // Even an empty range must be within the caller's permissions, as the start of any of its watches is.
-        let key =
-            self.watches.values().next().map(|watch| watch.selection.keys.start.clone()).unwrap_or_default();
+        let key = self
+            .watches
+            .values()
+            .next()
+            .map(|watch| watch.selection.filter.keys.start.clone())
+            .unwrap_or_default();
         let probe =
             self.open_source(None, KeyRange::between(key.clone(), key), WatchOptions::default(), context);
         self.task = Some(Task::Probe(probe));
@@ -512,7 +575,7 @@ impl Stream {
             .filter(|revision| self.watches.values().all(|watch| watch.selection.start <= *revision))
         {
             None => self.progress_requests -= 1,
-            Some(_) if !self.suspended.is_empty() => {}
+            Some(_) if self.has_suspended() => {}
             Some(revision) => {
                 self.outbox.set_barrier(revision);
                 context.shared.awaiting_progress.insert(self.call);

@@ -12,4 +12,5 @@ mod json;
 mod locks;
 mod probes;
 mod process;
+mod shared_events;
 mod wire;

@@ -1,14 +1,14 @@
 //! The limits that all connections share, and the shutdown.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Instant;
 
 use anyhow::{Error, Result};
 use kv_gateway::api::{
     Code, LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Status,
 };
-use kv_gateway::server::limits::CONNECTION_UNSENT_BYTES;
-use kv_gateway::shares::{Limit, Limits};
+use kv_gateway::server::limits::{CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, READING_BYTES};
 use kvstore::client::Operation;
 use rustix::process::{Signal, kill_process};
 use testkit::setup;
@@ -23,13 +23,15 @@ fn put(key: &'static str, value_bytes: usize) -> PutRequest {
 
 #[test]
 fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Result<()> {
+    // The holders must fill it before their calls time out, even on a busy machine.
+    const BUDGET: u64 = 32 << 20;
     let (cluster, _) = setup::running(1)?;
-    let gateway = Gateway::start(&cluster)?;
+    let gateway = Gateway::start_with(&cluster, &["--limit", &format!("buffer-bytes={BUDGET}")])?;
     let (mut client, mut http) = (gateway.client()?, Http::connect(&gateway)?);
     let id = client.call(&LeaseGrantRequest { ttl: 600, id: 0 })?.id;
     let mut renewals = client.open::<LeaseKeepAliveRequest>()?;
 
-    // Each of these connections fills the window of 1,600 streams with an incomplete request, which is 100 MiB.
+    // Each of these connections fills the window of 200 streams with an incomplete request, which is 13 MiB.
     let mut holders = Vec::new();
     let data = |stream| {
         frames::frame(frames::DATA, 0, stream, &[&frames::prefix(1 << 20)[..], &[0; 16_378]].concat())
@@ -38,7 +40,7 @@ fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Re
         let mut socket = TcpStream::connect(("127.0.0.1", gateway.port()))?;
         socket.write_all(&frames::preface())?;
         // A write fails once the gateway has closed the connection.
-        _ = frames::streams(1_600).try_for_each(|stream| {
+        _ = frames::streams(200).try_for_each(|stream| {
             socket.write_all(&[frames::open(stream, Method::Put), data(stream).repeat(4)].concat())
         });
         holders.push(socket);
@@ -46,9 +48,7 @@ fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Re
         assert_eq!(client.receive(&mut renewals)?.map(|renewal| renewal.id), Some(id));
     }
     http.await_metric("kv_gateway_evicted_connections_total", |count| count > 0)?;
-    http.await_metric("kv_gateway_held_bytes", |bytes| {
-        bytes < Limits::default().get(Limit::BufferBytes) as u64
-    })?;
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes < BUDGET)?;
     client.call(&put("a", 1))?;
 
     drop((holders, renewals, client));
@@ -70,6 +70,40 @@ fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> 
     http.await_metric("kv_gateway_held_bytes", |bytes| bytes >= CONNECTION_UNSENT_BYTES as u64)?;
     client.call(&put("a", 1))?;
     http.await_metric("kv_gateway_held_bytes", |bytes| bytes < 2 * CONNECTION_UNSENT_BYTES as u64)?;
+    http.await_metric("kv_gateway_evicted_connections_total", |count| count == 0)
+}
+
+#[test]
+fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_budget() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let gateway = Gateway::start_with(&cluster, &["--limit", "buffer-bytes=5000000"])?;
+    let (native, mut http) = (cluster.client()?, Http::connect(&gateway)?);
+    (0..12).try_for_each(|key| native.put(format!("k{key}"), vec![0; 1 << 20]).map(drop))?;
+    let first =
+        |limit| RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..RangeRequest::default() };
+
+    // These results count against `result-bytes`.
+    let mut callers = Vec::new();
+    for _ in 0..3 {
+        let mut client = gateway.client()?;
+        let mut call = client.open()?;
+        client.send(&mut call, &first(12))?;
+        callers.push((client, call));
+    }
+    for (mut client, mut call) in callers {
+        assert_eq!(client.receive(&mut call)?.map(|range| range.kvs.len()), Some(12));
+    }
+
+    // This one counts against the budget. Its caller reads less than half of it in two grace periods.
+    let mut slow = TcpStream::connect(("127.0.0.1", gateway.port()))?;
+    slow.write_all(&[frames::preface(), frames::call(1, &first(7))].concat())?;
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes > 7 << 20)?;
+    let began = Instant::now();
+    while began.elapsed() < 2 * OVER_BUDGET_GRACE {
+        slow.write_all(&[0, 1].map(|stream| frames::window_update(stream, READING_BYTES as u32)).concat())?;
+        slow.read_exact(&mut vec![0; READING_BYTES])?;
+        std::thread::sleep(OVER_BUDGET_GRACE / 20);
+    }
     http.await_metric("kv_gateway_evicted_connections_total", |count| count == 0)
 }
 

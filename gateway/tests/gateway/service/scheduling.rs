@@ -38,6 +38,8 @@ struct Callers {
     /// The calls that were said to have none.
     blocked: BTreeSet<CallKey>,
     paused: BTreeSet<CallKey>,
+    /// Whether the callers are said to be reading earlier responses.
+    are_reading: bool,
 }
 
 impl Output for Callers {
@@ -56,6 +58,10 @@ impl Output for Callers {
             None => {}
         }
         !self.blocked.contains(&call)
+    }
+
+    fn is_reading(&mut self, _: CallKey) -> bool {
+        self.are_reading
     }
 
     fn pause_requests(&mut self, call: CallKey, is_paused: bool) {
@@ -330,8 +336,12 @@ fn caller_that_never_reads_does_not_hold_its_pages_until_its_deadline() -> Resul
     fixture.timeout = Duration::from_secs(3600);
     let call = fixture.call(get_all());
     fixture.block(call, 2)?;
-    fixture.service.turn(fixture.clock.now() + Duration::from_secs(30), &mut fixture.callers);
-    assert_eq!(fixture.result(call), Some(Err(Status::TIMED_OUT)));
+    let start = fixture.clock.now();
+    for (seconds, are_reading, result) in [(30, true, None), (60, false, Some(Err(Status::TIMED_OUT)))] {
+        fixture.callers.are_reading = are_reading;
+        fixture.service.turn(start + Duration::from_secs(seconds), &mut fixture.callers);
+        assert_eq!(fixture.result(call), result);
+    }
     assert!(fixture.service.is_idle());
     Ok(())
 }

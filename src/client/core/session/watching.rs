@@ -55,6 +55,12 @@ impl Session {
         self.watches.take(watch)
     }
 
+    /// Returns each watch that has received only a part of a revision, with that revision and the bytes of all events
+    /// that the watch buffers. A consumer with many watches can use it to avoid receiving a large revision many times.
+    pub fn partial_revisions(&self) -> impl Iterator<Item = (WatchId, Revision, u64)> {
+        self.watches.partial()
+    }
+
     /// Returns whether a watch has a request to send, such as credit for its node.
     #[must_use]
     pub fn has_watch_requests(&self) -> bool {

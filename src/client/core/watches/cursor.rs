@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use bytes::{Bytes, BytesMut};
+
 use crate::types::Revision;
 use crate::wire::client::{Event, KeyRange, RequestBody};
 
@@ -72,7 +74,10 @@ impl Cursor {
     }
 
     /// Buffers the events of one frame. Fails if they are out of order or exceed the buffer's limit.
-    pub(super) fn on_events(&mut self, events: Vec<Event>) -> Result<(), EventsError> {
+    pub(super) fn on_events(&mut self, mut events: Vec<Event>) -> Result<(), EventsError> {
+        if self.buffered_bytes > WINDOW_BYTES.into() {
+            pack(&mut events);
+        }
         for event in events {
             let (revision, bytes) = (event.pair.mod_revision, event.payload_bytes() as u64);
             let last = self.buffer.back().map(|last| last.revision);
@@ -103,9 +108,13 @@ impl Cursor {
         self.buffer.front().filter(|first| Some(first.revision) <= self.complete)
     }
 
-    /// Returns whether the buffer ends with a revision that is not known to be whole.
-    pub(super) fn has_partial_revision(&self) -> bool {
-        self.buffer.back().is_some_and(|last| Some(last.revision) > self.complete)
+    /// Returns the last revision in the buffer, if that is not known to be whole.
+    pub(super) fn partial_revision(&self) -> Option<Revision> {
+        self.buffer.back().map(|last| last.revision).filter(|last| Some(*last) > self.complete)
+    }
+
+    pub(super) fn buffered_bytes(&self) -> u64 {
+        self.buffered_bytes
     }
 
     pub(super) fn take(&mut self) -> Option<Changes> {
@@ -140,6 +149,19 @@ impl Cursor {
 pub(super) enum EventsError {
     OutOfOrder,
     TooLarge { revision: Revision, limit: u64 },
+}
+
+/// Moves the keys and values of `events` into one allocation of their size. As slices of the connection's read buffers,
+/// a large revision would also keep their unused space and the frames of other requests.
+fn pack(events: &mut [Event]) {
+    let pairs =
+        events.iter_mut().flat_map(|event| std::iter::once(&mut event.pair).chain(&mut event.previous));
+    let fields: Vec<&mut Bytes> = pairs.flat_map(|pair| [&mut pair.key, &mut pair.value]).collect();
+    let mut packed = BytesMut::with_capacity(fields.iter().map(|field| field.len()).sum());
+    for field in fields {
+        packed.extend_from_slice(field);
+        *field = packed.split().freeze();
+    }
 }
 
 fn bytes_of(changes: &Changes) -> u64 {

@@ -185,6 +185,13 @@ impl Watches {
         }
     }
 
+    pub(super) fn partial(&self) -> impl Iterator<Item = (WatchId, Revision, u64)> {
+        self.links.values().flat_map(|streams| &streams.partial).filter_map(|id| {
+            let cursor = &self.all[id].cursor;
+            Some((*id, cursor.partial_revision()?, cursor.buffered_bytes()))
+        })
+    }
+
     pub(super) fn horizon(&self) -> Revision {
         self.horizon
     }
@@ -385,7 +392,7 @@ impl Watches {
         let cursor = &mut self.get_mut(id).cursor;
         let was_empty = cursor.peek().is_none();
         cursor.on_complete(complete);
-        let is_partial = cursor.has_partial_revision();
+        let is_partial = cursor.partial_revision().is_some();
         if was_empty && cursor.peek().is_some() {
             self.updated.insert(id);
         }

@@ -1,0 +1,183 @@
+//! Holds one copy of each large revision for all watches that need it.
+//!
+//! A revision is one response, whose length precedes it, so it must arrive whole before any of it is sent. A watch that
+//! finds itself in a large revision is therefore suspended. One separate watch of the driver *fetches* that revision,
+//! and each suspended watch is sent its part of the result, which the transport encodes as the caller reads.
+//!
+//! A watch takes from a copy only the keys in its own range, which a node has allowed it to watch. So callers with
+//! different permissions can share a copy.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvstore::client::nonblocking::{Driver, Identity, Instant, WatchId};
+use kvstore::client::{Error, KeyRange, RangeEnd, Revision, WatchOptions};
+
+use super::events::{bytes_of, to_api};
+use crate::api::Event;
+use crate::call::{CallKey, EventFilter};
+
+/// A revision is large once one watch has received this many bytes of it.
+const LARGE_BYTES: u64 = 4 << 20;
+/// Every incomplete revision counts as large once all watches together have received this many bytes of such.
+const LARGE_TOTAL_BYTES: u64 = 32 << 20;
+/// How long a copy is kept after its last response has been sent, for watches that are slightly behind.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// The events that a fetch asks for.
+#[derive(PartialEq)]
+struct Scope {
+    revision: Revision,
+    keys: KeyRange,
+    with_previous: bool,
+}
+
+/// The result of a fetch.
+struct Fetched {
+    scope: Scope,
+    events: Result<Rc<Vec<Event>>, Error>,
+    bytes: usize,
+    /// Since when no response has referred to `events`.
+    unused_since: Option<Instant>,
+}
+
+/// The large revisions, and the streams that wait for one.
+///
+/// Invariants:
+/// - A fetch starts only while `fetched` has less than `max_bytes`, so that is exceeded by at most one revision.
+/// - A stream is in at most one of `ready` and `blocked`, and there once.
+pub(super) struct LargeRevisions {
+    max_bytes: usize,
+    fetched: Vec<Fetched>,
+    fetch: Option<(WatchId, Scope)>,
+    /// The streams that may be able to take their revision.
+    ready: VecDeque<CallKey>,
+    /// The streams that wait until the fetch ends or a copy is dropped.
+    blocked: Vec<CallKey>,
+}
+
+impl LargeRevisions {
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self { max_bytes, fetched: Vec::new(), fetch: None, ready: VecDeque::new(), blocked: Vec::new() }
+    }
+
+    /// Returns the driver's watches that are receiving a large revision, other than the fetch, with that revision.
+    pub(super) fn find_receivers(&self, driver: &Driver) -> Vec<(WatchId, Revision)> {
+        let partial = || driver.partial_revisions().filter(|(source, ..)| !self.is_fetch(*source));
+        let total: u64 = partial().map(|(.., bytes)| bytes).sum();
+        let large = partial().filter(|(.., bytes)| *bytes > LARGE_BYTES || total > LARGE_TOTAL_BYTES);
+        large.map(|(source, revision, _)| (source, revision)).collect()
+    }
+
+    pub(super) fn is_fetch(&self, source: WatchId) -> bool {
+        self.fetch.as_ref().is_some_and(|(fetch, _)| *fetch == source)
+    }
+
+    /// Returns events of `revision` that include all that `filter` selects, or the reason why they cannot be fetched.
+    /// If they are not here yet, returns `None`, and starts to fetch them for `identity` if that is possible.
+    pub(super) fn get(
+        &mut self,
+        revision: Revision,
+        filter: &EventFilter,
+        identity: Option<Arc<Identity>>,
+        driver: &mut Driver,
+    ) -> Option<Result<Rc<Vec<Event>>, Error>> {
+        let scope = Scope { revision, keys: filter.keys.clone(), with_previous: filter.with_previous };
+        // A wider fetch may have failed only because it was too large.
+        let has_scope = |fetched: &&mut Fetched| {
+            fetched.scope == scope || fetched.events.is_ok() && fetched.scope.covers(&scope)
+        };
+        if let Some(fetched) = self.fetched.iter_mut().find(has_scope) {
+            fetched.unused_since.take_if(|_| fetched.events.is_ok());
+            return Some(fetched.events.clone());
+        }
+        if self.fetch.is_none()
+            && self.fetched.iter().map(|fetched| fetched.bytes).sum::<usize>() < self.max_bytes
+        {
+            let options = WatchOptions { from: revision, previous: scope.with_previous };
+            let source = driver.on_behalf_of(identity).watch(scope.keys.clone(), options, None);
+            let source = source.expect("`Selection` limits the keys");
+            driver.mark_watch_reopened(source);
+            self.fetch = Some((source, scope));
+        }
+        None
+    }
+
+    /// Handles the driver's report that the fetch has something new.
+    pub(super) fn on_updated(&mut self, driver: &mut Driver) {
+        let Some((source, _)) = self.fetch else { return };
+        // A watch has seen events of the revision in this range, so they are the first changes.
+        let Some(changes) = driver.take_changes(source).transpose() else { return };
+        let bytes =
+            changes.as_ref().map_or(0, |changes| bytes_of(changes) + size_of_val(&changes.events[..]));
+        let events = changes.map(|changes| Rc::new(changes.events.into_iter().map(to_api).collect()));
+        let (_, scope) = self.fetch.take().expect("there is a fetch");
+        driver.cancel_watch(source);
+        self.fetched.push(Fetched { scope, events, bytes, unused_since: None });
+        self.ready.extend(self.blocked.drain(..));
+    }
+
+    pub(super) fn cancel_fetch(&mut self, driver: &mut Driver) {
+        if let Some((source, _)) = self.fetch.take() {
+            driver.cancel_watch(source);
+        }
+    }
+
+    /// Drops the copies that have been unused for [`LINGER`], unless a stream is about to look for one.
+    pub(super) fn drop_unused(&mut self, now: Instant) {
+        let before = self.fetched.len();
+        self.fetched.retain_mut(|fetched| {
+            fetched.events.as_ref().is_ok_and(|events| Rc::strong_count(events) > 1)
+                || now.since(*fetched.unused_since.get_or_insert(now)) < LINGER
+                || !self.ready.is_empty()
+        });
+        if self.fetched.len() < before {
+            self.ready.extend(self.blocked.drain(..));
+        }
+    }
+
+    /// Returns whether [`drop_unused`](Self::drop_unused) has nothing to check.
+    pub(super) fn is_empty(&self) -> bool {
+        self.fetched.is_empty()
+    }
+
+    /// Queues a stream that has capacity for its revision.
+    pub(super) fn enqueue(&mut self, call: CallKey) {
+        self.ready.push_back(call);
+    }
+
+    /// Queues a stream for which [`get`](Self::get) has returned `None`.
+    pub(super) fn block(&mut self, call: CallKey) {
+        self.blocked.push(call);
+    }
+
+    pub(super) fn remove(&mut self, call: CallKey) {
+        self.ready.retain(|other| *other != call);
+        self.blocked.retain(|other| *other != call);
+    }
+
+    pub(super) fn next_ready(&mut self) -> Option<CallKey> {
+        self.ready.pop_front()
+    }
+
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+}
+
+impl Scope {
+    /// Returns whether the events of this scope include those of `inner`.
+    fn covers(&self, inner: &Self) -> bool {
+        let covers_end = match (&self.keys.end, &inner.keys.end) {
+            (_, RangeEnd::Single) | (RangeEnd::Unbounded, _) => true,
+            (RangeEnd::Before(end), RangeEnd::Before(inner_end)) => inner_end <= end,
+            (RangeEnd::Single, _) | (_, RangeEnd::Unbounded) => false,
+        };
+        self.revision == inner.revision
+            && (self.with_previous || !inner.with_previous)
+            && self.keys.contains(&inner.keys.start)
+            && covers_end
+    }
+}
