@@ -17,8 +17,8 @@ pub(super) const REGISTRY: &str = "/registry/";
 pub(super) const PODS: &str = "/registry/pods/";
 /// The keys of the large revocation. They all have [`LEASE`].
 pub(super) const EVENTS: &str = "/registry/events/";
-/// The 1% of the keys that is never deleted as a whole.
-const NODES: &str = "/registry/minions/";
+/// The 1% of the keys that survives the deletes.
+const SURVIVORS: &str = "/registry/minions/";
 /// All other keys.
 pub(super) const SECRETS: &str = "/registry/secrets/";
 /// The prefix of the small pairs that bring the number of keys to [`Data::many_keys`].
@@ -69,7 +69,7 @@ impl Data {
         let prefix = match number / self.changes {
             0 => PODS,
             1 => EVENTS,
-            _ if number >= self.keys - self.keys / 100 => NODES,
+            _ if number >= self.keys - self.keys / 100 => SURVIVORS,
             _ => SECRETS,
         };
         let hash = (number as u32).wrapping_mul(0x9e37_79b1);
@@ -80,7 +80,7 @@ impl Data {
         self.key(rand::random_range(0..self.keys))
     }
 
-    /// Returns the size of `count` keys and values, in MiB. It uses the length of a pod's key, which is the shortest.
+    /// Returns the size of `count` keys and values, in MiB. All keys count with the length of the shortest, a pod's.
     pub(super) fn mib(&self, count: usize) -> f64 {
         (count * (self.key(0).len() + self.value.len())) as f64 / MIB
     }

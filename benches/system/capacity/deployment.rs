@@ -17,8 +17,8 @@ use crate::gateway::servers::{FIRST_GATEWAY, Kvstore, NODES, Servers, memory_mib
 /// The number of entries after which etcd takes a snapshot, which is the default of etcd 3.6. It keeps those entries in
 /// memory, so the 100,000 of etcd 3.5 would let transactions cost it gigabytes that single puts do not.
 const ETCD_SNAPSHOT_ENTRIES: u64 = 10_000;
-/// The number of entries that etcd keeps before its snapshot.
-const ETCD_RETAINED_ENTRIES: u64 = 5_000;
+/// The most entries in etcd's log. It keeps 5,000 before its snapshot, and a snapshot can be slightly late.
+pub(super) const ETCD_LOG_ENTRIES: u64 = ETCD_SNAPSHOT_ENTRIES + 6_000;
 /// The wait between polls. No event signals that a node has caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -134,8 +134,7 @@ impl Deployment {
             is_leader: status.header.is_some_and(|header| header.member_id == status.leader),
             term: status.raft_term,
             applied,
-            // The snapshots are one entry further apart than the option says, and more if entries are applied together.
-            first_index: applied.saturating_sub(ETCD_SNAPSHOT_ENTRIES + ETCD_RETAINED_ENTRIES + 1_000),
+            first_index: applied.saturating_sub(ETCD_LOG_ENTRIES),
         })
     }
 

@@ -12,7 +12,7 @@ use kv_gateway::api::{
 use kv_gateway::grpc_client::{GrpcClient, Stream};
 
 use super::data::{self, Data, EVENTS, LEASE, MAX_TXN_OPS, MIB, PODS, REGISTRY, SECRETS, SMALL};
-use super::deployment::{Deployment, loopback_bytes};
+use super::deployment::{Deployment, ETCD_LOG_ENTRIES, loopback_bytes};
 use super::report::{self, Metric, Report};
 use super::{Options, System};
 use crate::gateway::servers::NODES;
@@ -208,17 +208,22 @@ impl Run<'_> {
         let (follower, applied) = (self.deployment.follower(), self.deployment.settle()?.applied);
         self.deployment.take_snapshot(follower)?;
         self.deployment.kill(follower)?;
-        let mut missed = 0;
+        let (data, mut missed) = (self.data, 0);
+        let txn_ops = match self.system {
+            System::Kvstore => data.txn_puts,
+            // etcd keeps its log by entries, so smaller transactions replace it sooner.
+            System::Etcd => (data.changes / ETCD_LOG_ENTRIES as usize).clamp(1, data.txn_puts),
+        };
         while self.deployment.settle()?.first_index <= applied + 1 {
-            self.data.update(self.deployment)?;
+            data.change_randomly(self.deployment, data.changes, txn_ops, |key| data.put(key))?;
             self.compact()?;
-            missed += self.data.changes;
+            missed += data.changes;
             // A snapshot takes long, and drops no entries until the log has half its size.
-            if missed > self.data.keys * 3 / 5 {
+            if missed > data.keys * 3 / 5 {
                 self.deployment.take_snapshot(self.deployment.leader.0)?;
             }
         }
-        println!("  the follower has missed {:.0} MiB", self.data.mib(missed));
+        println!("  the follower has missed {:.0} MiB", data.mib(missed));
         let before = loopback_bytes()?;
         let time = self.deployment.revive()?;
         println!("  caught up in {time:.1?} with {:.0} MiB", (loopback_bytes()? - before) as f64 / MIB);
