@@ -333,11 +333,9 @@ fn read_revision(stream: &mut WatchStream, fragment: bool) -> Result<Vec<Event>>
     Ok(events)
 }
 
-/// `KVSTORE_LARGE_REVISION_KEYS=200000` runs it with 420 MB of events.
 #[test]
 fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -> Result<()> {
-    let count: usize =
-        std::env::var("KVSTORE_LARGE_REVISION_KEYS").map_or(Ok(20_000), |count| count.parse())?;
+    let count: usize = 20_000;
     let name = |index: usize| format!("k{index:07}");
     let mut store = Store::start(1)?;
     for first in (0..count).step_by(500) {
