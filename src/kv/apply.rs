@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 
-use super::keyspace::Budget;
+use super::keyspace::{Budget, HistoryLimits};
 use super::lease::Payer;
 use super::sessions::{Receipt, SessionCheck, Summary};
+use super::store::Pair;
 use super::txn::{self, Plan, Step};
-use super::{Applied, History, PinnedKeys, Retired, StateMachine, check_write};
+use super::{Applied, StateMachine, check_write};
 use crate::types::account::Account;
 use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use crate::wire::client::{Command, Operation, Outcome, Write};
@@ -17,17 +18,16 @@ const SESSION_WORK_BYTES: u64 = 4 << 10;
 const LEASE_WORK_BYTES: u64 = 2 << 10;
 /// An entry that needs more work than this, about a millisecond, is spread over several calls.
 const MAX_IMMEDIATE_WORK_BYTES: u64 = 4 << 20;
-/// A compaction that drops more bytes than this leaves freeing them to the caller.
-const MAX_FREED_BYTES: u64 = 8 << 20;
 
-/// An entry that is being applied to a clone of the state, which replaces the visible state when it is done.
+/// An entry that is partly applied.
 #[derive(Clone)]
 pub(super) struct Unfinished {
-    next: StateMachine,
     plan: Plan,
     /// The number of steps that are complete.
     done: usize,
     report: Report,
+    /// The digest of the state before the entry.
+    pub(super) digest: u64,
 }
 
 /// How to describe an entry's result once its steps are complete.
@@ -35,7 +35,7 @@ pub(super) struct Unfinished {
 enum Report {
     Known(Applied),
     /// A new write, with what is left of its budget for computing its results.
-    Written(Account, Operation, Receipt, Budget),
+    Written(Operation, Receipt, Budget),
 }
 
 /// The client that sent a write, as far as the log entry describes it.
@@ -93,7 +93,7 @@ impl StateMachine {
     pub fn apply_fully(&mut self, index: LogIndex, timestamp: ClusterTime, command: Command) -> Applied {
         let applied = self.apply(index, timestamp, command);
         let applied = self.resume(u64::MAX).unwrap_or(applied);
-        (self.pinned, self.retired, self.uncompacted) = (None, None, None);
+        self.release_history(self.revision().next());
         applied
     }
 
@@ -122,8 +122,8 @@ impl StateMachine {
         self.cluster_time = timestamp;
     }
 
-    /// Returns whether an entry is in progress. Until it is complete, all other methods show the state before
-    /// that entry.
+    /// Returns whether an entry is in progress. Until it is complete, the keys must not be read and the state must not be
+    /// saved. The index, the revision, the digest and the history's changes are those from before the entry.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         self.unfinished.is_some()
@@ -132,40 +132,30 @@ impl StateMachine {
     /// Continues the entry in progress for about `work_bytes` of work, and at least one key. Returns its
     /// result once it is complete, and `None` before that or if no entry is in progress.
     pub fn resume(&mut self, work_bytes: u64) -> Option<Applied> {
-        let Unfinished { next, plan, done, .. } = &mut **self.unfinished.as_mut()?;
-        let end = next.work_bytes().saturating_add(work_bytes);
-        while let Some(step) = plan.steps.get(*done) {
-            *done += usize::from(next.perform(step));
-            if next.work_bytes() >= end && *done < plan.steps.len() {
-                return None;
-            }
+        let mut entry = self.unfinished.take()?;
+        if self.perform_steps(&entry.plan, &mut entry.done, work_bytes) {
+            return Some(self.finish(entry.report));
         }
-        let Unfinished { mut next, report, .. } = *self.unfinished.take()?;
-        let applied = next.finish(report);
-        if let Some((_, pinned)) = &mut next.pinned {
-            pinned.read_earlier_from(&self.keyspace);
-        }
-        // The old state shares everything that `finish` may have retired.
-        self.retired = Some(Retired::new(std::mem::replace(self, next)));
-        Some(applied)
+        self.unfinished = Some(entry);
+        None
     }
 
-    /// Takes the history as it was just before the last entry compacted it, if that entry did. Watches
-    /// may still need the dropped changes.
-    pub fn take_uncompacted(&mut self) -> Option<History> {
-        self.uncompacted.take()
+    /// Takes the oldest revision from which the results of the last entry will be read, if its outcome was an
+    /// [`Outcome::Outline`]. That revision may already be compacted.
+    pub fn take_revision_of_results(&mut self) -> Option<Revision> {
+        self.revision_of_results.take()
     }
 
-    /// Takes the keys from which the results of the last entry can be read, with the account of its writer, if
-    /// its outcome was an [`Outcome::Outline`]. The history may drop those revisions at any time.
-    pub fn take_pinned(&mut self) -> Option<(Account, PinnedKeys)> {
-        self.pinned.take()
+    /// Stops retaining the compacted changes before `revision`. Returns their memory, which is freed when it is dropped.
+    /// That can take long, so an event loop should leave large amounts to another thread.
+    pub fn release_history(&mut self, revision: Revision) -> impl Send + use<> {
+        self.keyspace.history.release(revision)
     }
 
-    /// Takes the memory that the last large entry or compaction made obsolete. Freeing it can take long, so
-    /// an event loop should call this after applying and drop the result on another thread.
-    pub fn take_retired(&mut self) -> Option<Retired> {
-        self.retired.take()
+    /// Moves the pairs from `first` onwards to new allocations, at most a few megabytes of them. Returns the key from which
+    /// to continue, or `None` after the last. This changes nothing that a client or another node can observe.
+    pub fn reallocate(&mut self, first: &[u8]) -> Option<Vec<u8>> {
+        self.keyspace.store.reallocate_leaf(first)
     }
 
     fn apply_write(
@@ -192,7 +182,7 @@ impl StateMachine {
         self.execute(index, timestamp, plan, |state| {
             let receipt = Receipt { revision, summary };
             match state.sessions.record(caller.account, &write, &receipt, timestamp) {
-                SessionCheck::New => Ok(Report::Written(caller.account, write.operation, receipt, budget)),
+                SessionCheck::New => Ok(Report::Written(write.operation, receipt, budget)),
                 SessionCheck::Recorded(receipt) => {
                     Err(state.written(&write.operation, receipt, true, budget))
                 }
@@ -245,11 +235,12 @@ impl StateMachine {
             Operation::Compact { revision } => Plan::compact(&self.keyspace, *revision),
             Operation::SetLeaseLimit { max_leases } => done(Step::SetLeaseLimit(*max_leases)),
             Operation::SetHistoryLimit { max_bytes } => done(Step::SetHistoryLimit(*max_bytes)),
+            Operation::SetHistoryAge { max_age_ms } => done(Step::SetHistoryAge(*max_age_ms)),
         }
     }
 
     /// Advances to the next entry and calls `begin`, which returns `Err` with the entry's result if the plan
-    /// must not run. Otherwise performs the plan, or starts to if it is large.
+    /// must not run. Otherwise performs the plan, or a part of it if it is large.
     fn execute(
         &mut self,
         index: LogIndex,
@@ -258,48 +249,59 @@ impl StateMachine {
         begin: impl FnOnce(&mut Self) -> Result<Report, Applied>,
     ) -> Applied {
         self.other_work_bytes += plan.budget.work_bytes();
-        let is_large = plan.exceeds(&self.keyspace.store, &self.leases, MAX_IMMEDIATE_WORK_BYTES);
-        let before = is_large.then(|| Box::new(self.clone()));
+        let digest = (!plan.is_small()).then(|| self.digest());
         self.advance(index, timestamp);
         let report = match begin(self) {
             Ok(report) => report,
             Err(applied) => return applied,
         };
-        if let Some(before) = before {
-            let next = std::mem::replace(self, *before);
-            self.unfinished = Some(Box::new(Unfinished { next, plan, done: 0, report }));
+        let (mut done, work_bytes) = (0, digest.map_or(u64::MAX, |_| MAX_IMMEDIATE_WORK_BYTES));
+        if let (false, Some(digest)) = (self.perform_steps(&plan, &mut done, work_bytes), digest) {
+            self.unfinished = Some(Box::new(Unfinished { plan, done, report, digest }));
             return Applied::InProgress;
-        }
-        for step in &plan.steps {
-            while !self.perform(step) {}
         }
         self.finish(report)
     }
 
+    /// Continues `plan` after `done` steps, for about `work_bytes` of work. Returns whether it is complete.
+    fn perform_steps(&mut self, plan: &Plan, done: &mut usize, work_bytes: u64) -> bool {
+        let end = self.work_bytes().saturating_add(work_bytes);
+        while let Some(step) = plan.steps.get(*done) {
+            *done += usize::from(self.perform(step));
+            if self.work_bytes() >= end {
+                break;
+            }
+        }
+        *done == plan.steps.len()
+    }
+
     /// Performs `step`, or its next part if it deletes several keys. Returns whether the step is complete.
     fn perform(&mut self, step: &Step) -> bool {
+        let limits = self.keyspace.history.limits();
         match step {
             Step::Put { key, value, lease } => self.put_key(key, value, *lease),
-            Step::Delete(key) => self.delete_key(key),
+            Step::Delete(key) => return self.delete_some(key, 1, |_| true),
             Step::DeleteAll(span) => {
-                let Some(key) = self.keyspace.store.within(span).next().map(|pair| pair.key.to_vec()) else {
-                    return true;
-                };
-                self.delete_key(&key);
-                return false;
+                let store = &self.keyspace.store;
+                let first = store.within(span).next().expect("the span has a key").key.to_vec();
+                return self.delete_some(&first, store.count(span), |_| true);
             }
-            Step::DeleteLeased(id) => {
-                let Some(key) = self.leases.keys(*id).next().cloned() else { return true };
-                self.delete_key(&key);
-                return false;
+            &Step::DeleteLeased(id) => {
+                let first = self.leases.keys(id).next().expect("the lease has a key").clone();
+                return self.delete_some(&first, self.leases.key_count(id), |pair| pair.lease == id);
             }
             Step::GrantLease { id, ttl_ms, payer } => {
                 self.leases.grant(*id, *ttl_ms, *payer, self.cluster_time)
             }
             Step::RemoveLease(id) => self.leases.remove(*id),
             Step::SetLeaseLimit(max_leases) => self.leases.set_limit(*max_leases),
-            Step::Compact(revision) => self.compact(*revision),
-            Step::SetHistoryLimit(max_bytes) => self.keyspace.history.set_max_bytes(*max_bytes),
+            Step::Compact(revision) => self.keyspace.history.compact(*revision),
+            &Step::SetHistoryLimit(max_bytes) => {
+                self.keyspace.history.set_limits(HistoryLimits { max_bytes, ..limits })
+            }
+            &Step::SetHistoryAge(max_age_ms) => {
+                self.keyspace.history.set_limits(HistoryLimits { max_age_ms, ..limits })
+            }
             Step::CloseSession(client) => self.sessions.close(client, self.cluster_time),
         }
         true
@@ -308,37 +310,45 @@ impl StateMachine {
     fn put_key(&mut self, key: &[u8], value: &[u8], lease: LeaseId) {
         let previous = self.keyspace.put(self.cluster_time, key, value, lease);
         if previous != lease {
-            self.leases.detach(previous, key);
+            self.leases.detach(previous, key, 1);
             self.leases.attach(lease, key);
         }
     }
 
-    fn delete_key(&mut self, key: &[u8]) {
-        let lease = self.keyspace.delete(self.cluster_time, key).expect("a plan deletes only existing keys");
-        self.leases.detach(lease, key);
+    /// Deletes some of the `count` keys from `first` onwards that pass `filter`. Returns whether it has deleted them all.
+    fn delete_some(&mut self, first: &[u8], mut count: usize, filter: impl Fn(&Pair<'_>) -> bool) -> bool {
+        // Consecutive keys of one lease are detached together, which is several times as fast.
+        let mut runs = Vec::<(LeaseId, Vec<u8>, usize)>::new();
+        self.keyspace.delete_some(self.cluster_time, first, count, filter, |pair| {
+            count -= 1;
+            match runs.last_mut() {
+                _ if pair.lease == LeaseId::NONE => {}
+                Some((lease, _, length)) if *lease == pair.lease => *length += 1,
+                _ => runs.push((pair.lease, pair.key.to_vec(), 1)),
+            }
+        });
+        runs.into_iter().for_each(|(lease, first, length)| self.leases.detach(lease, &first, length));
+        count == 0
     }
 
     /// Completes the entry's revision and returns its result.
     fn finish(&mut self, report: Report) -> Applied {
         self.keyspace.commit();
-        self.pinned = None;
         let applied = match report {
             Report::Known(applied) => applied,
-            Report::Written(account, operation, receipt, budget) => {
+            Report::Written(operation, receipt, budget) => {
                 let applied = self.written(&operation, receipt, false, budget);
                 if let (Operation::Txn(txn), Applied::Written { outcome: Outcome::Outline(outline), .. }) =
                     (&operation, &applied)
                 {
-                    self.pinned =
-                        Some((account, PinnedKeys::for_results(&self.keyspace, txn, outline.changed_key())));
+                    let before = Revision(self.revision().0 - u64::from(outline.changed_key()));
+                    self.revision_of_results = Some(txn::oldest_read(txn, before));
                 }
                 applied
             }
         };
         // The results come first, because they may need the history that this drops.
-        if let Some(revision) = self.keyspace.history.excess(self.history_capacity_bytes()) {
-            self.compact(revision);
-        }
+        self.keyspace.history.trim(self.cluster_time, self.history_capacity_bytes());
         applied
     }
 
@@ -353,14 +363,5 @@ impl StateMachine {
         let outcome = txn::outcome(&self.keyspace, operation, receipt, &mut budget);
         self.other_work_bytes += budget.work_bytes();
         Applied::Written { revision, outcome, cached }
-    }
-
-    fn compact(&mut self, revision: Revision) {
-        let before = self.keyspace.history.clone();
-        self.keyspace.history.compact(revision);
-        if before.bytes() - self.keyspace.history.bytes() > MAX_FREED_BYTES {
-            self.retired = Some(Retired::new(before.clone()));
-        }
-        self.uncompacted = Some(before);
     }
 }

@@ -4,7 +4,7 @@ use thiserror::Error;
 
 use super::lease::Payer;
 use super::store::Pair;
-use super::{DEFAULT_HISTORY_BYTES, History, SessionLimits, StateMachine};
+use super::{SessionLimits, StateMachine};
 use crate::types::{LeaseId, LogIndex, Revision};
 use crate::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
@@ -41,7 +41,7 @@ impl StateBuilder {
     pub fn new(revision: Revision) -> Self {
         let mut state = StateMachine { index: LogIndex(1), ..StateMachine::new(SessionLimits::STANDARD) };
         let revision = revision.max(Revision::FIRST);
-        state.keyspace.history = History::new(revision, revision, DEFAULT_HISTORY_BYTES);
+        state.keyspace.restart_history(revision);
         Self(state)
     }
 
@@ -79,7 +79,8 @@ impl StateBuilder {
         if lease != LeaseId::NONE && !self.0.leases.contains(lease) {
             return Err(BuildError::LeaseNotFound(lease));
         }
-        if !self.0.keyspace.store.push(Pair { key, value, create_revision, mod_revision, version, lease }) {
+        let pair = Pair { key, value, shared: None, create_revision, mod_revision, version, lease };
+        if !self.0.keyspace.store.push(pair) {
             return Err(BuildError::Contradiction("the keys are not in ascending order"));
         }
         self.0.leases.attach(lease, key);

@@ -57,6 +57,7 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
         | Operation::RevokeLease { .. }
         | Operation::Compact { .. }
         | Operation::SetHistoryLimit { .. }
+        | Operation::SetHistoryAge { .. }
         | Operation::SetLeaseLimit { .. } => Ok(()),
     }
 }

@@ -5,10 +5,10 @@
 //! on it.
 //!
 //! Two costs are left out, because the limits on bytes cover them. One is the request's own keys and values. The
-//! other is the size of the values that it replaces or deletes, each of which was sent once and is removed once.
+//! other is freeing the values that it replaces or deletes, each of which was sent once and is freed once.
 
 use super::StateMachine;
-use super::keyspace::{EXAMINED_KEY_BYTES, MAX_EXAMINED, SKIPPED_VALUE_BYTES};
+use super::keyspace::{CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, MAX_EXAMINED, SKIPPED_VALUE_BYTES};
 use super::store::{PAIR_WORK_BYTES, Pair};
 use super::txn::fixed_work_bytes;
 use crate::types::{LeaseId, Revision};
@@ -24,8 +24,6 @@ const MAX_MEASURED_PAIRS: usize = 512;
 const SAMPLED_PAIRS: usize = 8;
 /// Sorting makes examining a pair about this many times as expensive.
 const SORT_FACTOR: u64 = 4;
-/// Undoing a change takes at most about this much work per byte that it occupies in the history.
-const UNDO_FACTOR: u64 = 3;
 
 impl StateMachine {
     /// Estimates the work of applying `operation` after earlier entries have created up to `new_keys` keys.
@@ -37,6 +35,7 @@ impl StateMachine {
             // A compaction takes logarithmic time, and leaves freeing much memory to another thread.
             Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
+            | Operation::SetHistoryAge { .. }
             | Operation::SetLeaseLimit { .. }
             | Operation::Put { .. }
             | Operation::Delete { .. }
@@ -188,8 +187,13 @@ impl<'a> Estimate<'a> {
     fn add_undo(&mut self, range: &Range) {
         let revision = if range.revision == Revision(0) { self.revision } else { range.revision };
         let history = self.state.changes();
-        if (history.oldest()..history.newest()).contains(&revision) {
-            self.examined_bytes += history.bytes_from(revision.next()) * UNDO_FACTOR;
+        if revision != Revision(0) && revision < history.newest() {
+            self.examined_bytes += history.chunks_after(revision) as u64 * CHUNK_WORK_BYTES;
+            // The range may have had any number of keys then, which the store does not show.
+            if range.keys.end != RangeEnd::Single && !range.count_only {
+                let most = if is_in_store_order(range) { MAX_SCAN_BYTES as u64 } else { u64::MAX };
+                self.examined_bytes += history.bytes_from(revision.next()).min(most);
+            }
         }
     }
 

@@ -332,11 +332,25 @@ impl Leases {
         }
     }
 
-    /// Records that `key` is no longer attached to a lease. Does nothing for [`LeaseId::NONE`].
-    pub(super) fn detach(&mut self, id: LeaseId, key: &[u8]) {
-        if id != LeaseId::NONE {
-            self.attachments.remove(&Attachment(id, Bytes::copy_from_slice(key)));
-            self.attached_bytes -= attachment_bytes(key);
+    /// Detaches `count` consecutive keys from a lease, starting with `first`. Does nothing for [`LeaseId::NONE`].
+    pub(super) fn detach(&mut self, id: LeaseId, first: &[u8], mut count: usize) {
+        if id == LeaseId::NONE {
+            return;
+        }
+        let mut next = Attachment(id, Bytes::copy_from_slice(first));
+        loop {
+            count -= self.attachments.change(&next, |items, at| {
+                let at = at.expect("only attached keys are detached");
+                let detached = items.drain(at..items.len().min(at + count));
+                self.attached_bytes -=
+                    detached.as_slice().iter().map(|item| attachment_bytes(&item.1)).sum::<u64>();
+                detached.len()
+            });
+            if count == 0 {
+                return;
+            }
+            let key = self.keys_from(id, next.1).next().expect("the lease has that many keys");
+            next = Attachment(id, key.clone());
         }
     }
 

@@ -17,7 +17,7 @@
 //!
 //! # Bounded work
 //!
-//! An entry that changes many keys is applied to a clone over several calls, and becomes visible all at once.
+//! An entry that changes many keys is applied over several calls, and nothing reads the keys until it is complete.
 //! A request examines at most [`MAX_EXAMINED`] keys and changes. `estimate.rs` predicts the work of a request, so
 //! that the replica can keep expensive ones from delaying the others.
 //!
@@ -31,7 +31,7 @@
 //!
 //! # Snapshots
 //!
-//! All state is stored in copy-on-write trees. Cloning the state machine takes constant time, and the clone
+//! All state is stored in copy-on-write trees and chunks. Cloning the state machine copies only pointers, and the clone
 //! does not see later changes. [`SnapshotWriter`] serializes such a clone on another thread while the event
 //! loop keeps applying entries. [`SnapshotReader`] rebuilds the state incrementally as the bytes arrive.
 
@@ -49,7 +49,6 @@ mod store;
 mod txn;
 
 use std::fmt;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -59,12 +58,12 @@ pub use etcd_snapshot::{
     ETCD_CHECKSUM_BYTES, ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, EtcdSnapshotWriter,
     is_etcd_snapshot,
 };
-pub use keyspace::{Change, DEFAULT_HISTORY_BYTES, History, MAX_EXAMINED, PinnedKeys};
+pub use keyspace::{Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
 pub use lease::{LeaseRecord, Leases};
 pub use sessions::{Quota, SessionLimits};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
+pub(crate) use txn::oldest_read;
 
-use crate::types::account::Account;
 use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use crate::wire::client::{
     HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage, ResponseBody,
@@ -120,27 +119,9 @@ pub struct Recorded {
     pub outcome: Outcome,
 }
 
-/// Obsolete parts of the state, which are freed when this is dropped.
-#[derive(Clone)]
-pub struct Retired {
-    _parts: Arc<dyn Send + Sync>,
-}
-
-impl Retired {
-    fn new(parts: impl Send + Sync + 'static) -> Self {
-        Self { _parts: Arc::new(parts) }
-    }
-}
-
-impl fmt::Debug for Retired {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Retired").finish_non_exhaustive()
-    }
-}
-
 /// The data, history, leases and sessions after applying a prefix of the log.
 ///
-/// Cloning takes constant time, and the clone does not see later changes.
+/// Cloning copies only pointers, and the clone does not see later changes.
 ///
 /// Invariants:
 /// - `index` increases by exactly one per entry: no entry is skipped or applied twice.
@@ -159,11 +140,8 @@ pub struct StateMachine {
     /// The part of `work_bytes` that the store does not count.
     other_work_bytes: u64,
     unfinished: Option<Box<Unfinished>>,
-    /// The keys from which the writer of the last entry will read its results, until they are taken.
-    pinned: Option<(Account, PinnedKeys)>,
-    retired: Option<Retired>,
-    /// The history as it was just before the last compaction, until it is taken.
-    uncompacted: Option<History>,
+    /// See [`StateMachine::take_revision_of_results`].
+    revision_of_results: Option<Revision>,
 }
 
 impl StateMachine {
@@ -183,9 +161,7 @@ impl StateMachine {
             storage_limits: StorageLimits::NONE,
             other_work_bytes: 0,
             unfinished: None,
-            pinned: None,
-            retired: None,
-            uncompacted: None,
+            revision_of_results: None,
         }
     }
 
@@ -195,15 +171,16 @@ impl StateMachine {
     /// # Panics
     /// If `revision` is not above the current one.
     #[must_use]
-    pub fn into_restored(self, cluster: ClusterId, revision: Revision) -> Self {
+    pub fn into_restored(mut self, cluster: ClusterId, revision: Revision) -> Self {
         assert!(revision > self.revision(), "a restore must raise the revision");
-        Self { cluster, keyspace: self.keyspace.without_history(revision), ..self }
+        self.keyspace.restart_history(revision);
+        Self { cluster, ..self }
     }
 
     /// Returns the index of the last applied log entry.
     #[must_use]
     pub fn index(&self) -> LogIndex {
-        self.index
+        LogIndex(self.index.0 - u64::from(self.is_busy()))
     }
 
     /// Returns the store's revision. It starts at 1, and each entry that changes a key adds one.
@@ -230,7 +207,7 @@ impl StateMachine {
     /// Returns the value of `key`, or `None` if the key does not exist.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
-        self.keyspace.store.get_shared(key)
+        Some(self.readable().store.pair(key)?.owned_value())
     }
 
     /// Returns the first page of `range`, with the exact number of keys in the whole range.
@@ -253,19 +230,26 @@ impl StateMachine {
         max_bytes: usize,
         work_bytes: &mut u64,
     ) -> Result<RangeResult, StoreError> {
-        self.keyspace.range(range, max_bytes, work_bytes)
+        self.readable().range(range, self.oldest_revision(), max_bytes, work_bytes)
     }
 
-    /// Returns the current keys, so that later pages of a scan can be read at this revision.
-    #[must_use]
-    pub fn pin(&self) -> PinnedKeys {
-        PinnedKeys::current(&self.keyspace)
+    /// Does the same as [`StateMachine::range_counted`], but also reads a compacted revision if the history retains it.
+    pub(crate) fn retained_range(
+        &self,
+        range: &Range,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> Result<RangeResult, StoreError> {
+        self.readable().range(range, self.changes().oldest_retained(), max_bytes, work_bytes)
     }
 
-    /// Returns the keys that the read-only `txn` reads now, so that its results can be read in pages.
-    #[must_use]
-    pub fn pin_results(&self, txn: &Txn) -> PinnedKeys {
-        PinnedKeys::for_results(&self.keyspace, txn, false)
+    /// Returns the keys and their history.
+    ///
+    /// # Panics
+    /// If an entry is in progress.
+    fn readable(&self) -> &Keyspace {
+        assert!(!self.is_busy(), "the keys must not be read while an entry is in progress");
+        &self.keyspace
     }
 
     /// Runs a read-only transaction. Returns [`ResponseBody::Txn`], in which all ranges are complete, or
@@ -293,7 +277,7 @@ impl StateMachine {
                 "the read contains a put or delete: send it as a write".into(),
             ));
         }
-        let (plan, summary) = Plan::txn(&self.keyspace, txn, &mut |_| Ok(()));
+        let (plan, summary) = Plan::txn(self.readable(), txn, &mut |_| Ok(()));
         *work_bytes += plan.budget.work_bytes();
         let trace = match summary {
             Summary::Txn { trace, .. } => trace,
@@ -315,10 +299,10 @@ impl StateMachine {
     /// Returns the size, limit and age of the history.
     #[must_use]
     pub fn history(&self) -> HistoryInfo {
-        self.changes().info(self.cluster_time)
+        self.changes().info(self.cluster_time, self.history_capacity_bytes())
     }
 
-    /// Returns the oldest revision that can be read or watched.
+    /// Returns the oldest revision that can be read.
     #[must_use]
     pub fn oldest_revision(&self) -> Revision {
         self.changes().oldest()
@@ -345,14 +329,13 @@ impl StateMachine {
     /// Returns a close upper estimate of the size of a snapshot of this state, in bytes.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
-        const PAIR_OVERHEAD_BYTES: u64 = 5;
         const SESSION_OVERHEAD_BYTES: u64 = 169;
         const CLOSED_ID_BYTES: u64 = 30;
         const FILE_OVERHEAD_BYTES: u64 = 8 << 10;
-        let pairs = self.keyspace.store.encoded_bytes() + PAIR_OVERHEAD_BYTES * self.key_count() as u64;
+        let pairs = self.keyspace.store.stored_bytes();
         let sessions = self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
         let closed = CLOSED_ID_BYTES * self.sessions.ended().len() as u64;
-        // A change takes fewer bytes in a snapshot than it counts towards the history's size.
+        // Pairs and changes take fewer bytes in a snapshot than they count as stored.
         FILE_OVERHEAD_BYTES
             + pairs
             + self.changes().bytes()
@@ -373,12 +356,13 @@ impl StateMachine {
 
     /// Returns whether `write` has a recorded result, without computing that result.
     pub(crate) fn is_recorded(&self, write: &Write) -> bool {
-        self.sessions.recorded(write).is_some()
+        !self.is_busy() && self.sessions.recorded(write).is_some()
     }
 
     /// Does the same as [`StateMachine::recorded`], and adds the work that it takes to `work_bytes`.
     pub(crate) fn recorded_counted(&self, write: &Write, work_bytes: &mut u64) -> Option<Recorded> {
-        let receipt = self.sessions.recorded(write)?.clone();
+        // The session already has the receipt of an entry in progress.
+        let receipt = self.sessions.recorded(write).filter(|_| !self.is_busy())?.clone();
         let revision = receipt.revision;
         if let Operation::Txn(txn) = &write.operation {
             *work_bytes += txn::fixed_work_bytes(txn);
@@ -430,6 +414,9 @@ impl StateMachine {
     /// comparing nodes after every entry is cheap.
     #[must_use]
     pub fn digest(&self) -> u64 {
+        if let Some(entry) = &self.unfinished {
+            return entry.digest;
+        }
         Hash64::new(STATE_DOMAIN)
             .bytes(&self.cluster.0.to_le_bytes())
             .number(self.index.0)

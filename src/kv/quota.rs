@@ -12,9 +12,6 @@ use crate::types::LeaseId;
 use crate::wire::MAX_CLIENT_FRAME_BYTES;
 use crate::wire::client::{StorageLimits, StoreError};
 
-/// What a key-value pair counts besides its key and value: its metadata, its place in the tree, and the header of a
-/// separately allocated value.
-const PAIR_OVERHEAD_BYTES: u64 = 96;
 /// What a lease counts: its record, its deadline, and its shares of the lease table.
 const LEASE_BYTES: u64 = 192;
 /// The history may always use this fraction of the quota. Without any history, a full store would end its watches.
@@ -39,7 +36,7 @@ impl StateMachine {
     /// that they use.
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
-        let pairs = self.data_bytes() + PAIR_OVERHEAD_BYTES * self.key_count() as u64;
+        let pairs = self.keyspace.store.stored_bytes();
         pairs + LEASE_BYTES * self.leases.len() as u64 + self.leases.attached_bytes()
     }
 
@@ -100,5 +97,5 @@ impl StateMachine {
 
 fn pair_bytes(pair: Pair<'_>) -> u64 {
     let attached_bytes = if pair.lease == LeaseId::NONE { 0 } else { attachment_bytes(pair.key) };
-    PAIR_OVERHEAD_BYTES + pair.len() as u64 + attached_bytes
+    pair.stored_bytes() + attached_bytes
 }

@@ -5,22 +5,28 @@
 //! snapshot:  item | item | ... | end
 //! item:      length of type and content u32 | type u8 | content
 //!   type 1   header   format version u32 | index u64 | cluster time u64 | forgotten u64 | revision u64
-//!                     | compacted revision u64 | history limit u64 | lease limit u64 | cluster id u128
-//!   type 2   pair     see `store/pair.rs`
+//!                     | compacted revision u64 | first watchable revision u64 | history size limit u64
+//!                     | history age limit u64 | lease limit u64 | cluster id u128
+//!   type 2   pair     stored pair
 //!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64
 //!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, receipt)
 //!   type 4   end      pairs u64 | sessions u64 (including closed ids) | digest u64
 //!   type 5   closed   born u64 | nonce u64 | holder        (the id of a closed ephemeral session)
-//!   type 6   change   revision u64 | timestamp u64 | record (see `keyspace/history.rs`)
+//!   type 6   change   length of the previous pair u32 | previous stored pair, if any | new stored pair, if any
 //!   type 7   lease    id i64 | TTL u64 (ms) | deadline u64 | account u64 | client u64 | connection u64
 //!   type 8   limits   quota u64 | limit that disks and memory put on the history u64
+//!   type 9   revision revision u64 | timestamp u64          (of the changes that follow)
+//! stored pair: is the value omitted u8 | pair (see `store/pair.rs`)
 //! holder:    account u64 | postdated u8
 //! ```
 //!
 //! `forgotten` is the latest creation time of any ephemeral id that had a session and is no longer
 //! remembered.
 //!
-//! The order is: header, limits, key-value pairs, changes, leases, ephemeral sessions, named sessions, closed ids,
+//! A shared value is written once. If a change in the history put it, the later pair that has it omits it, and the
+//! reader shares it again.
+//!
+//! The order is: header, limits, changes, key-value pairs, leases, ephemeral sessions, named sessions, closed ids,
 //! end. Each group is sorted, so two nodes at the same index produce identical bytes. Checksums are left to the storage
 //! and network layers. The final digest verifies that the rebuilt state equals the original.
 //!
@@ -30,8 +36,9 @@
 use bytes::Bytes;
 use thiserror::Error;
 
+use super::keyspace::HistoryLimits;
 use super::sessions::{MAX_TRACE_BYTES, SessionLeaves, SessionLimits, SessionState, Sessions};
-use super::store::{KeyValues, Leaf, Leaves, Pair};
+use super::store::{KeyValues, Leaf, Leaves, Pair, SharedLeaf, SharedValue};
 use super::{History, LeaseRecord, StateMachine};
 use crate::types::{ClusterTime, LogIndex, Revision};
 use crate::wire::client::SESSION_WINDOW;
@@ -53,15 +60,20 @@ const CLOSED: u8 = 5;
 const CHANGE: u8 = 6;
 const LEASE: u8 = 7;
 const LIMITS: u8 = 8;
+const REVISION: u8 = 9;
 
-/// The writer encodes about this many bytes of changes at a time, as much as in a leaf of pairs.
-const CHANGE_BATCH_BYTES: usize = 8 << 10;
+/// The writer encodes about this many bytes of changes or pairs at a time.
+const BATCH_BYTES: usize = 8 << 10;
 
 /// Serializes a clone of the state machine, one slice at a time.
 pub struct SnapshotWriter {
+    /// The history, until it is written, with the revision of the last change and the number written of that revision.
+    changes: Option<(History, Revision, u32)>,
+    /// The first revision that has changes in the history, or else the next revision.
+    first_change: Revision,
     pairs: Leaves<KeyValues>,
-    /// The history, until it is written, with the revision of the next change and its position in it.
-    changes: Option<(History, Revision, usize)>,
+    /// The leaf that is being written, and the position of its next pair. A leaf can refer to many megabytes of values.
+    leaf: Option<(SharedLeaf<KeyValues>, usize)>,
     leases: Leaves<Vec<LeaseRecord>>,
     /// The session trees that remain to be written, in reverse order.
     sessions: Vec<SessionLeaves>,
@@ -81,8 +93,15 @@ struct SnapshotTrailer {
 
 impl SnapshotWriter {
     /// Starts serializing `state`, which is freed piece by piece as it is written.
+    ///
+    /// # Panics
+    /// If an entry is in progress.
     #[must_use]
     pub fn new(state: StateMachine) -> Self {
+        let history = &state.readable().history;
+        let (watchable, limits) = (history.watchable(), history.limits());
+        let first_change =
+            history.since(watchable, 0).next().map_or(history.newest().next(), |change| change.revision());
         let written = SnapshotTrailer { digest: state.digest(), ..SnapshotTrailer::default() };
         let mut pending = Writer::new();
         put_item(&mut pending, HEADER, |out| {
@@ -92,18 +111,20 @@ impl SnapshotWriter {
             out.u64(state.sessions.ended().forgotten().0);
             out.u64(state.revision().0);
             out.u64(state.changes().compacted().0);
-            out.u64(state.changes().max_bytes());
+            out.u64(watchable.0);
+            out.u64(limits.max_bytes);
+            out.u64(limits.max_age_ms);
             out.u64(state.leases.limit());
             put(&state.cluster, out);
         });
         put_item(&mut pending, LIMITS, |out| put(&state.storage_limits, out));
         let mut sessions: Vec<SessionLeaves> = state.sessions.into_leaves().into();
         sessions.reverse();
-        let oldest = state.keyspace.history.oldest();
-        let changes = Some((state.keyspace.history, oldest, 0));
         Self {
+            changes: Some((state.keyspace.history, first_change, 0)),
+            first_change,
             pairs: state.keyspace.store.into_leaves(),
-            changes,
+            leaf: None,
             leases: state.leases.into_leaves(),
             sessions,
             written,
@@ -132,17 +153,21 @@ impl SnapshotWriter {
     }
 
     fn encode_changes(&mut self) {
-        let Some((history, revision, skip)) = &mut self.changes else { return };
-        let end = self.pending.len() + CHANGE_BATCH_BYTES;
-        for change in history.since(*revision, *skip) {
-            let (timestamp, record) = change.stored();
-            put_item(&mut self.pending, CHANGE, |out| {
-                out.u64(change.revision().0);
-                out.u64(timestamp.0);
-                out.put(record);
-            });
-            *skip = if change.revision() == *revision { *skip + 1 } else { 1 };
+        let Some((history, revision, written)) = &mut self.changes else { return };
+        history.take_before((*revision, *written));
+        let end = self.pending.len() + BATCH_BYTES;
+        for change in history.since(*revision, *written as usize) {
+            *written = if change.revision() == *revision { *written + 1 } else { 1 };
             *revision = change.revision();
+            if *written == 1 {
+                put_item(&mut self.pending, REVISION, |out| {
+                    [revision.0, change.timestamp().0].map(|n| out.u64(n))
+                });
+            }
+            put_item(&mut self.pending, CHANGE, |out| {
+                with_length(out, |out| change.previous().map(|pair| put_pair(out, pair, self.first_change)));
+                change.pair().map(|pair| put_pair(out, pair, revision.next()))
+            });
             if self.pending.len() >= end {
                 return;
             }
@@ -151,15 +176,17 @@ impl SnapshotWriter {
     }
 
     fn encode_leaf(&mut self) {
-        if let Some(leaf) = self.pairs.next() {
-            for pair in leaf.encoded() {
-                put_item(&mut self.pending, PAIR, |out| out.put(pair));
-            }
-            self.written.pairs += leaf.len() as u64;
-            return;
-        }
         if self.changes.is_some() {
             return self.encode_changes();
+        }
+        if let Some((leaf, mut at)) = self.leaf.take().or_else(|| Some((self.pairs.next()?, 0))) {
+            let end = self.pending.len() + BATCH_BYTES;
+            while at < leaf.len() && self.pending.len() < end {
+                put_item(&mut self.pending, PAIR, |out| put_pair(out, leaf.pair(at), self.first_change));
+                (at, self.written.pairs) = (at + 1, self.written.pairs + 1);
+            }
+            self.leaf = (at < leaf.len()).then_some((leaf, at));
+            return;
         }
         if let Some(leaf) = self.leases.next() {
             return leaf.iter().for_each(|lease| put_item(&mut self.pending, LEASE, |out| put(lease, out)));
@@ -189,12 +216,39 @@ impl SnapshotWriter {
 }
 
 fn put_item<T>(out: &mut Writer, kind: u8, content: impl FnOnce(&mut Writer) -> T) {
+    with_length(out, |out| {
+        out.u8(kind);
+        content(out)
+    });
+}
+
+/// Writes `content` after its length.
+fn with_length<T>(out: &mut Writer, content: impl FnOnce(&mut Writer) -> T) {
     let start = out.len();
     out.u32(0);
-    out.u8(kind);
     content(out);
     let bytes = u32::try_from(out.len() - start - 4).expect("an item is smaller than 4 GiB");
     out.as_mut_slice()[start..start + 4].copy_from_slice(&bytes.to_le_bytes());
+}
+
+/// Writes a stored pair. It omits a shared value that was put at or after `omitted_from`.
+fn put_pair(out: &mut Writer, pair: Pair<'_>, omitted_from: Revision) {
+    let is_omitted = pair.shared.is_some() && pair.mod_revision >= omitted_from;
+    out.u8(is_omitted.into());
+    (if is_omitted { pair.without_value() } else { pair }).encode(|part| out.put(part));
+}
+
+/// Decodes a stored pair. Returns it with the owner of its value, which is in `history` if the value was omitted.
+fn take_pair<'a>(bytes: &'a [u8], history: &History) -> Result<(Pair<'a>, Option<SharedValue>), DecodeError> {
+    let decoded =
+        bytes.split_first().and_then(|(is_omitted, pair)| match (is_omitted, Pair::decode(pair)?) {
+            (0, pair) => Some((pair, SharedValue::new(pair.value))),
+            (1, pair @ Pair { value: [], .. }) => {
+                Some((pair, Some(history.value_put_by(pair.mod_revision, pair.key)?.clone())))
+            }
+            _ => None,
+        });
+    decoded.ok_or(DecodeError::Invalid("key-value pair"))
 }
 
 /// An error in decoding a snapshot of the state machine.
@@ -215,6 +269,8 @@ pub enum SnapshotError {
 pub struct SnapshotReader {
     state: StateMachine,
     read: SnapshotTrailer,
+    /// The position and the timestamp of the next change, once a revision has begun.
+    next_change: Option<((Revision, u32), ClusterTime)>,
     /// The start of an item whose remaining bytes have not arrived yet.
     partial: Vec<u8>,
     is_begun: bool,
@@ -232,6 +288,7 @@ impl SnapshotReader {
         Self {
             state,
             read: SnapshotTrailer::default(),
+            next_change: None,
             partial: Vec::new(),
             is_begun: false,
             is_ended: false,
@@ -305,6 +362,17 @@ impl SnapshotReader {
                 }
             }
             LIMITS => self.state.storage_limits = take(item, "limits")?,
+            REVISION => {
+                let (revision, timestamp) = (Revision(item.u64()?), ClusterTime(item.u64()?));
+                let history = self.state.changes();
+                let is_later = |((last, count), time)| count > 0 && last < revision && time <= timestamp;
+                if !(history.watchable()..=history.newest()).contains(&revision)
+                    || !self.next_change.is_none_or(is_later)
+                {
+                    return Err(SnapshotError::Contradiction("a revision in its history is out of order"));
+                }
+                self.next_change = Some(((revision, 0), timestamp));
+            }
             END => return self.take_end(item),
             tag => return Err(DecodeError::UnknownTag { what: "item", tag }.into()),
         }
@@ -320,8 +388,8 @@ impl SnapshotReader {
 
     fn take_pair(&mut self, pair: &[u8]) -> Result<(), SnapshotError> {
         self.check_place(PAIR)?;
-        let pair = Pair::decode(pair).ok_or(DecodeError::Invalid("key-value pair"))?;
-        if !self.state.keyspace.store.push(pair) {
+        let (pair, shared) = take_pair(pair, self.state.changes())?;
+        if !self.state.keyspace.store.push(pair.with_shared(shared.as_ref())) {
             return Err(SnapshotError::Contradiction("its keys are not in ascending order"));
         }
         self.state.leases.attach(pair.lease, pair.key);
@@ -329,14 +397,26 @@ impl SnapshotReader {
         Ok(())
     }
 
-    fn take_change(&mut self, change: &[u8]) -> Result<(), SnapshotError> {
+    fn take_change<'a>(&mut self, change: &'a [u8]) -> Result<(), SnapshotError> {
         self.check_place(CHANGE)?;
-        let restored = change.split_first_chunk().and_then(|(revision, rest)| {
-            let (timestamp, record) = rest.split_first_chunk()?;
-            let [revision, timestamp] = [*revision, *timestamp].map(u64::from_le_bytes);
-            self.state.keyspace.history.restore(Revision(revision), ClusterTime(timestamp), record)
-        });
-        restored.ok_or(SnapshotError::Contradiction("a change in its history is invalid or out of order"))
+        let history = &mut self.state.keyspace.history;
+        let pairs = change
+            .split_first_chunk()
+            .and_then(|(length, pairs)| pairs.split_at_checked(u32::from_le_bytes(*length) as usize));
+        let (Some((position, timestamp)), Some((previous, new))) = (&mut self.next_change, pairs) else {
+            return Err(DecodeError::Invalid("change").into());
+        };
+        let take = |pair: &'a [u8]| (!pair.is_empty()).then(|| take_pair(pair, history)).transpose();
+        let pairs = [take(previous)?, take(new)?];
+        if matches!(pairs, [None, None]) {
+            return Err(DecodeError::Invalid("change").into());
+        }
+        let pairs = pairs
+            .each_ref()
+            .map(|pair| pair.as_ref().map(|(pair, shared)| pair.with_shared(shared.as_ref()).hashed()));
+        history.append(*position, *timestamp, pairs);
+        position.1 += 1;
+        Ok(())
     }
 
     fn take_header(&mut self, item: &mut Reader) -> Result<(), SnapshotError> {
@@ -347,11 +427,18 @@ impl SnapshotReader {
         self.state.index = LogIndex(item.u64()?);
         self.state.cluster_time = ClusterTime(item.u64()?);
         self.state.sessions = Sessions::new(self.state.sessions.limits, ClusterTime(item.u64()?));
-        let (revision, compacted) = (Revision(item.u64()?), Revision(item.u64()?));
-        if revision < compacted.max(Revision::FIRST) {
-            return Err(SnapshotError::Contradiction("its revision is before the start of its history"));
+        let [revision, compacted, watchable] = [item.u64()?, item.u64()?, item.u64()?].map(Revision);
+        let oldest = compacted.max(Revision::FIRST);
+        if revision < oldest
+            || revision.0 > i64::MAX.cast_unsigned()
+            || !(oldest..=oldest.next()).contains(&watchable)
+        {
+            return Err(SnapshotError::Contradiction(
+                "its revision and the start of its history do not agree",
+            ));
         }
-        self.state.keyspace.history = History::new(compacted, revision, item.u64()?);
+        let limits = HistoryLimits { max_bytes: item.u64()?, max_age_ms: item.u64()? };
+        self.state.keyspace.history = History::new(compacted, watchable, revision, limits);
         self.state.leases.set_limit(item.u64()?);
         self.state.cluster = take(item, "cluster id")?;
         self.is_begun = true;

@@ -14,10 +14,10 @@ use crate::raft::ProposeError;
 use crate::storage::Disk;
 use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
-use crate::types::{ClientId, LogIndex};
+use crate::types::{ClientId, LogIndex, Revision};
 use crate::wire::MAX_RESPONSE_BYTES;
 use crate::wire::client::{
-    Command, ExportStep, Operation, RangeResult, RequestBody, RequestError, ResponseBody, StoreError,
+    Command, ExportStep, Operation, Range, RangeResult, RequestBody, RequestError, ResponseBody, StoreError,
     UnresponsiveLeader, Write,
 };
 use crate::wire::entry::Member;
@@ -47,10 +47,6 @@ fn is_stale_read(body: &RequestBody) -> bool {
 /// Returns whether a request is served from this node's local state, however stale that is.
 fn is_local_read(body: &RequestBody) -> bool {
     is_stale_read(body) || matches!(body, RequestBody::Snapshot | RequestBody::Backup { .. })
-}
-
-fn page_response(page: Result<RangeResult, StoreError>) -> ResponseBody {
-    page.map_or_else(|error| ResponseBody::Error(RequestError::Store(error)), ResponseBody::Range)
 }
 
 impl<D: Disk> Replica<D> {
@@ -350,6 +346,9 @@ impl<D: Disk> Replica<D> {
     /// Serves the reads whose read index has been applied, up to `MAX_ANSWERED_READS` and `MAX_READ_BYTES`.
     /// Scans come last, and only if `may_scan` is set. Returns the work that this took, in bytes.
     pub(super) fn respond_to_reads(&mut self, now: Instant, may_scan: bool) -> u64 {
+        if self.state.is_busy() {
+            return 0;
+        }
         let applied = self.raft.log().applied();
         let (mut work_bytes, mut has_scanned) = (0, false);
         for _ in 0..MAX_ANSWERED_READS {
@@ -369,6 +368,9 @@ impl<D: Disk> Replica<D> {
 
     /// Serves the next scan whose read index has been applied, if any. Returns the work that it took, in bytes.
     pub(super) fn respond_to_scan(&mut self, now: Instant) -> u64 {
+        if self.state.is_busy() {
+            return 0;
+        }
         let scan = self.requests.next_scan(self.raft.log().applied());
         scan.map_or(0, |scan| self.respond_to_read(now, scan))
     }
@@ -421,16 +423,15 @@ impl<D: Disk> Replica<D> {
                 return self.respond_with_recorded(now, pending, &write);
             }
             RequestBody::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
-            RequestBody::Range { range, .. } => page_response(self.scans.read_page(
-                now,
-                waiter,
-                range,
-                max_bytes,
-                &self.state,
-                &mut work_bytes,
-            )),
+            RequestBody::Range { range, .. } => {
+                self.page_response(now, &range, self.state.range_counted(&range, max_bytes, &mut work_bytes))
+            }
             RequestBody::ResultPage { range, .. } => {
-                page_response(self.scans.read_result_page(now, &range, &self.state, &mut work_bytes))
+                let page = self.state.retained_range(&range, max_bytes, &mut work_bytes);
+                if page.is_ok() {
+                    self.hold_revision_of(now, &range);
+                }
+                self.page_response(now, &range, page)
             }
             RequestBody::Read { txn, .. } => {
                 let body = self
@@ -443,7 +444,7 @@ impl<D: Disk> Replica<D> {
                         self.reject(waiter, RequestError::Store(StoreError::ResultTooLarge));
                         return work_bytes;
                     }
-                    self.scans.pin_results(now, waiter.account, self.state.pin_results(&txn), &self.state);
+                    self.retention.hold_for_page(now, kv::oldest_read(&txn, self.state.revision()));
                 }
                 body
             }
@@ -471,6 +472,24 @@ impl<D: Disk> Replica<D> {
             false => self.respond(waiter, body),
         }
         work_bytes + result_bytes as u64
+    }
+
+    /// Returns the response for a page of `range`, and holds its revision if more pages may follow.
+    fn page_response(
+        &mut self,
+        now: Instant,
+        range: &Range,
+        page: Result<RangeResult, StoreError>,
+    ) -> ResponseBody {
+        if page.as_ref().is_ok_and(|page| page.more && page.pairs.len() as u64 != range.limit) {
+            self.hold_revision_of(now, range);
+        }
+        page.map_or_else(|error| ResponseBody::Error(RequestError::Store(error)), ResponseBody::Range)
+    }
+
+    fn hold_revision_of(&mut self, now: Instant, range: &Range) {
+        let revision = if range.revision == Revision(0) { self.state.revision() } else { range.revision };
+        self.retention.hold_for_page(now, revision);
     }
 
     /// Responds to a retried write with its recorded result, and returns the work that this took, in bytes. If

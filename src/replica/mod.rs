@@ -15,7 +15,8 @@
 //! | `leases/` | grants and renewals that wait for a timestamp or a log entry; proposing lease expiry |
 //! | `relay/` | requests that a follower passes to the leader for a client that cannot reach it |
 //! | `requests/` | reads, writes and parked requests that wait for a response; the pace of expensive writes |
-//! | `scans/` | the pinned keys of scans that take several pages |
+//! | `defragmentation.rs` | copying the remaining data together after most of it is gone |
+//! | `retention.rs` | how long compacted changes are kept for scans and watches |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
 //! | `snapshots/` | taking, sending and receiving snapshots; backups |
@@ -27,6 +28,7 @@
 //! requests, and `queries.rs` has its read-only views.
 
 mod counters;
+mod defragmentation;
 mod dispatch;
 mod event_log;
 mod leases;
@@ -35,7 +37,7 @@ mod queries;
 mod recovered;
 mod relay;
 mod requests;
-mod scans;
+mod retention;
 mod snapshots;
 mod space;
 mod time;
@@ -58,12 +60,13 @@ use crate::wire::client::{Command, Request, ResponseBody};
 use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
 use crate::wire::peer::{AppendEntries, JoinRequest, Message};
+use defragmentation::Defragmentation;
 use event_log::EventLog;
 use leases::LeaseKeeper;
 use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
 use relay::Relay;
 use requests::{Pacer, Requests};
-use scans::Scans;
+use retention::Retention;
 use snapshots::Snapshots;
 use space::Space;
 use time::{ClusterClock, Deadlines, ReplicaTimer, SessionExpiry, Timers};
@@ -100,7 +103,7 @@ pub struct ReplicaOptions {
 ///
 /// Invariants:
 /// - The state machine's index equals the log's applied index. An entry that takes several turns to apply
-///   counts in neither until it is complete, so reads and snapshots meanwhile see the state before it.
+///   counts in neither until it is complete, and reads and snapshots wait for it.
 /// - Every response is queued in `responses`, and is sent only after the state that it reports is durable on
 ///   a majority.
 pub struct Replica<D: Disk> {
@@ -112,7 +115,8 @@ pub struct Replica<D: Disk> {
     pacer: Pacer,
     responses: Responses,
     relay: Relay,
-    scans: Scans,
+    retention: Retention,
+    defragmentation: Defragmentation,
     watches: Watches,
     membership: Membership,
     leadership_transfer: LeadershipTransfers,
@@ -181,7 +185,8 @@ impl<D: Disk> Replica<D> {
             pacer: Pacer::default(),
             responses: Responses::default(),
             relay: Relay::new(recovered.boot),
-            scans: Scans::default(),
+            retention: Retention::default(),
+            defragmentation: Defragmentation::default(),
             watches: Watches::new(options.max_watches),
             membership: Membership::new(
                 now,
@@ -258,7 +263,6 @@ impl<D: Disk> Replica<D> {
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);
         self.pacer.on_client_gone(client);
-        self.scans.on_client_gone(client);
         self.relay.on_client_gone(client);
         self.leadership_transfer.on_client_gone(client);
         self.snapshots.on_client_gone(client);
@@ -348,6 +352,7 @@ impl<D: Disk> Replica<D> {
                 // These timers only wake the event loop. `process_ready` checks for their work in every turn.
                 ReplicaTimer::Leases
                 | ReplicaTimer::Pacing
+                | ReplicaTimer::Defragmentation
                 | ReplicaTimer::Announcements
                 | ReplicaTimer::Snapshot => {}
             }
@@ -454,7 +459,7 @@ impl<D: Disk> Replica<D> {
         self.membership.forward_join_requests(&self.raft, transport);
         self.membership.send_status(now, &self.space, self.pacer.is_lagging(), &self.raft, transport);
         self.work_on_snapshots(now, &mut clock, transport)?;
-        self.scans.end_turn(now, &mut self.storage);
+        self.release_memory(now);
         self.storage.mark_synced()?;
         self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
         self.extend_clock(now);
@@ -475,9 +480,15 @@ impl<D: Disk> Replica<D> {
     fn send_to_clients(&mut self, transport: &mut impl Transport) {
         self.send_responses(transport);
         self.watches.deliver(self.state.changes(), self.header(), transport);
-        if let Some(released) = self.watches.take_released() {
-            self.storage.drop_in_background(released);
+    }
+
+    fn release_memory(&mut self, now: Instant) {
+        if let Some(revision) = self.watches.take_compacted_read() {
+            self.retention.hold_for_watch(now, revision);
         }
+        let (watched, has_leader) = (self.watches.oldest_needed(), self.raft.leader().is_some());
+        self.retention.end_turn(now, watched, has_leader, &mut self.state, &mut self.storage);
+        self.defragmentation.step(now, self.snapshots.being_written().is_some(), &mut self.state);
     }
 
     /// Sends the queued responses, each to its client or to the follower that relayed its request.
@@ -491,13 +502,14 @@ impl<D: Disk> Replica<D> {
     fn apply_committed(&mut self, now: Instant, most: usize, turn_bytes: &mut u64) {
         let start = self.state.work_bytes();
         let end = start + MAX_APPLY_BYTES.min(LONG_TURN_BYTES.saturating_sub(*turn_bytes));
+        let was_busy = self.state.is_busy();
         for _ in 0..most {
             if self.state.work_bytes() >= end {
                 break;
             }
             let Some(entry) = self.raft.log().peek_to_apply().cloned() else { break };
             self.apply(now, entry);
-            if self.state.is_busy() {
+            if was_busy || self.state.is_busy() {
                 break;
             }
         }
@@ -508,6 +520,10 @@ impl<D: Disk> Replica<D> {
         self.counters.on_applied(now, self.raft.log().applied());
         self.take_read_indexes(now);
         *turn_bytes += self.respond_to_reads(now, may_scan);
+        // Reads and snapshots have waited for this entry, so no other large one may begin in this turn.
+        if was_busy && !self.state.is_busy() {
+            *turn_bytes += LONG_TURN_BYTES;
+        }
     }
 
     /// Applies the next committed entry, or the next part of it if it is too large for one turn.
@@ -542,14 +558,8 @@ impl<D: Disk> Replica<D> {
                 if applied == Applied::InProgress {
                     return;
                 }
-                if let Some(before) = self.state.take_uncompacted() {
-                    self.watches.on_history_replaced(now, before, self.state.changes());
-                }
-                if let Some((account, keys)) = self.state.take_pinned() {
-                    self.scans.pin_results(now, account, keys, &self.state);
-                }
-                if let Some(retired) = self.state.take_retired() {
-                    self.storage.drop_in_background(retired);
+                if let Some(revision) = self.state.take_revision_of_results() {
+                    self.retention.hold_for_page(now, revision);
                 }
                 self.on_command_applied(index, entry.term, applied);
             }
@@ -683,9 +693,7 @@ impl<D: Disk> Replica<D> {
             storage::StorageEvent::SnapshotWritten => {
                 if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
                     self.membership.store_join_record(&mut self.storage)?;
-                    let before = self.state.changes().clone();
                     self.snapshots.install(received, &mut self.raft, &mut self.storage, &mut self.state)?;
-                    self.watches.on_history_replaced(now, before, self.state.changes());
                 }
             }
             storage::StorageEvent::NoSpaceForSegment => {
@@ -705,6 +713,7 @@ impl<D: Disk> Replica<D> {
             expiry: self.session_expiry.deadline(&self.clock, &self.state),
             leases: self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
             pacing: self.pacer.deadline(now),
+            defragmentation: self.defragmentation.deadline(),
             announcements: self.membership.status_deadline(&self.space, &self.raft),
             snapshot: self.snapshots.deadline(now),
             watches: self.watches.deadline(self.state.changes()),

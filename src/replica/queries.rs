@@ -213,7 +213,7 @@ impl<D: Disk> Replica<D> {
             .chain(self.watches.limits())
             .chain([self.leases.limit()])
             .chain(self.snapshots.limits())
-            .chain(self.scans.limits());
+            .chain([super::retention::limit(&self.state)]);
         limits
             .map(|(name, used, limit)| ResourceUsage {
                 name: name.to_owned(),

@@ -72,7 +72,8 @@ fn get_and_scan_read_past_revisions_until_they_are_compacted() -> Result<()> {
         expect(&cluster, &format!("{command}|7"), 4, &json!({ "error": "future_revision", "revision": 6 }))?;
     }
     expect(&cluster, "watch|b|--from|3", 4, &json!({ "error": "compacted", "oldest_revision": 4 }))?;
-    expect(&cluster, "history", 0, &json!({ "oldest_revision": 4, "max_bytes": 64 << 20 }))?;
+    expect(&cluster, "history", 0, &json!({ "oldest_revision": 4, "max_age_ms": 600_000 }))?;
+    expect(&cluster, "history|--max-age|1h", 0, &json!({ "max_age_ms": 3_600_000 }))?;
     expect(&cluster, "history|--max-bytes|2000000", 0, &json!({ "max_bytes": 2_000_000 }))?;
     expect(&cluster, "delete||--prefix", 0, &json!({ "deleted": 1 }))?;
     Ok(())

@@ -79,7 +79,13 @@ impl Client {
         self.call(RequestBody::History, part!(ResponseBody::History(history, _) => history))
     }
 
-    /// Sets how many bytes of history every node keeps. The oldest revisions are dropped to stay within it.
+    /// Sets how long a revision stays in the history after the next one. The default is ten minutes.
+    pub fn set_history_age(&self, max_age: std::time::Duration) -> Result<Reply<()>, Error> {
+        let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
+        Ok(self.write(Operation::SetHistoryAge { max_age_ms })?.map(|_| ()))
+    }
+
+    /// Limits the history to `max_bytes`, even where the quota allows more. The oldest revisions are dropped to stay within it.
     pub fn set_history_limit(&self, max_bytes: u64) -> Result<Reply<()>, Error> {
         Ok(self.write(Operation::SetHistoryLimit { max_bytes })?.map(|_| ()))
     }
@@ -105,7 +111,7 @@ pub struct Scan<'a> {
 impl Scan<'_> {
     fn read(&mut self, pager: &mut RangePager) -> Result<Reply<RangeResult>, Error> {
         loop {
-            let request = RequestBody::Range { range: pager.next_page(), stale: false };
+            let request = pager.request(false);
             let result = self.client.call(request, Some);
             let header = result.as_ref().ok().map(|reply| Reply {
                 revision: *self.revision.get_or_insert(reply.revision),

@@ -40,6 +40,7 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
         | Operation::RevokeLease { .. }
         | Operation::Compact { .. }
         | Operation::SetHistoryLimit { .. }
+        | Operation::SetHistoryAge { .. }
         | Operation::SetLeaseLimit { .. } => Ok(()),
     }
 }

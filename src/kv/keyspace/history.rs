@@ -1,156 +1,119 @@
 //! The recent changes to the keys, oldest first. Watches follow them forwards, and reads of the past undo
 //! them.
 //!
-//! ```text
-//! record:  length of the previous pair u32 | previous pair (absent for a creation) | new pair (absent for a deletion)
-//! ```
+//! Changes are packed into [chunks](super::chunk), which clones share. Each revision also stores the size and digest
+//! of everything before it, so dropping any number of revisions is one subtraction.
 //!
-//! Records are packed into chunks, which are the items of a copy-on-write tree. So a put appends to one
-//! buffer, and a clone takes constant time. Each record also stores the size and digest of everything before
-//! it, so dropping any number of records is one subtraction and one cut through the tree.
+//! A compaction only moves the replicated start of the history. The changes before it are *retained* until the node
+//! calls [`History::release`], so that its watches and scans can finish reading them.
 
-use std::ops::Bound;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::kv::store::{Hash64, Hashed, Keyed, Pair, Tree};
+use super::chunk::{Change, Chunk, Mark, Position, Sums, Tail};
+use crate::kv::store::{Hash64, Hashed, Pair, SharedValue};
 use crate::types::{ClusterTime, Revision};
-use crate::wire::client::{Event, EventKind, HistoryInfo};
+use crate::wire::client::HistoryInfo;
 
-/// The size limit of the history in a new cluster, in bytes.
-pub const DEFAULT_HISTORY_BYTES: u64 = 64 << 20;
+/// How long a revision can still be read after the next one, unless the cluster sets another time. Kubernetes
+/// compacts every five minutes, to the revision of five minutes ago.
+pub const DEFAULT_HISTORY_AGE_MS: u64 = 10 * 60 * 1000;
 
-/// A history above its limit is cut to `1 / SLACK_DIVISOR` below it, so that most writes drop nothing.
+/// The history is cut in steps of `1 / SLACK_DIVISOR` of its limits, so that most writes drop nothing.
 const SLACK_DIVISOR: u64 = 64;
-/// The capacity of a chunk, unless a single record is larger. An append copies the last chunk if a clone
-/// shares it.
-const CHUNK_BYTES: usize = 16 << 10;
-/// The bytes that a change counts towards the limit in addition to its record: the size of a [`Slot`].
-const SLOT_BYTES: u64 = 32;
+/// As in etcd, a watch can start at the compacted revision, unless its changes exceed this size. Otherwise deleting
+/// everything and then compacting would free no memory.
+const MAX_COMPACTED_REVISION_BYTES: u64 = 8 << 20;
+/// What a revision counts as stored besides its pairs: the size of a [`Mark`].
+const MARK_BYTES: u64 = 40;
 /// The hash seeds (domains) of one change and of the whole history.
 const CHANGE_DOMAIN: u64 = 20;
 const HISTORY_DOMAIN: u64 = 21;
 
-/// The changes from revision [`History::oldest`] to [`History::newest`]. Cloning takes constant time, and the
-/// clone does not see later changes or compactions.
+/// The changes up to revision [`History::newest`]. Cloning copies one pointer per chunk, and the clone does not see
+/// later changes or compactions.
 ///
 /// Invariants:
-/// - Every change at or after `compacted` is in `chunks`. The first chunk may also hold earlier changes, which
-///   are never visible.
-/// - No chunk is empty, and a revision changes each key at most once.
+/// - `retained` is not after `start`. Every change from there on is in `chunks`. The first chunk may also hold
+///   earlier changes, which are never visible.
+/// - A revision changes each key at most once.
 /// - `open` is zero between log entries.
 #[derive(Clone)]
 pub struct History {
-    chunks: Tree<Vec<Arc<Chunk>>>,
-    /// The revision of the last compaction, or 0 if there was none.
-    compacted: Revision,
+    chunks: VecDeque<Arc<Chunk>>,
+    start: Start,
     newest: Revision,
     /// The number of changes recorded so far for the revision after `newest`.
     open: u32,
-    max_bytes: u64,
-    /// The sums over all changes ever appended, and over those that were dropped again.
+    limits: HistoryLimits,
+    /// The sums over all changes ever appended.
     appended: Sums,
+    // The remaining fields are local: they are in neither snapshots nor the digest.
+    retained: Start,
+    /// The time and the size limit in bytes of the last [`History::trim`].
+    trimmed: (ClusterTime, u64),
+    /// The revisions that were replaced before this time have been compacted.
+    expired_before: ClusterTime,
+}
+
+/// The cluster's settings for how much history it keeps.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HistoryLimits {
+    pub(crate) max_bytes: u64,
+    pub(crate) max_age_ms: u64,
+}
+
+impl Default for HistoryLimits {
+    fn default() -> Self {
+        Self { max_bytes: u64::MAX, max_age_ms: DEFAULT_HISTORY_AGE_MS }
+    }
+}
+
+/// Where a history starts.
+#[derive(Clone, Copy)]
+struct Start {
+    /// The revision of a compaction, or 0 if there was none. It is the oldest that can be read.
+    compacted: Revision,
+    /// The oldest revision that can be watched. It is `compacted`, or the next one if that is large.
+    watchable: Revision,
+    /// The sums over all changes before `watchable`.
     dropped: Sums,
 }
 
-#[derive(Clone, Copy, Default)]
-struct Sums {
-    bytes: u64,
-    digest: u64,
-}
-
-/// A change's revision, and the number of changes before it in that revision.
-type Position = (Revision, u32);
-
-/// Consecutive records in one buffer.
-#[derive(Clone)]
-struct Chunk {
-    first: Position,
-    /// The value of `History::appended.bytes` before the first record.
-    bytes_before: u64,
-    records: Vec<u8>,
-    slots: Vec<Slot>,
-}
-
-/// The fixed-size part of a change.
-#[derive(Clone, Copy)]
-struct Slot {
-    revision: Revision,
-    nth: u32,
-    /// The offset of the record in its chunk.
-    start: u32,
-    timestamp: ClusterTime,
-    /// The value of `History::appended.digest` before this change.
-    digest_before: u64,
-}
-
-/// One put or deletion of one key, borrowed from a [`History`].
-#[derive(Clone, Copy, Debug)]
-pub struct Change<'a> {
-    revision: Revision,
-    timestamp: ClusterTime,
-    record: &'a [u8],
-}
-
-impl<'a> Change<'a> {
-    /// Returns the revision that the change belongs to.
-    #[must_use]
-    pub fn revision(&self) -> Revision {
-        self.revision
-    }
-
-    /// Returns the key that was changed.
-    #[must_use]
-    pub fn key(&self) -> &'a [u8] {
-        Pair::key_of(&self.record[4..])
-    }
-
-    /// Returns the change as a watch event. It includes the key's previous state if `with_previous` is set
-    /// and the key existed.
-    #[must_use]
-    pub fn to_event(&self, with_previous: bool) -> Event {
-        let (kind, pair) = match self.pair() {
-            Some(pair) => (EventKind::Put, pair),
-            None => {
-                (EventKind::Delete, Pair { key: self.key(), mod_revision: self.revision, ..Pair::default() })
-            }
-        };
-        let previous = self.previous().filter(|_| with_previous).map(Pair::to_key_value);
-        Event { kind, pair: pair.to_key_value(), previous }
-    }
-
-    /// Returns the key's state before the change, or `None` if the change created it.
-    pub(crate) fn previous(&self) -> Option<Pair<'a>> {
-        Pair::decode(split_record(self.record)?.0)
-    }
-
-    /// Returns the key's state after the change, or `None` if the change deleted it.
-    pub(crate) fn pair(&self) -> Option<Pair<'a>> {
-        Pair::decode(split_record(self.record)?.1)
-    }
-
-    /// Returns the timestamp of the change's log entry, and its record. Snapshots store both.
-    pub(crate) fn stored(&self) -> (ClusterTime, &'a [u8]) {
-        (self.timestamp, self.record)
-    }
-}
-
-/// Returns the encodings of a record's previous and new pair.
-fn split_record(record: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (length, pairs) = record.split_first_chunk()?;
-    pairs.split_at_checked(u32::from_le_bytes(*length) as usize)
-}
-
+// Queries.
 impl History {
-    /// Creates a history without changes for a store at revision `newest`.
-    pub(crate) fn new(compacted: Revision, newest: Revision, max_bytes: u64) -> Self {
-        let (appended, dropped) = (Sums::default(), Sums::default());
-        Self { chunks: Tree::default(), compacted, newest, open: 0, max_bytes, appended, dropped }
+    /// Creates a history without changes for a store at revision `newest`. See [`History::watchable`].
+    pub(crate) fn new(
+        compacted: Revision,
+        watchable: Revision,
+        newest: Revision,
+        limits: HistoryLimits,
+    ) -> Self {
+        let start = Start { compacted, watchable, dropped: Sums::default() };
+        Self {
+            chunks: VecDeque::new(),
+            start,
+            newest,
+            open: 0,
+            limits,
+            appended: Sums::default(),
+            retained: start,
+            trimmed: (ClusterTime::ZERO, limits.max_bytes),
+            expired_before: ClusterTime::ZERO,
+        }
     }
 
-    /// Returns the oldest revision that can be read or watched.
+    /// Returns the oldest revision that can be read.
     #[must_use]
     pub fn oldest(&self) -> Revision {
-        self.compacted.max(Revision::FIRST)
+        self.start.compacted.max(Revision::FIRST)
+    }
+
+    /// Returns the oldest revision at which a new watch can start. It is [`History::oldest`], or the next revision if
+    /// the changes of that one exceeded 8 MiB.
+    #[must_use]
+    pub fn watchable(&self) -> Revision {
+        self.start.watchable
     }
 
     /// Returns the store's revision.
@@ -159,77 +122,155 @@ impl History {
         self.newest
     }
 
-    /// Returns the size of the changes in bytes, which is close to the memory that they use.
+    /// Returns the size of the changes in bytes, which is close to the memory that they use. A value counts once it has
+    /// been replaced or deleted, because it belongs to the store until then.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.appended.bytes - self.dropped.bytes
+        self.appended.bytes - self.dropped_bytes()
+    }
+
+    /// Returns the size of all changes that were compacted since this history was created or loaded, in bytes.
+    #[must_use]
+    pub fn dropped_bytes(&self) -> u64 {
+        self.start.dropped.bytes
+    }
+
+    /// Returns the size of the changes that are compacted but not yet released, in bytes.
+    #[must_use]
+    pub fn retained_bytes(&self) -> u64 {
+        self.dropped_bytes() - self.retained.dropped.bytes
+    }
+
+    /// Returns whether this node has all changes from `revision` onwards, even if some are compacted.
+    #[must_use]
+    pub fn retains(&self, revision: Revision) -> bool {
+        revision >= self.retained.watchable
+    }
+
+    /// Returns the oldest revision that this node can read, even if it is compacted.
+    pub(crate) fn oldest_retained(&self) -> Revision {
+        self.retained.compacted.max(Revision::FIRST)
     }
 
     /// Returns the changes from `revision` onwards in order, without the first `skip` changes of that revision.
     ///
-    /// Changes before [`History::oldest`] are missing from the result, so check that first.
+    /// Changes that the history no longer [retains](History::retains) are missing from the result, so check that first.
     pub fn since(&self, revision: Revision, skip: usize) -> impl Iterator<Item = Change<'_>> {
-        let position = (revision, u32::try_from(skip).unwrap_or(u32::MAX)).max((self.compacted, 0));
-        self.slots_from(position).map(|(chunk, at)| chunk.change(at))
+        let position = (revision, u32::try_from(skip).unwrap_or(u32::MAX)).max((self.retained.watchable, 0));
+        self.tails(position).flat_map(Tail::changes).take_while(|change| change.revision() <= self.newest)
     }
 
-    fn slots_from(&self, position: Position) -> impl Iterator<Item = (&Chunk, usize)> {
-        let first = (position.0 <= self.newest).then(|| self.chunk_with(position)).flatten();
-        first.into_iter().flat_map(move |first| {
-            let skipped = first.slots.partition_point(|slot| (slot.revision, slot.nth) < position);
-            let later =
-                self.chunks.range(Bound::Excluded(&first.first)).map(|(chunks, at)| (&*chunks[at], 0));
-            let chunks = std::iter::once((first, skipped)).chain(later);
-            chunks.flat_map(|(chunk, skipped)| (skipped..chunk.slots.len()).map(move |at| (chunk, at)))
-        })
+    /// Returns the changes from `position` onwards, chunk by chunk.
+    pub(super) fn tails(&self, position: Position) -> impl ExactSizeIterator<Item = Tail<'_>> {
+        let first = if position.0 <= self.newest { self.chunk_with(position) } else { self.chunks.len() };
+        self.chunks.range(first..).map(move |chunk| chunk.tail(position))
     }
 
-    /// Returns the last chunk that starts at or before `position`, or else the first chunk.
-    fn chunk_with(&self, (revision, nth): Position) -> Option<&Chunk> {
-        let count = self.chunks.rank(&(revision, nth.saturating_add(1)));
-        self.chunks.nth(count.saturating_sub(1)).map(|(chunks, at)| &*chunks[at])
+    /// Returns the index of the last chunk that starts at or before `position`, or else 0.
+    fn chunk_with(&self, position: Position) -> usize {
+        self.chunks.partition_point(|chunk| chunk.first <= position).saturating_sub(1)
+    }
+
+    /// Returns the number of chunks that a read of `revision` searches.
+    pub(crate) fn chunks_after(&self, revision: Revision) -> usize {
+        self.tails((Revision(revision.0.saturating_add(1)), 0)).len()
+    }
+
+    /// Returns the mark of the first revision from `revision` onwards that has changes.
+    fn mark(&self, revision: Revision) -> Option<&Mark> {
+        self.tails((revision, 0)).find_map(Tail::mark)
     }
 
     /// Returns the sums over all changes that were appended before `revision`.
     fn sums_before(&self, revision: Revision) -> Sums {
-        self.slots_from((revision, 0)).next().map_or(self.appended, |(chunk, at)| Sums {
-            bytes: chunk.bytes_before + u64::from(chunk.slots[at].start) + SLOT_BYTES * at as u64,
-            digest: chunk.slots[at].digest_before,
-        })
+        self.mark(revision).map_or(self.appended, |mark| mark.before)
+    }
+
+    /// Returns the shared value that `revision` put at `key`, if the history has that change.
+    pub(crate) fn value_put_by(&self, revision: Revision, key: &[u8]) -> Option<&SharedValue> {
+        self.tails((revision, 0))
+            .take_while(|tail| tail.mark().is_none_or(|mark| mark.revision == revision))
+            .find_map(|tail| tail.put_by(revision, key))?
+            .shared
     }
 
     /// Returns the revision of the last compaction, or 0 if there was none.
     pub(crate) fn compacted(&self) -> Revision {
-        self.compacted
+        self.start.compacted
     }
 
-    /// Returns the size limit, in bytes.
-    pub(crate) fn max_bytes(&self) -> u64 {
-        self.max_bytes
+    pub(crate) fn limits(&self) -> HistoryLimits {
+        self.limits
     }
 
-    /// Describes the history at the cluster time `now`.
-    pub(crate) fn info(&self, now: ClusterTime) -> HistoryInfo {
-        let first = self.since(self.oldest(), 0).next();
-        let age_ms = first.map_or(0, |change| now.0.saturating_sub(change.timestamp.0));
-        HistoryInfo { oldest: self.oldest(), bytes: self.bytes(), max_bytes: self.max_bytes, age_ms }
+    /// Describes the history at the cluster time `now`, when it may take `free_bytes`.
+    pub(crate) fn info(&self, now: ClusterTime, free_bytes: u64) -> HistoryInfo {
+        let age_ms = self.mark(self.watchable()).map_or(0, |mark| now.0.saturating_sub(mark.timestamp.0));
+        let (max_bytes, max_age_ms) = (self.limits.max_bytes.min(free_bytes), self.limits.max_age_ms);
+        HistoryInfo { oldest: self.oldest(), bytes: self.bytes(), max_bytes, age_ms, max_age_ms }
     }
 
-    /// Returns a hash of the changes, the revisions and the limit.
+    /// Returns a hash of the changes, the revisions and the limits.
     pub(crate) fn digest(&self) -> u64 {
-        let changes = self.appended.digest.wrapping_sub(self.dropped.digest);
-        let numbers = [self.compacted.0, self.newest.0, self.max_bytes, changes];
+        let Start { compacted, watchable, dropped } = self.start;
+        let HistoryLimits { max_bytes, max_age_ms } = self.limits;
+        let changes = self.appended.digest.wrapping_sub(dropped.digest);
+        let numbers = [compacted.0, watchable.0, self.newest.0, max_bytes, max_age_ms, changes];
         numbers.into_iter().fold(Hash64::new(HISTORY_DOMAIN), Hash64::number).finish()
     }
 
+    /// Returns the revision to which the history would be compacted if its limits were half as large. A watch that would
+    /// resume before it is close to being compacted.
+    pub(crate) fn horizon(&self) -> Revision {
+        let (now, max_bytes) = self.trimmed;
+        let time = ClusterTime(now.0.saturating_sub(self.limits.max_age_ms / 2));
+        self.oldest_within(max_bytes / 2).max(self.current_before(time)).min(self.newest)
+    }
+
+    /// Returns whether an earlier [`History::horizon`] has been compacted, or is an eighth of the size limit behind.
+    pub(crate) fn has_outgrown(&self, horizon: Revision) -> bool {
+        horizon < self.oldest() || horizon < self.newest && self.bytes_from(horizon) > self.trimmed.1 / 8 * 5
+    }
+
+    /// Returns the size of the changes from `revision` onwards, in bytes.
+    pub(crate) fn bytes_from(&self, revision: Revision) -> u64 {
+        self.appended.bytes - self.sums_before(revision.max(self.retained.watchable)).bytes
+    }
+
+    /// Returns the oldest retained revision from which the changes take at most `bytes`. It may be the next revision.
+    pub(crate) fn oldest_within(&self, bytes: u64) -> Revision {
+        self.search(self.retained.watchable, |revision| self.bytes_from(revision) <= bytes)
+    }
+
+    /// Returns the revision that was current just before `time`, or the oldest one if that is later.
+    fn current_before(&self, time: ClusterTime) -> Revision {
+        self.search(self.oldest(), |revision| {
+            self.mark(revision.next()).is_none_or(|next| next.timestamp >= time)
+        })
+    }
+
+    /// Returns the first revision from `low` onwards that passes `test`, as all later ones must, or else the next revision.
+    fn search(&self, Revision(mut low): Revision, test: impl Fn(Revision) -> bool) -> Revision {
+        let mut high = self.newest.next().0;
+        if test(Revision(low)) {
+            return Revision(low);
+        }
+        while low < high {
+            let middle = low.midpoint(high);
+            match test(Revision(middle)) {
+                true => high = middle,
+                false => low = middle + 1,
+            }
+        }
+        Revision(low)
+    }
+}
+
+// Changes.
+impl History {
     /// Adds a change to the next revision.
-    pub(super) fn record(
-        &mut self,
-        timestamp: ClusterTime,
-        previous: Option<Hashed<'_>>,
-        new: Option<Hashed<'_>>,
-    ) {
-        self.append((self.newest.next(), self.open), timestamp, previous, new);
+    pub(super) fn record(&mut self, timestamp: ClusterTime, pairs: [Option<Hashed<'_>>; 2]) {
+        self.append((self.newest.next(), self.open), timestamp, pairs);
         self.open += 1;
     }
 
@@ -238,115 +279,87 @@ impl History {
         self.newest.0 += u64::from(std::mem::take(&mut self.open) > 0);
     }
 
-    /// Appends a change from a snapshot. Returns `None` if it is invalid or out of order.
-    pub(crate) fn restore(
+    /// Appends the change at `position` with its previous and its new pair. Positions must be consecutive, and one of
+    /// the pairs must exist.
+    pub(crate) fn append(
         &mut self,
-        revision: Revision,
+        position: Position,
         timestamp: ClusterTime,
-        record: &[u8],
-    ) -> Option<()> {
-        let last = self.chunks.nth(self.chunks.len().saturating_sub(1));
-        let last = last.and_then(|(chunks, at)| chunks[at].slots.last());
-        let nth = last.filter(|last| last.revision == revision).map_or(0, |last| last.nth + 1);
-        let (previous, new) = split_record(record)?;
-        let [previous, new] = [previous, new].map(|pair| match pair {
-            [] => Some(None),
-            pair => Pair::decode(pair).map(|pair| Some(pair.hashed())),
-        });
-        let (previous, new) = (previous?, new?);
-        let is_in_order =
-            (last.map_or(self.oldest(), |last| last.revision)..=self.newest).contains(&revision);
-        (is_in_order && previous.or(new).is_some())
-            .then(|| self.append((revision, nth), timestamp, previous, new))
-    }
-
-    fn append(
-        &mut self,
-        (revision, nth): Position,
-        timestamp: ClusterTime,
-        previous: Option<Hashed<'_>>,
-        new: Option<Hashed<'_>>,
+        pairs: [Option<Hashed<'_>>; 2],
     ) {
-        let sizes = [previous, new].map(|pair| pair.map_or(0, |hashed| hashed.pair.encoded_len()));
-        let (size, before) = (4 + sizes[0] + sizes[1], self.appended);
-        self.chunks.push(|chunks| {
-            if chunks.last().is_none_or(|last| last.records.len() + size > CHUNK_BYTES) {
-                let slot_count = chunks.last_mut().and_then(Arc::get_mut).map_or(0, Chunk::seal);
-                let (records, slots) =
-                    (Vec::with_capacity(size.max(CHUNK_BYTES)), Vec::with_capacity(slot_count));
-                chunks.push(Arc::new(Chunk {
-                    first: (revision, nth),
-                    bytes_before: before.bytes,
-                    records,
-                    slots,
-                }));
-            }
-            let Chunk { records, slots, .. } =
-                Arc::make_mut(chunks.last_mut().expect("a chunk was just added"));
-            let start = to_u32(records.len());
-            slots.push(Slot { revision, nth, start, timestamp, digest_before: before.digest });
-            records.extend_from_slice(&to_u32(sizes[0]).to_le_bytes());
-            for hashed in previous.iter().chain(&new) {
-                hashed.pair.encode(|part| records.extend_from_slice(part));
-            }
-        });
-        let [previous, new] = [previous, new].map(|pair| pair.map_or(0, |hashed| hashed.hash));
+        let ((revision, nth), before) = (position, self.appended);
+        let [previous, new] = pairs.map(|pair| pair.map(|hashed| hashed.pair));
+        if self.chunks.back().is_none_or(|last| last.is_full(position, before)) {
+            self.chunks.back_mut().map(Arc::make_mut).map(Chunk::seal);
+            self.chunks.push_back(Arc::new(Chunk::new(position)));
+        }
+        let chunk = Arc::make_mut(self.chunks.back_mut().expect("a chunk was just added"));
+        chunk.push((revision, timestamp), before, [previous, new]);
+        let sizes = previous.into_iter().chain(new.map(Pair::unshared_part)).map(|pair| pair.stored_bytes());
+        self.appended.bytes += sizes.sum::<u64>() + if nth == 0 { MARK_BYTES } else { 0 };
+        let [previous, new] = pairs.map(|pair| pair.map_or(0, |hashed| hashed.hash));
         let numbers = [revision.0, u64::from(nth), timestamp.0, previous, new];
         let hash = numbers.into_iter().fold(Hash64::new(CHANGE_DOMAIN), Hash64::number).finish();
-        self.appended =
-            Sums { bytes: before.bytes + size as u64 + SLOT_BYTES, digest: before.digest.wrapping_add(hash) };
+        self.appended.digest = before.digest.wrapping_add(hash);
     }
 
-    /// Sets the size limit. It takes effect through [`History::excess`].
-    pub(crate) fn set_max_bytes(&mut self, max_bytes: u64) {
-        self.max_bytes = max_bytes;
+    /// Sets the limits. They take effect in [`History::trim`].
+    pub(crate) fn set_limits(&mut self, limits: HistoryLimits) {
+        self.limits = limits;
     }
 
-    /// Returns the revision to compact to if the history exceeds its limit or `capacity_bytes`. The newest
-    /// revision is always kept, whatever its size.
-    pub(crate) fn excess(&self, capacity_bytes: u64) -> Option<Revision> {
-        let max_bytes = self.max_bytes.min(capacity_bytes);
-        if self.bytes() <= max_bytes || self.oldest() == self.newest {
-            return None;
-        }
-        Some(self.oldest_within(max_bytes - max_bytes / SLACK_DIVISOR))
-    }
-
-    /// Returns the oldest revision from which the changes take at most half of the size limit, or else the newest
-    /// revision. A watch that would resume before it is close to being compacted.
-    pub(crate) fn horizon(&self) -> Revision {
-        self.oldest_within(self.max_bytes / 2)
-    }
-
-    /// Returns whether an earlier [`History::horizon`] has been compacted, or is an eighth of the size limit behind.
-    pub(crate) fn has_outgrown(&self, horizon: Revision) -> bool {
-        horizon < self.oldest() || horizon < self.newest && self.bytes_from(horizon) > self.max_bytes / 8 * 5
-    }
-
-    /// Returns the size of the changes from `revision` onwards, in bytes.
-    pub(crate) fn bytes_from(&self, revision: Revision) -> u64 {
-        self.appended.bytes - self.sums_before(revision).bytes
-    }
-
-    /// Returns the oldest revision from which the changes take at most `bytes`, or else the newest revision.
-    fn oldest_within(&self, bytes: u64) -> Revision {
-        let (mut low, mut high) = (self.oldest().0, self.newest.0);
-        while low < high {
-            let middle = low.midpoint(high);
-            match self.bytes_from(Revision(middle)) <= bytes {
-                true => high = middle,
-                false => low = middle + 1,
+    /// Compacts the revisions that are too old at the cluster time `now`, and those that exceed the size limit or
+    /// `free_bytes`.
+    pub(crate) fn trim(&mut self, now: ClusterTime, free_bytes: u64) {
+        let HistoryLimits { max_bytes, max_age_ms } = self.limits;
+        let (max_bytes, step_ms) = (max_bytes.min(free_bytes), (max_age_ms / SLACK_DIVISOR).max(1));
+        self.trimmed = (now, max_bytes);
+        let time = ClusterTime(now.0.saturating_sub(max_age_ms) / step_ms * step_ms);
+        // Repeating this for the same time would change nothing, so a node that has loaded a snapshot agrees.
+        if time != std::mem::replace(&mut self.expired_before, time) {
+            let revision = self.current_before(time);
+            if self.mark(revision.max(self.watchable())).is_some_and(|mark| mark.timestamp < time) {
+                self.compact(revision);
             }
         }
-        Revision(low)
+        if self.bytes() > max_bytes {
+            match self.oldest_within(max_bytes - max_bytes / SLACK_DIVISOR) {
+                first if first > self.newest => self.compact(self.newest),
+                first => {
+                    self.start =
+                        Start { compacted: first, watchable: first, dropped: self.sums_before(first) }
+                }
+            }
+        }
     }
 
-    /// Drops the changes before `revision`, which must be between the oldest and the newest revision.
+    /// Drops the changes before `revision`, which must be between the oldest and the newest revision. Also drops its
+    /// own changes if they are large.
     pub(crate) fn compact(&mut self, revision: Revision) {
-        (self.compacted, self.dropped) = (revision, self.sums_before(revision));
-        if let Some(first) = self.chunk_with((revision, 0)).map(|chunk| chunk.first) {
-            self.chunks.remove_before(&first);
+        let watchable = revision.max(self.watchable());
+        let (before, after) = (self.sums_before(watchable), self.sums_before(revision.next()));
+        self.start = match after.bytes - before.bytes > MAX_COMPACTED_REVISION_BYTES {
+            true => Start { compacted: revision, watchable: revision.next(), dropped: after },
+            false => Start { compacted: revision, watchable, dropped: before },
+        };
+    }
+
+    /// Stops retaining the compacted changes before `revision`. Returns their memory, which is freed when it is dropped.
+    pub(crate) fn release(&mut self, revision: Revision) -> impl Send + use<> {
+        let watchable = revision.min(self.watchable());
+        if watchable > self.retained.watchable {
+            let dropped =
+                if revision < self.watchable() { self.sums_before(revision) } else { self.start.dropped };
+            self.retained = Start { compacted: Revision(watchable.0 - 1), watchable, dropped };
         }
+        self.take_before((self.retained.watchable, 0))
+    }
+
+    /// Removes the chunks that have only changes before `position`. Those changes must not be read afterwards.
+    pub(crate) fn take_before(&mut self, position: Position) -> impl Send + use<> {
+        let is_at_end = position.0 > self.newest && self.open == 0;
+        let count = if is_at_end { self.chunks.len() } else { self.chunk_with(position) };
+        self.chunks.drain(..count).collect::<Vec<_>>()
     }
 }
 
@@ -360,39 +373,4 @@ impl std::fmt::Debug for History {
     }
 }
 
-fn to_u32(bytes: usize) -> u32 {
-    u32::try_from(bytes).expect("a chunk is smaller than 4 GiB")
-}
-
-impl Chunk {
-    fn change(&self, at: usize) -> Change<'_> {
-        let Slot { revision, timestamp, start, .. } = self.slots[at];
-        let end = self.slots.get(at + 1).map_or(self.records.len(), |next| next.start as usize);
-        Change { revision, timestamp, record: &self.records[start as usize..end] }
-    }
-
-    /// Releases the unused capacity of a chunk that gets no more records, and returns its number of records.
-    fn seal(&mut self) -> usize {
-        self.records.shrink_to_fit();
-        self.slots.shrink_to_fit();
-        self.slots.len()
-    }
-}
-
-impl Keyed for Arc<Chunk> {
-    type Key = Position;
-
-    fn key(&self) -> &Position {
-        &self.first
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn change_is_charged_its_size_in_memory() {
-        assert_eq!(size_of::<Slot>() as u64, SLOT_BYTES);
-    }
-}
+const _: () = assert!(size_of::<Mark>() as u64 <= MARK_BYTES);

@@ -2,11 +2,14 @@
 //!
 //! A key that existed before revision `R` is in exactly one of two places. If it has not changed since, it is
 //! in the store. Otherwise it is the previous pair of its first change since. Both cases are recognized by a
-//! mod revision below `R`, so one pass over the later changes finds the past keys, including deleted ones.
+//! mod revision below `R`. The store and each later chunk of the history list their pairs in key order, so merging
+//! them finds a page of the past, and searching them counts its range, without a look at the other changes.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
+use std::collections::BinaryHeap;
 
 use super::Keyspace;
+use super::chunk::Kind;
 use crate::kv::store::Pair;
 use crate::types::Revision;
 use crate::wire::client::{
@@ -17,23 +20,24 @@ use crate::wire::client::{
 /// keeps a request well below an election timeout. Like the session limits, it must be the same on all nodes.
 pub const MAX_EXAMINED: u64 = 1 << 19;
 
-/// Skipping this many changes outside the range counts as examining one, because only their keys are read. So
-/// a read of a few keys can look through a whole history of the default size.
-const SKIPPED_CHANGES_PER_KEY: u64 = 3;
+/// Skipping this many pairs that are newer than the revision being read counts as examining one.
+const SKIPPED_PAIRS_PER_KEY: u64 = 3;
+/// The most work of searching one chunk of the history.
+pub(crate) const CHUNK_WORK_BYTES: u64 = 12 * EXAMINED_KEY_BYTES;
 /// Comparing this many bytes counts as examining one more key.
 const COMPARED_BYTES_PER_KEY: usize = 128;
 /// The work of examining one small key, in the unit of `StateMachine::work_bytes`.
 pub(crate) const EXAMINED_KEY_BYTES: u64 = COMPARED_BYTES_PER_KEY as u64;
-/// A stored value counts as up to this many compared bytes even if it is skipped, because large values put
-/// the keys so far apart that each is a cache miss.
+/// A stored value counts as up to this many compared bytes even if it is skipped, because finding the length
+/// of a shared value is a cache miss.
 pub(crate) const SKIPPED_VALUE_BYTES: usize = 512;
 /// The fixed cost of ordering two pairs, in compared bytes.
 const ORDERING_BYTES: usize = 32;
 /// The approximate number of comparisons per item that `select_nth_unstable_by` makes.
 const SELECTION_PASSES: u32 = 3;
 
-/// Counts the keys and changes that a request examines, up to [`MAX_EXAMINED`]. The count depends only on
-/// replicated state, never on the shape of a tree.
+/// Counts the keys and changes that a request examines, up to [`MAX_EXAMINED`]. For compares, the count
+/// depends only on replicated state, never on the shape of a tree or of the history.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Budget {
     /// The work so far, in which one key counts as `COMPARED_BYTES_PER_KEY`.
@@ -69,9 +73,9 @@ impl Budget {
         self.spend(work_of_examining(compared_bytes))
     }
 
-    /// Counts one change whose `key` is outside the range.
+    /// Counts one pair that is too new, of which only `key` is compared.
     fn skip(&mut self, key: &[u8]) -> Result<(), StoreError> {
-        self.spend(work_of_examining(key.len()) / SKIPPED_CHANGES_PER_KEY)
+        self.spend(work_of_examining(key.len()) / SKIPPED_PAIRS_PER_KEY)
     }
 
     fn spend(&mut self, work_bytes: u64) -> Result<(), StoreError> {
@@ -137,73 +141,68 @@ impl<'a> View<'a> {
         limits: PageLimits,
         budget: &mut Budget,
     ) -> Result<RangeResult, StoreError> {
-        let store = &self.keyspace.store;
-        let ranks = store.ranks(&range.keys);
+        let Keyspace { store, history } = self.keyspace;
+        let (keys, ranks) = (&range.keys, store.ranks(&range.keys));
+        let is_unchanged = self.next > history.newest()
+            || keys.end == RangeEnd::Single
+                && store.pair(&keys.start).is_some_and(|pair| pair.mod_revision < self.next);
+        let done = u32::try_from(self.done).unwrap_or(u32::MAX);
+        let later: Vec<_> =
+            if is_unchanged { Vec::new() } else { history.tails((self.next, done)).collect() };
+        let (mut count, mut created) = (ranks.len() as u64, 0);
+        for tail in &later {
+            budget.spend(u64::from(tail.search_steps()) * EXAMINED_KEY_BYTES)?;
+            count += tail.count(Kind::Delete, keys);
+            created += tail.count(Kind::Create, keys);
+        }
+        let count = count.saturating_sub(created);
         let mut page = Page::new(range, limits);
-        let count = self.undo(range, ranks.len() as u64, &mut page, budget)?;
-        match (range.count_only, range.sort == SortTarget::Key && range.descending) {
-            (true, _) => {}
-            (false, true) => self.offer_unchanged(store.descending(ranks), &mut page, budget)?,
-            (false, false) => self.offer_unchanged(store.ascending(ranks), &mut page, budget)?,
+        if range.count_only {
+            return page.finish(count, budget);
+        }
+        let mut older = count;
+        for pair in if is_unchanged { &[] } else { self.puts } {
+            budget.examine(pair.key.len())?;
+            if keys.contains(pair.key) {
+                older = older.saturating_sub(1);
+                page.offer(*pair, budget)?;
+            }
+        }
+        let descending = range.sort == SortTarget::Key && range.descending;
+        let current: Source<'a> =
+            if descending { Box::new(store.descending(ranks)) } else { Box::new(store.ascending(ranks)) };
+        if is_unchanged {
+            self.offer_older(current, older, &mut page, budget)?;
+        } else {
+            let replaced = later.into_iter().flat_map(|tail| {
+                [Kind::Update, Kind::Delete]
+                    .map(|kind| Box::new(tail.replaced(kind, keys, descending)) as Source<'a>)
+            });
+            self.offer_older(merge(replaced.chain([current]), descending), older, &mut page, budget)?;
         }
         page.finish(count, budget)
     }
 
-    /// Offers to `page` the pairs of this view that are no longer in the store. Given the number of keys in
-    /// the range now, returns their number in this view.
-    fn undo(
-        self,
-        range: &Range,
-        mut count: u64,
-        page: &mut Page<'a, '_>,
-        budget: &mut Budget,
-    ) -> Result<u64, StoreError> {
-        let Keyspace { store, history } = self.keyspace;
-        let is_unchanged = |pair: Pair<'_>| pair.mod_revision < self.next;
-        if self.next > history.newest()
-            || range.keys.end == RangeEnd::Single && store.pair(&range.keys.start).is_some_and(is_unchanged)
-        {
-            return Ok(count);
-        }
-        for pair in self.puts {
-            budget.examine(pair.key.len())?;
-            if range.keys.contains(pair.key) {
-                page.offer(*pair, budget)?;
-            }
-        }
-        let mut created = 0;
-        for change in history.since(self.next, self.done) {
-            let key = change.key();
-            if !range.keys.contains(key) {
-                budget.skip(key)?;
-                continue;
-            }
-            budget.examine(key.len())?;
-            let previous = change.previous();
-            created += u64::from(previous.is_none());
-            count += u64::from(change.pair().is_none());
-            if let Some(previous) = previous.filter(|previous| is_unchanged(*previous)) {
-                page.offer(previous, budget)?;
-            }
-            if range.keys.end == RangeEnd::Single {
-                return Ok(u64::from(previous.is_some()));
-            }
-        }
-        Ok(count.saturating_sub(created))
-    }
-
-    /// Offers to `page` those of the store's `pairs` that have not changed since this view. If the range is
+    /// Offers to `page` those of `pairs` that were put before this view, of which there are `remaining`. If the range is
     /// sorted by key, the pairs come in its order, so one more than fits in a page or in the result is enough.
-    fn offer_unchanged(
+    fn offer_older(
         self,
-        pairs: impl Iterator<Item = Pair<'a>>,
+        mut pairs: impl Iterator<Item = Pair<'a>>,
+        mut remaining: u64,
         page: &mut Page<'a, '_>,
         budget: &mut Budget,
     ) -> Result<(), StoreError> {
         let (mut count, mut bytes) = (0, 0);
-        for pair in pairs {
+        while remaining > 0
+            && let Some(pair) = pairs.next()
+        {
+            if pair.mod_revision >= self.next {
+                budget.skip(pair.key)?;
+                continue;
+            }
+            remaining -= 1;
             budget.examine_stored(pair, 0)?;
-            if pair.mod_revision < self.next && page.offer(pair, budget)? {
+            if page.offer(pair, budget)? {
                 (count, bytes) = (count + 1, bytes + page.trimmed(pair).len());
                 let is_too_large = count * ITEM_BYTES + bytes > budget.max_result_bytes();
                 if page.range.sort == SortTarget::Key && (is_too_large || page.is_exceeded_by(count, bytes)) {
@@ -213,6 +212,26 @@ impl<'a> View<'a> {
         }
         Ok(())
     }
+}
+
+/// Pairs in ascending or descending key order.
+type Source<'a> = Box<dyn Iterator<Item = Pair<'a>> + 'a>;
+
+/// Merges sources that all have the same order.
+fn merge<'a>(sources: impl Iterator<Item = Source<'a>>, descending: bool) -> impl Iterator<Item = Pair<'a>> {
+    // The heap returns its largest element first. Either the first or the second part of a priority is always `None`.
+    let priority =
+        move |pair: &Pair<'a>| (descending.then_some(pair.key), Reverse((!descending).then_some(pair.key)));
+    let mut sources: Vec<_> = sources.map(Iterator::peekable).collect();
+    let heads =
+        sources.iter_mut().enumerate().filter_map(|(at, source)| Some((priority(source.peek()?), at)));
+    let mut heap: BinaryHeap<_> = heads.collect();
+    std::iter::from_fn(move || {
+        let (_, at) = heap.pop()?;
+        let pair = sources[at].next();
+        heap.extend(sources[at].peek().map(|next| (priority(next), at)));
+        pair
+    })
 }
 
 /// Selects the first page, in the order of `range`, from pairs that arrive in any order. It takes linear time,
@@ -267,7 +286,7 @@ impl<'a, 'r> Page<'a, 'r> {
 
     /// Returns `pair` as the response shows it.
     fn trimmed(&self, pair: Pair<'a>) -> Pair<'a> {
-        if self.range.keys_only { Pair { value: &[], ..pair } } else { pair }
+        if self.range.keys_only { pair.without_value() } else { pair }
     }
 
     fn is_exceeded_by(&self, pairs: usize, bytes: usize) -> bool {

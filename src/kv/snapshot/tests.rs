@@ -147,12 +147,12 @@ fn snapshot_with_unsorted_keys_is_rejected() {
     while let (before, Some(_)) = (rest, next_item(&mut rest).unwrap()) {
         items.push(&before[..before.len() - rest.len()]);
     }
-    assert_eq!((items[2][4], items[3][4]), (PAIR, PAIR));
+    let at = items.iter().position(|item| item[4] == PAIR).unwrap();
     let read = |items: &[&[u8]]| decoded(&[Bytes::from(items.concat())]).map(|state| state.key_count());
     assert!(read(&items).is_ok());
     let ascend = Err(SnapshotError::Contradiction("its keys are not in ascending order"));
-    assert_eq!(read(&[&items[..2], &[items[2], items[2]], &items[3..]].concat()), ascend, "a duplicate key");
-    items.swap(2, 3);
+    assert_eq!(read(&[&items[..=at], &items[at..]].concat()), ascend, "a duplicate key");
+    items.swap(at, at + 1);
     assert_eq!(read(&items), ascend);
 }
 

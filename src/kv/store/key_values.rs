@@ -1,45 +1,51 @@
-//! The packed key-value pairs of one leaf of the store.
-//!
-//! The pairs are stored contiguously, in ascending key order:
+//! Packed key-value pairs: one leaf of the store, or one chunk of the history.
 //!
 //! ```text
 //! bytes: | pair 0 | pair 1 | ...        ends: the end offset of each pair, u32
 //! ```
 //!
-//! A search therefore touches only a few adjacent pages, cloning a leaf copies just two buffers, and small
-//! pairs have little memory overhead. With one allocation per pair, almost every step of a search would be a
-//! cache miss.
+//! A search therefore touches only a few adjacent pages, and small pairs have little memory overhead. With one
+//! allocation per pair, almost every step of a search would be a cache miss. Only long values are elsewhere.
 
 use std::ops::Range;
 
 use smallvec::SmallVec;
 
-use super::Pair;
 use super::tree::Leaf;
+use super::{Pair, SharedValue};
 
 /// A leaf with more bytes than this is split on its next change, unless it holds a single key-value pair.
 const MAX_BYTES: usize = 8 << 10;
 /// A leaf that shrinks below this size is merged with a neighbour, if both fit in one leaf.
 const MIN_BYTES: usize = MAX_BYTES / 4;
 
-/// A sorted run of key-value pairs in a single buffer.
+/// A run of key-value pairs in a single buffer.
 ///
-/// Invariants: `ends` is ascending and its last element equals `bytes.len()`. Keys are strictly ascending.
+/// Invariants:
+/// - `ends` is ascending and its last element equals `bytes.len()`.
+/// - `shared` has an element for each pair. Where that is `Some`, the pair in `bytes` has an empty value.
+/// - In a leaf of the store, keys are strictly ascending.
 #[derive(Clone, Default)]
 pub(crate) struct KeyValues {
     bytes: Vec<u8>,
     ends: Vec<u32>,
+    shared: Vec<Option<SharedValue>>,
 }
 
 impl KeyValues {
     /// Returns the pair at position `at`.
     pub(crate) fn pair(&self, at: usize) -> Pair<'_> {
-        Pair::decode(&self.bytes[self.place(at)]).expect("a leaf holds only valid pairs")
+        self.decode(at, self.place(at))
     }
 
-    /// Returns the encoded bytes of each pair. Snapshots use the same encoding.
-    pub(crate) fn encoded(&self) -> impl Iterator<Item = &[u8]> {
-        (0..self.ends.len()).map(|at| &self.bytes[self.place(at)])
+    fn decode(&self, at: usize, place: Range<usize>) -> Pair<'_> {
+        let pair = Pair::decode(&self.bytes[place]).expect("only valid pairs are stored");
+        pair.with_shared(self.shared[at].as_ref())
+    }
+
+    /// Returns the size of the pairs without their shared values, in bytes.
+    pub(crate) fn packed_bytes(&self) -> usize {
+        self.bytes.len()
     }
 
     /// Inserts a pair at position `at`.
@@ -49,23 +55,19 @@ impl KeyValues {
     pub(crate) fn insert(&mut self, at: usize, pair: Pair<'_>) {
         let start = self.start(at);
         self.ends.insert(at, to_end(start));
+        self.shared.insert(at, None);
         self.replace(at, pair);
     }
 
-    /// Appends a pair if its key sorts after all existing keys, and returns whether it did.
-    ///
-    /// More pairs are likely to follow, so this reserves capacity for a full leaf. The excess is released
-    /// when the leaf is [split](Leaf::split).
+    /// Appends a pair. More are likely to follow, so the buffer doubles when it grows, until
+    /// [`KeyValues::shrink`] is called.
     ///
     /// # Panics
     /// If the key is longer than 65,535 bytes.
-    pub(crate) fn push(&mut self, pair: Pair<'_>) -> bool {
-        let is_above = self.ends.len().checked_sub(1).is_none_or(|last| self.key(last) < pair.key);
-        if is_above {
-            self.bytes.reserve_exact(MAX_BYTES.saturating_sub(self.bytes.len()));
-            self.insert(self.ends.len(), pair);
-        }
-        is_above
+    pub(crate) fn push(&mut self, pair: Pair<'_>) {
+        pair.unshared_part().encode(|part| self.bytes.extend_from_slice(part));
+        self.ends.push(to_end(self.bytes.len()));
+        self.shared.push(pair.shared.cloned());
     }
 
     /// Replaces the pair at position `at`.
@@ -73,14 +75,50 @@ impl KeyValues {
     /// # Panics
     /// If the key is longer than 65,535 bytes.
     pub(crate) fn replace(&mut self, at: usize, pair: Pair<'_>) {
+        self.shared[at] = pair.shared.cloned();
+        let pair = pair.unshared_part();
         let mut buffer = self.resize(at, pair.encoded_len());
         pair.encode(|part| buffer.split_off_mut(..part.len()).expect("the pair fits").copy_from_slice(part));
     }
 
-    /// Removes the pair at position `at`.
-    pub(crate) fn remove(&mut self, at: usize) {
-        self.resize(at, 0);
-        self.ends.remove(at);
+    /// Offers the pairs from position `from` on to `take`, and removes those for which it returns `true`, until it
+    /// has done so `most` times.
+    pub(crate) fn remove_if(&mut self, from: usize, most: usize, mut take: impl FnMut(Pair<'_>) -> bool) {
+        let (mut kept, mut start) = (from, self.start(from));
+        for at in from..self.ends.len() {
+            let place = start..self.ends[at] as usize;
+            start = place.end;
+            if at - kept == most || !take(self.decode(at, place.clone())) {
+                let destination = self.start(kept);
+                self.ends[kept] = to_end(destination + place.len());
+                self.bytes.copy_within(place, destination);
+                self.shared.swap(kept, at);
+                kept += 1;
+            }
+        }
+        self.bytes.truncate(self.start(kept));
+        self.ends.truncate(kept);
+        self.shared.truncate(kept);
+        self.shrink_if_wasteful();
+    }
+
+    /// Releases all unused capacity.
+    pub(crate) fn shrink(&mut self) {
+        shrink(&mut self.bytes);
+        shrink(&mut self.ends);
+        shrink(&mut self.shared);
+    }
+
+    /// Moves the pairs and their values to new allocations.
+    pub(crate) fn reallocate(&mut self) {
+        self.shrink();
+        self.shared.iter_mut().flatten().for_each(SharedValue::reallocate);
+    }
+
+    fn shrink_if_wasteful(&mut self) {
+        if self.bytes.capacity() > self.bytes.len() * 2 {
+            self.shrink();
+        }
     }
 
     fn start(&self, at: usize) -> usize {
@@ -110,18 +148,24 @@ impl KeyValues {
             self.bytes.copy_within(behind, new_end);
         } else {
             self.bytes.drain(new_end..end);
-            if self.bytes.capacity() > self.bytes.len() * 2 + MAX_BYTES {
-                self.bytes.shrink_to_fit();
-            }
         }
         for later in &mut self.ends[at..] {
             *later = to_end(*later as usize + new_end - end);
         }
+        self.shrink_if_wasteful();
         &mut self.bytes[start..new_end]
     }
 }
 
-/// Converts an offset to `u32`. It always fits, because a leaf holds at most [`MAX_BYTES`] plus one pair.
+/// Moves `items` to an allocation of exactly their size. `Vec::shrink_to_fit` is not enough, because the allocator
+/// keeps a block that is at least half full.
+pub(crate) fn shrink<T>(items: &mut Vec<T>) {
+    let mut exact = Vec::with_capacity(items.len());
+    exact.append(items);
+    *items = exact;
+}
+
+/// Converts an offset to `u32`. It always fits, because leaves and chunks are small.
 fn to_end(offset: usize) -> u32 {
     u32::try_from(offset).expect("a leaf is smaller than 4 GiB")
 }
@@ -150,9 +194,10 @@ impl Leaf for KeyValues {
         let middle = self.ends.partition_point(|end| (*end as usize) < self.bytes.len() / 2);
         let at = if changed == last { last } else { middle.clamp(1, last) };
         let start = self.start(at);
-        let mut right = Self { bytes: self.bytes.split_off(start), ends: self.ends.split_off(at) };
+        let (bytes, ends) = (self.bytes.split_off(start), self.ends.split_off(at));
+        let mut right = Self { bytes, ends, shared: self.shared.split_off(at) };
         right.ends.iter_mut().for_each(|end| *end -= to_end(start));
-        self.bytes.shrink_to_fit();
+        self.shrink();
         Some(right)
     }
 
@@ -168,6 +213,7 @@ impl Leaf for KeyValues {
         let start = to_end(self.bytes.len());
         self.bytes.extend(next.bytes);
         self.ends.extend(next.ends.iter().map(|end| start + end));
+        self.shared.extend(next.shared);
     }
 }
 
@@ -175,7 +221,7 @@ impl Leaf for KeyValues {
 impl KeyValues {
     /// Asserts that the offsets and keys are sorted, and that little capacity is wasted.
     pub(crate) fn check(&self) {
-        assert!(self.ends.is_sorted());
+        assert!(self.ends.is_sorted() && self.ends.len() == self.shared.len());
         assert_eq!(self.ends.last().map_or(0, |end| *end as usize), self.bytes.len());
         assert!((1..self.ends.len()).all(|at| self.key(at - 1) < self.key(at)));
         assert!(
@@ -229,7 +275,7 @@ mod tests {
             assert_eq!([0, 1, 2].map(|at| pairs.pair(at).value.len()), [5, size, 5]);
             assert_eq!((pairs.pair(0).value, pairs.pair(2).value), (&[0; 5][..], &[2; 5][..]));
         }
-        pairs.remove(0);
+        pairs.remove_if(0, 1, |_| true);
         pairs.check();
         assert_eq!((pairs.len(), pairs.key(0), pairs.key(1)), (2, &[1][..], &[2][..]));
     }

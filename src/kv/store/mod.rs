@@ -8,37 +8,17 @@ mod tree;
 
 use std::ops::{Bound, Range};
 
-use bytes::Bytes;
-
 pub(super) use digest::Hash64;
-pub(super) use key_values::KeyValues;
-pub(super) use pair::{Hashed, Pair, put_varint, take_varint};
+pub(super) use key_values::{KeyValues, shrink};
+pub(super) use pair::{Hashed, Pair, SharedValue, put_varint, take_varint};
 pub(super) use span::{Span, Spans};
-pub(super) use tree::{Keyed, Leaf, Leaves, Tree};
+pub(super) use tree::{Keyed, Leaf, Leaves, SharedLeaf, Tree};
 
 use crate::types::{LeaseId, Revision};
 use crate::wire::client::{KeyRange, RangeEnd};
-use tree::SharedLeaf;
 
 /// The cost of finding, adding or removing a pair of any size, in the unit of [`Store::work_bytes`].
 pub(super) const PAIR_WORK_BYTES: u64 = 1 << 10;
-
-/// Values of at least this many bytes are shared with responses instead of copied, so that concurrent reads
-/// do not multiply memory use. Sharing keeps the value's whole tree leaf alive, but that wastes little,
-/// because such a value fills most of its leaf.
-const SHARED_BYTES: usize = 4 << 10;
-
-/// A reference to a stored value. It keeps the tree leaf that contains the value alive.
-struct SharedValue {
-    pairs: SharedLeaf<KeyValues>,
-    at: usize,
-}
-
-impl AsRef<[u8]> for SharedValue {
-    fn as_ref(&self) -> &[u8] {
-        self.pairs.pair(self.at).value
-    }
-}
 
 /// An ordered map from keys to values. Cloning takes constant time, and the clone does not see later changes.
 ///
@@ -55,8 +35,8 @@ struct Sums {
     digest: u64,
     /// The total size of all keys and values.
     bytes: u64,
-    /// The total size of the encoded pairs, which includes their metadata.
-    encoded_bytes: u64,
+    /// See [`Store::stored_bytes`].
+    stored_bytes: u64,
     /// See [`Store::work_bytes`].
     work_bytes: u64,
 }
@@ -65,15 +45,15 @@ impl Sums {
     fn add(&mut self, Hashed { pair, hash }: Hashed<'_>) {
         self.digest = self.digest.wrapping_add(hash);
         self.bytes += pair.len() as u64;
-        self.encoded_bytes += pair.encoded_len() as u64;
+        self.stored_bytes += pair.stored_bytes();
         self.work_bytes += PAIR_WORK_BYTES + pair.len() as u64;
     }
 
     fn subtract(&mut self, Hashed { pair, hash }: Hashed<'_>) {
         self.digest = self.digest.wrapping_sub(hash);
         self.bytes -= pair.len() as u64;
-        self.encoded_bytes -= pair.encoded_len() as u64;
-        self.work_bytes += PAIR_WORK_BYTES + pair.len() as u64;
+        self.stored_bytes -= pair.stored_bytes();
+        self.work_bytes += PAIR_WORK_BYTES + pair.unshared_part().len() as u64;
     }
 }
 
@@ -93,12 +73,12 @@ impl Store {
         self.sums.bytes
     }
 
-    /// Returns the total size of all pairs with their metadata, in bytes.
-    pub(super) fn encoded_bytes(&self) -> u64 {
-        self.sums.encoded_bytes
+    /// Returns the sum of [`stored_bytes`] over all pairs.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.sums.stored_bytes
     }
 
-    /// Returns the work done by writes: the size of every pair that was ever added or removed, plus
+    /// Returns the work done by writes: the bytes that were copied to add or remove pairs, plus
     /// [`PAIR_WORK_BYTES`] for each.
     pub(super) fn work_bytes(&self) -> u64 {
         self.sums.work_bytes
@@ -107,17 +87,6 @@ impl Store {
     /// Returns the pair with `key`, or `None` if the key does not exist.
     pub(super) fn pair(&self, key: &[u8]) -> Option<Pair<'_>> {
         self.pairs.find(key).map(|(pairs, at)| pairs.pair(at))
-    }
-
-    /// Returns the value of `key` as owned bytes, for a response that may outlive later writes. Small values
-    /// are copied and large ones are shared.
-    pub(super) fn get_shared(&self, key: &[u8]) -> Option<Bytes> {
-        let (pairs, at) = self.pairs.find(key)?;
-        let value = pairs.pair(at).value;
-        Some(match value.len() < SHARED_BYTES {
-            true => Bytes::copy_from_slice(value),
-            false => Bytes::from_owner(SharedValue { pairs: self.pairs.share(key), at }),
-        })
     }
 
     /// Sets `key` to `value` and `lease` at `revision`. Calls `observe` with the previous and the new pair.
@@ -132,11 +101,14 @@ impl Store {
         revision: Revision,
         observe: impl FnOnce(Option<Hashed<'_>>, Hashed<'_>) -> R,
     ) -> R {
+        let shared = SharedValue::new(value);
+        let shared = shared.as_ref();
         self.pairs.change(key, |pairs, at| {
             let previous = at.ok().map(|at| pairs.pair(at).hashed());
             let (create_revision, version) = previous
                 .map_or((revision, 1), |Hashed { pair, .. }| (pair.create_revision, pair.version + 1));
-            let new = Pair { key, value, create_revision, mod_revision: revision, version, lease }.hashed();
+            let new =
+                Pair { key, value, shared, create_revision, mod_revision: revision, version, lease }.hashed();
             self.sums.add(new);
             previous.into_iter().for_each(|previous| self.sums.subtract(previous));
             let result = observe(previous, new);
@@ -151,23 +123,42 @@ impl Store {
     /// Inserts `pair` if it sorts after all existing keys, and returns whether it did. This is faster than
     /// [`Store::put`] for sorted input.
     pub(super) fn push(&mut self, pair: Pair<'_>) -> bool {
-        let is_above = self.pairs.push(|pairs| pairs.push(pair));
-        if is_above {
-            self.sums.add(pair.hashed());
-        }
-        is_above
+        let shared = pair.shared.cloned().or_else(|| SharedValue::new(pair.value));
+        let pair = pair.with_shared(shared.as_ref());
+        self.pairs.push(|pairs| {
+            let is_above = pairs.len().checked_sub(1).is_none_or(|last| pairs.key(last) < pair.key);
+            if is_above {
+                pairs.push(pair);
+                self.sums.add(pair.hashed());
+            }
+            is_above
+        })
     }
 
-    /// Removes `key` and calls `observe` with its pair. Returns `None` if the key does not exist.
-    pub(super) fn delete<R>(&mut self, key: &[u8], observe: impl FnOnce(Hashed<'_>) -> R) -> Option<R> {
-        self.pairs.change(key, |pairs, at| {
-            let at = at.ok()?;
-            let previous = pairs.pair(at).hashed();
-            self.sums.subtract(previous);
-            let result = observe(previous);
-            pairs.remove(at);
-            Some(result)
-        })
+    /// Removes up to `most` pairs that pass `filter`, and calls `observe` with each. It starts at the key `first`
+    /// and stops at the end of that key's leaf.
+    pub(super) fn delete_in_leaf(
+        &mut self,
+        first: &[u8],
+        most: usize,
+        filter: impl Fn(&Pair<'_>) -> bool,
+        mut observe: impl FnMut(Hashed<'_>),
+    ) {
+        self.pairs.change(first, |pairs, at| {
+            pairs.remove_if(at.expect("a plan deletes only existing keys"), most, |pair| {
+                let deleted = filter(&pair).then(|| pair.hashed());
+                deleted.inspect(|deleted| self.sums.subtract(*deleted)).map(&mut observe).is_some()
+            });
+        });
+    }
+
+    /// Moves the leaf for `key` to new allocations. Returns the first key after that leaf, if there is one.
+    pub(super) fn reallocate_leaf(&mut self, key: &[u8]) -> Option<Vec<u8>> {
+        let last = self.pairs.change(key, |pairs, _| {
+            pairs.reallocate();
+            Some(pairs.key(pairs.len().checked_sub(1)?).to_vec())
+        })?;
+        self.pairs.range(Bound::Excluded(&last)).next().map(|(pairs, at)| pairs.key(at).to_vec())
     }
 
     /// Returns the ranks of the pairs in `keys`. A pair's rank is the number of pairs before it.
@@ -248,7 +239,11 @@ mod tests {
     }
 
     fn delete(store: &mut Store, key: &[u8]) -> bool {
-        store.delete(key, |_| ()).is_some()
+        let exists = store.pair(key).is_some();
+        if exists {
+            store.delete_in_leaf(key, 1, |_| true, |_| ());
+        }
+        exists
     }
 
     /// Generates short keys from a small alphabet, so that keys repeat and share prefixes.
@@ -256,9 +251,9 @@ mod tests {
         prop::collection::vec(prop_oneof![Just(0), Just(b'a'), Just(255)], 1..6)
     }
 
-    /// Generates mostly short values, and some so large that only a few fit in a leaf.
+    /// Generates values on both sides of the size from which they are shared.
     fn value() -> impl Strategy<Value = Vec<u8>> {
-        let size = prop_oneof![8 => 0..4_usize, 4 => 50..400_usize, 1 => Just(3_000), 1 => Just(20_000)];
+        let size = prop_oneof![2 => 0..4_usize, 8 => 50..70_usize, 1 => Just(20_000)];
         (any::<u8>(), size).prop_map(|(byte, size)| vec![byte; size])
     }
 
@@ -277,7 +272,6 @@ mod tests {
                     None => prop_assert_eq!(delete(&mut store, &key), model.remove(&key).is_some()),
                 }
                 prop_assert_eq!(store.pair(&key).map(|pair| pair.value.to_vec()), model.get(&key).cloned());
-                prop_assert_eq!(store.get_shared(&key).map(Vec::from), model.get(&key).cloned());
             }
             store.pairs.clone().into_leaves().for_each(|leaf| leaf.check());
             prop_assert_eq!(store.len(), model.len());
@@ -315,19 +309,6 @@ mod tests {
         assert_eq!(pairs(&clone), before);
         assert_eq!((clone.digest(), clone.recomputed_digest()), (digest, digest));
         assert_ne!(store.digest(), digest);
-    }
-
-    #[test]
-    fn large_value_is_shared_and_unaffected_by_later_writes() {
-        let mut store = Store::default();
-        put(&mut store, b"large", &[1; SHARED_BYTES]);
-        let [one, other] = [(), ()].map(|()| store.get_shared(b"large").unwrap());
-        assert_eq!(one.as_ptr(), other.as_ptr());
-        put(&mut store, b"large", &[2; SHARED_BYTES]);
-        assert_eq!(
-            (&one[..], store.pair(b"large").map(|pair| pair.value)),
-            (&[1; SHARED_BYTES][..], Some(&[2; SHARED_BYTES][..]))
-        );
     }
 
     #[test]

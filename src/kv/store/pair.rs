@@ -5,6 +5,11 @@
 //! ```
 //!
 //! The four numbers are variable-length integers. Together they usually take 6 to 12 bytes instead of 32.
+//!
+//! A value of [`SHARED_BYTES`] or more is not part of the encoding in memory. It has one [`SharedValue`], to which the
+//! store, the history, clones and responses all refer.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -15,12 +20,57 @@ use crate::wire::client::KeyValue;
 
 /// The hash seed (domain) that keeps the hashes of key-value pairs distinct from those of other objects.
 const PAIR_DOMAIN: u64 = 1;
+/// The smallest value that is shared. Copies of a shorter one take less memory than sharing it does.
+pub(crate) const SHARED_BYTES: usize = 64;
+/// What a pair counts as stored besides its key and value: its metadata, and its place in a leaf or in the history.
+const PAIR_OVERHEAD_BYTES: u64 = 48;
+/// What a shared value counts besides its bytes: its header, and the allocator's rounding of small sizes.
+const SHARED_OVERHEAD_BYTES: u64 = 64;
+
+/// A value with its hash, so that replacing or deleting it does not read its bytes.
+///
+/// The bytes have an allocation of their own. With a header, a value of 2 KiB would be rounded up to 2.5 KiB.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedValue(Arc<(Box<[u8]>, u64)>);
+
+impl SharedValue {
+    /// Copies `value`, or returns `None` if it is too short to be shared.
+    pub(crate) fn new(value: &[u8]) -> Option<Self> {
+        (value.len() >= SHARED_BYTES).then(|| Self(Arc::new((value.into(), hash_of(value)))))
+    }
+
+    /// Moves the value to a new allocation, unless that would leave a copy behind or it has memory pages of its own.
+    pub(crate) fn reallocate(&mut self) {
+        if Arc::strong_count(&self.0) == 1 && self.as_ref().len() < 64 << 10 {
+            self.0 = Arc::new((*self.0).clone());
+        }
+    }
+}
+
+impl AsRef<[u8]> for SharedValue {
+    fn as_ref(&self) -> &[u8] {
+        &self.0.0
+    }
+}
+
+fn hash_of(value: &[u8]) -> u64 {
+    Hash64::new(PAIR_DOMAIN).bytes(value).finish()
+}
+
+/// Returns what a pair with a key and a value of these sizes counts as stored, in bytes. It is close to the memory
+/// that the pair uses.
+pub(crate) fn stored_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
+    let sharing = if value_bytes >= SHARED_BYTES { SHARED_OVERHEAD_BYTES } else { 0 };
+    PAIR_OVERHEAD_BYTES + sharing + (key_bytes + value_bytes) as u64
+}
 
 /// A borrowed key-value pair with its metadata.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pair<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) value: &'a [u8],
+    /// The owner of `value`, if the pair is stored and the value is long enough to be shared.
+    pub(crate) shared: Option<&'a SharedValue>,
     pub(crate) create_revision: Revision,
     pub(crate) mod_revision: Revision,
     pub(crate) version: u64,
@@ -43,7 +93,22 @@ impl<'a> Pair<'a> {
         let create_revision = Revision(mod_revision.0.checked_sub(take_varint(&mut rest)?)?);
         let version = take_varint(&mut rest)?;
         let lease = LeaseId(take_varint(&mut rest)?.cast_signed());
-        Some(Self { key, value: rest, create_revision, mod_revision, version, lease })
+        Some(Self { key, value: rest, shared: None, create_revision, mod_revision, version, lease })
+    }
+
+    /// Returns this pair with `shared` as its value, or unchanged if that is `None`.
+    pub(crate) fn with_shared(self, shared: Option<&'a SharedValue>) -> Self {
+        Self { value: shared.map_or(self.value, SharedValue::as_ref), shared, ..self }
+    }
+
+    /// Returns this pair with an empty value.
+    pub(crate) fn without_value(self) -> Self {
+        Self { value: &[], shared: None, ..self }
+    }
+
+    /// Returns this pair without its value if that is shared.
+    pub(crate) fn unshared_part(self) -> Self {
+        if self.shared.is_some() { self.without_value() } else { self }
     }
 
     /// Returns the key of a pair that [`Pair::encode`] wrote, without decoding the other fields.
@@ -54,6 +119,11 @@ impl<'a> Pair<'a> {
     /// Returns the combined size of the key and value, in bytes.
     pub(crate) fn len(&self) -> usize {
         self.key.len() + self.value.len()
+    }
+
+    /// Returns what the pair counts as stored. See [`stored_bytes`].
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        stored_bytes(self.key.len(), self.value.len())
     }
 
     /// Returns the size of the pair's encoding, in bytes.
@@ -82,13 +152,19 @@ impl<'a> Pair<'a> {
     /// Computes the pair's hash.
     pub(crate) fn hashed(self) -> Hashed<'a> {
         let hash = self.numbers().into_iter().fold(Hash64::new(PAIR_DOMAIN), Hash64::number);
-        Hashed { pair: self, hash: hash.bytes(self.key).bytes(self.value).finish() }
+        let value = self.shared.map_or_else(|| hash_of(self.value), |shared| shared.0.1);
+        Hashed { pair: self, hash: hash.bytes(self.key).number(value).finish() }
     }
 
-    /// Copies the pair for a response.
+    /// Returns the value for a response, which may outlive later writes. A shared value is not copied.
+    pub(crate) fn owned_value(&self) -> Bytes {
+        self.shared.cloned().map_or_else(|| Bytes::copy_from_slice(self.value), Bytes::from_owner)
+    }
+
+    /// Returns the pair for a response.
     pub(crate) fn to_key_value(self) -> KeyValue {
-        let Self { key, value, create_revision, mod_revision, version, lease } = self;
-        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        let Self { key, create_revision, mod_revision, version, lease, .. } = self;
+        let (key, value) = (Bytes::copy_from_slice(key), self.owned_value());
         KeyValue { key, value, create_revision, mod_revision, version, lease }
     }
 }

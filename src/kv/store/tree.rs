@@ -190,30 +190,19 @@ impl<L: Leaf> Tree<L> {
 
     /// Returns the leaf that contains `key`, and the item's position in that leaf.
     pub(crate) fn find(&self, key: &L::Key) -> Option<(&L, usize)> {
-        match &**self.leaf_with(key) {
-            TreeNode::Leaf(leaf) => position(leaf, key).ok().map(|at| (leaf, at)),
-            TreeNode::Branch(_) => unreachable!("every path ends at a leaf"),
+        let mut node = &*self.root;
+        loop {
+            match node {
+                TreeNode::Branch(branch) => node = &branch.children[branch.child_with(key)],
+                TreeNode::Leaf(leaf) => return position(leaf, key).ok().map(|at| (leaf, at)),
+            }
         }
-    }
-
-    /// Returns a shared reference to the leaf where `key` belongs. While it is held, a write to that leaf
-    /// copies the leaf first.
-    pub(crate) fn share(&self, key: &L::Key) -> SharedLeaf<L> {
-        SharedLeaf(Arc::clone(self.leaf_with(key)))
-    }
-
-    fn leaf_with(&self, key: &L::Key) -> &Arc<TreeNode<L>> {
-        let mut node = &self.root;
-        while let TreeNode::Branch(branch) = &**node {
-            node = &branch.children[branch.child_with(key)];
-        }
-        node
     }
 
     /// Calls `act` with the leaf where `key` belongs, and the item's position (`Ok`) or insertion point
     /// (`Err`).
     ///
-    /// `act` may only insert, modify or remove that one item, and must not change its key.
+    /// `act` may insert or modify that one item, or remove any items. It must not change a key.
     pub(crate) fn change<R>(
         &mut self,
         key: &L::Key,
@@ -557,27 +546,6 @@ impl<T: Keyed> Tree<Vec<T>> {
         self.change(key, |items, at| at.ok().map(|at| items.remove(at)))
     }
 
-    /// Removes all items before `key`, which must be in the tree. Whole subtrees are cut off, so the work
-    /// beyond freeing them is logarithmic.
-    pub(crate) fn remove_before(&mut self, key: &T::Key) {
-        let mut removed = self.rank(key);
-        let mut node = Arc::make_mut(&mut self.root);
-        loop {
-            match node {
-                TreeNode::Branch(branch) => {
-                    let at = branch.child_with(key);
-                    branch.len -= removed;
-                    removed -= count(&branch.children[..at]);
-                    branch.children.drain(..at);
-                    branch.separators.drain(..at);
-                    node = Arc::make_mut(&mut branch.children[0]);
-                }
-                TreeNode::Leaf(items) => break drop(items.drain(..removed)),
-            }
-        }
-        self.shorten();
-    }
-
     /// Returns an iterator over all items in ascending key order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.range(Bound::Unbounded).map(|(items, at)| &items[at])
@@ -716,19 +684,6 @@ mod tests {
             assert!(items.iter().copied().eq(model.iter().map(|(key, value)| (*key, *value))));
             assert_same(&clone, &model);
         }
-    }
-
-    #[test]
-    fn remove_before_keeps_the_later_items_and_does_not_affect_clones() {
-        let mut tree = Pairs::default();
-        let all: BTreeMap<u16, u32> = (0..10_000).map(|key| (key, 0)).collect();
-        all.iter().for_each(|(key, value)| _ = tree.insert((*key, *value)));
-        let clone = tree.clone();
-        for first in [0, 1, 64, 2047, 2048, 9000, 9999] {
-            tree.remove_before(&first);
-            assert_same(&tree, &all.clone().split_off(&first));
-        }
-        assert_same(&clone, &all);
     }
 
     #[test]

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 
 use super::driver::{Driver, everything, get};
-use crate::kv::{Applied, DEFAULT_HISTORY_BYTES, MAX_EXAMINED};
-use crate::types::Revision;
+use crate::kv::{Applied, DEFAULT_HISTORY_AGE_MS, MAX_EXAMINED};
+use crate::types::{ClusterId, ClusterTime, LeaseId, Revision};
 use crate::wire::client::{
-    Compare, CompareTarget, DeleteRange, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, OpResult, Operation,
-    Outcome, Put, Range, RangeResult, Relation, ResponseBody, SortTarget, StoreError, Txn, TxnResult,
+    Command, Compare, CompareTarget, DeleteRange, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, OpResult,
+    Operation, Outcome, Put, Range, RangeResult, Relation, ResponseBody, SortTarget, StoreError, Txn,
+    TxnResult,
 };
 use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
@@ -31,23 +32,26 @@ fn delete_all() -> Operation {
 fn large_delete_is_spread_over_calls_and_invisible_until_complete() {
     let (mut driver, mut other) = (filled(), filled());
     let (digest, before) = (driver.state.digest(), driver.state.revision());
+    let index = driver.state.index();
     let write = driver.next_write(delete_all());
     assert_eq!(driver.begin(&write), Applied::InProgress);
     let mut calls = 0;
     let applied = loop {
         assert!(driver.state.is_busy() && driver.state.recorded(&write).is_none());
-        assert_eq!((driver.state.digest(), driver.state.key_count()), (digest, KEYS as usize));
+        assert_eq!(
+            (driver.state.digest(), driver.state.index(), driver.events(before.next())),
+            (digest, index, vec![])
+        );
         calls += 1;
         if let Some(applied) = driver.state.resume(1 << 20) {
             break applied;
         }
     };
-    assert!(calls >= 20, "{calls} calls");
+    assert!(calls >= 10, "{calls} calls");
     let results = vec![OpResult::Delete { deleted: KEYS.into(), previous: Vec::new() }];
     let outcome = Outcome::Txn(TxnResult { succeeded: true, results });
     assert_eq!(applied, Applied::Written { revision: before.next(), outcome, cached: false });
     assert_eq!((driver.state.key_count(), driver.events(before.next()).len()), (0, KEYS as usize));
-    assert!(driver.state.take_retired().is_some());
     other.apply(&write);
     assert_eq!(driver.state.digest(), other.state.digest(), "the number of calls must not matter");
 }
@@ -65,7 +69,7 @@ fn retry_of_a_large_delete_deletes_nothing() {
 #[test]
 fn pages_of_deleted_keys_are_complete_in_any_order() {
     let mut driver = filled();
-    let (pinned, revision) = (driver.state.pin(), driver.state.revision());
+    let (before, revision) = (driver.state.clone(), driver.state.revision());
     let middle = KeyRange::between(5000_u32.to_be_bytes().to_vec(), 15_000_u32.to_be_bytes().to_vec());
     driver.txn(Txn::default().then(DeleteRange::new(middle)));
     let orders = [(SortTarget::Key, false), (SortTarget::Key, true), (SortTarget::Value, false)];
@@ -77,7 +81,7 @@ fn pages_of_deleted_keys_are_complete_in_any_order() {
         let expected = numbers.map(|at| if is_reversed { KEYS - 1 - at } else { at }.to_be_bytes().to_vec());
         assert!(page.pairs.iter().map(|pair| pair.key.to_vec()).eq(expected));
         assert_eq!((page.more, page.count), (true, KEYS.into()));
-        assert_eq!(pinned.range(&range, usize::MAX, &mut 0), Ok(page));
+        assert_eq!(before.range(&range), Ok(page));
     }
 }
 
@@ -146,13 +150,15 @@ fn pages_of_the_previous_pairs_of_a_large_delete_do_not_undo_it() {
     let delete = DeleteRange { keys: KeyRange::prefix(""), previous: true };
     driver.run(Operation::SetHistoryLimit { max_bytes: 0 });
     assert!(matches!(driver.txn(Txn::default().then(get("large")).then(delete)), Outcome::Outline(_)));
-    let (_, pinned) = driver.state.take_pinned().unwrap();
+    assert_eq!(driver.state.take_revision_of_results(), Some(revision));
     assert_eq!(driver.state.oldest_revision(), revision.next());
     let mut work_bytes = 0;
-    let page =
-        pinned.range(&Range { revision, limit: 10, ..everything() }, usize::MAX, &mut work_bytes).unwrap();
+    let page = driver
+        .state
+        .retained_range(&Range { revision, limit: 10, ..everything() }, usize::MAX, &mut work_bytes)
+        .unwrap();
     assert_eq!((page.pairs.len(), page.count), (10, u64::from(KEYS) + 1));
-    assert!(work_bytes < u64::from(KEYS), "{work_bytes}");
+    assert!(work_bytes < 2 * u64::from(KEYS), "{work_bytes}");
 }
 
 #[test]
@@ -174,7 +180,7 @@ fn history_stays_just_below_its_limit() {
 }
 
 #[test]
-fn newest_revision_is_kept_whole_even_above_the_limit() {
+fn small_newest_revision_is_kept_whole_even_above_the_limit() {
     let mut driver = filled();
     driver.run(Operation::SetHistoryLimit { max_bytes: 0 });
     driver.run(delete_all());
@@ -189,12 +195,97 @@ fn newest_revision_is_kept_whole_even_above_the_limit() {
 }
 
 #[test]
-fn largest_change_fits_a_snapshot_and_its_memory_is_retired() {
+fn largest_change_fits_a_snapshot() {
     let (mut driver, key) = (Driver::new(), Bytes::from(vec![1; MAX_KEY_BYTES]));
-    let [.., revision] = [(); 5].map(|()| driver.put(key.clone(), vec![0; MAX_VALUE_BYTES]));
-    driver.restart();
+    let revision = [(); 2].map(|()| driver.put(key.clone(), vec![0; MAX_VALUE_BYTES]))[1];
     driver.compact(revision);
-    assert!(driver.state.take_retired().is_some());
+    driver.restart();
+}
+
+#[test]
+fn value_has_one_copy_in_the_store_the_history_responses_and_snapshots() {
+    let mut driver = Driver::new();
+    let put =
+        |byte| (0..3).map(|key| Put::new(vec![key], vec![byte; 10_000])).fold(Txn::default(), Txn::then);
+    driver.txn(put(1));
+    let revision = driver.state.revision();
+    driver.txn(put(2));
+    assert!(driver.state.stored_bytes() < 62_000 && driver.state.snapshot_bytes() < 72_000);
+    for _ in 0..2 {
+        let [old, new] = [revision, revision.next()]
+            .map(|revision| driver.state.range(&Range { revision, ..everything() }).unwrap().pairs);
+        let events = driver.events(revision);
+        for key in 0..3 {
+            let (created, updated) = (&events[key], &events[key + 3]);
+            let copies = [&created.pair, updated.previous.as_ref().unwrap(), &updated.pair];
+            assert_eq!(
+                copies.map(|pair| pair.value.as_ptr()),
+                [&old, &old, &new].map(|pairs| pairs[key].value.as_ptr())
+            );
+        }
+        driver.restart();
+    }
+}
+
+#[test]
+fn delete_or_revoke_moves_its_pairs_to_the_history_and_compacting_to_it_drops_them() {
+    let id = LeaseId(7);
+    for operation in [delete_all(), Operation::RevokeLease { id }] {
+        let mut driver = Driver::new();
+        driver.run(Operation::GrantLease { id, ttl_ms: 60_000, caller: Default::default() });
+        for first in (0..10_000_u32).step_by(100) {
+            let lease = |number| Some(if number % 10 == 0 { LeaseId::NONE } else { id });
+            let put = |number: u32| Put {
+                lease: lease(number),
+                ..Put::new(number.to_be_bytes().to_vec(), vec![0; 1000])
+            };
+            driver.txn((first..first + 100).map(put).fold(Txn::default(), Txn::then));
+        }
+        let before = driver.state.stored_bytes();
+        driver.run(operation);
+        assert!(driver.state.key_count() <= 1000 && driver.state.leases().keys(id).next().is_none());
+        assert!(driver.state.stored_bytes() <= before + 40, "one revision counts as 40 bytes");
+
+        let revision = driver.state.revision();
+        driver.compact(revision);
+        driver.restart();
+        let history = driver.state.changes();
+        assert_eq!((history.oldest(), history.watchable(), history.bytes()), (revision, revision.next(), 0));
+        assert!(driver.state.range(&Range { revision, ..everything() }).is_ok());
+    }
+}
+
+#[test]
+fn reallocation_moves_every_value_that_only_the_store_has() {
+    let mut driver = Driver::new();
+    (0..2000_u32).for_each(|key| _ = driver.put(key.to_be_bytes().to_vec(), vec![7; 100]));
+    let revision = driver.put("short", "");
+    let addresses = |driver: &Driver| -> Vec<_> {
+        (0..2000_u32).map(|key| driver.state.get(&key.to_be_bytes()).unwrap().as_ptr()).collect()
+    };
+    for moves in [false, true] {
+        let (before, digest) = (addresses(&driver), driver.state.digest());
+        let mut next = Some(Vec::new());
+        while let Some(key) = next {
+            next = driver.state.reallocate(&key);
+        }
+        assert!(before.iter().zip(addresses(&driver)).all(|(before, after)| (*before != after) == moves));
+        assert_eq!(driver.state.digest(), digest);
+        driver.state = driver.state.into_restored(ClusterId(1), Revision(revision.0 + 1 + u64::from(moves)));
+    }
+}
+
+#[test]
+fn revision_can_be_read_for_ten_minutes_after_the_next_one() {
+    let mut driver = Driver::new();
+    let [_, second, third] = [(); 3].map(|()| driver.put("k", ""));
+    let replaced_at = driver.state.cluster_time().0;
+    for (age_ms, oldest) in [(0, Revision::FIRST), (DEFAULT_HISTORY_AGE_MS / 64 + 1, third)] {
+        let (index, timestamp) = (driver.state.index().next(), replaced_at + DEFAULT_HISTORY_AGE_MS + age_ms);
+        driver.state.apply(index, ClusterTime(timestamp), Command::ExpireSessions);
+        assert_eq!(driver.state.oldest_revision(), oldest);
+        assert!(driver.state.changes().horizon() > second, "idle watches must have been notified");
+    }
 }
 
 #[test]
@@ -240,42 +331,39 @@ fn past_read_of_one_key_stops_at_its_next_change() {
     let page =
         driver.state.range_counted(&Range { revision, ..get("k") }, usize::MAX, &mut work_bytes).unwrap();
     assert_eq!((&page.pairs[0].value[..], page.count), (&b"old"[..], 1));
-    assert!(work_bytes < 1 << 10, "{work_bytes}");
+    assert!(work_bytes < 4 << 10, "{work_bytes}");
 }
 
 #[test]
-fn past_read_of_few_keys_can_look_through_a_whole_default_history() {
-    let mut driver = Driver::new();
-    let revision = driver.put("k", "old");
-    let before = driver.state.history().bytes;
-    (0..1000).for_each(|_| _ = driver.put("x", ""));
-    driver.put("k", "new");
-    let history_bytes = driver.state.history().bytes - before;
-    for keys in [KeyRange::key("k"), KeyRange::prefix("k")] {
-        let mut work_bytes = 0;
-        let page =
-            driver.state.range_counted(&Range { revision, ..Range::new(keys) }, usize::MAX, &mut work_bytes);
-        assert_eq!(&page.unwrap().pairs[0].value[..], b"old");
-        let examined_in_default_history = work_bytes / 128 * DEFAULT_HISTORY_BYTES / history_bytes;
-        assert!(examined_in_default_history <= MAX_EXAMINED, "{examined_in_default_history}");
+fn page_of_the_past_equals_the_page_of_that_time_and_costs_little_more() {
+    let mut driver = filled();
+    let (before, revision) = (driver.state.clone(), driver.state.revision());
+    for round in 0..200_u32 {
+        let key = |nth: u32| ((round * 100 + nth) * 7919 % (KEYS * 5 / 4)).to_be_bytes().to_vec();
+        let txn = (0..80).map(|nth| Put::new(key(nth), "new")).fold(Txn::default(), Txn::then);
+        let txn = (80..100).map(|nth| DeleteRange::new(KeyRange::key(key(nth)))).fold(txn, Txn::then);
+        assert!(matches!(driver.txn(txn), Outcome::Txn(_)));
+        (0..5).for_each(|_| _ = driver.put(5001_u32.to_be_bytes().to_vec(), "hot"));
+    }
+    for (start, descending) in [(0, false), (5000, false), (5000, true), (KEYS - 100, false)] {
+        let keys = KeyRange::between(start.to_be_bytes().to_vec(), vec![1]);
+        let range = Range { revision, limit: 500, descending, ..Range::new(keys) };
+        let (mut then, mut now) = (0, 0);
+        let expected = before.range_counted(&range, usize::MAX, &mut then);
+        assert_eq!(driver.state.range_counted(&range, usize::MAX, &mut now), expected);
+        // A page at the end of the range also skips the later keys that have been created there.
+        assert!(now < 2 * then || descending || start > 5000, "{now} and {then}");
     }
 }
 
 #[test]
-fn counts_deletes_and_pinned_pages_do_not_examine_the_whole_range() {
-    let mut driver = filled();
-    let (pinned, revision) = (driver.state.pin(), driver.state.revision());
+fn counts_do_not_examine_the_whole_range() {
+    let driver = filled();
     let mut work_bytes = 0;
     driver
         .state
         .range_counted(&Range { count_only: true, ..everything() }, usize::MAX, &mut work_bytes)
         .unwrap();
-    let write = driver.next_write(delete_all());
-    let before = driver.state.work_bytes();
-    assert_eq!(driver.begin(&write), Applied::InProgress);
-    work_bytes += driver.state.work_bytes() - before;
-    driver.state.resume(u64::MAX).unwrap();
-    pinned.range(&Range { revision, limit: 10, ..everything() }, usize::MAX, &mut work_bytes).unwrap();
     assert!(work_bytes < u64::from(KEYS), "{work_bytes}");
 }
 

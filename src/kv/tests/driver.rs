@@ -62,7 +62,8 @@ impl Driver {
     }
 
     pub(super) fn events(&self, revision: Revision) -> Vec<Event> {
-        self.state.changes().since(revision, 0).map(|change| change.to_event(true)).collect()
+        let history = self.state.changes();
+        history.since(revision.max(history.watchable()), 0).map(|change| change.to_event(true)).collect()
     }
 
     /// Replaces the state with one that is read from its snapshot.

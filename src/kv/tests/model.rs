@@ -249,7 +249,7 @@ fn key() -> impl Strategy<Value = Bytes> {
     prop::collection::vec(select(&[0, b'a', 255][..]), 1..4).prop_map(Bytes::from)
 }
 
-/// Generates mostly short values, and some so large that the store and the history need several leaves.
+/// Generates mostly short values, and some so large that they are shared.
 fn value() -> impl Strategy<Value = Bytes> {
     (0..2_u8, select(&[0, 1, 1, 1, 3000, 9000][..])).prop_map(|(byte, size)| vec![byte; size].into())
 }
@@ -324,6 +324,7 @@ fn action() -> impl Strategy<Value = Action> {
         5 => key().prop_map(|key| Action::Write(Operation::Delete { key })),
         40 => txn(2).prop_map(|txn| Action::Write(Operation::Txn(txn))),
         3 => age().prop_map(|revision| Action::Write(Operation::Compact { revision })),
+        1 => (0..40_u64).prop_map(|max_age_ms| Action::Write(Operation::SetHistoryAge { max_age_ms })),
         2 => max_bytes.prop_map(|max_bytes| Action::Write(Operation::SetHistoryLimit { max_bytes })),
         12 => lease_id().prop_map(|id| Action::Write(Operation::grant_lease(id, 500))),
         4 => lease_id().prop_map(|id| Action::Write(Operation::RevokeLease { id })),
@@ -396,11 +397,11 @@ impl Comparison {
         );
         self.responses.push((write, Recorded { revision, outcome }));
 
-        // The model does not know sizes, so it accepts any automatic compaction near the limit.
+        // The model does not know sizes or times, so it accepts any automatic compaction near a limit.
         let history = self.driver.state.history();
         assert!(history.bytes <= history.max_bytes || history.oldest == revision);
         if history.oldest > self.model.oldest() {
-            assert!(bytes_before + (1 << 20) > history.max_bytes);
+            assert!(bytes_before + (1 << 20) > history.max_bytes || history.max_age_ms < 40);
             self.model.compacted = history.oldest;
         }
     }

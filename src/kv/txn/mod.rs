@@ -13,10 +13,20 @@ pub(super) use plan::{Plan, Step};
 pub(super) use results::{outcome, results};
 
 use super::store::PAIR_WORK_BYTES;
-use crate::wire::client::Txn;
+use crate::types::Revision;
+use crate::wire::client::{Op, Txn};
 
 /// Returns the work of validating `txn` and looking up its ranges, in the unit of `StateMachine::work_bytes`.
 /// It arises even if the transaction is rejected or finds no key.
 pub(super) fn fixed_work_bytes(txn: &Txn) -> u64 {
     txn.item_count() as u64 * PAIR_WORK_BYTES
+}
+
+/// Returns the oldest revision that a range of `txn` names, or `current` if that is older.
+pub(crate) fn oldest_read(txn: &Txn, current: Revision) -> Revision {
+    txn.ops().fold(current, |oldest, op| match op {
+        Op::Range(range) if range.revision != Revision(0) => oldest.min(range.revision),
+        Op::Txn(nested) => oldest_read(nested, oldest),
+        _ => oldest,
+    })
 }

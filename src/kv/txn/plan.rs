@@ -9,7 +9,7 @@ use crate::kv::Leases;
 use crate::kv::keyspace::{Budget, Keyspace};
 use crate::kv::lease::Payer;
 use crate::kv::sessions::Summary;
-use crate::kv::store::{PAIR_WORK_BYTES, Pair, Span, Spans, Store, put_varint};
+use crate::kv::store::{Pair, Span, Spans, put_varint};
 use crate::types::{ClientId, LeaseId, Revision};
 use crate::wire::client::{Compare, CompareTarget, Op, Put, RangeEnd, Relation, StoreError, Txn};
 
@@ -37,6 +37,7 @@ pub(crate) enum Step {
     SetLeaseLimit(u64),
     Compact(Revision),
     SetHistoryLimit(u64),
+    SetHistoryAge(u64),
     CloseSession(ClientId),
 }
 
@@ -61,30 +62,9 @@ impl Plan {
         })
     }
 
-    /// Returns whether the plan changes several keys, and replacing their current pairs in `store` takes more
-    /// than `work_bytes` of work.
-    pub(crate) fn exceeds(&self, store: &Store, leases: &Leases, work_bytes: u64) -> bool {
-        if let [] | [Step::Put { .. } | Step::Delete(_)] = &self.steps[..] {
-            return false;
-        }
-        let mut total = 0;
-        let mut is_exceeded_with = |pair: Pair<'_>| {
-            total += PAIR_WORK_BYTES + pair.len() as u64;
-            total > work_bytes
-        };
-        self.steps.iter().any(|step| match step {
-            Step::Put { key, .. } | Step::Delete(key) => store.pair(key).is_some_and(&mut is_exceeded_with),
-            Step::DeleteAll(span) => store.within(span).any(&mut is_exceeded_with),
-            Step::DeleteLeased(id) => {
-                leases.keys(*id).filter_map(|key| store.pair(key)).any(&mut is_exceeded_with)
-            }
-            Step::GrantLease { .. }
-            | Step::RemoveLease(_)
-            | Step::SetLeaseLimit(_)
-            | Step::Compact(_)
-            | Step::SetHistoryLimit(_)
-            | Step::CloseSession(_) => false,
-        })
+    /// Returns whether the plan is certain to change at most one key.
+    pub(crate) fn is_small(&self) -> bool {
+        !matches!(&self.steps[..], [Step::DeleteAll(_)] | [_, _, ..])
     }
 
     /// Plans a transaction that `check_txn` has accepted. `check_lease` decides whether a put may attach its
@@ -193,7 +173,11 @@ impl Planner<'_> {
 
     fn put(&mut self, put: &Put) -> Result<(), StoreError> {
         let (store, key) = (&self.keyspace.store, put.key.clone());
-        let value = put.value.clone().or_else(|| store.get_shared(&key)).ok_or(StoreError::KeyNotFound)?;
+        let value = put
+            .value
+            .clone()
+            .or_else(|| Some(store.pair(&key)?.owned_value()))
+            .ok_or(StoreError::KeyNotFound)?;
         let lease = match put.lease {
             None => store.pair(&key).ok_or(StoreError::KeyNotFound)?.lease,
             Some(LeaseId::NONE) => LeaseId::NONE,

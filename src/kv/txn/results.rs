@@ -122,8 +122,15 @@ impl<'a> Replay<'a> {
 
     /// Returns the changes from the current operation onwards.
     fn changes(&self) -> Result<impl Iterator<Item = Change<'a>> + use<'a>, StoreError> {
-        self.keyspace.at(self.revision)?;
+        self.check_history()?;
         Ok(self.keyspace.history.since(self.next, self.done))
+    }
+
+    /// Checks that the history still has the transaction's changes and all later ones.
+    fn check_history(&self) -> Result<(), StoreError> {
+        self.keyspace.at(self.revision)?;
+        let oldest = self.keyspace.history.watchable();
+        if self.next < oldest { Err(StoreError::Compacted { oldest }) } else { Ok(()) }
     }
 
     /// Returns the pairs that the next `count` changes replaced in `keys`.
@@ -139,7 +146,7 @@ impl<'a> Replay<'a> {
     fn range(&mut self, range: &Range) -> Result<RangeResult, Unavailable> {
         let view = match range.revision {
             Revision(0) => {
-                self.keyspace.at(self.revision)?;
+                self.check_history()?;
                 View::within(self.keyspace, self.next, self.done, &self.puts)
             }
             past => self.keyspace.at(past)?,

@@ -278,6 +278,7 @@ impl<D: Disk> Snapshots<D> {
             || self.backups.wants_beyond(storage.snapshot_id());
         matches!(self.work, SnapshotWork::None)
             && is_wanted
+            && !state.is_busy()
             && !self.is_waiting_for_space(now)
             && raft.next_snapshot().is_some()
     }

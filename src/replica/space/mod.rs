@@ -375,6 +375,7 @@ fn can_add_data(operation: &Operation, state: &StateMachine) -> bool {
         Operation::Delete { .. }
         | Operation::RevokeLease { .. }
         | Operation::Compact { .. }
+        | Operation::SetHistoryAge { .. }
         | Operation::SetLeaseLimit { .. }
         | Operation::CloseSession { .. } => false,
     }

@@ -16,6 +16,8 @@ pub(crate) enum ReplicaTimer {
     Leases,
     /// A paced write is due to be proposed or rejected.
     Pacing,
+    /// The next part of the store is due to be copied.
+    Defragmentation,
     /// This node's status is due to be sent to its peers.
     Announcements,
     /// A snapshot that did not fit on disk can be retried.
@@ -32,6 +34,7 @@ pub(crate) struct Timers {
     expiry: Armed,
     leases: Armed,
     pacing: Armed,
+    defragmentation: Armed,
     announcements: Armed,
     snapshot: Armed,
     watches: Armed,
@@ -48,6 +51,7 @@ impl Timers {
             expiry: None,
             leases: None,
             pacing: None,
+            defragmentation: None,
             announcements: None,
             snapshot: None,
             watches: None,
@@ -68,6 +72,7 @@ impl Timers {
                 ReplicaTimer::Expiry => self.expiry = None,
                 ReplicaTimer::Leases => self.leases = None,
                 ReplicaTimer::Pacing => self.pacing = None,
+                ReplicaTimer::Defragmentation => self.defragmentation = None,
                 ReplicaTimer::Announcements => self.announcements = None,
                 ReplicaTimer::Snapshot => self.snapshot = None,
                 ReplicaTimer::Watches => self.watches = None,
@@ -95,6 +100,12 @@ impl Timers {
         arm(&mut self.wheel, &mut self.expiry, deadlines.expiry, ReplicaTimer::Expiry);
         arm(&mut self.wheel, &mut self.leases, deadlines.leases, ReplicaTimer::Leases);
         arm(&mut self.wheel, &mut self.pacing, deadlines.pacing, ReplicaTimer::Pacing);
+        arm(
+            &mut self.wheel,
+            &mut self.defragmentation,
+            deadlines.defragmentation,
+            ReplicaTimer::Defragmentation,
+        );
         arm(&mut self.wheel, &mut self.announcements, deadlines.announcements, ReplicaTimer::Announcements);
         arm(&mut self.wheel, &mut self.snapshot, deadlines.snapshot, ReplicaTimer::Snapshot);
         arm(&mut self.wheel, &mut self.watches, deadlines.watches, ReplicaTimer::Watches);
@@ -109,6 +120,7 @@ pub(crate) struct Deadlines {
     pub(crate) expiry: Option<Instant>,
     pub(crate) leases: Option<Instant>,
     pub(crate) pacing: Option<Instant>,
+    pub(crate) defragmentation: Option<Instant>,
     pub(crate) announcements: Option<Instant>,
     pub(crate) snapshot: Option<Instant>,
     pub(crate) watches: Option<Instant>,

@@ -107,9 +107,9 @@ impl Cursor {
             examined += 1;
             let is_watched = self.keys.contains(change.key());
             needs_credit = is_watched && self.credit <= 0 && position.revision != self.last_sent;
-            // The stored size is known without copying the change.
+            let sizes = || change.previous().into_iter().chain(change.pair()).map(|pair| pair.len());
             let is_too_large =
-                is_watched && size == FrameSize::Small && bytes + change.stored().1.len() > SMALL_FRAME_BYTES;
+                is_watched && size == FrameSize::Small && bytes + sizes().sum::<usize>() > SMALL_FRAME_BYTES;
             if needs_credit || is_too_large || examined > MAX_EXAMINED {
                 self.next = position;
                 break;

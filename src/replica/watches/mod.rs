@@ -47,7 +47,6 @@ mod cursor;
 mod index;
 mod leader_check;
 mod output;
-mod retained;
 mod round_robin;
 mod subscriber;
 
@@ -64,7 +63,6 @@ use cursor::{Cursor, FrameSize, Position};
 use index::{Interval, RangeIndex};
 use leader_check::LeaderCheck;
 use output::{Output, STEP_WORK};
-use retained::Retained;
 use round_robin::RoundRobin;
 use subscriber::{Ending, Subscriber};
 
@@ -119,7 +117,10 @@ pub(super) struct Watches {
     /// The position of the next change to look up in `waiting`. It is meaningless without subscribers.
     matched: Position,
     ready: RoundRobin<ClientConnection>,
-    retained: Retained,
+    /// No watch reads below this revision. It is meaningless without subscribers.
+    needed: Revision,
+    /// The oldest compacted revision from which a watch has read since this was last taken.
+    compacted_read: Option<Revision>,
     leader_check: LeaderCheck,
     next_tick: Instant,
     next_early_tick: Instant,
@@ -160,7 +161,7 @@ impl Watches {
             return Err(RequestError::Store(StoreError::EmptyKey));
         }
         let from = if from == Revision(0) { Position::end_of(history).revision } else { from };
-        if from < history.oldest() && !(resumed && self.retained.find(history, from).is_some()) {
+        if from < history.watchable() && !(resumed && history.retains(from)) {
             return Err(compacted(history));
         }
         let keys = Interval::new(keys);
@@ -177,7 +178,9 @@ impl Watches {
         self.key_bytes.add(account, keys.bytes());
         if self.is_empty() {
             self.matched = Position::end_of(history);
+            self.needed = self.matched.revision;
         }
+        self.needed = self.needed.min(from);
         self.leader_check.on_read_served();
         let subscriber = self.subscribers.entry(client).or_insert_with(|| Subscriber::new(client, account));
         subscriber.insert(request, Cursor::new(keys, from, previous, credit));
@@ -249,19 +252,17 @@ impl Watches {
         if !self.is_empty() && history.has_outgrown(self.horizon) {
             return Some(self.next_early_tick);
         }
-        (!self.is_empty() || !self.retained.is_empty()).then_some(self.next_tick)
+        (!self.is_empty() || history.retained_bytes() > 0).then_some(self.next_tick)
     }
 
-    /// Keeps `before` for open and resuming watches, after a compaction or a snapshot has replaced it with `live`.
-    pub(super) fn on_history_replaced(&mut self, now: Instant, before: History, live: &History) {
-        self.retained.push(now, before, live);
-        // Finding the slowest watch visits every connection, so that is left to `tick`.
-        self.retained.release(now, (!self.is_empty()).then_some(Revision::FIRST), live);
+    /// Returns a revision below which no watch will read, or `None` if there are no watches.
+    pub(super) fn oldest_needed(&self) -> Option<Revision> {
+        (!self.is_empty()).then_some(self.needed)
     }
 
-    /// Takes the versions of the history that are no longer kept, for the caller to free on another thread.
-    pub(super) fn take_released(&mut self) -> Option<Vec<History>> {
-        self.retained.take_released()
+    /// Takes the oldest compacted revision from which a watch has read since the last call.
+    pub(super) fn take_compacted_read(&mut self) -> Option<Revision> {
+        self.compacted_read.take()
     }
 
     /// Takes note of the result of a read index request, in case `tick` made that request.
@@ -269,7 +270,7 @@ impl Watches {
         self.leader_check.on_read_state(state);
     }
 
-    /// Does the periodic work: checks that this node still receives commits, releases dropped changes, and
+    /// Does the periodic work: checks that this node still receives commits, finds the slowest watch, and
     /// makes the progress notices due.
     pub(super) fn tick(&mut self, now: Instant, history: &History, raft: &mut Raft) {
         if self.deadline(history).is_none_or(|deadline| now < deadline) {
@@ -280,24 +281,19 @@ impl Watches {
         if !self.is_empty() && self.leader_check.has_failed(now, raft) {
             self.end_all(&RequestError::NoLeader);
         }
-        // No watch can resume without a leader, so an outage must not use up the retention time.
-        if raft.leader().is_none() {
-            self.retained.prolong(now);
-        }
-        let needed = self.subscribers.values().map(|subscriber| subscriber.progress(self.matched)).min();
-        self.retained.release(now, needed.map(|position| position.revision), history);
+        let positions = self.subscribers.values().map(|subscriber| subscriber.progress(self.matched));
+        self.needed = positions.fold(self.matched, Position::min).revision;
         for (client, subscriber) in &mut self.subscribers {
-            subscriber.tick(|revision| self.retained.find(history, revision).is_none());
+            subscriber.tick(|revision| !history.retains(revision));
             self.ready.insert(*client);
         }
     }
 
     /// Returns the name, current usage and maximum of each limit on watches.
-    pub(super) fn limits(&self) -> [(&'static str, usize, usize); 3] {
+    pub(super) fn limits(&self) -> [(&'static str, usize, usize); 2] {
         [
             ("watches", self.count.total(), self.max_watches),
             ("watch_key_bytes", self.key_bytes.total(), self.max_key_bytes()),
-            ("watch_history_bytes", self.retained.bytes(), Retained::MAX_BYTES),
         ]
     }
 
@@ -337,12 +333,12 @@ impl Watches {
     }
 
     /// Looks up the next few changes in the index. Removes and returns the watches that they concern.
-    fn match_changes(&mut self, live: &History, lookups: &mut usize) -> Vec<WatchId> {
+    fn match_changes(&mut self, history: &History, lookups: &mut usize) -> Vec<WatchId> {
         let mut woken = Vec::new();
-        let Some(history) = self.retained.find(live, self.matched.revision) else {
-            self.skip_lost_changes(live);
+        if !history.retains(self.matched.revision) {
+            self.skip_lost_changes(history);
             return woken;
-        };
+        }
         for (count, (position, change)) in self.matched.changes(history).enumerate() {
             self.matched = position;
             if count == MATCH_BATCH || *lookups >= MAX_LOOKUPS {
@@ -367,20 +363,20 @@ impl Watches {
     /// Moves past changes that were dropped before they were matched, as happens when a snapshot is
     /// installed. They may have concerned any waiting watch, so all of those are woken. They then end as
     /// compacted, unless they start after the lost changes.
-    fn skip_lost_changes(&mut self, live: &History) {
+    fn skip_lost_changes(&mut self, history: &History) {
         self.waiting = RangeIndex::default();
         for (client, subscriber) in &mut self.subscribers {
             subscriber.wake_all(self.matched);
             self.ready.insert(*client);
         }
-        self.matched = Position::start_of(live.oldest());
+        self.matched = Position::start_of(history.watchable());
     }
 
     /// Serves or ends one watch of a connection, and sends the connection's progress if that is due.
     fn serve_connection(
         &mut self,
         client: ClientConnection,
-        live: &History,
+        history: &History,
         out: &mut Output<impl Transport>,
     ) {
         out.work += STEP_WORK;
@@ -391,12 +387,12 @@ impl Watches {
         }
         match (subscriber.next_runnable(), ending) {
             (None, _) => {}
-            (Some((id, size)), None) => self.serve_watch(client, id, size, live, out),
+            (Some((id, size)), None) => self.serve_watch(client, id, size, history, out),
             (Some((id, _)), Some(Ending::Closed)) => _ = self.cancel(client, id),
             (Some((id, _)), Some(Ending::Failed(error))) => self.fail(client, id, error, out),
         }
         let subscriber = subscriber_of(&mut self.subscribers, client);
-        subscriber.send_progress(self.matched, self.matched == Position::end_of(live), self.horizon, out);
+        subscriber.send_progress(self.matched, self.matched == Position::end_of(history), self.horizon, out);
         if subscriber.is_empty() {
             self.subscribers.remove(&client);
             self.ready.remove(client);
@@ -412,7 +408,7 @@ impl Watches {
         client: ClientConnection,
         id: u64,
         size: FrameSize,
-        live: &History,
+        history: &History,
         out: &mut Output<impl Transport>,
     ) {
         let subscriber = subscriber_of(&mut self.subscribers, client);
@@ -421,10 +417,15 @@ impl Watches {
         let end = self.matched.rounded_up();
         let mut needs_credit = false;
         if cursor.next < end {
-            let Some(history) = self.retained.find(live, cursor.next.revision) else {
-                return self.fail(client, id, compacted(live), out);
-            };
+            let start = cursor.next;
+            if !history.retains(start.revision) {
+                return self.fail(client, id, compacted(history), out);
+            }
             let read = cursor.read(history, end, size);
+            if start.revision < history.watchable() && cursor.next > start {
+                self.compacted_read =
+                    Some(self.compacted_read.map_or(start.revision, |other| other.min(start.revision)));
+            }
             needs_credit = read.needs_credit;
             out.work += read.examined;
             if let Some(frame) = read.frame {
@@ -461,5 +462,5 @@ fn subscriber_of(
 }
 
 fn compacted(history: &History) -> RequestError {
-    RequestError::Store(StoreError::Compacted { oldest: history.oldest() })
+    RequestError::Store(StoreError::Compacted { oldest: history.watchable() })
 }

@@ -84,6 +84,7 @@ fn check_write(identity: &Identity, write: &Write) -> Result<(), RequestError> {
         }
         Operation::CloseSession { .. }
         | Operation::SetHistoryLimit { .. }
+        | Operation::SetHistoryAge { .. }
         | Operation::SetLeaseLimit { .. } => Permission::Admin,
     };
     require(identity, &needed)?;
@@ -238,6 +239,7 @@ mod tests {
             (3, logged(Operation::Compact { revision: Revision(1) })),
             (4, logged(Operation::SetLeaseLimit { max_leases: 1 })),
             (4, logged(Operation::SetHistoryLimit { max_bytes: 1 << 20 })),
+            (4, logged(Operation::SetHistoryAge { max_age_ms: 1 })),
         ]
     }
 

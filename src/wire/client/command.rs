@@ -92,7 +92,12 @@ pub enum Operation {
         /// The oldest revision that can still be read or watched afterwards.
         revision: Revision,
     },
-    /// Sets the size above which the oldest revisions are dropped from the history.
+    /// Sets how long a revision stays in the history after the next one, unless its space is needed earlier.
+    SetHistoryAge {
+        /// The new limit, in milliseconds of cluster time.
+        max_age_ms: u64,
+    },
+    /// Sets a size above which the oldest revisions are dropped from the history, even below the quota.
     SetHistoryLimit {
         /// The new limit, in bytes.
         max_bytes: u64,
@@ -222,6 +227,7 @@ impl Operation {
             | Operation::RevokeLease { .. }
             | Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
+            | Operation::SetHistoryAge { .. }
             | Operation::SetLeaseLimit { .. } => 0,
         }
     }
@@ -254,6 +260,7 @@ impl Operation {
             | Operation::RevokeLease { .. }
             | Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
+            | Operation::SetHistoryAge { .. }
             | Operation::SetLeaseLimit { .. } => {}
         }
     }
@@ -271,6 +278,7 @@ layout! {
         8 => Compact { revision },
         9 => SetHistoryLimit { max_bytes },
         10 => SetLeaseLimit { max_leases },
+        11 => SetHistoryAge { max_age_ms },
     }
 }
 formats! { part Operation }

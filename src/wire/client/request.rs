@@ -102,8 +102,8 @@ pub enum RequestBody {
         /// Whether to respond immediately from the node's local state, which may be out of date.
         stale: bool,
     },
-    /// Reads one page of the pairs that an [outline](super::Outcome::Outline) omits. Unlike a
-    /// [`Range`](Self::Range), it may read a revision that the history has dropped, if the node has pinned it.
+    /// Reads a later page of a range, or one page of the pairs that an [outline](super::Outcome::Outline) omits. Unlike a
+    /// [`Range`](Self::Range), it may read a compacted revision, if the node has retained it.
     ResultPage {
         /// The keys to read, with the revision, order and limit.
         range: Range,
@@ -215,8 +215,11 @@ impl RequestBody {
     /// Returns whether this is a read of keys or leases, which a [`Limited`](Self::Limited) may contain.
     #[must_use]
     pub fn can_be_limited(&self) -> bool {
-        use RequestBody::{Get, LeaseInfo, ListLeases, Range, Read};
-        matches!(self, Get { .. } | Range { .. } | Read { .. } | LeaseInfo { .. } | ListLeases)
+        use RequestBody::{Get, LeaseInfo, ListLeases, Range, Read, ResultPage};
+        matches!(
+            self,
+            Get { .. } | Range { .. } | ResultPage { .. } | Read { .. } | LeaseInfo { .. } | ListLeases
+        )
     }
 
     /// Returns whether only the leader can serve this request.

@@ -133,13 +133,16 @@ pub struct HistoryInfo {
     pub oldest: Revision,
     /// The size of the history, in bytes.
     pub bytes: u64,
-    /// The size above which the oldest revisions are dropped, in bytes.
+    /// The size above which the oldest revisions are dropped, in bytes: what the live data leaves of the quota, unless
+    /// a lower limit has been set.
     pub max_bytes: u64,
     /// The age of the oldest change in the history, in milliseconds of cluster time.
     pub age_ms: u64,
+    /// How long a revision is kept after the next one, in milliseconds of cluster time.
+    pub max_age_ms: u64,
 }
 
-layout! { struct HistoryInfo { oldest, bytes, max_bytes, age_ms } }
+layout! { struct HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms } }
 
 /// The state of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]

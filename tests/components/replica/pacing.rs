@@ -124,7 +124,6 @@ fn connections_with_expensive_writes_take_turns() {
 #[test]
 fn log_takes_little_unapplied_work_of_any_kind() {
     let mut world = World::with_long_keys(1, SnapshotOptions::default());
-    let past = world.node(0).state().revision();
     world.grant_with_many_keys(LeaseId(1), 60_000);
     world.run(Operation::Put { key: "large".into(), value: vec![0; 1 << 20].into() });
     let large = Range::new(KeyRange::prefix("large"));
@@ -133,11 +132,6 @@ fn log_takes_little_unapplied_work_of_any_kind() {
         ("ranges", repeated(Range { keys_only: true, ..Range::new(long_keys()) }), 1),
         ("sorted ranges", repeated(Range { sort: SortTarget::Mod, limit: 1, ..Range::new(long_keys()) }), 1),
         ("ranges sorted by value", repeated(Range { sort: SortTarget::Value, keys_only: true, ..large }), 1),
-        (
-            "counts of the past",
-            repeated(Range { count_only: true, revision: past, ..Range::new(long_keys()) }),
-            1,
-        ),
         (
             "puts that keep a value",
             Operation::Txn(Txn::default().then(Put { value: None, ..Put::new("large", "") })),

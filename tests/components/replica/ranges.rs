@@ -51,7 +51,7 @@ fn page_of(response: Response) -> RangeResult {
 fn page_after(page: &RangeResult, revision: Revision) -> RequestBody {
     let mut range = Range { revision, ..everything() };
     range.keys.start = [&page.pairs.last().unwrap().key[..], &[0]].concat().into();
-    linearizable(range)
+    RequestBody::ResultPage { range, stale: false }
 }
 
 fn is_compacted(response: &Response) -> bool {
@@ -86,13 +86,6 @@ impl World {
         self.ask(node, 7_777, body);
         self.settle();
         self.response(7_777).expect("the request gets a response").1
-    }
-
-    /// Sends a request, and returns the response that `node` gives in a single turn.
-    fn call_in_one_turn(&mut self, node: usize, body: RequestBody) -> Response {
-        self.ask(node, 7_778, body);
-        self.turn(node);
-        self.response(7_778).expect("the request gets an immediate response").1
     }
 
     /// Sets four keys to values so large that each fills a page. Uses four sequence numbers from `sequence`.
@@ -237,17 +230,18 @@ fn scan_finishes_at_its_revision_after_the_history_has_dropped_it() {
     let first = world.call(0, linearizable(everything()));
     let (revision, mut page) = (first.revision, page_of(first));
     world.overwrite_and_compact();
+    world.now += Duration::from_secs(20);
     let restarted = world.call(0, linearizable(Range { revision, ..everything() }));
-    assert!(is_compacted(&restarted), "a new scan cannot use the pin");
+    assert!(is_compacted(&restarted), "a new scan cannot start in retained changes");
 
     let mut pairs = page.pairs.clone();
     while page.more {
-        assert_eq!(world.used(0, "pinned_scans"), 1);
+        world.settle();
         page = page_of(world.call(0, page_after(&page, revision)));
         pairs.extend(page.pairs.clone());
+        world.now += Duration::from_secs(20);
     }
     assert_eq!(pairs.iter().map(|pair| pair.value[0]).collect::<Vec<_>>(), b"oooo");
-    assert_eq!(world.used(0, "pinned_scans"), 0);
 }
 
 #[test]
@@ -281,7 +275,7 @@ fn large_results_survive_a_compaction_and_a_failover() {
 }
 
 #[test]
-fn results_stay_pinned_while_another_identity_floods_the_pins_and_expire_later() {
+fn results_of_a_read_are_retained_for_30_seconds() {
     let mut world = World::bootstrapped(1);
     world.put_pages(1, "o");
     let txn = Txn::default().then(everything()).then(everything());
@@ -289,34 +283,19 @@ fn results_stay_pinned_while_another_identity_floods_the_pins_and_expire_later()
     let outline = completion(world.call(0, pager.request(false)));
     assert_eq!(pager.on_result(Ok(outline)), Ok(None));
     world.overwrite_and_compact();
-    world.node(0).on_client_hello(CLIENT, Some("kvstore://prod/user/greedy".parse().unwrap()));
-    for _ in 0..260 {
-        world.call(0, RequestBody::Read { txn: txn.clone(), stale: false });
-    }
-    assert_eq!(world.used(0, "pinned_results"), 256);
+    world.now += Duration::from_secs(29);
+    world.settle();
     let ResponseBody::Txn(whole) = world.read_all(0, pager) else { panic!("no results") };
     assert!(whole.results.iter().flat_map(OpResult::pairs).map(|pair| pair.value[0]).eq([b'o'; 8]));
     world.now += Duration::from_secs(30);
     world.settle();
-    assert_eq!(world.used(0, "pinned_results"), 0);
+    assert_eq!(world.used(0, "retained_history_bytes"), 0);
 }
 
 #[test]
-fn page_that_ends_at_the_clients_limit_pins_nothing() {
+fn abandoned_scan_retains_nothing() {
     let mut world = World::bootstrapped(1);
     world.put_pages(1, "o");
-    assert!(page_of(world.call(0, linearizable(Range { limit: 1, ..everything() }))).more);
-    assert_eq!(world.used(0, "pinned_scans"), 0);
-}
-
-#[test]
-fn abandoned_scan_is_unpinned() {
-    let mut world = World::bootstrapped(1);
-    world.put_pages(1, "o");
-    world.call(0, linearizable(everything()));
-    world.node(0).on_client_gone(CLIENT);
-    assert_eq!(world.used(0, "pinned_scans"), 0);
-
     let first = world.call(0, linearizable(everything()));
     world.overwrite_and_compact();
     world.now += Duration::from_secs(30);
@@ -326,41 +305,23 @@ fn abandoned_scan_is_unpinned() {
 }
 
 #[test]
-fn one_identity_cannot_take_all_pins() {
-    let mut world = World::bootstrapped(1);
-    world.put_pages(1, "o");
-    for (account, pinned) in [(1, 15), (2, 16), (3, 16)] {
-        world
-            .node(0)
-            .on_client_hello(CLIENT, Some(format!("kvstore://prod/user/{account}").parse().unwrap()));
-        for _ in 0..20 {
-            assert!(page_of(world.call(0, linearizable(everything()))).more, "a scan needs no pin");
-        }
-        assert_eq!(world.used(0, "pinned_scans"), pinned);
-    }
-}
-
-#[test]
 fn deleting_very_many_keys_takes_several_turns_and_no_read_sees_a_part_of_it() {
     let mut world = World::bootstrapped(1);
     let sequence = world.put_many();
-    let before = world.node(0).raft().log().applied();
     world.ask(0, 1, write(sequence, delete_prefix("many/")));
     world.ask(0, 2, put(sequence + 1, "later", "value"));
     world.run_until_busy(0);
     world.ask(0, 3, count(false));
+    world.ask(0, 4, count(true));
     let mut turns = 0;
-    loop {
-        let stale = world.call_in_one_turn(0, count(true));
-        if !world.node(0).state().is_busy() {
-            break;
-        }
+    while world.node(0).state().is_busy() {
         turns += 1;
-        assert_eq!((stale.index, page_of(stale).count), (before, MANY));
-        assert_eq!(world.network.responses, [], "the write and the linearizable read wait");
+        assert_eq!(world.network.responses, [], "the writes and the reads wait");
         assert!(world.has_work(0));
+        world.turn(0);
     }
     assert!(turns >= 2, "{turns} turns");
+    assert_eq!(page_of(world.response(4).unwrap().1).count, 0);
     world.settle();
     let [deleted, later, counted] = [1, 2, 3].map(|id| world.response(id).unwrap().1);
     let results = vec![OpResult::Delete { deleted: MANY, previous: Vec::new() }];
@@ -371,19 +332,17 @@ fn deleting_very_many_keys_takes_several_turns_and_no_read_sees_a_part_of_it() {
 }
 
 #[test]
-fn snapshot_taken_during_a_large_delete_has_none_of_it() {
+fn snapshot_requested_during_a_large_delete_has_all_of_it() {
     let mut world = World::bootstrapped(1);
     let sequence = world.put_many();
     let before = world.node(0).raft().log().applied();
     world.ask(0, 1, write(sequence, delete_prefix("many/")));
     world.run_until_busy(0);
     let ResponseBody::SnapshotSaved(snapshot) = world.call(0, RequestBody::Snapshot).body else { panic!() };
-    assert_eq!(snapshot.index, before);
+    assert_eq!(snapshot.index, before.next());
     let revision = world.node(0).state().revision();
     world.kill(0);
     world.restart(0);
-    assert_eq!(world.node(0).state().key_count() as u64, MANY);
-    world.pass(600);
     let state = world.node(0).state();
     assert_eq!((state.revision(), state.key_count()), (revision, 0));
 }
@@ -535,7 +494,6 @@ fn limited_read_fails_instead_of_returning_a_larger_result() {
     for read in [txn, linearizable(everything())] {
         let rejected = world.call(0, limited(600 << 10, &read)).body;
         assert_eq!(rejected, ResponseBody::Error(RequestError::Store(StoreError::ResultTooLarge)));
-        assert_eq!(world.usage(0, "pinned_scans"), 0);
         let whole = world.call(0, read.clone()).body;
         assert_eq!(world.call(0, limited(whole.payload_bytes() as u32, &read)).body, whole);
     }

@@ -424,8 +424,8 @@ fn only_writes_that_cannot_add_data_are_accepted_while_space_is_low() {
     let operations = [
         (false, Operation::Txn(nested_put)),
         (false, Operation::grant_lease(LeaseId(7), 1_000)),
-        (false, Operation::SetHistoryLimit { max_bytes: 1 << 30 }),
         (true, Operation::SetHistoryLimit { max_bytes: 8 << 20 }),
+        (false, Operation::SetHistoryLimit { max_bytes: 1 << 30 }),
         (true, Operation::RevokeLease { id: LeaseId(7) }),
         (true, delete_prefix("k")),
         (true, Operation::Compact { revision: Revision(3) }),

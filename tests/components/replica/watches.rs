@@ -312,11 +312,11 @@ fn stalled_watch_continues_shortly_after_a_compaction_and_is_ended_later() {
     world.change(compact(4));
     world.pass(1_000);
     world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: 1 << 20 });
-    world.pass(4_200);
+    world.pass(5_200);
     let [resumed, stalled] = [WATCH, OTHER_WATCH].map(|id| world.received(id));
     assert_eq!((resumed.revisions(), resumed.error), (vec![2, 3, 4], None));
     assert_eq!((stalled.revisions(), stalled.error), (vec![], Some(compacted(4))));
-    assert_eq!((world.usage(0, "watches"), world.usage(0, "watch_history_bytes")), (1, 0));
+    assert_eq!((world.usage(0, "watches"), world.usage(0, "retained_history_bytes")), (1, 0));
 }
 
 #[test]
@@ -360,9 +360,9 @@ fn resumed_watch_survives_a_compaction_during_a_failover_and_a_new_watch_does_no
 fn node_without_watches_frees_compacted_changes_after_5_seconds() {
     let mut world = just_compacted();
     world.pass(4_800);
-    assert!(world.usage(2, "watch_history_bytes") > 0);
+    assert!(world.usage(2, "retained_history_bytes") > 0);
     world.pass(400);
-    assert_eq!(world.usage(2, "watch_history_bytes"), 0);
+    assert_eq!(world.usage(2, "retained_history_bytes"), 0);
     world.ask(2, WATCH, resume("a", 3));
     world.settle();
     assert_eq!(world.received(WATCH).error, Some(compacted(4)));
@@ -383,16 +383,15 @@ fn watch_resumes_below_a_compaction_after_a_long_outage() {
 fn large_history_keeps_compacted_changes_only_for_open_watches() {
     let mut world = World::bootstrapped(1);
     (0..2).for_each(|_| _ = world.change(put_of("a", "")));
-    // Each change holds the old and the new value, so these make 33 MiB.
-    (0..17).for_each(|_| _ = world.change(put_of("b", &"x".repeat(1 << 20))));
+    (0..34).for_each(|_| _ = world.change(put_of("b", &"x".repeat(1 << 20))));
     world.change(compact(3));
-    assert_eq!(world.usage(0, "watch_history_bytes"), 0);
+    assert_eq!(world.usage(0, "retained_history_bytes"), 0);
     world.open_watch(0, WATCH, watch_with("a", 3, 0));
     world.change(compact(4));
     world.pass(200);
     world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: 1 << 20 });
     world.pass(200);
-    assert_eq!((world.received(WATCH).revisions(), world.usage(0, "watch_history_bytes")), (vec![3], 0));
+    assert_eq!((world.received(WATCH).revisions(), world.usage(0, "retained_history_bytes")), (vec![3], 0));
 }
 
 /// etcd#18089 and etcd#10681.
@@ -536,7 +535,7 @@ fn notices_come_early_when_the_history_moves_fast_or_is_compacted() {
     let mut last_notice = None;
     // Each put takes a fifth of the history, so the regular notices would come only as the history is replaced.
     for step in 0..21 {
-        let revision = world.change(if step < 20 { put_of("b", &"x".repeat(10_000)) } else { compact(21) });
+        let revision = world.change(if step < 20 { put_of("b", &"x".repeat(20_000)) } else { compact(21) });
         world.pass(20);
         last_notice = std::iter::from_fn(|| world.response(0)).last().or(last_notice);
         let Some((_, Response { body: ResponseBody::WatchProgress { complete, horizon }, .. })) = last_notice

@@ -137,6 +137,7 @@ pub(super) fn store_operation() -> BoxedStrategy<Operation> {
         1 => any::<u64>().prop_map(|max_leases| Operation::SetLeaseLimit { max_leases }),
         1 => lease().prop_map(|id| Operation::RevokeLease { id }),
         1 => revision().prop_map(|revision| Operation::Compact { revision }),
+        1 => any::<u64>().prop_map(|max_age_ms| Operation::SetHistoryAge { max_age_ms }),
         1 => any::<u64>().prop_map(|max_bytes| Operation::SetHistoryLimit { max_bytes }),
     ]
     .boxed()
@@ -184,8 +185,10 @@ pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
     let info = (lease(), any::<[u64; 2]>(), vec(key(), 0..3), any::<bool>()).prop_map(
         |(id, [ttl_ms, remaining_ms], keys, more)| LeaseInfo { id, ttl_ms, remaining_ms, keys, more },
     );
-    let history = (revision(), any::<[u64; 3]>())
-        .prop_map(|(oldest, [bytes, max_bytes, age_ms])| HistoryInfo { oldest, bytes, max_bytes, age_ms });
+    let history =
+        (revision(), any::<[u64; 4]>()).prop_map(|(oldest, [bytes, max_bytes, age_ms, max_age_ms])| {
+            HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms }
+        });
     prop_oneof![
         range_result().prop_map(ResponseBody::Range),
         txn_result(3).prop_map(ResponseBody::Txn),

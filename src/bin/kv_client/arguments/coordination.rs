@@ -127,7 +127,7 @@ pub(crate) struct ElectArguments {
 
 /// Parses a duration such as `500ms`, `10s`, `5m` or `2h`. A number that is too large saturates, so that the
 /// cluster reports it like any other TTL that is out of range.
-fn duration(text: &str) -> Result<Duration, String> {
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let unit_ms = match unit {
         "ms" => Some(1),

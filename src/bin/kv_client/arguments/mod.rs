@@ -174,7 +174,10 @@ pub(crate) enum ClientCommand {
     },
     /// Print the oldest revision that can be read or watched, and the size and age of the history
     History {
-        /// First set the size limit of the history, in bytes
+        /// First set how long a revision is kept after the next one, such as 1h [initially 10m]
+        #[arg(long, value_name = "D", value_parser = coordination::duration, conflicts_with = "max_bytes")]
+        max_age: Option<std::time::Duration>,
+        /// First limit the history to N bytes [initially only the quota limits it]
         #[arg(long, value_name = "N")]
         max_bytes: Option<u64>,
     },
@@ -245,7 +248,8 @@ impl ClientCommand {
                     LeaseCommand::Grant { .. } | LeaseCommand::Revoke { .. } | LeaseCommand::Limit { .. }
                 )
                 | Self::Compact { .. }
-                | Self::History { max_bytes: Some(_) }
+                | Self::History { max_bytes: Some(_), .. }
+                | Self::History { max_age: Some(_), .. }
                 | Self::Session(SessionCommand::Close { .. })
         )
     }

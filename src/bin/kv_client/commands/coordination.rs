@@ -197,8 +197,17 @@ impl Runner<'_> {
         Ok(DONE)
     }
 
-    /// Prints the state of the history, after setting its size limit if `max_bytes` is given.
-    pub(super) fn history(&mut self, max_bytes: Option<u64>) -> Result<u8, Failure> {
+    /// Prints the state of the history, after setting the limit that is given, if any.
+    pub(super) fn history(
+        &mut self,
+        max_age: Option<Duration>,
+        max_bytes: Option<u64>,
+    ) -> Result<u8, Failure> {
+        if let Some(max_age) = max_age {
+            self.write(Operation::SetHistoryAge {
+                max_age_ms: max_age.as_millis().try_into().unwrap_or(u64::MAX),
+            })?;
+        }
         if let Some(max_bytes) = max_bytes {
             self.write(Operation::SetHistoryLimit { max_bytes })?;
         }

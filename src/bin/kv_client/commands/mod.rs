@@ -89,7 +89,7 @@ impl Runner<'_> {
                 let reply = self.write(Operation::Compact { revision: Revision(*revision) })?;
                 done(self.output.done(&reply))
             }
-            ClientCommand::History { max_bytes } => self.history(*max_bytes),
+            ClientCommand::History { max_age, max_bytes } => self.history(*max_age, *max_bytes),
             ClientCommand::Status => self.status(),
             ClientCommand::Snapshot => self.snapshots(),
             ClientCommand::View | ClientCommand::Generate(_) => unreachable!("these need no runner"),

@@ -97,12 +97,13 @@ impl Output {
 
     /// Prints the range of revisions in the history, and its size and age.
     pub(crate) fn history(&mut self, reply: &Reply<HistoryInfo>) -> io::Result<()> {
-        let HistoryInfo { oldest, bytes, max_bytes, age_ms } = reply.value;
-        let more =
-            json!({ "oldest_revision": oldest.0, "bytes": bytes, "max_bytes": max_bytes, "age_ms": age_ms });
+        let HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms } = reply.value;
+        let more = json!({ "oldest_revision": oldest.0, "bytes": bytes, "max_bytes": max_bytes, "age_ms": age_ms,
+ "max_age_ms": max_age_ms });
         let revision = reply.revision;
         let words = format_args!(
-            "oldest_revision={oldest} revision={revision} bytes={bytes} max_bytes={max_bytes} age_ms={age_ms}"
+            "oldest_revision={oldest} revision={revision} bytes={bytes} max_bytes={max_bytes} age_ms={age_ms} \
+             max_age_ms={max_age_ms}"
         );
         self.print_result(reply, more, words)
     }

@@ -110,7 +110,7 @@ impl Pager {
     #[must_use]
     pub fn request(&self, stale: bool) -> RequestBody {
         match &*self.state {
-            State::Range(pager) => RequestBody::Range { range: pager.next_page(), stale },
+            State::Range(pager) => pager.request(stale),
             State::Read { txn, pager: None } => RequestBody::Read { txn: txn.clone(), stale },
             State::Read { pager: Some(pager), .. } | State::Written { pager, .. } => {
                 RequestBody::ResultPage { range: pager.next_page(), stale }

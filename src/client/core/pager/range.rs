@@ -8,7 +8,8 @@ use crate::client::core::session::Completion;
 use crate::client::core::{Error, Reply};
 use crate::types::Revision;
 use crate::wire::client::{
-    KeyRange, KeyValue, Range, RangeEnd, RangeResult, ResponseBody, RevisionBounds, SortTarget, StoreError,
+    KeyRange, KeyValue, Range, RangeEnd, RangeResult, RequestBody, ResponseBody, RevisionBounds, SortTarget,
+    StoreError,
 };
 
 /// Keys that are read at one revision.
@@ -36,6 +37,8 @@ pub(in crate::client) struct RangePager {
     parts: VecDeque<Part>,
     /// Whether `count` includes the first of `parts`.
     is_counted: bool,
+    /// Whether a page has been read, so that a node may have held its revision.
+    has_begun: bool,
     sorts_locally: bool,
     filters_locally: bool,
     /// The pairs that have not been taken, and their size in bytes.
@@ -64,6 +67,7 @@ impl RangePager {
             range,
             parts: parts.into(),
             is_counted: false,
+            has_begun: false,
             pairs: Vec::new(),
             bytes: 0,
             matched: 0,
@@ -87,7 +91,17 @@ impl RangePager {
     }
 
     /// Returns the request for the next page. The pager must not be done.
-    pub(in crate::client) fn next_page(&self) -> Range {
+    pub(in crate::client) fn request(&self, stale: bool) -> RequestBody {
+        let range = self.next_page();
+        if self.has_begun {
+            RequestBody::ResultPage { range, stale }
+        } else {
+            RequestBody::Range { range, stale }
+        }
+    }
+
+    /// Returns the range of the next page. The pager must not be done.
+    pub(super) fn next_page(&self) -> Range {
         let Part { keys, revision } = &self.parts[0];
         let mut page = Range { keys: keys.clone(), revision: *revision, ..self.range.clone() };
         if self.sorts_locally {
@@ -120,6 +134,7 @@ impl RangePager {
 
     fn on_page(&mut self, revision: Revision, page: RangeResult) -> Result<(), Error> {
         let asked = self.next_page();
+        self.has_begun = true;
         let part = &mut self.parts[0];
         if part.revision == Revision(0) {
             part.revision = revision;

@@ -1,0 +1,45 @@
+//! Returns memory to the system after most of the data has been deleted.
+//!
+//! The allocator can only return whole pages, and the remaining values are scattered over all of them. So once the
+//! stored data has halved, the node copies what is left to new allocations, which are adjacent. That copies at most one
+//! byte for each byte that was freed.
+
+use crate::kv::StateMachine;
+use crate::time::{Duration, Instant};
+
+/// The stored data must have shrunk by at least this many bytes.
+const MIN_FREED_BYTES: u64 = 32 << 20;
+/// The time that background threads get to free the old data, because copying helps only afterwards.
+const DELAY: Duration = Duration::from_secs(10);
+
+/// The schedule and progress of the copying.
+#[derive(Debug, Default)]
+pub(super) struct Defragmentation {
+    /// The most that was stored since the last pass was scheduled, in bytes.
+    peak_bytes: u64,
+    /// When the current pass continues, and at which key.
+    next: Option<(Instant, Vec<u8>)>,
+}
+
+impl Defragmentation {
+    /// Returns when `step` has work.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.next.as_ref().map(|(due, _)| *due)
+    }
+
+    /// Schedules a pass if one is needed, and copies one leaf of the store if a pass is due. The pass waits while the state
+    /// `is_cloned`, because a clone keeps the old allocations.
+    pub(super) fn step(&mut self, now: Instant, is_cloned: bool, state: &mut StateMachine) {
+        let bytes = state.stored_bytes() + state.changes().retained_bytes();
+        self.peak_bytes = self.peak_bytes.max(bytes);
+        if self.peak_bytes - bytes > bytes.max(MIN_FREED_BYTES) {
+            (self.peak_bytes, self.next) = (bytes, Some((now + DELAY, Vec::new())));
+        }
+        if let Some((_, key)) = self.next.take_if(|(due, _)| *due <= now) {
+            self.next = match is_cloned {
+                true => Some((now + DELAY, key)),
+                false => state.reallocate(&key).map(|key| (now + Duration::from_millis(1), key)),
+            };
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Decides how long this node retains changes that the store has compacted.
+//!
+//! Three kinds of readers may still need them:
+//!
+//! - A **scan** reads all its pages at the revision of the first, and should finish at any write rate.
+//! - The **results** of a large transaction are read in pages too. Every node that applies it holds their revision, so
+//!   the client can read them from any node, also after a failover.
+//! - A **watch** is always a little behind the store, so a compaction to the current revision would end it. A node
+//!   without watches retains recent changes too, because the watches of a node that fails resume here.
+//!
+//! Retention is local, and differs between nodes. It never changes what a page or an event contains. A new read or
+//! watch cannot start in retained changes, so whether it is accepted depends only on replicated state.
+
+use std::collections::VecDeque;
+
+use crate::kv::StateMachine;
+use crate::storage::{Disk, Storage};
+use crate::time::{Duration, Instant};
+use crate::types::Revision;
+
+/// How long a revision is held for the next page of a scan or of a transaction's results.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long compacted changes are held for watches.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Holds are merged if they expire within this time of each other.
+const RESOLUTION: Duration = Duration::from_millis(100);
+/// How far a resuming watch may be behind, in bytes of changes.
+const RESUME_BYTES: u64 = 32 << 20;
+/// Retained changes may exceed the quota by `1 / QUOTA_DIVISOR` of it.
+const QUOTA_DIVISOR: u64 = 4;
+/// Releasing more bytes than this leaves freeing them to another thread.
+const MAX_FREED_BYTES: u64 = 2 << 20;
+
+/// The oldest revisions whose changes are needed, each until some time.
+///
+/// Invariant: revisions and times both ascend, and the times are at least [`RESOLUTION`] apart.
+#[derive(Debug, Default)]
+struct Holds(VecDeque<(Revision, Instant)>);
+
+impl Holds {
+    /// Holds the changes from `revision` onwards until about `until`, which must not be before that of earlier calls.
+    fn add(&mut self, revision: Revision, until: Instant) {
+        while self.0.pop_back_if(|(later, _)| *later >= revision).is_some() {}
+        if self.0.back().is_none_or(|(_, last)| *last + RESOLUTION <= until) {
+            self.0.push_back((revision, until));
+        }
+    }
+
+    /// Returns the oldest revision that is held at `now`.
+    fn oldest(&mut self, now: Instant) -> Option<Revision> {
+        while self.0.pop_front_if(|(_, until)| *until <= now).is_some() {}
+        self.0.front().map(|(revision, _)| *revision)
+    }
+}
+
+/// The reasons for retaining compacted changes.
+#[derive(Debug, Default)]
+pub(super) struct Retention {
+    pages: Holds,
+    watches: Holds,
+    /// The oldest revision that could be watched at the end of the last turn.
+    watchable: Revision,
+}
+
+impl Retention {
+    /// Keeps `revision` readable for the next page.
+    pub(super) fn hold_for_page(&mut self, now: Instant, revision: Revision) {
+        self.pages.add(revision.next(), now + PAGE_TIMEOUT);
+    }
+
+    /// Keeps the changes from `revision` onwards for a watch that is reading them.
+    pub(super) fn hold_for_watch(&mut self, now: Instant, revision: Revision) {
+        self.watches.add(revision, now + WATCH_TIMEOUT);
+    }
+
+    /// Releases the changes that are no longer held, or that exceed the limit. No open watch reads below `watched`.
+    pub(super) fn end_turn(
+        &mut self,
+        now: Instant,
+        watched: Option<Revision>,
+        has_leader: bool,
+        state: &mut StateMachine,
+        storage: &mut Storage<impl Disk>,
+    ) {
+        let history = state.changes();
+        let before = std::mem::replace(&mut self.watchable, history.watchable());
+        let (retained_bytes, paged) = (history.retained_bytes(), self.pages.oldest(now));
+        if retained_bytes == 0 {
+            return;
+        }
+        if before < self.watchable {
+            self.hold_for_watch(now, before);
+        }
+        // No watch can resume without a leader, so an outage must not use up the time.
+        if let (false, Some(&(revision, _))) = (has_leader, self.watches.0.front()) {
+            self.hold_for_watch(now, revision);
+        }
+        let useful = watched.unwrap_or(self.watchable).min(history.oldest_within(RESUME_BYTES));
+        let held = [paged, self.watches.oldest(now).map(|held| held.max(useful))];
+        let affordable = history.oldest_within(history.bytes().saturating_add(max_bytes(state)));
+        let released =
+            state.release_history(held.into_iter().flatten().min().unwrap_or(self.watchable).max(affordable));
+        if retained_bytes - state.changes().retained_bytes() > MAX_FREED_BYTES {
+            storage.drop_in_background(released);
+        }
+    }
+}
+
+/// Returns the limit on the size of the retained changes, in bytes.
+fn max_bytes(state: &StateMachine) -> u64 {
+    let quota = state.quota_bytes();
+    quota.saturating_add(quota / QUOTA_DIVISOR).saturating_sub(state.stored_bytes())
+}
+
+/// Returns the name, current usage and maximum of the limit on retained changes.
+pub(super) fn limit(state: &StateMachine) -> (&'static str, usize, usize) {
+    let [used, limit] = [state.changes().retained_bytes(), max_bytes(state)];
+    ("retained_history_bytes", used as usize, usize::try_from(limit).unwrap_or(usize::MAX))
+}
