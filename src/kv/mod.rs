@@ -354,9 +354,9 @@ impl StateMachine {
         self.recorded_counted(write, &mut 0)
     }
 
-    /// Returns whether `write` has a recorded result, without computing that result.
+    /// Returns whether `write` has a recorded result or is the entry in progress, without computing that result.
     pub(crate) fn is_recorded(&self, write: &Write) -> bool {
-        !self.is_busy() && self.sessions.recorded(write).is_some()
+        self.sessions.recorded(write).is_some()
     }
 
     /// Does the same as [`StateMachine::recorded`], and adds the work that it takes to `work_bytes`.

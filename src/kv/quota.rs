@@ -40,6 +40,11 @@ impl StateMachine {
         pairs + LEASE_BYTES * self.leases.len() as u64 + self.leases.attached_bytes()
     }
 
+    /// Returns the part of [`StateMachine::live_bytes`] that the keys and values count.
+    pub(crate) fn key_bytes(&self) -> u64 {
+        self.keyspace.store.stored_bytes()
+    }
+
     /// Returns the live data plus the history, in bytes.
     #[must_use]
     pub fn stored_bytes(&self) -> u64 {

@@ -100,8 +100,7 @@ impl SnapshotWriter {
     pub fn new(state: StateMachine) -> Self {
         let history = &state.readable().history;
         let (watchable, limits) = (history.watchable(), history.limits());
-        let first_change =
-            history.since(watchable, 0).next().map_or(history.newest().next(), |change| change.revision());
+        let first_change = first_change(history);
         let written = SnapshotTrailer { digest: state.digest(), ..SnapshotTrailer::default() };
         let mut pending = Writer::new();
         put_item(&mut pending, HEADER, |out| {
@@ -238,17 +237,27 @@ fn put_pair(out: &mut Writer, pair: Pair<'_>, omitted_from: Revision) {
     (if is_omitted { pair.without_value() } else { pair }).encode(|part| out.put(part));
 }
 
-/// Decodes a stored pair. Returns it with the owner of its value, which is in `history` if the value was omitted.
-fn take_pair<'a>(bytes: &'a [u8], history: &History) -> Result<(Pair<'a>, Option<SharedValue>), DecodeError> {
-    let decoded =
-        bytes.split_first().and_then(|(is_omitted, pair)| match (is_omitted, Pair::decode(pair)?) {
-            (0, pair) => Some((pair, SharedValue::new(pair.value))),
-            (1, pair @ Pair { value: [], .. }) => {
-                Some((pair, Some(history.value_put_by(pair.mod_revision, pair.key)?.clone())))
-            }
-            _ => None,
-        });
-    decoded.ok_or(DecodeError::Invalid("key-value pair"))
+/// Decodes what [`put_pair`] wrote. Returns the pair with the owner of its value, which is in `history` if the value was
+/// omitted.
+fn take_pair<'a>(
+    bytes: &'a [u8],
+    omitted_from: Revision,
+    history: &History,
+) -> Option<(Pair<'a>, Option<SharedValue>)> {
+    let (flag, pair) = bytes.split_first()?;
+    let pair = Pair::decode(pair)?;
+    let shared = match (flag, pair.value) {
+        (0, value) => SharedValue::new(value),
+        (1, []) => Some(history.value_put_by(pair.mod_revision, pair.key)?.clone()),
+        _ => return None,
+    };
+    // With any other flag, this node could not read its own next snapshot.
+    ((*flag == 1) == (shared.is_some() && pair.mod_revision >= omitted_from)).then_some((pair, shared))
+}
+
+/// Returns the first revision that has changes in `history`, or else the next revision.
+fn first_change(history: &History) -> Revision {
+    history.since(history.watchable(), 0).next().map_or(history.newest().next(), |change| change.revision())
 }
 
 /// An error in decoding a snapshot of the state machine.
@@ -271,6 +280,8 @@ pub struct SnapshotReader {
     read: SnapshotTrailer,
     /// The position and the timestamp of the next change, once a revision has begun.
     next_change: Option<((Revision, u32), ClusterTime)>,
+    /// See [`first_change`], for the revisions that have begun.
+    first_change: Revision,
     /// The start of an item whose remaining bytes have not arrived yet.
     partial: Vec<u8>,
     is_begun: bool,
@@ -289,6 +300,7 @@ impl SnapshotReader {
             state,
             read: SnapshotTrailer::default(),
             next_change: None,
+            first_change: Revision::FIRST,
             partial: Vec::new(),
             is_begun: false,
             is_ended: false,
@@ -371,6 +383,7 @@ impl SnapshotReader {
                 {
                     return Err(SnapshotError::Contradiction("a revision in its history is out of order"));
                 }
+                self.first_change = self.first_change.min(revision);
                 self.next_change = Some(((revision, 0), timestamp));
             }
             END => return self.take_end(item),
@@ -388,7 +401,8 @@ impl SnapshotReader {
 
     fn take_pair(&mut self, pair: &[u8]) -> Result<(), SnapshotError> {
         self.check_place(PAIR)?;
-        let (pair, shared) = take_pair(pair, self.state.changes())?;
+        let (pair, shared) = take_pair(pair, self.first_change, self.state.changes())
+            .ok_or(DecodeError::Invalid("key-value pair"))?;
         if !self.state.keyspace.store.push(pair.with_shared(shared.as_ref())) {
             return Err(SnapshotError::Contradiction("its keys are not in ascending order"));
         }
@@ -406,8 +420,11 @@ impl SnapshotReader {
         let (Some((position, timestamp)), Some((previous, new))) = (&mut self.next_change, pairs) else {
             return Err(DecodeError::Invalid("change").into());
         };
-        let take = |pair: &'a [u8]| (!pair.is_empty()).then(|| take_pair(pair, history)).transpose();
-        let pairs = [take(previous)?, take(new)?];
+        let take = |pair: &'a [u8], omitted_from| match pair {
+            [] => Ok(None),
+            pair => take_pair(pair, omitted_from, history).map(Some).ok_or(DecodeError::Invalid("change")),
+        };
+        let pairs = [take(previous, self.first_change)?, take(new, position.0.next())?];
         if matches!(pairs, [None, None]) {
             return Err(DecodeError::Invalid("change").into());
         }
@@ -439,6 +456,7 @@ impl SnapshotReader {
         }
         let limits = HistoryLimits { max_bytes: item.u64()?, max_age_ms: item.u64()? };
         self.state.keyspace.history = History::new(compacted, watchable, revision, limits);
+        self.first_change = revision.next();
         self.state.leases.set_limit(item.u64()?);
         self.state.cluster = take(item, "cluster id")?;
         self.is_begun = true;

@@ -240,7 +240,8 @@ impl<D: Disk> Replica<D> {
                 return self.on_read(pending);
             }
             // Computing a transaction's results again can take long, so it counts towards the limit on reads.
-            if pending.is_scan() {
+            // Reads also wait for an entry in progress, which may be this write.
+            if pending.is_scan() || self.state.is_busy() {
                 return self.on_stale_read(pending);
             }
             self.respond_with_recorded(now, pending, &write);

@@ -66,7 +66,7 @@ use leases::LeaseKeeper;
 use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
 use relay::Relay;
 use requests::{Pacer, Requests};
-use retention::Retention;
+use retention::{Circumstances, Retention};
 use snapshots::Snapshots;
 use space::Space;
 use time::{ClusterClock, Deadlines, ReplicaTimer, SessionExpiry, Timers};
@@ -448,7 +448,9 @@ impl<D: Disk> Replica<D> {
         }
         self.send_to_clients(transport);
         let applied_bytes = self.state.work_bytes() - work_before;
-        self.pacer.end_turn(turn_began, &mut clock, applied_bytes, self.raft.log());
+        // An entry that takes several turns is no sign of lag by itself.
+        let finished_bytes = if self.state.is_busy() { 0 } else { applied_bytes };
+        self.pacer.end_turn(turn_began, &mut clock, finished_bytes, self.raft.log());
         self.snapshots.on_work(applied_bytes);
 
         self.membership.step(now, &mut self.raft, &self.space);
@@ -486,8 +488,12 @@ impl<D: Disk> Replica<D> {
         if let Some(revision) = self.watches.take_compacted_read() {
             self.retention.hold_for_watch(now, revision);
         }
-        let (watched, has_leader) = (self.watches.oldest_needed(), self.raft.leader().is_some());
-        self.retention.end_turn(now, watched, has_leader, &mut self.state, &mut self.storage);
+        let circumstances = Circumstances {
+            watched: self.watches.oldest_needed(),
+            has_leader: self.raft.leader().is_some(),
+            is_low_on_memory: self.space.capacity().is_low_on_memory,
+        };
+        self.retention.end_turn(now, circumstances, &mut self.state, &mut self.storage);
         self.defragmentation.step(now, self.snapshots.being_written().is_some(), &mut self.state);
     }
 

@@ -28,6 +28,8 @@ const RESOLUTION: Duration = Duration::from_millis(100);
 const RESUME_BYTES: u64 = 32 << 20;
 /// Retained changes may exceed the quota by `1 / QUOTA_DIVISOR` of it.
 const QUOTA_DIVISOR: u64 = 4;
+/// The limit on retained changes while the node is low on memory, in bytes.
+const LOW_MEMORY_BYTES: u64 = 8 << 20;
 /// Releasing more bytes than this leaves freeing them to another thread.
 const MAX_FREED_BYTES: u64 = 2 << 20;
 
@@ -53,6 +55,15 @@ impl Holds {
     }
 }
 
+/// What the rest of the node knows that affects retention.
+#[derive(Clone, Copy)]
+pub(super) struct Circumstances {
+    /// A revision below which no open watch reads, or `None` if there are no watches.
+    pub(super) watched: Option<Revision>,
+    pub(super) has_leader: bool,
+    pub(super) is_low_on_memory: bool,
+}
+
 /// The reasons for retaining compacted changes.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
@@ -73,12 +84,11 @@ impl Retention {
         self.watches.add(revision, now + WATCH_TIMEOUT);
     }
 
-    /// Releases the changes that are no longer held, or that exceed the limit. No open watch reads below `watched`.
+    /// Releases the changes that are no longer held, or that exceed the limit.
     pub(super) fn end_turn(
         &mut self,
         now: Instant,
-        watched: Option<Revision>,
-        has_leader: bool,
+        Circumstances { watched, has_leader, is_low_on_memory }: Circumstances,
         state: &mut StateMachine,
         storage: &mut Storage<impl Disk>,
     ) {
@@ -97,7 +107,8 @@ impl Retention {
         }
         let useful = watched.unwrap_or(self.watchable).min(history.oldest_within(RESUME_BYTES));
         let held = [paged, self.watches.oldest(now).map(|held| held.max(useful))];
-        let affordable = history.oldest_within(history.bytes().saturating_add(max_bytes(state)));
+        let max_bytes = max_bytes(state).min(if is_low_on_memory { LOW_MEMORY_BYTES } else { u64::MAX });
+        let affordable = history.oldest_within(history.bytes().saturating_add(max_bytes));
         let released =
             state.release_history(held.into_iter().flatten().min().unwrap_or(self.watchable).max(affordable));
         if retained_bytes - state.changes().retained_bytes() > MAX_FREED_BYTES {

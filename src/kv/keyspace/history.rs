@@ -24,6 +24,8 @@ const SLACK_DIVISOR: u64 = 64;
 /// As in etcd, a watch can start at the compacted revision, unless its changes exceed this size. Otherwise deleting
 /// everything and then compacting would free no memory.
 const MAX_COMPACTED_REVISION_BYTES: u64 = 8 << 20;
+/// The same for the newest revision of a history that exceeds its size limit.
+const MAX_NEWEST_REVISION_BYTES: u64 = 2 << 20;
 /// What a revision counts as stored besides its pairs: the size of a [`Mark`].
 const MARK_BYTES: u64 = 40;
 /// The hash seeds (domains) of one change and of the whole history.
@@ -110,7 +112,7 @@ impl History {
     }
 
     /// Returns the oldest revision at which a new watch can start. It is [`History::oldest`], or the next revision if
-    /// the changes of that one exceeded 8 MiB.
+    /// the changes of that one were large.
     #[must_use]
     pub fn watchable(&self) -> Revision {
         self.start.watchable
@@ -324,7 +326,7 @@ impl History {
         }
         if self.bytes() > max_bytes {
             match self.oldest_within(max_bytes - max_bytes / SLACK_DIVISOR) {
-                first if first > self.newest => self.compact(self.newest),
+                first if first > self.newest => self.compact_keeping(self.newest, MAX_NEWEST_REVISION_BYTES),
                 first => {
                     self.start =
                         Start { compacted: first, watchable: first, dropped: self.sums_before(first) }
@@ -336,9 +338,13 @@ impl History {
     /// Drops the changes before `revision`, which must be between the oldest and the newest revision. Also drops its
     /// own changes if they are large.
     pub(crate) fn compact(&mut self, revision: Revision) {
+        self.compact_keeping(revision, MAX_COMPACTED_REVISION_BYTES);
+    }
+
+    fn compact_keeping(&mut self, revision: Revision, max_revision_bytes: u64) {
         let watchable = revision.max(self.watchable());
         let (before, after) = (self.sums_before(watchable), self.sums_before(revision.next()));
-        self.start = match after.bytes - before.bytes > MAX_COMPACTED_REVISION_BYTES {
+        self.start = match after.bytes - before.bytes > max_revision_bytes {
             true => Start { compacted: revision, watchable: revision.next(), dropped: after },
             false => Start { compacted: revision, watchable, dropped: before },
         };

@@ -21,7 +21,9 @@ use crate::wire::client::{
 pub const MAX_EXAMINED: u64 = 1 << 19;
 
 /// Skipping this many pairs that are newer than the revision being read counts as examining one.
-const SKIPPED_PAIRS_PER_KEY: u64 = 3;
+const SKIPPED_PAIRS_PER_KEY: u64 = 2;
+/// A page in key order ends early after skipping this many, which takes a few milliseconds.
+const MAX_SKIPPED_PAIRS: u32 = 1 << 16;
 /// The most work of searching one chunk of the history.
 pub(crate) const CHUNK_WORK_BYTES: u64 = 12 * EXAMINED_KEY_BYTES;
 /// Comparing this many bytes counts as examining one more key.
@@ -192,12 +194,18 @@ impl<'a> View<'a> {
         page: &mut Page<'a, '_>,
         budget: &mut Budget,
     ) -> Result<(), StoreError> {
-        let (mut count, mut bytes) = (0, 0);
+        let (mut count, mut bytes, mut skipped) = (0, 0, 0);
+        let may_end_early = page.range.sort == SortTarget::Key && self.puts.is_empty();
         while remaining > 0
             && let Some(pair) = pairs.next()
         {
             if pair.mod_revision >= self.next {
                 budget.skip(pair.key)?;
+                skipped += 1;
+                if may_end_early && skipped > MAX_SKIPPED_PAIRS && (1..page.limits.pairs).contains(&count) {
+                    page.has_ended_early = true;
+                    break;
+                }
                 continue;
             }
             remaining -= 1;
@@ -242,13 +250,21 @@ struct Page<'a, 'r> {
     candidates: Vec<Pair<'a>>,
     /// A pair that is known to come after the page.
     cutoff: Option<Pair<'a>>,
+    /// Whether later pairs were not offered although the page is not full.
+    has_ended_early: bool,
 }
 
 impl<'a, 'r> Page<'a, 'r> {
     fn new(range: &'r Range, limits: PageLimits) -> Self {
         let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0);
         let pairs = limit.map_or(limits.pairs, |limit| limit.min(limits.pairs));
-        Self { range, limits: PageLimits { pairs, ..limits }, candidates: Vec::new(), cutoff: None }
+        Self {
+            range,
+            limits: PageLimits { pairs, ..limits },
+            candidates: Vec::new(),
+            cutoff: None,
+            has_ended_early: false,
+        }
     }
 
     /// Considers `pair` for the page, and returns whether it passes the range's filters.
@@ -310,7 +326,7 @@ impl<'a, 'r> Page<'a, 'r> {
             }
             pairs.push(pair.to_key_value());
         }
-        Ok(RangeResult { pairs, more: false, count })
+        Ok(RangeResult { pairs, more: self.has_ended_early, count })
     }
 }
 

@@ -73,7 +73,7 @@ impl Store {
         self.sums.bytes
     }
 
-    /// Returns the sum of [`stored_bytes`] over all pairs.
+    /// Returns the sum of [`Pair::stored_bytes`] over all pairs.
     pub(super) fn stored_bytes(&self) -> u64 {
         self.sums.stored_bytes
     }
@@ -101,10 +101,12 @@ impl Store {
         revision: Revision,
         observe: impl FnOnce(Option<Hashed<'_>>, Hashed<'_>) -> R,
     ) -> R {
-        let shared = SharedValue::new(value);
-        let shared = shared.as_ref();
         self.pairs.change(key, |pairs, at| {
             let previous = at.ok().map(|at| pairs.pair(at).hashed());
+            // A put that keeps the key's value must not copy it, or a small transaction could double the data.
+            let kept = previous.filter(|previous| std::ptr::eq(previous.pair.value, value));
+            let shared = kept.and_then(|kept| kept.pair.shared.cloned()).or_else(|| SharedValue::new(value));
+            let shared = shared.as_ref();
             let (create_revision, version) = previous
                 .map_or((revision, 1), |Hashed { pair, .. }| (pair.create_revision, pair.version + 1));
             let new =

@@ -26,6 +26,8 @@ pub(crate) const SHARED_BYTES: usize = 64;
 const PAIR_OVERHEAD_BYTES: u64 = 48;
 /// What a shared value counts besides its bytes: its header, and the allocator's rounding of small sizes.
 const SHARED_OVERHEAD_BYTES: u64 = 64;
+/// The part of a key beyond this size counts twice. Few such keys fit in a leaf, so most are also copied to a branch.
+const LONG_KEY_BYTES: usize = 512;
 
 /// A value with its hash, so that replacing or deleting it does not read its bytes.
 ///
@@ -55,13 +57,6 @@ impl AsRef<[u8]> for SharedValue {
 
 fn hash_of(value: &[u8]) -> u64 {
     Hash64::new(PAIR_DOMAIN).bytes(value).finish()
-}
-
-/// Returns what a pair with a key and a value of these sizes counts as stored, in bytes. It is close to the memory
-/// that the pair uses.
-pub(crate) fn stored_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
-    let sharing = if value_bytes >= SHARED_BYTES { SHARED_OVERHEAD_BYTES } else { 0 };
-    PAIR_OVERHEAD_BYTES + sharing + (key_bytes + value_bytes) as u64
 }
 
 /// A borrowed key-value pair with its metadata.
@@ -121,9 +116,10 @@ impl<'a> Pair<'a> {
         self.key.len() + self.value.len()
     }
 
-    /// Returns what the pair counts as stored. See [`stored_bytes`].
+    /// Returns what the pair counts as stored, in bytes. It is close to the memory that the pair uses.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        stored_bytes(self.key.len(), self.value.len())
+        let sharing = if self.value.len() >= SHARED_BYTES { SHARED_OVERHEAD_BYTES } else { 0 };
+        PAIR_OVERHEAD_BYTES + sharing + (self.len() + self.key.len().saturating_sub(LONG_KEY_BYTES)) as u64
     }
 
     /// Returns the size of the pair's encoding, in bytes.

@@ -228,6 +228,34 @@ fn value_has_one_copy_in_the_store_the_history_responses_and_snapshots() {
 }
 
 #[test]
+fn put_that_keeps_the_value_does_not_copy_it() {
+    let mut driver = Driver::new();
+    driver.put("k", vec![0; 1000]);
+    let before = driver.state.get(b"k").unwrap();
+    driver.txn(Txn::default().then(Put { value: None, ..Put::new("k", "") }));
+    assert_eq!(driver.state.get(b"k").unwrap().as_ptr(), before.as_ptr());
+    driver.restart();
+}
+
+#[test]
+fn page_of_the_past_ends_early_instead_of_skipping_very_many_newer_keys() {
+    let mut driver = Driver::new();
+    let revision = ["a", "c"].map(|key| driver.put(key, ""))[1];
+    for first in (0..70_000).step_by(1000) {
+        driver.txn(
+            (first..first + 1000)
+                .map(|key| Put::new(format!("b{key:05}"), ""))
+                .fold(Txn::default(), Txn::then),
+        );
+    }
+    for (start, key, more) in [("a", "a", true), ("a\0", "c", false)] {
+        let page =
+            driver.state.range(&Range { revision, ..Range::new(KeyRange::between(start, "z")) }).unwrap();
+        assert_eq!((page.pairs.len(), &page.pairs[0].key[..], page.more), (1, key.as_bytes(), more));
+    }
+}
+
+#[test]
 fn delete_or_revoke_moves_its_pairs_to_the_history_and_compacting_to_it_drops_them() {
     let id = LeaseId(7);
     for operation in [delete_all(), Operation::RevokeLease { id }] {

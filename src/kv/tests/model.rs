@@ -447,9 +447,7 @@ impl Comparison {
         let (state, oldest) = (&self.driver.state, self.model.oldest());
         assert_eq!((state.revision(), state.oldest_revision()), (self.model.revision, oldest));
         self.model.events.retain(|event| event.pair.mod_revision >= oldest);
-        let events: Vec<Event> =
-            state.changes().since(Revision(0), 0).map(|change| change.to_event(true)).collect();
-        assert_eq!(events, self.model.events);
+        assert_eq!(self.driver.events(Revision(0)), self.model.events);
     }
 }
 

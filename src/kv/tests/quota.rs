@@ -50,8 +50,8 @@ fn only_writes_that_grow_the_data_beyond_the_quota_are_rejected() {
     for key in ["a/1", "a/2", "b"] {
         driver.put(key, vec![0; 1_000]);
     }
-    driver.put("ballast", "");
-    let free = (QUOTA - driver.state.live_bytes()) as usize;
+    driver.put("ballast", vec![0; 100]);
+    let free = (QUOTA - driver.state.live_bytes()) as usize + 100;
     assert!(!driver.state.is_full() && driver.is_rejected(put("ballast", free + 1)));
     assert!(!driver.is_rejected(put("ballast", free)) && driver.state.is_full());
 

@@ -202,10 +202,11 @@ impl Pacer {
         work_bytes: u64,
         log: &Log,
     ) {
-        // An entry that takes several turns reports all its work in the last one, and is no sign of lag by itself.
-        let turn_bytes = work_bytes.min(LAGGING_BYTES / 2);
-        self.catch_up_bytes =
-            if log.applied() < log.committed() { self.catch_up_bytes + turn_bytes } else { 0 };
+        self.catch_up_bytes = if log.applied() < log.committed() {
+            self.catch_up_bytes + work_bytes.min(LAGGING_BYTES / 2)
+        } else {
+            0
+        };
         let before = self.unapplied_bytes;
         while let Some(entry) = self.unapplied.pop_front_if(|entry| entry.index <= log.applied()) {
             self.unapplied_bytes -= entry.work_bytes;

@@ -195,12 +195,8 @@ impl Space {
         let (id, _) = self.voter_capacities(raft).find(|(voter, capacity)| {
             capacity.is_some_and(|capacity| capacity.is_low_on_memory) && is_responsive(*voter)
         })?;
-        // Deleting must always end the rejections. The history keeps a large delete until the next revision, so a
-        // write must be able to create one.
-        let small_bytes = state.quota_bytes() / SMALL_DIVISOR;
-        let is_limited = state.storage_limits().history_bytes <= MIN_HISTORY_BYTES;
-        let holds_large_revision = is_limited && state.changes().bytes() > small_bytes;
-        (state.live_bytes() > small_bytes && !holds_large_revision)
+        // Deleting all keys must always end the rejections.
+        (state.key_bytes() > state.quota_bytes() / SMALL_DIVISOR)
             .then(|| format!("node {id} is nearly out of memory: delete keys, or add memory to it"))
     }
 

@@ -313,6 +313,7 @@ fn deleting_very_many_keys_takes_several_turns_and_no_read_sees_a_part_of_it() {
     world.run_until_busy(0);
     world.ask(0, 3, count(false));
     world.ask(0, 4, count(true));
+    world.ask(0, 5, write(sequence, delete_prefix("many/")));
     let mut turns = 0;
     while world.node(0).state().is_busy() {
         turns += 1;
@@ -326,7 +327,8 @@ fn deleting_very_many_keys_takes_several_turns_and_no_read_sees_a_part_of_it() {
     let [deleted, later, counted] = [1, 2, 3].map(|id| world.response(id).unwrap().1);
     let results = vec![OpResult::Delete { deleted: MANY, previous: Vec::new() }];
     let outcome = Outcome::Txn(TxnResult { succeeded: true, results });
-    assert_eq!(deleted.body, ResponseBody::Written { outcome, cached: false });
+    assert_eq!(deleted.body, ResponseBody::Written { outcome: outcome.clone(), cached: false });
+    assert_eq!(world.response(5).unwrap().1.body, ResponseBody::Written { outcome, cached: true });
     assert_eq!(later.revision.0, deleted.revision.0 + 1);
     assert_eq!(page_of(counted).count, 1);
 }
