@@ -27,6 +27,9 @@ pub struct Config {
     pub window_bytes: usize,
     /// The leader rejects proposals while its uncommitted entries take up at least this many bytes.
     pub max_uncommitted_bytes: usize,
+    /// The memory, in bytes, up to which applied entries stay cached for followers that lag slightly. Unapplied
+    /// entries may use `max_uncommitted_bytes` more. Older entries are read back from disk.
+    pub cached_bytes: usize,
     /// The seed for randomized election timeouts.
     pub seed: u64,
 }
@@ -45,6 +48,7 @@ impl Config {
             window_messages: 64,
             window_bytes: 8 << 20,
             max_uncommitted_bytes: 16 << 20,
+            cached_bytes: 4 << 20,
             seed,
         }
     }

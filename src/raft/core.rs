@@ -37,7 +37,7 @@ pub(super) struct Durable {
     pub(super) hard_state: HardState,
     pub(super) in_flight: Option<Mark>,
     pub(super) batches: u64,
-    /// The latest durable snapshot. The in-memory log starts at or before its index.
+    /// The latest durable snapshot. The log starts at or before its index.
     pub(super) snapshot: Option<Snapshot>,
     /// The term that this node was leading before it restarted. Cleared when the node reports stepping down
     /// or wins another election.
@@ -89,6 +89,7 @@ impl Core {
         config: Config,
         hard_state: HardState,
         snapshot: Option<Snapshot>,
+        term_starts: &[(LogIndex, Term)],
         entries: Vec<Entry>,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(config.seed);
@@ -96,13 +97,7 @@ impl Core {
         let mut start = || rng.random::<u64>() >> 1;
         let numbers = UniqueCounter { pre_vote_round: start(), read_request: start() };
         let led_before = term_led(config.member, &entries);
-        let log = match &snapshot {
-            None => Log::recover(entries),
-            Some(Snapshot { index, term, timestamp, configuration }) => {
-                let base = Position { index: *index, term: *term };
-                Log::recover_after(base, *timestamp, Some(configuration.clone()), entries)
-            }
-        };
+        let log = Log::recover_after(snapshot.as_ref(), term_starts, entries);
         Self {
             config,
             rng,

@@ -201,7 +201,9 @@ impl Leader {
     }
 
     fn wants_append(core: &Core, progress: &Progress) -> bool {
-        let has_entries = progress.next_index() <= last_for(core, progress);
+        let next = progress.next_index();
+        let is_being_read = next >= core.log.first_index() && next_entry(core, progress).is_none();
+        let has_entries = next <= last_for(core, progress) && !is_being_read;
         let is_probe = matches!(progress.state(), ProgressState::Probe { .. });
         progress.may_have_lost || (may_send(core, progress) && (has_entries || is_probe))
     }
@@ -221,7 +223,7 @@ impl Leader {
                 continue;
             };
             let mut entries = match may_send(core, progress) {
-                true => core.log.entries_from(progress.next_index(), progress.window.available(&core.config)),
+                true => next_entries(core, progress),
                 false => Vec::new(), // An empty message detects whether entries were lost.
             };
             if !progress.is_voter {
@@ -505,9 +507,24 @@ fn last_for(core: &Core, progress: &Progress) -> LogIndex {
     if progress.is_voter { core.log.last_index() } else { core.log.committed() }
 }
 
+/// Returns the follower's next entry, if it is in memory or has been read back from disk.
+fn next_entry<'a>(core: &'a Core, progress: &'a Progress) -> Option<&'a Entry> {
+    core.log.entry(progress.next_index()).or_else(|| progress.to_send.peek(progress.next_index()))
+}
+
+/// Returns as many of the follower's next entries as fit in its window. Returns none if they must first be read
+/// back from disk.
+fn next_entries(core: &Core, progress: &Progress) -> Vec<Entry> {
+    let max_bytes = progress.window.available(&core.config);
+    match progress.next_index() < core.log.first_in_memory() {
+        true => progress.to_send.batch(max_bytes),
+        false => core.log.entries_from(progress.next_index(), max_bytes),
+    }
+}
+
 /// Returns whether the follower's replication state and flow-control window allow sending its next entry.
 fn may_send(core: &Core, progress: &Progress) -> bool {
-    let entry = core.log.entry(progress.next_index());
+    let entry = next_entry(core, progress);
     progress.may_send(&core.config, entry.map_or(0, |entry| entry.encoded().len()))
 }
 

@@ -1,42 +1,50 @@
-//! The in-memory log: `log[]`, `commitIndex` and `lastApplied` in Figure 2 of the Raft paper.
+//! The log: `log[]`, `commitIndex` and `lastApplied` in Figure 2 of the Raft paper.
 
 use std::collections::VecDeque;
 
 use super::membership::{Voters, may_follow};
+use super::read_back::ReadBuffer;
 use crate::types::{ClusterTime, LogIndex, Term};
-use crate::wire::entry::{Configuration, Entry, Member, Payload};
+use crate::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 
-/// The log entries after `base`, which is either index 0 or an entry covered by a snapshot.
+/// The log entries after its *base*, which is either index 0 or an entry covered by a snapshot.
+///
+/// Only the latest entries are in memory. The others are [read back](super::read_back) from disk when they are
+/// needed. The terms and configurations of all entries stay in memory, so no rule of Raft waits for a read.
+///
+/// ```text
+/// compacted | on disk only | on disk and in memory | in memory only
+///      base ^              ^ first_in_memory       ^ stable       ^ last
+/// ```
 ///
 /// Invariants, asserted wherever they could break:
-/// 1. Entries are contiguous, starting at the index after `base`.
+/// 1. `entries` is contiguous and ends at `last`. All earlier entries after the base are on this node's disk.
 /// 2. Terms and timestamps never decrease from one entry to the next.
-/// 3. `base` ≤ `applied` ≤ `committed` ≤ last index.
+/// 3. base ≤ `applied` ≤ `committed` ≤ last index.
 /// 4. An entry at or below `committed` is never changed or truncated.
 /// 5. `stable` ≤ last index, and all entries up to `stable` are on this node's disk.
-/// 6. `held_bytes` is the size of all entries, and `uncommitted_bytes` that of the entries above `committed`.
-/// 7. `configured_at` lists the index of every configuration entry, and `voters` matches the latest one.
+/// 6. `held_bytes` is the memory of `entries`, and `uncommitted_bytes` the size of those above `committed`.
+/// 7. `configurations` ends with every configuration entry after the base, and `voters` matches the latest one.
 #[derive(Clone, Debug)]
 pub struct Log {
+    /// The base, followed by the first entry of each later term.
+    term_starts: Vec<Position>,
     entries: VecDeque<Entry>,
-    base: Position,
-    base_timestamp: ClusterTime,
+    /// Entries that were read back from disk, starting with the next one to apply.
+    pub(super) to_apply: ReadBuffer,
+    last: Position,
+    last_timestamp: ClusterTime,
     committed: LogIndex,
     applied: LogIndex,
+    applied_timestamp: ClusterTime,
     stable: LogIndex,
     held_bytes: usize,
     uncommitted_bytes: usize,
-    /// The configuration in effect at `base`. `base_configured_at` is the index of its entry, or of the
-    /// snapshot that it came from.
-    base_configuration: Option<Configuration>,
-    base_configured_at: LogIndex,
-    configured_at: Vec<LogIndex>,
+    /// The configurations in log order, each with the index of its entry or of the snapshot that it came from.
+    configurations: Vec<(LogIndex, Configuration)>,
     voters: Voters,
     /// Incremented whenever a configuration is appended, truncated or committed.
     configuration_version: u64,
-    /// Entries that were discarded when a snapshot replaced the log. They are freed gradually, so that the
-    /// event loop does not stall.
-    discarded: VecDeque<Entry>,
 }
 
 /// An entry's index and term. By the Log Matching Property (section 5.3), two logs that share a position are
@@ -64,98 +72,115 @@ pub enum Mismatch {
 }
 
 impl Log {
-    /// Builds a log from the entries that storage recovered. The commit index starts at 0.
-    ///
-    /// # Panics
-    /// If the entries are not contiguous from index 1 or their terms decrease. Storage rules out both.
+    /// Builds a log without a snapshot, like [`Log::recover_after`]. The commit index starts at 0.
     #[must_use]
     pub fn recover(entries: Vec<Entry>) -> Self {
-        Self::recover_after(Position::default(), ClusterTime::ZERO, None, entries)
+        Self::recover_after(None, &[], entries)
     }
 
-    /// Builds a log from a snapshot and the entries that follow it. `base` is the snapshot's last entry;
-    /// everything up to it counts as committed and applied.
+    /// Builds a log from what storage recovered. Everything up to `snapshot` counts as committed and applied.
+    ///
+    /// - `term_starts` lists the oldest position on disk and the first entry of each later term. It lets the log
+    ///   reach back before the snapshot, and may be empty.
+    /// - `entries` follow the snapshot. They may omit commands that are on disk, except for the last entry and
+    ///   the first entry of each term.
     ///
     /// # Panics
-    /// If the entries are not contiguous after `base` or their terms decrease.
+    /// If the indexes of `entries` do not increase, or their terms decrease. Storage rules out both.
     #[must_use]
     pub fn recover_after(
-        base: Position,
-        base_timestamp: ClusterTime,
-        base_configuration: Option<Configuration>,
+        snapshot: Option<&Snapshot>,
+        term_starts: &[(LogIndex, Term)],
         entries: Vec<Entry>,
     ) -> Self {
+        let last = snapshot.map_or_else(Position::default, |at| Position { index: at.index, term: at.term });
+        let timestamp = snapshot.map_or(ClusterTime::ZERO, |snapshot| snapshot.timestamp);
+        let configuration = snapshot.map(|snapshot| &snapshot.configuration);
+        let covered = term_starts.iter().filter(|(index, _)| (LogIndex(1)..=last.index).contains(index));
+        let mut term_starts: Vec<_> = covered.map(|&(index, term)| Position { index, term }).collect();
+        if term_starts.last().is_none_or(|start| start.term != last.term) {
+            term_starts = vec![last];
+        }
         let mut log = Self {
-            entries: VecDeque::with_capacity(entries.len()),
-            base,
-            base_timestamp,
-            committed: base.index,
-            applied: base.index,
-            stable: base.index,
+            term_starts,
+            entries: VecDeque::new(),
+            to_apply: ReadBuffer::default(),
+            last,
+            last_timestamp: timestamp,
+            committed: last.index,
+            applied: last.index,
+            applied_timestamp: timestamp,
+            stable: last.index,
             held_bytes: 0,
             uncommitted_bytes: 0,
-            voters: Voters::of(base_configuration.as_ref()),
-            base_configuration,
-            base_configured_at: base.index,
-            configured_at: Vec::new(),
+            configurations: configuration.map(|members| (last.index, members.clone())).into_iter().collect(),
+            voters: Voters::of(configuration),
             configuration_version: 0,
-            discarded: VecDeque::new(),
         };
         for entry in entries {
+            if entry.index > log.last.index.next() {
+                log.evict(log.last.index, 0);
+                log.last.index = entry.index.prev();
+            }
             log.append(entry);
+            log.stable = log.last.index;
         }
-        log.stable = log.last_index();
         log
     }
 
-    /// Frees one entry and returns its size in bytes. Entries discarded by `reset` are freed first, then the
-    /// oldest log entry if its index is at most `upto`. Returns `None` if there is nothing to free.
+    /// Frees the oldest entries in memory, up to index `upto`, until the rest use at most `max_bytes`. Entries
+    /// that are not on disk yet are kept.
+    pub(super) fn evict(&mut self, upto: LogIndex, max_bytes: usize) {
+        let upto = upto.min(self.stable);
+        while let Some(entry) =
+            self.entries.pop_front_if(|entry| entry.index <= upto && self.held_bytes > max_bytes)
+        {
+            self.on_removed(&entry);
+        }
+        // A burst of tiny entries can leave a queue of many megabytes.
+        if self.entries.capacity() / 8 > self.entries.len().max(128) {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
+    }
+
+    fn on_removed(&mut self, entry: &Entry) {
+        self.held_bytes -= entry.memory_bytes();
+        if entry.index > self.committed {
+            self.uncommitted_bytes -= entry.encoded().len();
+        }
+    }
+
+    /// Makes `upto` the base of the log, unless the base is already later.
     ///
     /// # Panics
     /// If `upto` is beyond the applied index or the durable index.
-    pub fn compact_one(&mut self, upto: LogIndex) -> Option<usize> {
+    pub(super) fn compact(&mut self, upto: LogIndex) {
         assert!(
             upto <= self.applied.min(self.stable),
             "cannot compact to {upto}, which is not both durable and applied (applied index {})",
             self.applied
         );
-        if let Some(entry) = self.discarded.pop_front() {
-            return Some(entry.encoded().len());
-        }
-        let entry = self.entries.pop_front_if(|entry| entry.index <= upto)?;
-        let bytes = entry.encoded().len();
-        self.held_bytes -= bytes;
-        (self.base, self.base_timestamp) =
-            (Position { index: entry.index, term: entry.term }, entry.timestamp);
-        if let Payload::Configuration(configuration) = entry.payload {
-            self.base_configuration = Some(configuration);
-            self.base_configured_at = self.configured_at.remove(0);
-        }
-        Some(bytes)
+        let Some(run) = self.run_of(upto) else { return };
+        self.term_starts.drain(..run);
+        self.term_starts[0].index = upto;
+        let replaced = self.configurations.partition_point(|(at, _)| *at <= upto).saturating_sub(1);
+        self.configurations.drain(..replaced);
+        self.evict(upto, 0);
     }
 
-    /// Discards all entries and restarts the log after a snapshot whose last entry is `base`.
+    /// Discards all entries and restarts the log after `snapshot`.
     ///
     /// # Panics
-    /// If `base` is already committed, in which case the snapshot is not needed.
-    pub fn reset(&mut self, base: Position, base_timestamp: ClusterTime, configuration: Configuration) {
+    /// If the snapshot's last entry is already committed, in which case the snapshot is not needed.
+    pub(super) fn reset(&mut self, snapshot: &Snapshot) {
         assert!(
-            base.index > self.committed,
+            snapshot.index > self.committed,
             "snapshot index {} is not beyond commit index {}",
-            base.index,
+            snapshot.index,
             self.committed
         );
-        let discarded = std::mem::take(&mut self.entries);
-        let recovered = Self::recover_after(base, base_timestamp, Some(configuration), Vec::new());
-        let before = std::mem::replace(self, recovered);
-        self.configuration_version = before.configuration_version + 1;
-        // Merge the two queues of discarded entries. There may be millions of entries, so move the shorter
-        // queue into the longer one.
-        let mut both = [before.discarded, discarded];
-        both.sort_by_key(VecDeque::len);
-        let [fewer, more] = both;
-        self.discarded = more;
-        self.discarded.extend(fewer);
+        let configuration_version = self.configuration_version + 1;
+        *self = Self { configuration_version, ..Self::recover_after(Some(snapshot), &[], Vec::new()) };
     }
 
     /// Returns the latest configuration, which is in effect even if uncommitted. Returns `None` before the
@@ -165,18 +190,10 @@ impl Log {
         self.configuration_at(self.last_index())
     }
 
-    /// Returns the configuration in effect at `index`, which must not be below the last compacted index.
+    /// Returns the configuration in effect at `index`, which must not be below the latest snapshot's index.
     #[must_use]
     pub fn configuration_at(&self, index: LogIndex) -> Option<&Configuration> {
-        let last = self.configured_at.iter().rev().find(|at| **at <= index);
-        last.map_or(self.base_configuration.as_ref(), |at| self.configuration_of(*at))
-    }
-
-    fn configuration_of(&self, index: LogIndex) -> Option<&Configuration> {
-        match &self.entry(index)?.payload {
-            Payload::Configuration(configuration) => Some(configuration),
-            _ => None,
-        }
+        self.configurations.iter().rfind(|(at, _)| *at <= index).map(|(_, configuration)| configuration)
     }
 
     /// Returns the index of the latest configuration's entry, or of the snapshot that it came from.
@@ -188,7 +205,7 @@ impl Log {
     /// Returns the index of the entry or snapshot that holds the configuration in effect at `index`.
     #[must_use]
     pub fn configured_by(&self, index: LogIndex) -> LogIndex {
-        self.configured_at.iter().rev().find(|at| **at <= index).copied().unwrap_or(self.base_configured_at)
+        self.configurations.iter().rfind(|(at, _)| *at <= index).map_or(LogIndex::ZERO, |(at, _)| *at)
     }
 
     /// Returns the voters of the latest configuration.
@@ -200,15 +217,13 @@ impl Log {
     /// Returns whether the latest configuration is not yet known to be committed.
     #[must_use]
     pub fn has_uncommitted_configuration(&self) -> bool {
-        self.configured_at.last().is_some_and(|at| *at > self.committed)
+        self.configured_at() > self.committed
     }
 
     /// Returns the latest committed configuration, followed by all later ones.
     pub fn configurations(&self) -> impl Iterator<Item = &Configuration> {
-        let later = self.configured_at.iter().filter(|at| **at > self.committed);
-        self.configuration_at(self.committed)
-            .into_iter()
-            .chain(later.filter_map(|at| self.configuration_of(*at)))
+        let later = self.configurations.iter().filter(|(at, _)| *at > self.committed);
+        self.configuration_at(self.committed).into_iter().chain(later.map(|(_, configuration)| configuration))
     }
 
     /// Returns every configuration that is still in memory, oldest first. The history is complete if the log
@@ -220,8 +235,7 @@ impl Log {
     /// Returns every configuration that is [still in memory](Log::configuration_history), each with the index
     /// of its entry. A configuration whose entry has been compacted gets the last compacted index.
     pub fn indexed_configurations(&self) -> impl Iterator<Item = (LogIndex, &Configuration)> {
-        let indexes = [self.base().index].into_iter().chain(self.configured_at.iter().copied());
-        indexes.filter_map(|index| Some((index, self.configuration_at(index)?)))
+        self.configurations.iter().map(|(at, configuration)| (self.base().index.max(*at), configuration))
     }
 
     /// Returns the members of the [committed and later configurations](Log::configurations), sorted and
@@ -245,14 +259,7 @@ impl Log {
         self.configuration_version += 1;
     }
 
-    /// Returns whether entries that were discarded when a snapshot replaced the log are still waiting to be
-    /// freed.
-    #[must_use]
-    pub fn has_discarded(&self) -> bool {
-        !self.discarded.is_empty()
-    }
-
-    /// Returns the total encoded size of the entries in the log.
+    /// Returns the memory that the latest entries use, in bytes. Entries that were read back do not count.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.held_bytes
@@ -261,25 +268,24 @@ impl Log {
     /// Returns the log's base: the position of the last compacted entry, or index 0 if nothing is compacted.
     #[must_use]
     pub fn base(&self) -> Position {
-        self.base
+        self.term_starts[0]
     }
 
-    /// Returns the timestamp of the entry at `index`, or `None` if `index` is below the last compacted entry
-    /// or beyond the end of the log.
+    /// Returns the timestamp of the entry at `index`, which must be from the applied index to the last index. For
+    /// an unapplied entry that is on disk only, returns the last applied entry's timestamp, which is not later.
     #[must_use]
-    pub fn timestamp_at(&self, index: LogIndex) -> Option<ClusterTime> {
-        if index == self.base.index {
-            return Some(self.base_timestamp);
+    pub fn timestamp_at(&self, index: LogIndex) -> ClusterTime {
+        if index == self.last.index {
+            return self.last_timestamp;
         }
-        self.entry(index).map(|entry| entry.timestamp)
+        self.entry(index).map_or(self.applied_timestamp, |entry| entry.timestamp)
     }
 
     /// Returns the position of the last entry, even if that entry has been compacted. It is index 0 for a new
     /// log.
     #[must_use]
     pub fn last(&self) -> Position {
-        let last = self.entries.back();
-        last.map_or(self.base, |entry| Position { index: entry.index, term: entry.term })
+        self.last
     }
 
     /// Returns the index of the last entry, even if that entry has been compacted. It is 0 for a new log.
@@ -288,16 +294,22 @@ impl Log {
         self.last().index
     }
 
-    /// Returns the index of the first entry in memory or, if there is none, of the next entry to be appended.
+    /// Returns the index of the first entry on disk or in memory or, if there is none, of the next entry to be appended.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {
-        self.base.index.next()
+        self.base().index.next()
+    }
+
+    /// Returns the index of the first entry in memory or, if there is none, of the next entry to be appended.
+    #[must_use]
+    pub fn first_in_memory(&self) -> LogIndex {
+        self.entries.front().map_or(self.last.index.next(), |entry| entry.index)
     }
 
     /// Returns the timestamp of the last entry, even if that entry has been compacted.
     #[must_use]
     pub fn last_timestamp(&self) -> ClusterTime {
-        self.entries.back().map_or(self.base_timestamp, |entry| entry.timestamp)
+        self.last_timestamp
     }
 
     /// Returns the highest index known to be committed.
@@ -318,7 +330,8 @@ impl Log {
         self.stable
     }
 
-    /// Returns the total encoded size of the uncommitted entries.
+    /// Returns the total encoded size of the uncommitted entries in memory. A leader keeps all uncommitted
+    /// entries of its term in memory.
     #[must_use]
     pub fn uncommitted_bytes(&self) -> usize {
         self.uncommitted_bytes
@@ -327,7 +340,7 @@ impl Log {
     /// Returns the entry at `index`, if it is in memory.
     #[must_use]
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
-        let offset = index.0.checked_sub(self.first_index().0)?;
+        let offset = index.0.checked_sub(self.first_in_memory().0)?;
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
@@ -335,10 +348,13 @@ impl Log {
     /// beyond the end of the log. Returning term 0 instead could make two missing entries appear to match.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
-        if index == self.base.index {
-            return Some(self.base.term);
-        }
-        self.entry(index).map(|entry| entry.term)
+        self.run_of(index).map(|run| self.term_starts[run].term)
+    }
+
+    /// Returns the position in `term_starts` of the term that `index` belongs to.
+    fn run_of(&self, index: LogIndex) -> Option<usize> {
+        let later = self.term_starts.partition_point(|start| start.index <= index);
+        later.checked_sub(1).filter(|_| index <= self.last.index)
     }
 
     /// Returns whether the "candidate's log is at least as up-to-date as receiver's log" (sections 5.2 and
@@ -373,14 +389,18 @@ impl Log {
             "the timestamp of entry {} is lower than that of the previous entry",
             entry.index
         );
-        self.held_bytes += entry.encoded().len();
+        self.held_bytes += entry.memory_bytes();
         self.uncommitted_bytes += entry.encoded().len();
-        let is_configuration = matches!(entry.payload, Payload::Configuration(_));
-        self.entries.push_back(entry);
-        if is_configuration {
-            self.configured_at.push(self.last_index());
+        (self.last, self.last_timestamp) =
+            (Position { index: entry.index, term: entry.term }, entry.timestamp);
+        if entry.term > last.term {
+            self.term_starts.push(self.last);
+        }
+        if let Payload::Configuration(configuration) = &entry.payload {
+            self.configurations.push((entry.index, configuration.clone()));
             self.on_configured();
         }
+        self.entries.push_back(entry);
     }
 
     /// Performs receiver steps 2 to 4 of AppendEntries (Figure 2): checks that the log contains `prev`,
@@ -390,7 +410,7 @@ impl Log {
     /// `entries` must be contiguous after `prev`, which the decoder guarantees.
     pub fn splice(&mut self, prev: Position, entries: Vec<Entry>) -> Result<LogIndex, Mismatch> {
         let match_index = prev.index.plus(entries.len() as u64);
-        if prev.index >= self.base.index && self.term_at(prev.index) != Some(prev.term) {
+        if prev.index >= self.base().index && self.term_at(prev.index) != Some(prev.term) {
             if prev.index <= self.committed {
                 return Err(Mismatch::Contradiction);
             }
@@ -400,7 +420,7 @@ impl Log {
         // existing entry and all that follow it". Truncate only on a conflict: a delayed or empty message
         // must not shorten the log.
         let is_new =
-            |entry: &Entry| entry.index > self.base.index && self.term_at(entry.index) != Some(entry.term);
+            |entry: &Entry| entry.index > self.base().index && self.term_at(entry.index) != Some(entry.term);
         let Some(first_new) = entries.iter().position(is_new) else { return Ok(match_index) };
         let new = &entries[first_new..];
         if !self.may_replace_from(new) {
@@ -417,7 +437,7 @@ impl Log {
     fn may_replace_from(&self, new: &[Entry]) -> bool {
         let first = &new[0];
         let before = first.index.prev();
-        let mut timestamp = self.timestamp_at(before).unwrap_or(ClusterTime::ZERO);
+        let mut timestamp = self.timestamp_at(before);
         let timestamps_rise = new.iter().all(|entry| {
             let rises = entry.timestamp >= timestamp;
             timestamp = entry.timestamp;
@@ -437,13 +457,19 @@ impl Log {
 
     fn truncate_from(&mut self, index: LogIndex) {
         assert!(index > self.committed, "cannot truncate entry {index} with commit index {}", self.committed);
-        while self.last_index() >= index {
-            let removed = self.entries.pop_back().expect("entries above the base are in memory");
-            self.held_bytes -= removed.encoded().len();
-            self.uncommitted_bytes -= removed.encoded().len();
+        if index > self.last.index {
+            return;
         }
-        if self.configured_at.last().is_some_and(|at| *at >= index) {
-            self.configured_at.retain(|at| *at < index);
+        let term = self.term_at(index.prev()).expect("the log has every entry from the commit index on");
+        self.last_timestamp = self.timestamp_at(index.prev());
+        self.last = Position { index: index.prev(), term };
+        self.term_starts.retain(|start| start.index < index);
+        self.to_apply = ReadBuffer::default();
+        while let Some(removed) = self.entries.pop_back_if(|entry| entry.index >= index) {
+            self.on_removed(&removed);
+        }
+        if self.configurations.last().is_some_and(|(at, _)| *at >= index) {
+            self.configurations.retain(|(at, _)| *at < index);
             self.on_configured();
         }
         self.stable = self.stable.min(self.last_index());
@@ -455,31 +481,23 @@ impl Log {
     /// one round trip per term instead of one per entry (end of section 5.3).
     #[must_use]
     pub fn last_possible_match(&self, other: Position) -> Position {
-        let mut index = other.index.min(self.last_index());
-        while index > self.base.index {
-            match self.term_at(index) {
-                Some(term) if term <= other.term => return Position { index, term },
-                _ => index = index.prev(),
-            }
-        }
-        self.base
+        let too_high = self.term_starts.iter().find(|start| start.term > other.term);
+        let highest = too_high.map_or(self.last.index, |start| start.index.prev());
+        let index = other.index.min(highest);
+        self.term_at(index).map_or(self.base(), |term| Position { index, term })
     }
 
-    /// Returns the entries starting at `from`, up to `max_bytes` in total. The first entry is included even
-    /// if it is larger.
+    /// Returns the entries in memory from index `from` on, up to `max_bytes` in total. The first entry is included
+    /// even if it is larger.
     #[must_use]
     pub fn entries_from(&self, from: LogIndex, max_bytes: usize) -> Vec<Entry> {
-        let start = from.0.saturating_sub(self.first_index().0);
-        let start = usize::try_from(start).unwrap_or(usize::MAX).min(self.entries.len());
-        let mut bytes = 0;
-        let fits = |entry: &&Entry| {
-            let first = bytes == 0;
-            bytes += entry.encoded().len();
-            first || bytes <= max_bytes
-        };
-        // Count first, so that the vector is allocated only once.
-        let count = self.entries.range(start..).take_while(fits).count();
-        self.entries.range(start..start + count).cloned().collect()
+        batch_of(self.entries.range(self.offset_of(from)..), max_bytes)
+    }
+
+    /// Returns the number of entries in memory that precede `index`.
+    fn offset_of(&self, index: LogIndex) -> usize {
+        let offset = index.0.saturating_sub(self.first_in_memory().0);
+        usize::try_from(offset).unwrap_or(usize::MAX).min(self.entries.len())
     }
 
     /// Raises the commit index to `index`. A lower `index` is ignored.
@@ -492,40 +510,36 @@ impl Log {
             "cannot commit {index}, which is beyond last index {}",
             self.last_index()
         );
-        if self.configured_at.iter().any(|at| *at > self.committed && *at <= index) {
-            self.configuration_version += 1;
-        }
         if index <= self.committed {
             return;
         }
-        // Update `uncommitted_bytes` by summing either the newly committed entries or the still uncommitted
-        // ones, whichever are fewer. After a restart, millions of entries may be committed in one step.
-        let (newly, above) = (index.distance_from(self.committed), self.last_index().distance_from(index));
-        self.uncommitted_bytes = match newly <= above {
-            true => self.uncommitted_bytes - self.bytes_between(self.committed, index),
-            false => self.bytes_between(index, self.last_index()),
-        };
+        if self.configured_by(index) > self.committed {
+            self.configuration_version += 1;
+        }
+        let newly = self.entries.range(self.offset_of(self.committed.next())..self.offset_of(index.next()));
+        self.uncommitted_bytes -= newly.map(|entry| entry.encoded().len()).sum::<usize>();
         self.committed = index;
     }
 
-    /// Returns the size of the entries after `from`, up to and including `to`.
-    fn bytes_between(&self, from: LogIndex, to: LogIndex) -> usize {
-        let entries = (from.0 + 1..=to.0).filter_map(|index| self.entry(LogIndex(index)));
-        entries.map(|entry| entry.encoded().len()).sum()
-    }
-
-    /// Returns the next committed entry without marking it as applied.
+    /// Returns the next committed entry without marking it as applied. Returns `None` if there is none, or if it
+    /// must first be read back from disk.
     #[must_use]
     pub fn peek_to_apply(&self) -> Option<&Entry> {
         let index = Some(self.applied.next()).filter(|index| *index <= self.committed)?;
-        Some(self.entry(index).expect("committed entries above the base are in memory"))
+        self.entry(index).or_else(|| self.to_apply.peek(index))
+    }
+
+    /// Returns the index from which committed entries should be read back, unless `enough_bytes` are waiting.
+    pub(super) fn wanted_to_apply(&self, enough_bytes: usize) -> Option<LogIndex> {
+        self.to_apply.wanted(self.applied.next(), self, enough_bytes).filter(|from| *from <= self.committed)
     }
 
     /// Returns the next committed entry and marks it as applied. "If commitIndex > lastApplied: increment
     /// lastApplied, apply `log[lastApplied]`" (Figure 2).
     pub fn next_to_apply(&mut self) -> Option<Entry> {
         let entry = self.peek_to_apply()?.clone();
-        self.applied = entry.index;
+        (self.applied, self.applied_timestamp) = (entry.index, entry.timestamp);
+        self.to_apply.advance_to(entry.index.next());
         Some(entry)
     }
 
@@ -541,6 +555,19 @@ impl Log {
             self.stable = self.stable.max(position.index);
         }
     }
+}
+
+/// Returns the first of `entries`, up to `max_bytes` in total. The first entry is included even if it is larger.
+pub(super) fn batch_of<'a>(entries: impl Iterator<Item = &'a Entry> + Clone, max_bytes: usize) -> Vec<Entry> {
+    let mut bytes = 0;
+    let fits = |entry: &&Entry| {
+        let first = bytes == 0;
+        bytes += entry.encoded().len();
+        first || bytes <= max_bytes
+    };
+    // Count first, so that the vector is allocated only once.
+    let count = entries.clone().take_while(fits).count();
+    entries.take(count).cloned().collect()
 }
 
 #[cfg(test)]
@@ -639,7 +666,7 @@ mod tests {
         let mut log = log(&[0, 1, 1, 2]);
         log.commit_to(LogIndex(4));
         while log.next_to_apply().is_some() {}
-        while log.compact_one(LogIndex(3)).is_some() {}
+        log.compact(LogIndex(3));
         log
     }
 
@@ -649,7 +676,7 @@ mod tests {
         assert_eq!((log.first_index(), log.last_index()), (LogIndex(4), LogIndex(4)));
         let known: Vec<_> = (0..6).map(|index| log.term_at(LogIndex(index)).map(|term| term.0)).collect();
         assert_eq!(known, [None, None, None, Some(1), Some(2), None], "missing entries have no term");
-        assert_eq!(log.held_bytes(), log.entry(LogIndex(4)).unwrap().encoded().len());
+        assert_eq!(log.held_bytes(), log.entry(LogIndex(4)).unwrap().memory_bytes());
     }
 
     #[test]
@@ -665,7 +692,7 @@ mod tests {
     #[test]
     fn fully_compacted_log_still_has_a_last_position() {
         let mut log = compacted();
-        while log.compact_one(LogIndex(4)).is_some() {}
+        log.compact(LogIndex(4));
         assert_eq!(log.last(), position(4, 2));
         assert_eq!(log.splice(position(4, 2), vec![entry(5, 2)]), Ok(LogIndex(5)));
     }
@@ -673,14 +700,38 @@ mod tests {
     #[test]
     fn reset_discards_a_divergent_tail() {
         let mut log = log(&[0, 1, 1, 1, 1, 1]);
-        let bootstrap = Configuration::bootstrap(ClusterId(1), 1, [(Member::default(), String::new())]);
-        log.reset(position(4, 3), ClusterTime(7), bootstrap.unwrap());
+        log.reset(&snapshot_at(4, 3));
         assert_eq!((log.last(), log.base()), (position(4, 3), position(4, 3)));
         assert_eq!((log.stable(), log.committed(), log.applied()), (LogIndex(4), LogIndex(4), LogIndex(4)));
         assert_eq!((log.held_bytes(), log.uncommitted_bytes(), log.last_timestamp()), (0, 0, ClusterTime(7)));
         assert!(log.next_to_apply().is_none(), "the snapshot's last entry is not applied again");
-        let freed = (0..).find(|_| log.compact_one(LogIndex(4)).is_none()).unwrap();
-        assert_eq!(freed, 6);
+    }
+
+    fn snapshot_at(index: u64, term: u64) -> Snapshot {
+        let bootstrap = Configuration::bootstrap(ClusterId(1), 1, [(Member::default(), String::new())]);
+        let (index, term) = (LogIndex(index), Term(term));
+        Snapshot { index, term, timestamp: ClusterTime(7), configuration: bootstrap.unwrap() }
+    }
+
+    #[test]
+    fn recovered_log_knows_the_terms_of_entries_that_are_on_disk_only() {
+        let later =
+            |index, term| Entry::new(LogIndex(index), Term(term), ClusterTime(7), entry(0, 0).payload);
+        let term_starts = [(2, 1), (3, 2), (6, 3)].map(|(index, term)| (LogIndex(index), Term(term)));
+        let mut log =
+            Log::recover_after(Some(&snapshot_at(4, 2)), &term_starts, vec![later(6, 3), later(9, 3)]);
+        let known: Vec<_> = (1..=10).filter_map(|index| Some(log.term_at(LogIndex(index))?.0)).collect();
+        assert_eq!(known, [1, 2, 2, 2, 3, 3, 3, 3]);
+        assert_eq!((log.first_index(), log.first_in_memory()), (LogIndex(3), LogIndex(9)));
+
+        assert_eq!(log.splice(position(7, 3), vec![later(8, 4)]), Ok(LogIndex(8)));
+        assert_eq!(
+            (log.last(), log.stable(), log.first_in_memory()),
+            (position(8, 4), LogIndex(7), LogIndex(8))
+        );
+        log.commit_to(LogIndex(8));
+        assert_eq!((log.peek_to_apply(), log.wanted_to_apply(1)), (None, Some(LogIndex(5))));
+        assert_eq!(log.uncommitted_bytes(), 0);
     }
 
     #[test]

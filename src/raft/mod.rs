@@ -18,6 +18,7 @@
 //! | `node.rs` | the rules for all servers, and all role transitions (Figure 4) |
 //! | `follower.rs` `candidate.rs` `leader.rs` | each role's state, with one `on_<message>` handler per message |
 //! | `log.rs` | the log and the Log Matching Property |
+//! | `read_back.rs` | entries that have left memory and are needed again |
 //! | `membership.rs` | voters and membership changes |
 //! | `progress.rs` `window.rs` `quorum.rs` | replication progress; flow control; majorities |
 //! | `read_index.rs` | linearizable reads without a log entry |
@@ -71,6 +72,7 @@ mod log;
 mod membership;
 mod progress;
 mod quorum;
+mod read_back;
 mod read_index;
 mod ready;
 mod snapshots;
@@ -85,7 +87,7 @@ pub use log::{Log, Position};
 pub use membership::{ChangeError, MemberProgress, Voters};
 pub use node::Raft;
 pub use ready::{Cause, Envelope, Mark, RaftEvent, ReadState, Ready, Timeline};
-pub use snapshots::{LogLimits, SnapshotInput, SnapshotReceiver};
+pub use snapshots::{SnapshotInput, SnapshotReceiver};
 
 #[cfg(test)]
 mod tests;

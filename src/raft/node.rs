@@ -30,7 +30,7 @@ const MAX_TERM_JUMP: u64 = 1 << 32;
 ///   [`read_index`](Raft::read_index) and [`transfer_leadership`](Raft::transfer_leadership).
 /// - **Outputs**: once per turn, call [`ready`](Raft::ready), persist its result, then call
 ///   [`advance`](Raft::advance). Call [`next_to_apply`](Raft::next_to_apply), `take_reads` and `take_events`
-///   at any time.
+///   at any time. Read the [`wanted_entries`](Raft::wanted_entries) from disk.
 #[derive(Debug)]
 pub struct Raft {
     pub(super) core: Core,
@@ -63,10 +63,11 @@ impl Raft {
     /// If there are entries but no configuration among them. Storage rules this out.
     #[must_use]
     pub fn new(config: Config, hard_state: HardState, entries: Vec<Entry>, now: Instant) -> Self {
-        Self::recover(config, hard_state, None, entries, now)
+        Self::recover(config, hard_state, None, &[], entries, now)
     }
 
     /// Creates a node like [`Raft::new`], but from an optional snapshot and the entries that follow it.
+    /// [`Log::recover_after`] describes `term_starts`, and which entries may be omitted.
     ///
     /// # Panics
     /// If there is no snapshot, and there are entries but no configuration among them.
@@ -75,10 +76,11 @@ impl Raft {
         config: Config,
         hard_state: HardState,
         snapshot: Option<Snapshot>,
+        term_starts: &[(LogIndex, Term)],
         entries: Vec<Entry>,
         now: Instant,
     ) -> Self {
-        let mut core = Core::recover(config, hard_state, snapshot, entries);
+        let mut core = Core::recover(config, hard_state, snapshot, term_starts, entries);
         let is_empty = core.log.last_index() == LogIndex::ZERO;
         assert!(is_empty || core.log.configuration().is_some(), "the first log entry is not a configuration");
         let role = Role::Follower(Follower::new(&mut core, now, now));
@@ -494,7 +496,7 @@ impl Raft {
         self.core.term()
     }
 
-    /// Returns the in-memory log.
+    /// Returns the log.
     #[must_use]
     pub fn log(&self) -> &Log {
         &self.core.log

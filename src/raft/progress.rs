@@ -1,6 +1,8 @@
 //! A leader's view of one follower: `nextIndex` and `matchIndex` from Figure 2, and the messages in flight.
 
 use super::config::Config;
+use super::log::Log;
+use super::read_back::ReadBuffer;
 use super::window::Window;
 use crate::time::Instant;
 use crate::types::LogIndex;
@@ -32,7 +34,7 @@ const STEADY_HEARTBEATS: u32 = 3;
 /// The replication progress of one follower.
 ///
 /// Invariants: `match_index` < `next_index`; `match_index` never decreases within a term; the messages in
-/// flight lie between the two indexes, in order.
+/// flight lie between the two indexes, in order; `to_send` is empty or starts at `next_index`.
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
     match_index: LogIndex,
@@ -44,6 +46,8 @@ pub(super) struct Progress {
     /// has every entry that was committed three heartbeats earlier.
     steady_heartbeats: u32,
     pub(super) window: Window,
+    /// Entries that were read back from disk for this follower.
+    pub(super) to_send: ReadBuffer,
     /// The highest heartbeat round that the follower has acknowledged in this term.
     pub(super) acked_round: u64,
     /// The latest time at which the follower is known to have followed this leader. Used for check-quorum.
@@ -79,6 +83,7 @@ impl Progress {
             is_voter: false,
             steady_heartbeats: 0,
             window: Window::new(config),
+            to_send: ReadBuffer::default(),
             acked_round: 0,
             heard_at: now,
             seen_at: now,
@@ -130,6 +135,13 @@ impl Progress {
         }
     }
 
+    /// Returns the index from which entries should be read back for this follower, unless `enough_bytes` are
+    /// waiting. A probe needs no entries, so nothing is read until the logs are known to match.
+    pub(super) fn wanted_entries(&self, log: &Log, enough_bytes: usize) -> Option<LogIndex> {
+        let wanted = self.to_send.wanted(self.next_index, log, enough_bytes);
+        wanted.filter(|_| self.state == ProgressState::Replicate)
+    }
+
     /// Records that an AppendEntries with entries up to `last_index` was sent. For an empty message,
     /// `last_index` is `next_index` - 1.
     pub(super) fn on_sent(&mut self, last_index: LogIndex, bytes: usize) {
@@ -139,6 +151,7 @@ impl Progress {
             ProgressState::Replicate if last_index >= self.next_index => {
                 self.window.on_sent(last_index, bytes);
                 self.next_index = last_index.next();
+                self.to_send.advance_to(self.next_index);
             }
             ProgressState::Replicate | ProgressState::Snapshot { .. } => {}
         }
@@ -151,6 +164,7 @@ impl Progress {
         let is_news = match_index > self.match_index;
         self.match_index = self.match_index.max(match_index);
         self.next_index = self.next_index.max(match_index.next());
+        self.to_send.advance_to(self.next_index);
         self.window.on_match(match_index);
         let goes_on = match self.state {
             ProgressState::Probe { .. } => true,
@@ -252,6 +266,7 @@ impl Progress {
             false => self.match_index.next(),
         };
         self.window.clear();
+        self.to_send = ReadBuffer::default();
         self.check();
     }
 

@@ -241,6 +241,7 @@ impl Raft {
     #[must_use]
     pub fn ready(&mut self, now: Instant) -> Ready {
         assert_eq!(self.core.durable.in_flight, None, "ready() was called again before advance()");
+        self.evict();
         match &mut self.role {
             Role::Leader(leader) => leader.fill_messages(&mut self.core, now),
             Role::Follower(follower) => follower.send_read_index(&mut self.core, now),
@@ -258,6 +259,16 @@ impl Raft {
             entries: core.log.unstable(),
             mark,
         }
+    }
+
+    /// Frees entries that are on disk, to keep the log within [`Config::cached_bytes`](super::Config).
+    fn evict(&mut self) {
+        let is_leader = self.is_leader();
+        let (log, config) = (&mut self.core.log, &self.core.config);
+        log.evict(log.applied(), config.cached_bytes.saturating_add(log.uncommitted_bytes()));
+        // A leader keeps its uncommitted entries, because their size decides whether it accepts proposals.
+        let upto = if is_leader { log.committed() } else { log.last_index() };
+        log.evict(upto, config.cached_bytes.saturating_add(config.max_uncommitted_bytes));
     }
 
     /// Reports that the state identified by `mark` is durable, and returns the messages that were waiting for
@@ -308,10 +319,11 @@ impl Raft {
             || !core.outbox.is_empty()
             || core.hard_state != core.durable.hard_state
             || core.log.stable() < core.log.last_index()
-            || core.log.applied() < core.log.committed()
+            || core.log.peek_to_apply().is_some()
     }
 
-    /// Returns the next committed entry to apply. Each entry is returned once, in log order.
+    /// Returns the next committed entry to apply. Each entry is returned once, in log order. An entry that has left
+    /// memory is returned only after [`Raft::on_entries_read`] has supplied it.
     pub fn next_to_apply(&mut self) -> Option<Entry> {
         self.core.log.next_to_apply()
     }

@@ -1,19 +1,15 @@
 //! Log compaction and snapshots (paper section 7).
 //!
-//! The caller saves a snapshot of the applied state and reports it. The in-memory log can then drop the
+//! The caller saves a snapshot of the applied state and reports it. The log can then drop the
 //! entries that the snapshot covers. A follower that needs a dropped entry receives the snapshot instead.
 //! Snapshot chunks pass through this module only for the term and leadership checks; the caller handles the
 //! data.
 
-use super::log::Position;
 use super::node::{Raft, Role};
 use crate::time::Instant;
 use crate::types::LogIndex;
 use crate::wire::entry::{Member, Snapshot, SnapshotId};
 use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
-
-/// The limit on bytes freed by one `compact` call. Freeing more would block the event loop for too long.
-const MAX_FREED_BYTES: usize = 64 << 20;
 
 /// A received snapshot message that the caller must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,18 +18,6 @@ pub enum SnapshotInput {
     Chunk(Member, InstallSnapshot),
     /// A follower reported how much of this leader's snapshot it has received.
     Response(Member, InstallSnapshotResponse),
-}
-
-/// Limits on the entries kept in memory after a snapshot covers them. Keeping some lets a slightly lagging
-/// follower catch up without a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogLimits {
-    /// The log is never compacted while it has at most this many bytes of entries.
-    pub trailing_bytes: usize,
-    /// The log size, in bytes, up to which entries are kept for responsive followers that still need them. A
-    /// follower that is receiving a snapshot needs the entries after that snapshot. Entries that no snapshot
-    /// covers are kept regardless of this limit.
-    pub max_bytes: usize,
 }
 
 /// A follower that needs a snapshot because the entries it lacks have been compacted.
@@ -69,12 +53,7 @@ impl Raft {
         // Use the configuration in effect at the snapshot's index, not the latest one, which may be
         // uncommitted and could still be truncated.
         let configuration = log.configuration_at(index)?.clone();
-        Some(Snapshot {
-            index,
-            term: log.term_at(index)?,
-            timestamp: log.timestamp_at(index)?,
-            configuration,
-        })
+        Some(Snapshot { index, term: log.term_at(index)?, timestamp: log.timestamp_at(index), configuration })
     }
 
     /// Reports that a snapshot taken by this node is durable.
@@ -96,37 +75,19 @@ impl Raft {
         self.core.durable.snapshot = Some(snapshot);
     }
 
-    /// Frees up to `max_entries` entries that the snapshot covers and that are no longer needed. Returns
-    /// whether more entries can be freed.
-    pub fn compact(&mut self, now: Instant, max_entries: usize, limits: LogLimits) -> bool {
-        let mut freed_bytes = 0;
-        for _ in 0..max_entries {
-            let Some(upto) = self.compactable(now, limits) else { return false };
-            freed_bytes += self.core.log.compact_one(upto).unwrap_or(0);
-            if freed_bytes >= MAX_FREED_BYTES {
-                break;
-            }
+    /// Drops the entries up to `upto` from the log, but only those that the snapshot covers. The caller may then
+    /// delete the entries up to the log's [base](super::Log::base) from disk.
+    pub fn compact(&mut self, upto: LogIndex) {
+        if let Some(snapshot) = &self.core.durable.snapshot {
+            self.core.log.compact(upto.min(snapshot.index));
         }
-        self.compactable(now, limits).is_some()
     }
 
-    /// Returns whether [`Raft::compact`] would free any entries.
+    /// Returns the index after which responsive followers still need entries. A follower that is receiving a
+    /// snapshot needs the entries after that snapshot. Returns the last index if this node is not the leader.
     #[must_use]
-    pub fn has_compactable(&self, now: Instant, limits: LogLimits) -> bool {
-        self.compactable(now, limits).is_some()
-    }
-
-    fn compactable(&self, now: Instant, limits: LogLimits) -> Option<LogIndex> {
-        let log = &self.core.log;
-        if log.has_discarded() {
-            return Some(log.base().index);
-        }
-        let upto = self.core.durable.snapshot.as_ref()?.index;
-        let wanted_after = self.leading().map_or(upto, |leader| leader.wanted_after(&self.core, now));
-        let first = log.first_index();
-        let is_wanted = first > wanted_after && log.held_bytes() <= limits.max_bytes;
-        let is_compactable = first <= upto && log.held_bytes() > limits.trailing_bytes && !is_wanted;
-        is_compactable.then_some(upto)
+    pub fn wanted_after(&self, now: Instant) -> LogIndex {
+        self.leading().map_or(self.core.log.last_index(), |leader| leader.wanted_after(&self.core, now))
     }
 
     /// Returns the followers that need a snapshot. Empty if this node is not the leader.
@@ -164,8 +125,7 @@ impl Raft {
             "cannot install a snapshot while a batch is being written"
         );
         assert!(!matches!(self.role, Role::Leader(_)), "a leader never installs a snapshot");
-        let Snapshot { index, term, timestamp, .. } = snapshot;
-        self.core.log.reset(Position { index, term }, timestamp, snapshot.configuration.clone());
+        self.core.log.reset(&snapshot);
         self.core.durable.snapshot = Some(snapshot);
     }
 

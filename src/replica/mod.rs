@@ -92,7 +92,7 @@ pub struct ReplicaOptions {
     /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only reports this in
     /// `status`.
     pub fsync: bool,
-    /// When to take snapshots, and how much of the log to keep in memory.
+    /// When to take snapshots, and how much of the log to keep after one.
     pub snapshots: SnapshotOptions,
 }
 
@@ -174,7 +174,14 @@ impl<D: Disk> Replica<D> {
         let space =
             Space::new(options.fsync, storage.segment_bytes(), options.memory_bytes, options.max_data_bytes);
         Ok(Self {
-            raft: Raft::recover(config, recovered.hard_state, snapshot, recovered.entries, now),
+            raft: Raft::recover(
+                config,
+                recovered.hard_state,
+                snapshot,
+                storage.term_starts(),
+                recovered.entries,
+                now,
+            ),
             state,
             storage,
             requests: Requests::default(),
@@ -380,7 +387,7 @@ impl<D: Disk> Replica<D> {
     /// 4. Send the messages that depend on that sync (votes, acknowledgements, vote requests). Raft creates
     ///    them only now.
     /// 5. Apply the newly committed entries, respond to their clients, and notify followers.
-    /// 6. Do background work: membership, disk space, peer status and snapshots.
+    /// 6. Do background work: membership, disk space, peer status, snapshots and reads of old entries.
     ///
     /// `now` is the start of the turn. A sync can be slow, so `clock` is read again after it, and timeouts
     /// for later messages count from then. `clock` is also used to time syncs and snapshot work.
@@ -454,6 +461,8 @@ impl<D: Disk> Replica<D> {
         self.membership.forward_join_requests(&self.raft, transport);
         self.membership.send_status(now, &self.space, self.pacer.is_lagging(), &self.raft, transport);
         self.work_on_snapshots(now, &mut clock, transport)?;
+        self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
+        self.raft.wanted_entries().for_each(|from| self.storage.read_entries(from));
         self.scans.end_turn(now, &mut self.storage);
         self.storage.mark_synced()?;
         self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
@@ -688,6 +697,7 @@ impl<D: Disk> Replica<D> {
                     self.watches.on_history_replaced(now, before, self.state.changes());
                 }
             }
+            storage::StorageEvent::EntriesRead(entries) => self.raft.on_entries_read(&entries),
             storage::StorageEvent::NoSpaceForSegment => {
                 self.space.on_no_space_for_segment(now, self.raft.member().id)
             }

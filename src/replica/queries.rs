@@ -47,9 +47,7 @@ impl<D: Disk> Replica<D> {
     /// Returns whether `process_ready` has work that it can do immediately.
     #[must_use]
     pub fn has_work(&self, now: Instant) -> bool {
-        let log = self.raft.log();
-        log.applied() < log.committed()
-            || self.requests.has_work(log.applied())
+        self.requests.has_work(self.raft.log().applied())
             || self.pacer.has_work(now)
             || self.leases.has_arrivals()
             || !self.responses.is_empty()

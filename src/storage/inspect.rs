@@ -114,7 +114,7 @@ pub fn inspect<D: Disk>(disk: &mut D) -> Inspection {
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);
     let files = files(disk, options, snapshot, verdict.is_ok());
     let recovered = survey.map(|mut survey| {
-        let (snapshot, entries) = (survey.snapshot.take(), std::mem::take(&mut survey.entries));
+        let (snapshot, entries) = (survey.snapshot.take(), survey.take_entries());
         recovered(&survey.summary().state, snapshot, entries)
     });
     Inspection { segments, files, recovered, snapshot, verdict }
@@ -139,7 +139,7 @@ fn begin_start<D: Disk>(
     survey: &mut Option<Survey<D::File>>,
 ) -> Result<Start, OpenError> {
     recovery::check_restored(disk)?;
-    recovery::survey(disk, None, options.versions, survey)?;
+    recovery::survey(disk, None, options.versions, usize::MAX, survey)?;
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);
     recovery::sort_files(disk, options, snapshot)?;
     let torn = survey.as_ref().and_then(|survey| {

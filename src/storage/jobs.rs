@@ -12,9 +12,11 @@ use std::sync::mpsc::Sender;
 use bytes::Bytes;
 
 use super::draft::Draft;
+use super::entry_index::EntryRead;
 use super::reading::SnapshotRead;
 use super::wal::{self, Obsolete};
 use super::{Disk, StorageOptions, WriteError, spares};
+use crate::wire::entry::Entry;
 
 /// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for each freed
 /// block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but only 5 ms with steps
@@ -35,7 +37,7 @@ pub enum JobKind {
     Snapshots,
     /// Preallocates files for future log segments, and removes obsolete files.
     Files,
-    /// Reads snapshots for followers and backups.
+    /// Reads log entries, and snapshots for followers and backups.
     Reads,
     /// Does long computations, such as encoding an export.
     Compute,
@@ -58,6 +60,8 @@ pub(super) enum JobWork<F> {
     Discard(Draft<F>),
     /// Reads one chunk of a snapshot file.
     Read(SnapshotRead<F>),
+    /// Reads entries from a log segment.
+    ReadEntries(EntryRead),
     /// Unlinks a replaced snapshot. The file stays open, so its blocks are not freed yet.
     Unlink(String, Arc<F>),
     /// Frees and closes an unlinked snapshot file.
@@ -79,6 +83,8 @@ pub(super) enum JobOutcome<F> {
     NoSpaceForSnapshot,
     /// A chunk of a snapshot file, and the channel to deliver it on.
     Read(Sender<Bytes>, Bytes),
+    /// A read of log entries and its result. An error is fatal only if the log still has the segment.
+    Entries(EntryRead, Result<Vec<Entry>, WriteError>),
     /// The job has no result to report.
     Nothing,
 }
@@ -90,7 +96,7 @@ impl<F> Job<F> {
         match self.work {
             JobWork::Write { .. } | JobWork::Discard(_) | JobWork::Close(_) => JobKind::Snapshots,
             JobWork::MakeSpare { .. } | JobWork::Clear(_) | JobWork::Unlink(..) => JobKind::Files,
-            JobWork::Read(_) => JobKind::Reads,
+            JobWork::Read(_) | JobWork::ReadEntries(_) => JobKind::Reads,
             JobWork::Compute(_) => JobKind::Compute,
             JobWork::Drop(_) => JobKind::Drops,
         }
@@ -107,6 +113,7 @@ impl<F> Job<F> {
             JobWork::Write { draft, needed_bytes } => draft.write(disk, options, needed_bytes),
             JobWork::Discard(draft) => draft.discard(disk, options).map(|()| JobOutcome::Nothing),
             JobWork::Read(extract) => extract.read(disk),
+            JobWork::ReadEntries(read) => Ok(read.run(disk)),
             JobWork::Unlink(name, _open) => {
                 wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| JobOutcome::Nothing)
             }
@@ -140,6 +147,7 @@ impl<F> fmt::Debug for JobWork<F> {
             Self::MakeSpare { .. } => "MakeSpare",
             Self::Clear(_) => "Clear",
             Self::Read(_) => "Read",
+            Self::ReadEntries(_) => "ReadEntries",
             Self::Unlink(..) => "Unlink",
             Self::Close(_) => "Close",
             Self::Write { .. } => "Write",

@@ -23,7 +23,8 @@
 //! log continues.
 //!
 //! A **snapshot** replaces the log up to an index (see `snapshot_file` for the format). Once a record refers
-//! to it, the older segments are released and reused (`snapshots`). Every segment starts with a state record,
+//! to it, the older segments can be released and reused (`snapshots`). Until then, their entries can be read
+//! (`entry_index`). Every segment starts with a state record,
 //! so any segment can be the oldest. Checksums are salted with the segment number and the preceding record,
 //! so old data in a reused file is never mistaken for a record.
 //!
@@ -33,6 +34,7 @@
 mod backup;
 mod disk;
 mod draft;
+mod entry_index;
 mod error;
 mod inspect;
 mod jobs;
@@ -47,7 +49,7 @@ mod spares;
 mod state;
 mod wal;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::{Arc, Weak};
 
@@ -63,21 +65,25 @@ pub use snapshot_file::{SnapshotCheck, SnapshotFileError, encode as encode_backu
 
 use bytes::Bytes;
 
+use entry_index::EntryIndex;
 use jobs::{JobOutcome, JobWork};
 use recovery::ClassifiedFiles;
-use segment::{PAGE_BYTES, RecordKind};
+use segment::{PAGE_BYTES, RecordKind, record_bytes};
 use snapshot_file::is_snapshot_name;
 use snapshots::SnapshotInProgress;
 use state::{DurableState, LogSummary};
 use wal::{Obsolete, Wal};
 
-use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
+use crate::types::{BootNumber, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::cluster_version::VersionRange;
 use crate::wire::entry::{Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot};
 use crate::worker::Wake;
 
 /// The default size of a log segment. `StorageOptions::for_log` chooses a smaller size for a small log.
 const MAX_SEGMENT_BYTES: u64 = 16 << 20;
+
+/// The memory for the most recent entries in [`Recovered::entries`], in bytes.
+const RECOVERED_BYTES: usize = 4 << 20;
 
 /// Settings for the storage layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,7 +137,11 @@ pub struct Recovered {
     pub hard_state: HardState,
     /// The snapshot that precedes the entries, if there is one.
     pub snapshot: Option<RecoveredSnapshot>,
-    /// The log entries, without gaps. They start after the snapshot, or at index 1 if there is none.
+    /// The log entries after the snapshot, or from index 1 if there is none.
+    ///
+    /// The log may not fit in memory, so [`Storage::open`] omits commands that precede the last 4 MiB, and
+    /// [`Storage::read_entries`] reads them later. It never omits the first entry of a term, or a command that this
+    /// program cannot decode. [`inspect`] omits nothing.
     pub entries: Vec<Entry>,
     /// The furthest progress known for each peer, sorted by id. Used to detect a peer that was rolled back.
     pub peers: Vec<(Member, HighWaterMark)>,
@@ -149,7 +159,7 @@ pub struct RecoveredSnapshot {
 }
 
 /// A result of background disk work that the caller must handle.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StorageEvent {
     /// The pending snapshot is complete and durable. It takes effect once [`Storage::save_snapshot`] or
     /// [`Storage::install_snapshot`] records it in the log.
@@ -158,6 +168,8 @@ pub enum StorageEvent {
     NoSpaceForSnapshot,
     /// The next log segment does not fit on the disk.
     NoSpaceForSegment,
+    /// The contiguous entries that [`Storage::read_entries`] asked for. The log may have replaced them since.
+    EntriesRead(Vec<Entry>),
 }
 
 /// The changes that one turn of the event loop stores atomically.
@@ -200,6 +212,9 @@ pub struct Storage<D: Disk> {
     disk: D,
     wal: Wal<D::File>,
     summary: LogSummary,
+    index: EntryIndex,
+    /// The first index of each read of entries in flight.
+    entry_reads: BTreeSet<LogIndex>,
     /// The snapshot that is being created locally or received from the leader.
     writing: Option<SnapshotInProgress<D::File>>,
     /// Whether a background job is writing part of a snapshot file. That snapshot may have been abandoned
@@ -246,7 +261,7 @@ impl<D: Disk> Storage<D> {
     ) -> Result<(Self, Recovered), OpenError> {
         let options = options.rounded();
         let mut survey = None;
-        recovery::survey(&mut disk, Some(node), options.versions, &mut survey)?;
+        recovery::survey(&mut disk, Some(node), options.versions, RECOVERED_BYTES, &mut survey)?;
         let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
         let ClassifiedFiles { spares, useless } = recovery::sort_files(&mut disk, options, snapshot)?;
         // Remove old snapshots only after `resume` has synced the log. Until then, the log record that refers
@@ -254,9 +269,9 @@ impl<D: Disk> Storage<D> {
         let is_last = |name: &String| is_snapshot_name(name);
         let (replaced, unfinished): (Vec<_>, Vec<_>) = useless.into_iter().partition(is_last);
         recovery::remove(&mut disk, &unfinished)?;
-        let found =
-            survey.as_mut().map(|survey| (survey.snapshot.take(), std::mem::take(&mut survey.entries)));
+        let found = survey.as_mut().map(|survey| (survey.snapshot.take(), survey.take_entries()));
         let (snapshot, entries) = found.unwrap_or_default();
+        let index = survey.as_mut().map(|survey| std::mem::take(&mut survey.index)).unwrap_or_default();
         let (wal, summary) = match survey {
             Some(survey) => recovery::resume(&mut disk, options, survey, spares, incarnation.0)?,
             None => {
@@ -267,10 +282,12 @@ impl<D: Disk> Storage<D> {
         };
         recovery::remove(&mut disk, &replaced)?;
         let recovered = recovered(&summary.state, snapshot, entries);
-        let mut storage = Self {
+        let storage = Self {
             disk,
             wal,
             summary,
+            index,
+            entry_reads: BTreeSet::new(),
             writing: None,
             is_disk_writing: false,
             done: VecDeque::new(),
@@ -279,8 +296,6 @@ impl<D: Disk> Storage<D> {
             reads: 0,
             failed: None,
         };
-        // The previous process may have crashed between recording a snapshot and releasing the old segments.
-        storage.release_log();
         Ok((storage, recovered))
     }
 
@@ -303,7 +318,16 @@ impl<D: Disk> Storage<D> {
         let payload = state::encode_batch(batch);
         self.write(|wal, disk, summary| wal.append(disk, summary, (RecordKind::Batch, &payload)))?;
         self.summary.apply(batch);
+        let (segment, end) = self.wal.end();
+        self.index.add(batch.entries, segment, end - record_bytes(payload.len())..end);
         Ok(())
+    }
+
+    /// Returns the index and term after which all entries are on disk, followed by those of the first entry of each
+    /// later term.
+    #[must_use]
+    pub fn term_starts(&self) -> &[(LogIndex, Term)] {
+        self.summary.term_starts()
     }
 
     /// Drops the high-water mark (furthest known progress) of a removed member. The change is stored when the
@@ -380,6 +404,7 @@ impl<D: Disk> Storage<D> {
                     _ = to.send(bytes);
                     None
                 }
+                JobOutcome::Entries(read, entries) => self.on_entries_read(&read, entries)?,
                 JobOutcome::Nothing => None,
             };
             if event.is_some() {

@@ -6,9 +6,9 @@
 //! 2. The file is renamed and the directory is synced.
 //! 3. A log record identifies the file by size and checksum, and says that it replaces the log up to its
 //!    index.
-//! 4. The older segments and the previous snapshot are released.
+//! 4. The previous snapshot is released. The older segments follow when the caller no longer wants their entries.
 //!
-//! A crash between two steps leaves either an unreferenced file or obsolete segments, and the next start
+//! A crash between two steps leaves either an unreferenced file or obsolete segments, and the next process
 //! cleans up both.
 //!
 //! The event loop blocks only for step 3. Steps 1 and 2 are background jobs ([`super::jobs`]) whose
@@ -21,6 +21,7 @@ use bytes::Bytes;
 
 use super::disk::Disk;
 use super::draft::Draft;
+use super::entry_index::EntryIndex;
 use super::jobs::JobWork;
 use super::segment::RecordKind;
 use super::snapshot_file::{self, SnapshotCheck, SnapshotFileError, snapshot_name};
@@ -162,7 +163,8 @@ impl<D: Disk> Storage<D> {
         }
     }
 
-    /// Records the completed local snapshot in the log, and releases the entries that it covers.
+    /// Records the completed local snapshot in the log. The entries that it covers stay readable until
+    /// [`Storage::release_log`] releases them.
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
@@ -188,6 +190,8 @@ impl<D: Disk> Storage<D> {
     pub fn install_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
         let (id, snapshot) = self.take_written();
         self.record_snapshot(id, true)?;
+        self.index = EntryIndex::default();
+        self.release_log(id.index);
         Ok((id, snapshot))
     }
 
@@ -316,8 +320,7 @@ impl<D: Disk> Storage<D> {
         snapshot_bytes.saturating_sub(taken_bytes).saturating_add(missing_bytes)
     }
 
-    /// Appends the record for a snapshot whose file is durable, and releases the previous snapshot and the
-    /// covered segments.
+    /// Appends the record for a snapshot whose file is durable, and releases the previous snapshot.
     fn record_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> Result<(), WriteError> {
         let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
         assert!(
@@ -343,16 +346,18 @@ impl<D: Disk> Storage<D> {
             };
             self.begin(work);
         }
-        self.release_log();
         Ok(())
     }
 
-    /// Releases the log segments that the current snapshot covers. Some files are kept for reuse as future
-    /// segments, and the rest are removed.
-    pub(super) fn release_log(&mut self) {
+    /// Releases the log segments whose entries are all at or below `upto` and covered by the current snapshot. Some
+    /// files are kept for reuse as future segments, and the rest are removed.
+    pub fn release_log(&mut self, upto: LogIndex) {
         let Some(SnapshotId { index, .. }) = self.summary.state.snapshot else { return };
-        let released = self.wal.release(index);
+        let upto = upto.min(index);
+        let released = self.wal.release(upto);
         if !released.is_empty() {
+            self.index.release_before(self.wal.oldest_segment());
+            self.summary.release_before(upto);
             self.begin(JobWork::Clear(released));
         }
     }

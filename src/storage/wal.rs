@@ -216,7 +216,17 @@ impl<F> Wal<F> {
         usable_bytes.saturating_add(active_bytes + self.spare_bytes())
     }
 
-    /// Releases the oldest segments whose entries are all covered by a snapshot at `upto`, and decides which
+    /// Returns the number of the oldest segment that has not been released.
+    pub(super) fn oldest_segment(&self) -> u64 {
+        self.held[0].segment
+    }
+
+    /// Returns the header of the active segment, and the offset at which its last record ends.
+    pub(super) fn end(&self) -> (&SegmentHeader, usize) {
+        (&self.active.header, self.active.offset)
+    }
+
+    /// Releases the oldest segments that have no entry beyond `upto`, and decides which
     /// files to reuse. A segment is released if the next segment starts at index `upto + 1` or earlier.
     pub(super) fn release(&mut self, upto: LogIndex) -> Vec<Obsolete> {
         let mut released = Vec::new();

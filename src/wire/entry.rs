@@ -381,6 +381,12 @@ impl Entry {
         &self.encoded
     }
 
+    /// Returns the approximate memory that the entry uses, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.encoded.len()
+    }
+
     /// Decodes an entry that must fill all of `encoded`.
     pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
         let mut bytes = Reader::new(encoded.clone());

@@ -10,6 +10,7 @@ mod backups;
 mod bad_input;
 mod bench;
 mod browser;
+mod catching_up;
 mod certs;
 mod commands;
 mod company_ca;

@@ -38,6 +38,8 @@ pub(crate) struct Checker {
     nodes: BTreeMap<Member, NodeBooks>,
     /// The running log hash at each index and term that any node ever had.
     positions: BTreeMap<(u64, Term), u64>,
+    /// The entries that are not known to be committed, by running log hash. They may leave the nodes' memory.
+    uncommitted: BTreeMap<u64, Entry>,
     leaders: BTreeMap<Term, Member>,
     /// The process that led each term.
     pub(crate) led_by: BTreeMap<Term, u64>,
@@ -72,6 +74,7 @@ impl Checker {
         Self {
             nodes: BTreeMap::new(),
             positions: BTreeMap::new(),
+            uncommitted: BTreeMap::new(),
             leaders: BTreeMap::new(),
             led_by: BTreeMap::new(),
             votes: BTreeMap::new(),
@@ -184,6 +187,7 @@ impl Checker {
         }
         self.membership.on_turn(node, raft.log());
         effects.sends.iter().for_each(|sent| self.membership.check_send(node, raft, &sent.what));
+        effects.sends.iter().for_each(|sent| self.transfers.on_send(raft, &sent.what.1));
         self.check_leader(node, raft, before.as_ref());
         self.check_counted(node, raft);
         if effects.failed.is_some() && raft.log().committed() <= LogIndex(1) {
@@ -229,9 +233,13 @@ impl Checker {
     ///
     /// Returns whether an installed snapshot replaced the log.
     fn update_log(&mut self, node: Member, raft: &Raft) -> bool {
-        let Self { nodes, positions, committed, .. } = self;
+        let Self { nodes, positions, committed, uncommitted, .. } = self;
         let mirror = &mut nodes.get_mut(&node).expect("the node was started").mirror;
-        let updated = mirror.update(raft.log(), committed, |index, term, hash| {
+        let updated = mirror.update(raft.log(), committed, |entry, hash| {
+            let (index, term) = (entry.index.0, entry.term);
+            if index > committed.len() as u64 {
+                uncommitted.insert(hash, entry.clone());
+            }
             let known = positions.entry((index, term)).or_insert(hash);
             if index == 1 && committed.is_empty() {
                 *known = hash; // a bootstrap that reached no disk is retried with another id
@@ -437,9 +445,8 @@ impl Checker {
             );
         }
         for index in known + 1..=committed {
-            let entry = raft.log().entry(LogIndex(index));
-            let entry = entry.expect("what was just committed is in no snapshot yet");
             let hash = self.nodes[&node].mirror.hash(index).expect("the mirror has all of it");
+            let entry = &self.uncommitted.remove(&hash).expect("a mirror has seen every entry");
             self.committed.push((entry.term, hash));
             self.committed_in.push(raft.term());
             self.reference.apply(entry);

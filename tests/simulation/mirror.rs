@@ -78,7 +78,7 @@ impl Mirror {
         &mut self,
         log: &Log,
         history: &[(Term, u64)],
-        mut on_new: impl FnMut(u64, Term, u64),
+        mut on_new: impl FnMut(&Entry, u64),
     ) -> Result<bool, String> {
         let base = log.base();
         let is_replaced = base.index.0 > 0 && self.term(base.index.0) != Some(base.term);
@@ -96,9 +96,10 @@ impl Mirror {
             self.changed_from = self.changed_from.min(common);
         }
         for index in common as u64 + 1..=log.last_index().0 {
-            let entry = log.entry(LogIndex(index)).expect("entries above the base are held");
+            let entry =
+                log.entry(LogIndex(index)).expect("entries stay in memory until the turn after their sync");
             let hash = push(&mut self.log, entry);
-            on_new(index, entry.term, hash);
+            on_new(entry, hash);
         }
         Ok(is_replaced)
     }

@@ -16,7 +16,7 @@ use kvstore::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use kvstore::wire::Writer;
 use kvstore::wire::client::Response;
 use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{HighWaterMark, Member};
+use kvstore::wire::entry::{Entry, HighWaterMark, Member, Payload};
 use kvstore::wire::hello::ServerHello;
 use kvstore::wire::peer::Message;
 use kvstore::worker::Wake;
@@ -290,7 +290,11 @@ impl SimNode {
             snapshots: start.snapshots,
         };
         let local = start.clock.at(now);
-        let replica = Replica::new(options, storage, recovered.clone(), || local).unwrap();
+        let mut in_memory = recovered.clone();
+        if start.limits.raft.cached_bytes == 0 {
+            omit_commands(&mut in_memory.entries);
+        }
+        let replica = Replica::new(options, storage, in_memory, || local).unwrap();
         let (listed, peers) = self.peers.iter().cloned().unzip();
         let engine = match start.pipes {
             None => Engine::Messages(Box::new(MessageNode::new(replica, listed))),
@@ -399,4 +403,12 @@ pub(crate) fn encoded(encode: impl FnOnce(&mut Writer)) -> Bytes {
     let mut out = Writer::new();
     encode(&mut out);
     out.into_bytes()
+}
+
+/// Removes the entries that storage omits when it recovers a long log. Simulated logs are too short for that.
+fn omit_commands(entries: &mut Vec<Entry>) {
+    let last = entries.last().map(|entry| entry.index);
+    entries.dedup_by(|entry, kept| {
+        matches!(entry.payload, Payload::Command(_)) && entry.term == kept.term && Some(entry.index) != last
+    });
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use kvstore::kv::{Quota, SessionLimits};
-use kvstore::raft::{Config, LogLimits};
+use kvstore::raft::Config;
 use kvstore::replica::SnapshotOptions;
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::entry::Member;
@@ -450,6 +450,7 @@ fn draw_node_limits(rng: &mut Rng) -> NodeLimits {
             max_append_bytes: rng.pick(&[1, 300, 4 << 10, 1 << 20]),
             window_messages: rng.pick(&[1, 4, 64]),
             max_uncommitted_bytes: rng.pick(&[2 << 10, 64 << 10, 16 << 20]),
+            cached_bytes: rng.pick(&[0, 2 << 10, 4 << 20]),
             ..NodeLimits::default().raft
         },
     }
@@ -458,14 +459,10 @@ fn draw_node_limits(rng: &mut Rng) -> NodeLimits {
 /// Draws options for a snapshot every 5 to 500 entries of about 200 bytes. Some runs keep so little log that
 /// any lagging follower needs a snapshot.
 fn draw_snapshots(rng: &mut Rng) -> SnapshotOptions {
-    let trailing_bytes = rng.pick(&[0, 1 << 10, 16 << 10]);
     SnapshotOptions {
         floor_bytes: 200 * rng.pick(&[5, 20, 100, 500]),
         slice_bytes: rng.pick(&[200, 1 << 10, 8 << 10, 256 << 10]),
-        log_limits: LogLimits {
-            trailing_bytes,
-            max_bytes: trailing_bytes + rng.pick(&[0, 4 << 10, 64 << 10]),
-        },
+        kept_log_percent: rng.pick(&[0, 0, 50, 400]),
     }
 }
 

@@ -1,9 +1,10 @@
-//! Counts snapshot transfers by observing the messages between leaders and followers.
+//! Counts snapshot transfers and catch-up from disk by observing the messages between leaders and followers.
 
 use std::collections::BTreeMap;
 
+use kvstore::raft::Raft;
 use kvstore::wire::entry::{Member, SnapshotId};
-use kvstore::wire::peer::InstallSnapshot;
+use kvstore::wire::peer::{InstallSnapshot, Message};
 
 /// Counts of snapshot events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,6 +23,10 @@ pub(crate) struct SnapshotCounts {
     pub(crate) abandoned: u64,
     /// Backups that a client downloaded completely.
     pub(crate) backed_up: u64,
+    /// Batches of entries that a leader read back from its disk and sent.
+    pub(crate) from_disk: u64,
+    /// Those of them that the leader's snapshot already covered.
+    pub(crate) covered_from_disk: u64,
 }
 
 /// Tracks the last chunk sent to each follower until it installs the snapshot.
@@ -65,6 +70,17 @@ impl Transfers {
         }
     }
 
+    /// Counts `message` if it has entries that are not in the sender's memory.
+    pub(crate) fn on_send(&mut self, sender: &Raft, message: &Message) {
+        let Message::AppendEntries(append) = message else { return };
+        let (Some(first), log) = (append.entries.first(), sender.log()) else { return };
+        if (log.first_index()..log.first_in_memory()).contains(&first.index) {
+            self.counts.from_disk += 1;
+            let is_covered = sender.snapshot().is_some_and(|snapshot| first.index <= snapshot.index);
+            self.counts.covered_from_disk += u64::from(is_covered);
+        }
+    }
+
     /// Records that a follower reported the snapshot as installed.
     pub(crate) fn on_installed(&mut self, follower: Member) {
         self.last.remove(&follower);
@@ -80,11 +96,23 @@ impl SnapshotCounts {
         self.restarted += other.restarted;
         self.abandoned += other.abandoned;
         self.backed_up += other.backed_up;
+        self.from_disk += other.from_disk;
+        self.covered_from_disk += other.covered_from_disk;
     }
 
     /// Returns the names of the events that never occurred.
     pub(crate) fn missing(&self) -> Vec<&'static str> {
-        let Self { taken, sent, installed, resumed, restarted, abandoned, backed_up } = *self;
+        let Self {
+            taken,
+            sent,
+            installed,
+            resumed,
+            restarted,
+            abandoned,
+            backed_up,
+            from_disk,
+            covered_from_disk,
+        } = *self;
         let named = [
             (taken, "taken"),
             (sent, "sent"),
@@ -93,6 +121,8 @@ impl SnapshotCounts {
             (restarted, "restarted"),
             (abandoned, "abandoned"),
             (backed_up, "backed up"),
+            (from_disk, "entries sent from disk"),
+            (covered_from_disk, "entries sent from disk instead of a snapshot"),
         ];
         named.into_iter().filter(|(count, _)| *count == 0).map(|(_, name)| name).collect()
     }

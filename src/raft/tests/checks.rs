@@ -105,12 +105,12 @@ impl Checks {
     /// Checks a node's current state against the history of the cluster.
     pub(super) fn observe(&mut self, nodes: &BTreeMap<NodeId, Node>, id: NodeId, before: &InvariantState) {
         let Some(raft) = nodes[&id].raft.as_ref().filter(|_| !self.is_forged) else { return };
-        self.log_matching(id, raft, before.committed);
+        self.log_matching(id, &nodes[&id], raft, before.committed);
         self.state_machine_safety(nodes, id, raft);
         if raft.role_name() == RoleName::Leader && before.role != RoleName::Leader {
             self.elections += 1;
             self.election_safety(id, raft.term());
-            self.leader_completeness(id, raft);
+            self.leader_completeness(id, &nodes[&id]);
         }
     }
 
@@ -123,10 +123,10 @@ impl Checks {
     /// "Log Matching: if two logs contain an entry with the same index and term, then the logs are identical
     /// in all entries up through the given index." By induction, it is enough to check that each entry and
     /// its predecessor's term are the same in all logs.
-    fn log_matching(&mut self, id: NodeId, raft: &Raft, from: LogIndex) {
+    fn log_matching(&mut self, id: NodeId, node: &Node, raft: &Raft, from: LogIndex) {
         let log = raft.log();
         for index in from.0.max(1)..=log.last_index().0 {
-            let entry = log.entry(LogIndex(index)).expect("a log has no holes");
+            let entry = node.entry(LogIndex(index)).expect("a log has no holes");
             let before = log.term_at(LogIndex(index - 1)).expect("a log has no holes");
             let first =
                 self.entries.entry((entry.index, entry.term)).or_insert_with(|| (before, entry.clone()));
@@ -141,7 +141,7 @@ impl Checks {
         let log = raft.log();
         let known = self.committed_index().0;
         for index in known + 1..=log.committed().0 {
-            let entry = log.entry(LogIndex(index)).expect("committed entries are in memory");
+            let entry = nodes[&id].entry(LogIndex(index)).expect("a log has no holes");
             self.committed.push(entry.clone());
         }
         if log.committed().0 > known.max(1) {
@@ -158,7 +158,7 @@ impl Checks {
         for index in (local.saturating_sub(8).max(1)..=local).rev() {
             let first = &self.committed[usize::try_from(index - 1).unwrap()];
             assert_eq!(
-                log.entry(LogIndex(index)),
+                nodes[&id].entry(LogIndex(index)),
                 Some(first),
                 "n{id} committed a different entry at index {index}"
             );
@@ -167,9 +167,9 @@ impl Checks {
 
     /// "Leader Completeness: if a log entry is committed in a given term, then that entry will be
     /// present in the logs of the leaders for all higher-numbered terms."
-    fn leader_completeness(&self, id: NodeId, raft: &Raft) {
+    fn leader_completeness(&self, id: NodeId, node: &Node) {
         for entry in &self.committed {
-            let local = raft.log().entry(entry.index);
+            let local = node.entry(entry.index);
             assert_eq!(local, Some(entry), "leader n{id} is missing committed entry {}", entry.index);
         }
     }

@@ -83,9 +83,25 @@ pub(super) struct Node {
     pub(super) disk: Disk,
     pub(super) applied: Vec<Entry>,
     writing: Option<Ready>,
+    /// The results of the disk reads that are in flight.
+    reading: Vec<Vec<Entry>>,
     /// The number of times that the node has started. It identifies which of the node's processes is reported
     /// dead.
     pub(super) boots: u64,
+}
+
+impl Node {
+    /// Returns the entry at `index` of a running node's log, from memory or from disk.
+    pub(super) fn entry(&self, index: LogIndex) -> Option<&Entry> {
+        let log = self.raft.as_ref()?.log();
+        let on_disk = || self.disk.entries.get(usize::try_from(index.0.checked_sub(1)?).ok()?);
+        if index < log.first_in_memory() { on_disk() } else { log.entry(index) }
+    }
+
+    /// Returns all entries of a running node's log.
+    pub(super) fn entries(&self) -> Vec<Entry> {
+        (1..).map_while(|index| self.entry(LogIndex(index)).cloned()).collect()
+    }
 }
 
 /// A message that has been sent but not delivered.
@@ -137,7 +153,14 @@ impl Cluster {
 
     /// Starts a new node with an empty disk.
     pub(super) fn add(&mut self, id: NodeId) {
-        let node = Node { raft: None, disk: Disk::default(), applied: vec![], writing: None, boots: 0 };
+        let node = Node {
+            raft: None,
+            disk: Disk::default(),
+            applied: vec![],
+            writing: None,
+            reading: vec![],
+            boots: 0,
+        };
         self.nodes.insert(id, node);
         self.start(id);
     }
@@ -217,6 +240,7 @@ impl Cluster {
         assert!(node.raft.is_none(), "node {id} is already running");
         node.boots += 1;
         node.applied.clear();
+        node.reading.clear();
         let mut config = Config::new(member(id), id.0 * 1000 + node.boots);
         tune(&mut config);
         let Disk { hard_state, entries } = node.disk.clone();
@@ -249,15 +273,15 @@ impl Cluster {
     /// Calls `f` on a node's Raft state, then checks all invariants and reports what changed.
     pub(super) fn call<T>(&mut self, id: NodeId, f: impl FnOnce(&mut Raft, Instant) -> T) -> T {
         let (now, reports) = (self.now, self.report.is_some());
-        let node = self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no node {id}"));
+        let node = self.node_mut(id);
+        let snapshot = reports.then(|| Snapshot::of(node));
         let raft = node.raft.as_mut().unwrap_or_else(|| panic!("node {id} is not running"));
         let before = invariants::InvariantState::of(raft);
-        let snapshot = reports.then(|| Snapshot::of(raft));
         let result = f(raft, now);
         invariants::check(raft);
         invariants::check_step(&before, &invariants::InvariantState::of(raft));
         let (events, reads) = (raft.take_events(), raft.take_reads());
-        let changes = snapshot.and_then(|snapshot| report::changes(&snapshot, &Snapshot::of(raft)));
+        let changes = snapshot.and_then(|snapshot| report::changes(&snapshot, &Snapshot::of(node)));
         if let Some(changes) = changes {
             self.say(|| format!("n{id} {changes}"));
         }
@@ -368,6 +392,25 @@ impl Cluster {
         self.apply(id);
     }
 
+    /// Starts the disk reads that a node wants. Each returns up to three entries. Returns whether there were any.
+    pub(super) fn begin_reads(&mut self, id: NodeId) -> bool {
+        let wanted: Vec<LogIndex> = self.raft(id).wanted_entries().collect();
+        for from in &wanted {
+            let on_disk = self.node(id).disk.entries.iter().skip_while(|entry| entry.index < *from);
+            let entries: Vec<Entry> = on_disk.take(3).cloned().collect();
+            self.say(|| format!("n{id} reads {} from disk", report::entries(&entries)));
+            self.node_mut(id).reading.push(entries);
+        }
+        !wanted.is_empty()
+    }
+
+    /// Completes a node's disk reads.
+    pub(super) fn finish_reads(&mut self, id: NodeId) {
+        for entries in std::mem::take(&mut self.node_mut(id).reading) {
+            self.call(id, |raft, _| raft.on_entries_read(&entries));
+        }
+    }
+
     pub(super) fn is_writing(&self, id: NodeId) -> bool {
         self.node(id).writing.is_some()
     }
@@ -422,6 +465,10 @@ impl Cluster {
             for id in self.awake() {
                 if self.is_writing(id) {
                     self.advance(id);
+                    is_quiet = false;
+                }
+                if self.node(id).reading.is_empty() && self.begin_reads(id) {
+                    self.finish_reads(id);
                     is_quiet = false;
                 }
                 if self.has_ready(id) {

@@ -117,6 +117,7 @@ scripts! {
     restart_keeps_a_vote_for_node_zero
     restart_with_only_the_bootstrap_entry_elects_and_serves
     restart_ex_leader_learns_of_the_higher_term
+    restart_entries_read_before_a_truncation_are_not_applied
     restart_ex_leader_elected_again_steps_down_only_once
     election_starts_after_the_election_timeout
     election_requests_are_sent_after_the_self_vote_is_durable
@@ -159,6 +160,7 @@ scripts! {
     replicate_conflict_takes_one_round_trip_per_term
     replicate_repairs_every_follower_log_of_figure_7
     replicate_ignores_late_rejections_and_acknowledgements
+    replicate_catches_up_a_follower_from_disk
     replicate_catches_up_a_restarted_follower
     replicate_paused_for_a_follower_without_a_link
     commit_of_earlier_terms_needs_an_entry_of_the_current_term

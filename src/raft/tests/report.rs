@@ -1,6 +1,7 @@
 //! Formats messages, events and state changes for the reports in golden scripts.
 
-use crate::raft::{Raft, RaftEvent, ReadState, Ready};
+use super::cluster::Node;
+use crate::raft::{RaftEvent, ReadState, Ready};
 use crate::types::{LogIndex, Term};
 use crate::wire::client::RoleName;
 use crate::wire::entry::{Entry, HardState, Member, Payload};
@@ -18,14 +19,14 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn of(raft: &Raft) -> Self {
+    pub(super) fn of(node: &Node) -> Self {
+        let raft = node.raft.as_ref().expect("the node is running");
         let log = raft.log();
-        let indexes = log.first_index().0..=log.last_index().0;
         Self {
             role: raft.role_name(),
             hard_state: raft.hard_state(),
             leader: raft.leader(),
-            entries: indexes.filter_map(|index| log.entry(LogIndex(index)).cloned()).collect(),
+            entries: node.entries(),
             committed: log.committed(),
             transferring_to: raft.transferring_to(),
         }

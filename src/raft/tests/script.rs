@@ -6,6 +6,7 @@
 //! | command | effect |
 //! |---|---|
 //! | `cluster 3 [no-bootstrap] [small]` | creates 3 connected nodes; `small` sets 40 bytes per append and a window of 2 messages |
+//! | `cluster 3 uncached` | creates 3 nodes that keep no applied entry in memory, and at most 100 bytes of unapplied ones |
 //! | `disk 2 term=3 vote=1 log=1,1,3` | restarts node 2 with this disk state; `log` lists the terms of the entries from index 2 |
 //! | `bootstrap 1` | bootstraps the cluster on node 1 |
 //! | `tick 2 [+200ms]` | advances the shared clock, then ticks only node 2 |
@@ -14,6 +15,7 @@
 //! | `wait 10ms` | advances the clock without ticking any node |
 //! | `elapse 1s` | runs the whole cluster for that long; reports only events and reads |
 //! | `ready 1`, `advance 1` | ends node 1's turn in two steps: before and after the disk write |
+//! | `begin-reads 1`, `finish-reads 1` | reads the entries that node 1 wants from its disk; passes them to node 1 |
 //! | `persist [1 ...]` | runs `ready` and `advance` |
 //! | `deliver [1 2] [Kind]` | delivers messages in flight, optionally only from 1 to 2 (`*` matches any node) or of one type |
 //! | `drop`, `duplicate`, `delay` | drops, duplicates or holds back messages, selected as for `deliver` |
@@ -203,7 +205,12 @@ fn cluster(words: &Arguments) -> Cluster {
         config.window_messages = 2;
         config.max_uncommitted_bytes = 100;
     };
-    let tune = if words.has("small") { small } else { |_: &mut Config| {} };
+    let uncached = |config: &mut Config| (config.cached_bytes, config.max_uncommitted_bytes) = (0, 100);
+    let tune = match (words.has("small"), words.has("uncached")) {
+        (true, _) => small,
+        (_, true) => uncached,
+        _ => |_: &mut Config| {},
+    };
     let mut cluster = match words.0.iter().find_map(|word| word.strip_prefix("members=")) {
         _ if words.has("no-bootstrap") => Cluster::without_bootstrap(count, tune),
         Some(members) => Cluster::bootstrapped_by(members.parse().expect("a number"), count, tune),
@@ -331,6 +338,8 @@ fn environment(cluster: &mut Cluster, command: &str, words: &Arguments) {
             let (id, peer) = (words.id(0), words.id(1));
             cluster.call(id, |raft, now| raft.on_unread(now, Some(member(peer))));
         }
+        "begin-reads" => _ = cluster.begin_reads(words.id(0)),
+        "finish-reads" => cluster.finish_reads(words.id(0)),
         "resign" => _ = cluster.call(words.id(0), Raft::resign),
         _ => panic!("unknown command {command}"),
     }
@@ -374,7 +383,7 @@ fn look(cluster: &mut Cluster, command: &str) {
                     log.applied(),
                 )
             }
-            Some(raft) => report::entries(&raft.log().entries_from(LogIndex(1), usize::MAX)),
+            Some(_) => report::entries(&cluster.node(id).entries()),
         };
         cluster.say(|| format!("n{id} {line}"));
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::cluster::{Cluster, InFlightMessage, configuration, member};
-use crate::raft::{Config, LogLimits, Raft, RaftEvent, SnapshotInput, SnapshotReceiver};
+use crate::raft::{Config, Raft, RaftEvent, SnapshotInput, SnapshotReceiver};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
@@ -11,8 +11,6 @@ use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse,
 
 const LEADER: NodeId = NodeId(1);
 const BEHIND: NodeId = NodeId(3);
-const NOTHING: LogLimits = LogLimits { trailing_bytes: 0, max_bytes: 0 };
-const PLENTY: LogLimits = LogLimits { trailing_bytes: 0, max_bytes: usize::MAX };
 
 /// Returns a cluster in which node 3 is missing 20 entries, and a snapshot of leader 1 that covers them.
 fn one_behind() -> (Cluster, Snapshot) {
@@ -39,9 +37,14 @@ fn id_of(snapshot: &Snapshot) -> SnapshotId {
     SnapshotId { index: snapshot.index, term: snapshot.term, bytes: 10_000, checksum: 7 }
 }
 
-/// Frees up to `max_entries` entries of the leader's log. Returns whether more can be freed.
-fn compact(cluster: &mut Cluster, max_entries: usize, limits: LogLimits) -> bool {
-    cluster.call(LEADER, |raft, now| raft.compact(now, max_entries, limits))
+/// Compacts the leader's log as far as its snapshot allows.
+fn compact(cluster: &mut Cluster) {
+    cluster.call(LEADER, |raft, _| raft.compact(raft.log().last_index()));
+}
+
+/// Compacts the leader's log as far as its snapshot and its responsive followers allow.
+fn compact_unwanted(cluster: &mut Cluster) {
+    cluster.call(LEADER, |raft, now| raft.compact(raft.wanted_after(now)));
 }
 
 fn receivers(cluster: &Cluster) -> Vec<(NodeId, LogIndex)> {
@@ -63,7 +66,7 @@ fn chunk(cluster: &Cluster, snapshot: SnapshotId) -> Message {
 #[test]
 fn follower_behind_the_compacted_log_catches_up_by_snapshot() {
     let (mut cluster, snapshot) = one_behind();
-    assert!(!compact(&mut cluster, 1000, NOTHING));
+    compact(&mut cluster);
     assert_eq!(cluster.raft(LEADER).log().first_index(), snapshot.index.next(), "the whole log is compacted");
     cluster.cuts.clear();
     cluster.link_up(LEADER, BEHIND);
@@ -89,18 +92,18 @@ fn follower_behind_the_compacted_log_catches_up_by_snapshot() {
 #[test]
 fn entries_are_kept_for_a_lagging_follower_until_it_stalls() {
     let (mut cluster, snapshot) = one_behind();
-    // Node 3 still needs these entries, so they are kept while the log is within its size limit.
-    assert!(!compact(&mut cluster, 1000, PLENTY));
+    // Node 3 still needs these entries.
+    compact_unwanted(&mut cluster);
     assert!(cluster.raft(LEADER).log().first_index() < snapshot.index);
     cluster.link_down(LEADER, BEHIND);
     cluster.now += Duration::from_secs(5);
-    assert!(!compact(&mut cluster, 1000, PLENTY));
+    compact_unwanted(&mut cluster);
     assert!(
         cluster.raft(LEADER).log().first_index() < snapshot.index,
         "entries are kept while the link may still recover"
     );
     cluster.now += Duration::from_secs(5);
-    assert!(!compact(&mut cluster, 1000, PLENTY));
+    compact_unwanted(&mut cluster);
     assert_eq!(
         cluster.raft(LEADER).log().first_index(),
         snapshot.index.next(),
@@ -112,14 +115,14 @@ fn entries_are_kept_for_a_lagging_follower_until_it_stalls() {
 fn entries_that_only_a_dead_follower_lacks_are_not_kept() {
     let (mut cluster, snapshot) = one_behind();
     cluster.call(LEADER, |raft, now| raft.on_peer_dead(now, member(BEHIND)));
-    assert!(!compact(&mut cluster, 1000, PLENTY));
+    compact_unwanted(&mut cluster);
     assert_eq!(cluster.raft(LEADER).log().first_index(), snapshot.index.next());
 }
 
 #[test]
 fn snapshot_transfer_resumes_on_a_new_link_despite_a_newer_snapshot() {
     let (mut cluster, snapshot) = one_behind();
-    compact(&mut cluster, 1000, NOTHING);
+    compact(&mut cluster);
     cluster.cuts.clear();
     cluster.link_up(LEADER, BEHIND);
     cluster.run();
@@ -135,15 +138,6 @@ fn snapshot_transfer_resumes_on_a_new_link_despite_a_newer_snapshot() {
     cluster.now += Duration::from_secs(10);
     cluster.run();
     assert_eq!(receivers(&cluster), [(BEHIND, later.index)], "a stalled follower gets the latest snapshot");
-}
-
-#[test]
-fn compaction_removes_a_bounded_number_at_a_time() {
-    let (mut cluster, snapshot) = one_behind();
-    assert!(compact(&mut cluster, 5, NOTHING), "more entries can be freed");
-    assert_eq!(cluster.raft(LEADER).log().first_index(), LogIndex(6));
-    assert!(!compact(&mut cluster, 1000, NOTHING));
-    assert_eq!(cluster.raft(LEADER).log().first_index(), snapshot.index.next());
 }
 
 #[test]

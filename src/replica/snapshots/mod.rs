@@ -3,7 +3,7 @@
 //!
 //! A snapshot is a clone of the state machine at one applied entry, written by a background thread. That
 //! thread also drops clones, replaced states and cancelled snapshots, because freeing them would block the
-//! event loop. Log entries are released, on disk and in memory, only after the snapshot is durable and
+//! event loop. Log entries are released from disk only after the snapshot is durable and
 //! recorded.
 //!
 //! Transfers advance at the end of each turn, by at most one chunk per follower, so they never delay requests
@@ -19,21 +19,19 @@ use std::collections::VecDeque;
 use super::space::{Space, timeout};
 use super::transport::{ClientConnection, Responder, Transport, Waiter};
 use crate::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
-use crate::raft::{LogLimits, Raft, SnapshotInput};
+use crate::raft::{Raft, SnapshotInput};
 use crate::storage::{Disk, Storage, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, NodeId};
 use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use crate::wire::client::{ExportId, RequestError};
 use crate::wire::entry::{Entry, Member, SnapshotId};
-use crate::wire::peer::InstallSnapshot;
+use crate::wire::peer::{InstallSnapshot, SpaceLevel};
 use backups::{Backups, MAX_BACKUPS};
 use exports::Exports;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
 
-/// The maximum number of entries that one turn of the event loop removes from the in-memory log.
-const COMPACT_ENTRIES: usize = 4096;
 /// The estimated bytes of framing that a log entry needs on disk, assuming that it is not batched with other
 /// entries.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
@@ -41,7 +39,7 @@ const RECORD_OVERHEAD_BYTES: u64 = 64;
 /// default of 64 MiB then corresponds to one or two seconds. A log of plain puts reaches its size limit first.
 const WORK_PER_LOG_BYTE: u64 = 32;
 
-/// Settings for when snapshots are taken, their chunk size, and how much of the log stays in memory.
+/// Settings for when snapshots are taken, their chunk size, and how much of the log outlives them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
     /// The minimum log size that triggers a snapshot. The log must also reach half the size of the last
@@ -51,22 +49,19 @@ pub struct SnapshotOptions {
     /// The size of the slices in which a snapshot is written and sent, from 1 to
     /// [`MAX_SNAPSHOT_CHUNK_BYTES`].
     pub slice_bytes: usize,
-    /// How much of the log stays in memory for followers that are behind.
-    pub log_limits: LogLimits,
+    /// The log is compacted only while it is larger than this percentage of the last snapshot's size, or of a quarter
+    /// of `floor_bytes` if that is more. A follower that missed less is sent entries instead of the snapshot.
+    pub kept_log_percent: u64,
 }
 
 impl SnapshotOptions {
     /// Returns options that take a snapshot once the log reaches `floor_bytes`.
     ///
-    /// The node keeps an eighth of `floor_bytes` (at most 8 MiB) of older entries in memory. While a lagging
-    /// follower needs more, it keeps up to twice `floor_bytes` (at most 128 MiB).
+    /// The log that outlives a snapshot is half the snapshot's size. The log grows that much between two snapshots
+    /// anyway, so keeping it takes no more disk space at the peak.
     #[must_use]
     pub fn for_log(floor_bytes: u64) -> Self {
-        let at_most = |bytes: u64, most: usize| usize::try_from(bytes).map_or(most, |bytes| bytes.min(most));
-        let trailing_bytes = at_most(floor_bytes / 8, 8 << 20);
-        let max_bytes = at_most(floor_bytes.saturating_mul(2), 128 << 20);
-        let log_limits = LogLimits { trailing_bytes, max_bytes };
-        Self { floor_bytes, slice_bytes: MAX_SNAPSHOT_CHUNK_BYTES, log_limits }
+        Self { floor_bytes, slice_bytes: MAX_SNAPSHOT_CHUNK_BYTES, kept_log_percent: 50 }
     }
 }
 
@@ -192,7 +187,6 @@ impl<D: Disk> Snapshots<D> {
         (storage.can_receive() && !self.waiting.is_empty())
             || storage.has_news()
             || self.sender.has_chunk_to_send(raft)
-            || raft.has_compactable(now, self.log_limits())
             || self.backups.has_work(storage.snapshot_id())
             || self.exports.has_work()
             || self.is_due(now, raft, storage, state, space)
@@ -203,7 +197,7 @@ impl<D: Disk> Snapshots<D> {
         self.no_space_until.filter(|until| now < *until)
     }
 
-    /// Does a limited amount of snapshot sending, snapshot receiving, log compaction and backup work, so that
+    /// Does a limited amount of snapshot sending, snapshot receiving and backup work, so that
     /// this turn of the event loop stays short.
     pub(super) fn step(
         &mut self,
@@ -229,7 +223,6 @@ impl<D: Disk> Snapshots<D> {
             self.stop(storage); // The log has caught up without the snapshot.
         }
         self.sender.send_chunks(now, raft, storage, transport)?;
-        raft.compact(now, COMPACT_ENTRIES, self.log_limits());
         self.backups.serve(now, storage, responder)?;
         self.exports.serve(now, storage, responder);
         if self.is_waiting_for_space(now) {
@@ -243,17 +236,28 @@ impl<D: Disk> Snapshots<D> {
         Ok(())
     }
 
-    /// Returns how much of the log stays in memory for a lagging follower. The configured maximum is raised
-    /// to at least twice the size of the last snapshot.
+    /// Releases the entries that the snapshot covers, except for two kinds:
     ///
-    /// This keeps the entries after a snapshot available until a follower has downloaded that snapshot.
-    /// Before the download starts, the log has grown by about half the snapshot's size at most, or a new
-    /// snapshot would be due. During the download, it grows by less than the snapshot's size if the follower
-    /// can keep up.
-    fn log_limits(&self) -> LogLimits {
-        let LogLimits { trailing_bytes, max_bytes } = self.options.log_limits;
-        let wanted_bytes = usize::try_from(2 * self.last_bytes).unwrap_or(usize::MAX);
-        LogLimits { trailing_bytes, max_bytes: max_bytes.max(wanted_bytes) }
+    /// - Every node keeps the [latest entries](SnapshotOptions::kept_log_percent), because it may become the leader
+    ///   of a follower that was briefly away. They are released well before the disk is low on space.
+    /// - A leader keeps the entries that responsive followers need, up to twice the snapshot's size, unless its disk
+    ///   is low on space. That is enough for a download of the snapshot. Before the download starts, the log has grown
+    ///   by about half the snapshot's size at most, or a new snapshot would be due. During the download, it grows by
+    ///   less than the snapshot's size if the follower can keep up.
+    pub(super) fn compact_log(&self, now: Instant, raft: &mut Raft, storage: &mut Storage<D>, space: &Space) {
+        let SnapshotOptions { floor_bytes, kept_log_percent, .. } = self.options;
+        let disk = space.disk_space();
+        let latest_bytes = match disk.free_bytes / 2 >= disk.reserve_bytes {
+            true => self.last_bytes.max(floor_bytes / 4).saturating_mul(kept_log_percent) / 100,
+            false => 0,
+        };
+        let needed_bytes = match disk.level == SpaceLevel::Enough {
+            true => self.last_bytes.max(floor_bytes).saturating_mul(2),
+            false => 0,
+        };
+        let needed_after = raft.wanted_after(now).max(storage.index_before_last(needed_bytes));
+        raft.compact(needed_after.min(storage.index_before_last(latest_bytes)));
+        storage.release_log(raft.log().base().index);
     }
 
     /// Returns the log size that triggers a snapshot. It varies by node id, so that nodes that share a disk

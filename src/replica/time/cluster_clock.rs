@@ -63,7 +63,8 @@ impl ClusterClock {
     /// longer gap means that its process was paused.
     pub(crate) fn extend(&mut self, now: Instant, raft: &Raft, leases: LeaseState) {
         let (log, slack) = (raft.log(), raft.config().election_min);
-        let limit = log.timestamp_at(log.applied().next()).map(|oldest| oldest.plus(slack));
+        let oldest = Some(log.applied().next()).filter(|oldest| *oldest <= log.last_index());
+        let limit = oldest.map(|oldest| log.timestamp_at(oldest).plus(slack));
         let longest = match leases {
             LeaseState::None => Duration::MAX,
             LeaseState::Renewable => slack,

@@ -13,14 +13,20 @@
 //! starts at the same offset and contains the new boot number, so the checksum chain diverges. Any sync
 //! positions in the dropped bytes remain true.
 
+mod entries;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use self::entries::ReplayedEntries;
 use super::disk::{self, Disk};
 use super::draft::UNFINISHED_SNAPSHOT;
+use super::entry_index::EntryIndex;
 use super::restore::UNFINISHED_RESTORE;
-use super::segment::{HeaderError, PAGE_BYTES, Record, RecordKind, Scan, SegmentHeader, page_floor, scan};
+use super::segment::{
+    HeaderError, PAGE_BYTES, Record, RecordKind, Scan, SegmentHeader, page_floor, record_bytes, scan,
+};
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, is_snapshot_name, snapshot_name};
 use super::spares::{SPARE, Spares, UNFINISHED_SPARE, is_recycled_name};
 use super::state::{DurableState, LogSummary, StoredBatch};
@@ -42,8 +48,9 @@ pub(super) const UNFINISHED: [&str; 3] = [UNFINISHED_SPARE, UNFINISHED_SNAPSHOT,
 pub(super) struct Survey<F> {
     summary: LogSummary,
     /// The log entries replayed so far from the segments on disk.
-    pub(super) entries: Vec<Entry>,
-    /// The index just before the first element of `entries`.
+    entries: ReplayedEntries,
+    pub(super) index: EntryIndex,
+    /// The index just before the first replayed entry, or of the snapshot once it has been loaded.
     base: LogIndex,
     /// The snapshot that precedes the entries, once it has been loaded.
     pub(super) snapshot: Option<RecoveredSnapshot>,
@@ -113,18 +120,20 @@ pub(super) fn segment_numbers<D: Disk>(disk: &mut D) -> Result<Vec<u64>, OpenErr
 }
 
 /// Replays the whole log into `survey`, which stays `None` for a new directory. If `node` is given, the log
-/// must belong to that node. After an error, `survey` holds the state replayed so far.
+/// must belong to that node. After an error, `survey` holds the state replayed so far. `entry_bytes` limits
+/// the memory for the most recent entries.
 pub(super) fn survey<D: Disk>(
     disk: &mut D,
     node: Option<NodeId>,
     versions: VersionRange,
+    entry_bytes: usize,
     survey: &mut Option<Survey<D::File>>,
 ) -> Result<(), OpenError> {
     for number in segment_numbers(disk)? {
         let node = node.or(survey.as_ref().map(|survey| survey.last.header.node));
         let segment = read_segment(disk, number, node)?;
         match survey {
-            None => survey.insert(begin(disk, segment)?).replay(disk)?,
+            None => survey.insert(begin(disk, segment, entry_bytes)?).replay(disk)?,
             Some(survey) => follow(disk, survey, segment)?,
         }
     }
@@ -227,7 +236,11 @@ pub(super) fn read_segment<D: Disk>(
     Ok(Segment { name, file, header, bytes, scan })
 }
 
-fn begin<D: Disk>(disk: &D, segment: Segment<D::File>) -> Result<Survey<D::File>, OpenError> {
+fn begin<D: Disk>(
+    disk: &D,
+    segment: Segment<D::File>,
+    entry_bytes: usize,
+) -> Result<Survey<D::File>, OpenError> {
     let summary = if segment.header.segment == 1 {
         LogSummary::new(DurableState::new(segment.header.node, segment.header.incarnation))
     } else {
@@ -236,7 +249,8 @@ fn begin<D: Disk>(disk: &D, segment: Segment<D::File>) -> Result<Survey<D::File>
     Ok(Survey {
         base: summary.state.last.0,
         summary,
-        entries: Vec::new(),
+        entries: ReplayedEntries::new(entry_bytes),
+        index: EntryIndex::default(),
         snapshot: None,
         held: VecDeque::from([RetainedSegment::of(&segment.header)]),
         last: segment,
@@ -295,6 +309,11 @@ impl<F> Survey<F> {
         &self.summary
     }
 
+    /// Takes the replayed entries that follow the snapshot.
+    pub(super) fn take_entries(&mut self) -> Vec<Entry> {
+        self.entries.take_after(self.base)
+    }
+
     /// Returns the most recently read segment.
     pub(super) fn last(&self) -> &Segment<F> {
         &self.last
@@ -310,7 +329,7 @@ impl<F> Survey<F> {
             let payload = Bytes::copy_from_slice(&self.last.bytes[record.payload.clone()]);
             let contradiction = match record.header.kind {
                 RecordKind::State => self.replay_state(payload),
-                RecordKind::Batch => self.replay_batch(payload),
+                RecordKind::Batch => self.replay_batch(record.offset, payload),
                 RecordKind::Snapshot => self.replay_snapshot(payload),
                 RecordKind::Marker => unreachable!("a scan never returns marker records"),
             };
@@ -335,18 +354,17 @@ impl<F> Survey<F> {
         Ok(contradiction)
     }
 
-    fn replay_batch(&mut self, payload: Bytes) -> Result<Option<String>, DecodeError> {
+    fn replay_batch(&mut self, offset: usize, payload: Bytes) -> Result<Option<String>, DecodeError> {
+        let bytes = offset..offset + record_bytes(payload.len());
         let stored = StoredBatch::decode(payload)?;
         let contradiction = self.summary.contradiction(&stored.as_batch());
         if contradiction.is_none() {
             self.summary.apply(&stored.as_batch());
-            let entries = stored.entries;
-            if let Some(first) = entries.first() {
-                let kept = first.index.prev();
-                self.entries.truncate(kept.distance_from(self.base) as usize);
-                self.base = self.base.min(kept);
+            self.index.add(&stored.entries, &self.last.header, bytes);
+            for entry in stored.entries {
+                self.base = self.base.min(entry.index.prev());
+                self.entries.push(entry);
             }
-            self.entries.extend(entries);
         }
         Ok(contradiction)
     }
@@ -358,14 +376,15 @@ impl<F> Survey<F> {
         if contradiction.is_none() {
             self.summary.apply_snapshot(id, resets_log);
             if resets_log {
-                self.entries.clear();
+                self.entries.truncate_from(LogIndex::ZERO);
+                self.index = EntryIndex::default();
                 self.base = id.index;
             }
         }
         Ok(contradiction)
     }
 
-    /// Loads the snapshot that the log refers to, and drops the entries that it covers. Without a snapshot,
+    /// Loads the snapshot that the log refers to, and skips the entries that it covers. Without a snapshot,
     /// the log must start at index 1.
     fn join_snapshot<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), OpenError> {
         let snapshot = self.summary.state.snapshot;
@@ -376,12 +395,10 @@ impl<F> Survey<F> {
             let what = format!("entries {first} to {last} are missing: they were in earlier segments");
             return Err(damaged(disk, &oldest, 0, what));
         }
-        let replaced = start.distance_from(self.base) as usize;
-        if replaced > self.entries.len() {
+        if start > self.summary.state.last.0 {
             let what = format!("it refers to a snapshot up to entry {start}, but the log ends before that");
             return Err(damaged(disk, &oldest, 0, what));
         }
-        self.entries.drain(..replaced);
         self.base = start;
         if let Some(id) = snapshot {
             let recovered = read_named_snapshot(disk, &id)?;
@@ -402,7 +419,8 @@ impl<F> Survey<F> {
             Payload::NoOp { .. } | Payload::Command(_) => None,
         };
         let of_snapshot = self.snapshot.as_ref().map(|known| known.snapshot.configuration.cluster_version);
-        let cluster_version = self.entries.iter().rev().find_map(of_entry).or(of_snapshot);
+        let mut after_snapshot = self.entries.iter().rev().take_while(|entry| entry.index > self.base);
+        let cluster_version = after_snapshot.find_map(of_entry).or(of_snapshot);
         let checked = cluster_version.map_or(Ok(()), |cluster_version| versions.check(cluster_version));
         checked.map_err(|cause| OpenError::ClusterVersion { path: disk.path_of(&self.last.name), cause })
     }

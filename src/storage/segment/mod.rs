@@ -267,7 +267,12 @@ pub(super) fn put_record(
 /// Returns the record header at `offset`, if there is a valid one. Recovery probes millions of offsets in
 /// arbitrary data, where a 32-bit checksum could match by chance, so the seven zero bytes are checked too.
 fn header_at(bytes: &[u8], offset: usize, salt: Salt) -> Option<RecordHeader> {
-    let header = bytes.get(offset..offset + RECORD_HEADER_BYTES)?;
+    leading_header(bytes.get(offset..)?, offset, salt)
+}
+
+/// Returns the record header at the start of `bytes`, which were read from `offset`, if it is valid.
+fn leading_header(bytes: &[u8], offset: usize, salt: Salt) -> Option<RecordHeader> {
+    let header = bytes.get(..RECORD_HEADER_BYTES)?;
     let kind = RecordKind::from_byte(header[32])?;
     let checksum = LittleEndian::read_u32(header);
     let is_one = header[33..] == [0; 7] && salt.checksum(offset, header) == checksum;
@@ -290,6 +295,13 @@ fn payload_at(bytes: &[u8], offset: usize, header: &RecordHeader) -> Option<Rang
     let start = offset + RECORD_HEADER_BYTES;
     let padded = bytes.get(start..offset + record_bytes(payload_bytes))?;
     (crc32c::crc32c(padded) == header.payload_checksum).then_some(start..start + payload_bytes)
+}
+
+/// Verifies the record at the start of `bytes`, which were read from `offset` of a segment. Returns its kind and the
+/// range of its payload in `bytes`, or `None` if it is damaged.
+pub(super) fn record_at(bytes: &[u8], offset: usize, salt: Salt) -> Option<(RecordKind, Range<usize>)> {
+    let header = leading_header(bytes, offset, salt)?;
+    Some((header.kind, payload_at(bytes, 0, &header)?))
 }
 
 /// A valid record found by scanning a segment.

@@ -227,11 +227,21 @@ impl LogSummary {
             self.state.last = (id.index, id.term);
             self.term_starts = vec![self.state.last];
         }
-        // Earlier terms are no longer needed. Keep only the term at the snapshot's index and later ones.
-        let start = (id.index, id.term);
-        self.term_starts.retain(|(index, _)| *index > id.index);
-        self.term_starts.insert(0, start);
         self.state.snapshot.replace(id)
+    }
+
+    /// Returns the oldest known position, followed by the first entry of each later term.
+    pub(super) fn term_starts(&self) -> &[(LogIndex, Term)] {
+        &self.term_starts
+    }
+
+    /// Forgets the terms of the entries before `index`.
+    pub(super) fn release_before(&mut self, index: LogIndex) {
+        let later = self.term_starts.partition_point(|(start, _)| *start <= index);
+        if let Some(run) = later.checked_sub(1) {
+            self.term_starts.drain(..run);
+            self.term_starts[0].0 = index;
+        }
     }
 
     fn term_at(&self, index: LogIndex) -> Term {

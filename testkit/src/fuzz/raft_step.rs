@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use kvstore::raft::invariants::{InvariantState, check, check_step};
-use kvstore::raft::{Config, LogLimits, Raft};
+use kvstore::raft::{Config, Raft};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::Writer;
@@ -74,7 +74,7 @@ fn act(raft: &mut Raft, now: Instant, source: &mut Source<'_>, asked: &mut Vec<(
             drop(raft.take_snapshot_inputs());
             if let Some(snapshot) = raft.next_snapshot().filter(|_| source.choice(4) == 0) {
                 raft.on_snapshot_saved(snapshot);
-                raft.compact(now, 4, LogLimits { trailing_bytes: 0, max_bytes: 0 });
+                raft.compact(raft.log().first_index().plus(3));
             }
         }
         10 | 11 if !asked.is_empty() => {

@@ -7,7 +7,7 @@ use super::*;
 
 /// Options for snapshots with many slices that are not taken until disk space is low.
 const LATE: SnapshotOptions =
-    SnapshotOptions { floor_bytes: 64 << 20, slice_bytes: 4_000, log_limits: TINY.log_limits };
+    SnapshotOptions { floor_bytes: 64 << 20, slice_bytes: 4_000, kept_log_percent: 0 };
 
 /// The part of the reserve that is for one write larger than these tests' segments of 64 KiB.
 const HEADROOM_BYTES: u64 = kvstore::wire::MAX_CLIENT_FRAME_BYTES as u64 - (64 << 10);

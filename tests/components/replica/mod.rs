@@ -26,6 +26,7 @@ use tempfile::TempDir;
 
 mod accounts;
 mod backups;
+mod catching_up;
 mod full_disk;
 mod leadership_transfer;
 mod leases;

@@ -481,7 +481,8 @@ fn follower_responds_to_heartbeats_between_expensive_writes_that_it_receives_tog
 
 #[test]
 fn snapshot_installed_during_a_large_delete_replaces_it() {
-    let snapshots = SnapshotOptions { log_limits: IMPATIENT.log_limits, ..SnapshotOptions::default() };
+    let snapshots =
+        SnapshotOptions { kept_log_percent: IMPATIENT.kept_log_percent, ..SnapshotOptions::default() };
     let mut world = World::bootstrapped_with(3, snapshots);
     world.turn_off_history();
     let sequence = world.put_many();
@@ -494,6 +495,8 @@ fn snapshot_installed_during_a_large_delete_replaces_it() {
 
     // The follower gets no turns while the others finish the delete and compact their logs past it.
     let busy = world.nodes[2].take();
+    // The leader keeps no entries for a follower that it considers dead.
+    world.kill(2);
     for (sequence, bytes) in (sequence + 1..).zip([100_000, 0, 0]) {
         world.call(0, put(sequence, "later", &"x".repeat(bytes)));
     }

@@ -1,7 +1,6 @@
 //! Tests that snapshots limit the size of the log without losing data.
 
 use kvstore::kv::{SessionLimits, SnapshotWriter};
-use kvstore::raft::LogLimits;
 use kvstore::replica::state_of;
 use kvstore::storage::{Batch, FileDisk, StorageEvent};
 use kvstore::types::{ClusterTime, LogIndex};
@@ -11,15 +10,11 @@ use kvstore::wire::peer::{AppendEntries, InstallResult, InstallSnapshot, Install
 use super::*;
 
 /// Options for a snapshot every few entries, in many small slices.
-pub(crate) const TINY: SnapshotOptions = SnapshotOptions {
-    floor_bytes: 4_000,
-    slice_bytes: 700,
-    log_limits: LogLimits { trailing_bytes: 0, max_bytes: 100_000 },
-};
+pub(crate) const TINY: SnapshotOptions =
+    SnapshotOptions { floor_bytes: 4_000, slice_bytes: 700, kept_log_percent: 50 };
 
-/// Like `TINY`, but no entries are kept in memory for lagging followers.
-pub(crate) const IMPATIENT: SnapshotOptions =
-    SnapshotOptions { log_limits: LogLimits { trailing_bytes: 0, max_bytes: 0 }, ..TINY };
+/// Like `TINY`, but no entries are kept for a follower that is away.
+pub(crate) const IMPATIENT: SnapshotOptions = SnapshotOptions { kept_log_percent: 0, ..TINY };
 
 /// The numbers of turns after which a test disturbs a snapshot transfer, from before the first chunk until
 /// the install.
@@ -39,10 +34,6 @@ impl World {
         self.pass(1);
         let response = self.response(1_000_000 + number).expect("the write is acknowledged").1;
         assert_eq!(response.body, written(false), "put {number}");
-    }
-
-    fn first_index(&mut self, node: usize) -> LogIndex {
-        self.node(node).raft().log().first_index()
     }
 
     pub(crate) fn snapshot_index(&mut self, node: usize) -> LogIndex {
@@ -114,7 +105,8 @@ fn full_restart_after_compaction_loses_nothing() {
     let before = world.node(0).state().digest();
     (0..3).for_each(|node| world.kill(node));
     (0..3).for_each(|node| world.restart(node));
-    assert!(world.first_index(0) > LogIndex(100), "the log before the snapshot is not read again");
+    let applied = world.node(0).raft().log().applied();
+    assert!(applied > LogIndex(100), "the log before the snapshot is not applied again");
     world.pass(600);
     assert_ne!(world.node(0).state().digest(), before, "a new leader's entry came");
     world.put_numbers(200..210);

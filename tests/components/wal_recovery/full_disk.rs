@@ -35,6 +35,7 @@ fn try_local(storage: &mut Storage<SimDisk>) -> Result<Option<SnapshotId>, Write
     match storage.next_event()?.expect("the job finishes") {
         StorageEvent::SnapshotWritten => Ok(Some(storage.save_snapshot()?.0)),
         StorageEvent::NoSpaceForSnapshot | StorageEvent::NoSpaceForSegment => Ok(None),
+        StorageEvent::EntriesRead(_) => unreachable!("no entries are read"),
     }
 }
 
@@ -44,6 +45,7 @@ fn try_receive(storage: &mut Storage<SimDisk>, id: SnapshotId, file: &[u8]) -> O
     match storage.next_event().unwrap().expect("the job finishes") {
         StorageEvent::SnapshotWritten => Some(storage.install_snapshot().unwrap().0),
         StorageEvent::NoSpaceForSnapshot | StorageEvent::NoSpaceForSegment => None,
+        StorageEvent::EntriesRead(_) => unreachable!("no entries are read"),
     }
 }
 

@@ -16,6 +16,7 @@ use testkit::sim_disk::{End, Fault, SimDisk, SimFile};
 
 use super::script::{NODE, SMALL, Turn, bootstrap, command};
 
+mod reading_entries;
 mod releasing;
 
 /// One durable change in a script.
@@ -96,11 +97,13 @@ pub(crate) fn begin(storage: &mut Storage<SimDisk>, index: u64, term: Term) {
     storage.write_snapshot(snapshot_of(index, term), state.len() as u64, slices.into_iter());
 }
 
-/// Writes and saves a snapshot, and returns its id.
+/// Writes and saves a snapshot, releases the log that it covers, and returns its id.
 pub(crate) fn save(storage: &mut Storage<SimDisk>, index: u64, term: Term) -> Result<SnapshotId, WriteError> {
     begin(storage, index, term);
     assert_eq!(storage.next_event()?, Some(StorageEvent::SnapshotWritten));
-    Ok(storage.save_snapshot()?.0)
+    let (id, _) = storage.save_snapshot()?;
+    storage.release_log(id.index);
+    Ok(id)
 }
 
 /// Lets the disk finish all pending jobs.

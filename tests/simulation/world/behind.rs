@@ -3,7 +3,6 @@
 //! There are no faults, and round trips take 30 ms. A snapshot has many chunks, and the writes during one
 //! transfer soon exceed what the log normally retains.
 
-use kvstore::raft::LogLimits;
 use kvstore::replica::SnapshotOptions;
 use kvstore::time::{Duration, Instant};
 use testkit::sim_disk::End;
@@ -74,8 +73,7 @@ fn plan(seed: u64, mode: Mode) -> Plan {
     (plan.clients.mix, plan.clients.named_per_million) = ([1, 0, 0, 0, 0, 0, 0, 0], 0);
     plan.clients.large_per_million = 1_000_000;
     plan.limits = NodeLimits::default();
-    let log_limits = LogLimits { trailing_bytes: 0, max_bytes: 0 };
-    plan.snapshots = SnapshotOptions { floor_bytes: 20_000, slice_bytes: CHUNK_BYTES, log_limits };
+    plan.snapshots = SnapshotOptions { floor_bytes: 20_000, slice_bytes: CHUNK_BYTES, kept_log_percent: 0 };
     plan.faults.means.clear();
     plan.clock_error_ppm = 0;
     // Only `run` restarts the killed node.

@@ -74,12 +74,14 @@ fn power_cut_while_large_segments_are_released_leaves_no_gap() {
         assert_eq!(storage.next_event(), Ok(Some(StorageEvent::SnapshotWritten)));
         disk.set_fault(Fault::Crash(2 + seed % 20));
         storage.save_snapshot().expect("its record is a write and a sync");
+        storage.release_log(LogIndex(11));
         disk.end_process(End::PowerCut);
         counts.insert(disk.names().len());
-        open(&disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let (mut storage, _) = open(&disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        storage.release_log(LogIndex(11));
         let segments =
             disk.names().into_iter().filter(|name| name.starts_with('0') && name.ends_with(".wal"));
-        assert!(segments.count() <= 2, "a start releases what is left: {:?}", disk.names());
+        assert!(segments.count() <= 2, "the next process releases what is left: {:?}", disk.names());
     }
     assert!(counts.len() > 8, "{counts:?}");
 }
@@ -149,8 +151,10 @@ fn segments_stay_until_the_snapshot_is_recorded() {
     let before = node.segments();
     begin(&mut storage, 29, Term(0));
     assert_eq!(storage.next_event(), Ok(Some(StorageEvent::SnapshotWritten)));
+    storage.release_log(LogIndex(29));
     assert_eq!(node.segments(), before);
     assert!(disk.names().contains(&"0000000029.snap".to_owned()));
     storage.save_snapshot().unwrap();
+    storage.release_log(LogIndex(29));
     assert!(node.segments() < before);
 }

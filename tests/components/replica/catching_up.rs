@@ -1,0 +1,78 @@
+//! Tests that the log stays out of memory, and that followers catch up from the leader's disk.
+
+use kvstore::types::LogIndex;
+
+use super::taking_snapshots::TINY;
+use super::*;
+
+impl World {
+    /// Puts a value of `bytes` under a new key for each of `numbers`.
+    fn put_values(&mut self, numbers: std::ops::Range<u64>, bytes: usize) {
+        for number in numbers {
+            let leader = self.leader().expect("there is a leader");
+            self.ask(leader, number, put(number, &format!("key{number}"), &"x".repeat(bytes)));
+            self.pass(1);
+            assert_eq!(self.response(number).expect("the write is acknowledged").1.body, written(false));
+        }
+    }
+
+    fn snapshot_now(&mut self, node: usize) {
+        self.ask(node, 0, RequestBody::Snapshot);
+        self.settle();
+        assert!(matches!(self.response(0).unwrap().1.body, ResponseBody::SnapshotSaved(_)));
+    }
+}
+
+/// Returns a cluster whose node 3 is down and has missed a fifth of the data, and a snapshot on the other nodes.
+fn one_missed_a_snapshot() -> (World, LogIndex) {
+    let mut world = World::bootstrapped_with(3, TINY);
+    world.put_values(1..41, 10_000);
+    (0..3).for_each(|node| world.snapshot_now(node));
+    let missed = world.node(2).raft().log().last_index().next();
+    world.kill(2);
+    world.put_values(41..51, 10_000);
+    (0..2).for_each(|node| world.snapshot_now(node));
+    (world, missed)
+}
+
+#[test]
+fn follower_that_missed_a_snapshot_is_sent_entries_even_by_a_restarted_leader() {
+    let (mut world, missed) = one_missed_a_snapshot();
+    (0..2).for_each(|node| world.kill(node));
+    (0..3).for_each(|node| world.restart(node));
+    world.pass(600);
+    assert_eq!(world.node(2).state().digest(), world.node(0).state().digest());
+    assert!(world.snapshot_index(2) < missed, "node 3 installed no snapshot");
+}
+
+#[test]
+fn entries_that_a_snapshot_covers_are_released_before_the_disk_is_low() {
+    let (mut world, missed) = one_missed_a_snapshot();
+    assert!(world.node(0).raft().log().first_index() <= missed);
+    let reserve_bytes = world.node(0).status().disk.reserve_bytes;
+    world.free[0].set(reserve_bytes * 3 / 2);
+    world.pass(150);
+    assert_eq!(world.node(0).raft().log().base().index, world.snapshot_index(0));
+    assert_eq!(world.leader(), Some(0));
+}
+
+#[test]
+fn long_log_stays_out_of_memory_under_writes_during_catch_up_and_after_a_restart() {
+    const LIMIT_BYTES: usize = 5 << 20;
+    let mut world = World::bootstrapped(3);
+    world.kill(2);
+    world.put_values(1..41, 200_000);
+    let held_bytes = |world: &mut World, node| world.node(node).raft().log().held_bytes();
+    assert!((0..2).all(|node| held_bytes(&mut world, node) < LIMIT_BYTES));
+    (0..2).for_each(|node| world.kill(node));
+    (0..3).for_each(|node| world.restart(node));
+    assert!((0..2).all(|node| held_bytes(&mut world, node) < LIMIT_BYTES));
+    world.pass(600);
+    for node in 0..3 {
+        assert!(held_bytes(&mut world, node) < LIMIT_BYTES);
+        assert_eq!(world.snapshot_index(node), LogIndex::ZERO);
+        assert!(
+            (1..41).all(|number| world.node(node).state().get(format!("key{number}").as_bytes()).is_some())
+        );
+    }
+}
