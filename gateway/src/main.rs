@@ -12,6 +12,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_gateway::config::{Config, Flags, Unavailable};
 use kv_gateway::server::Server;
+use kvstore::terminal::allocator::{self, Allocator};
 use kvstore::terminal::log_writer::{self, write_with_timeout};
 use kvstore::terminal::{
     GenerateFlags, Variables, announce_ready, ignore_file_size_signal, one_line, pid_one, print_error,
@@ -19,7 +20,7 @@ use kvstore::terminal::{
 };
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 /// The environment variables for a gateway's options.
 const VARIABLES: Variables = Variables { prefix: "KVSTORE_GATEWAY", alternatives: &["port", "endpoints"] };
@@ -73,6 +74,7 @@ fn main() -> ExitCode {
 }
 
 fn serve(config: Config) -> anyhow::Result<()> {
+    allocator::start_purging().context("cannot start a thread")?;
     let log = log_writer::init();
     let result = Server::start(config).and_then(|server| {
         // The event loop handles signals from here on, and lets the calls in flight finish.

@@ -144,6 +144,11 @@ impl<D: Disk> Server<D> {
                 config.max_data_bytes, config.memory_bytes
             );
         }
+        if !metrics::has_huge_pages() {
+            info!(
+                "transparent huge pages are off, which slows failover with much data; see docs/failover.md"
+            );
+        }
         let entries = config.peers.clone();
         let registry = reactor.poll.registry().try_clone()?;
         let mut driver = TcpDriver::listen(registry, ports.main)?;

@@ -1,5 +1,6 @@
 //! Terminal input and output helpers shared by `kvstore`, `kv_client` and `kv_gateway`.
 
+pub mod allocator;
 mod endpoints;
 mod environment;
 mod generate;

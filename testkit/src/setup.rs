@@ -53,12 +53,7 @@ pub fn bootstrapped(nodes: usize) -> Result<Cluster> {
 /// Like `bootstrapped`, but with the given options. With the default timeouts, a pause of the machine may
 /// elect another leader; use [`running`] in that case.
 pub fn bootstrapped_with(nodes: usize, options: &[&str]) -> Result<Cluster> {
-    bootstrapped_in(nodes, options, &[])
-}
-
-/// Like `bootstrapped_with`, but also sets environment variables for the nodes.
-pub fn bootstrapped_in(nodes: usize, options: &[&str], variables: &[(&str, &str)]) -> Result<Cluster> {
-    let (cluster, leader) = run_all(prepared_with(nodes, options)?, nodes, variables)?;
+    let (cluster, leader) = run_all(prepared_with(nodes, options)?, nodes)?;
     ensure!(leader == 0, "node 1 should bootstrap and lead first, but node {} leads", leader + 1);
     Ok(cluster)
 }
@@ -66,15 +61,13 @@ pub fn bootstrapped_in(nodes: usize, options: &[&str], variables: &[(&str, &str)
 /// Starts a cluster with the default timeouts, and returns it with the index of its leader. A pause of the
 /// machine that exceeds the election timeout can cause an election at any time.
 pub fn running(nodes: usize) -> Result<(Cluster, usize)> {
-    run_all(prepared(nodes)?, nodes, &[])
+    run_all(prepared(nodes)?, nodes)
 }
 
-fn run_all(mut cluster: Cluster, nodes: usize, variables: &[(&str, &str)]) -> Result<(Cluster, usize)> {
+fn run_all(mut cluster: Cluster, nodes: usize) -> Result<(Cluster, usize)> {
     let since = Instant::now();
     for node in 0..nodes {
-        let mut command = cluster.command(node);
-        command.envs(variables.iter().copied());
-        cluster.start_as(node, command)?;
+        cluster.start(node)?;
     }
     let leader = cluster.wait_until_whole()?;
     // Consume this line now, so that a test does not mistake it for a later election.

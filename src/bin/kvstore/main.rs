@@ -17,12 +17,14 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kvstore::local_cluster::cleanup::end_with;
 use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
 use kvstore::storage::{FileDisk, Storage, StorageOptions, inspect};
+use kvstore::terminal::allocator::{self, Allocator};
 use kvstore::terminal::log_writer::{self, write_with_timeout};
 use kvstore::terminal::{
     GenerateFlags, Invocation, Variables, announce_ready, ignore_broken_pipe, ignore_file_size_signal,
@@ -32,7 +34,7 @@ use kvstore::types::Incarnation;
 use kvstore::wire::address;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 /// The environment variables for a node's options.
 const VARIABLES: Variables = Variables { prefix: "KVSTORE_NODE", alternatives: &[] };
@@ -177,6 +179,8 @@ fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
 }
 
 fn serve(config: &ServerConfig) -> anyhow::Result<()> {
+    allocator::prefer_low_addresses();
+    allocator::start_purging().context("cannot start a thread")?;
     if !config.fsync {
         log::warn!("--unsafe-no-fsync: a crash of the machine may lose acknowledged writes");
     }

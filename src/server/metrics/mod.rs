@@ -12,6 +12,6 @@ mod view;
 
 pub(super) use self::election_steps::{Direction, ElectionSteps, StepKind};
 pub use self::exposition::Exposition;
-pub(super) use self::process::{anonymous_bytes, memory_limit_bytes};
+pub(super) use self::process::{anonymous_bytes, has_huge_pages, memory_limit_bytes};
 pub(super) use self::traffic::{HandshakeCounts, HandshakeEnd, RequestCounts, RoundTrips};
 pub(super) use self::view::{NetworkMetrics, NodeRef, is_joining};

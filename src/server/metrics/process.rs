@@ -29,6 +29,14 @@ fn status_bytes(field: &str) -> Option<u64> {
     kib.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
+/// Returns whether the kernel may give this process transparent huge pages.
+pub(crate) fn has_huge_pages() -> bool {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let mode = read("/sys/kernel/mm/transparent_hugepage/enabled");
+    (mode.contains("[always]") || mode.contains("[madvise]"))
+        && !read("/proc/self/status").contains("THP_enabled:\t0")
+}
+
 /// Returns the number of open file descriptors, or `None` if `/proc` cannot be read.
 pub(super) fn open_descriptors() -> Option<u64> {
     const DIRECTORY: &str = "/proc/self/fd";

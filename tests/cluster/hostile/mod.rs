@@ -19,13 +19,10 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
 use kvstore::local_cluster::{Cluster, TIMEOUT};
 use kvstore::wire::client::NodeStatus;
-use testkit::setup::{CALM, bootstrapped_in, client_of, eventually};
+use testkit::setup::{CALM, bootstrapped_with, client_of, eventually};
 
 /// How much more memory a node may hold after an attack than before it, including warm caches.
 const KEPT_BYTES: u64 = 24 << 20;
-/// Fixes glibc's mmap threshold. By default glibc raises it over time and may then keep dozens of megabytes
-/// of freed memory, which would look like a leak.
-const GIVE_BACK: (&str, &str) = ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072");
 /// The longest that a well-behaved client may wait during an attack, allowing for other tests on the same
 /// machine.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
@@ -42,7 +39,7 @@ impl Target {
     }
 
     fn with(options: &[&str]) -> Result<Self> {
-        let cluster = bootstrapped_in(3, options, &[GIVE_BACK])?;
+        let cluster = bootstrapped_with(3, options)?;
         // Warm the node up, so that the baseline includes the memory that normal requests keep allocated.
         let client = cluster.client()?;
         for _ in 0..20 {
