@@ -19,8 +19,8 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::server::config::{
-    DEFAULT_ELECTION_MS, DEFAULT_HEARTBEAT_MS, DEFAULT_MAX_WATCHES, DEFAULT_SNAPSHOT_LOG_KIB,
-    DEFAULT_UPGRADE_AFTER_SECS, DiscoveryFlags, Flags, ServerConfig,
+    DEFAULT_ELECTION_MS, DEFAULT_HEARTBEAT_MS, DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS,
+    DiscoveryFlags, Flags, ServerConfig,
 };
 use kvstore::server::{Server, take_ports};
 use kvstore::storage::{FileDisk, Storage, StorageOptions};
@@ -76,7 +76,7 @@ fn serve(words: &[String]) -> Result<()> {
         snapshot_log_kib: DEFAULT_SNAPSHOT_LOG_KIB,
         http: None,
         upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
-        max_watches: DEFAULT_MAX_WATCHES,
+        max_watches: None,
         max_memory_bytes: 8 << 30,
         max_data_bytes: None,
         tls: None,

@@ -191,7 +191,7 @@ impl StateMachine {
         let budget = plan.budget.rest();
         self.execute(index, timestamp, plan, |state| {
             let receipt = Receipt { revision, summary };
-            match state.sessions.record(caller.account, &write, &receipt, timestamp) {
+            match state.sessions.record(caller.account, &write, &receipt, timestamp, state.quota_bytes()) {
                 SessionCheck::New => Ok(Report::Written(caller.account, write.operation, receipt, budget)),
                 SessionCheck::Recorded(receipt) => {
                     Err(state.written(&write.operation, receipt, true, budget))

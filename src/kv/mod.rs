@@ -410,7 +410,7 @@ impl StateMachine {
     /// Returns the current usage of the limits on sessions and leases, for `status`.
     #[must_use]
     pub fn resources(&self) -> Vec<ResourceUsage> {
-        self.sessions.resources().into_iter().chain([self.leases.resource()]).collect()
+        self.sessions.resources(self.quota_bytes()).into_iter().chain([self.leases.resource()]).collect()
     }
 
     /// Returns the cluster time at which the leader should next propose an `ExpireSessions` entry. That

@@ -26,6 +26,7 @@
 //! [`Replica`] connects them: this file has its inputs and the order of effects, `dispatch.rs` routes client
 //! requests, and `queries.rs` has its read-only views.
 
+mod budget;
 mod counters;
 mod dispatch;
 mod event_log;
@@ -42,6 +43,7 @@ mod time;
 mod transport;
 mod watches;
 
+pub use budget::{Budget, QueueLimit};
 pub use counters::Counters;
 pub use recovered::{StateError, check_commands, state_of, whole_state};
 pub use snapshots::SnapshotOptions;
@@ -171,6 +173,7 @@ impl<D: Disk> Replica<D> {
             boot: recovered.boot,
             versions: options.versions,
         };
+        let budget = Budget::for_memory(options.memory_bytes);
         let space =
             Space::new(options.fsync, storage.segment_bytes(), options.memory_bytes, options.max_data_bytes);
         Ok(Self {
@@ -184,10 +187,10 @@ impl<D: Disk> Replica<D> {
             ),
             state,
             storage,
-            requests: Requests::default(),
-            pacer: Pacer::default(),
+            requests: Requests::new(&budget),
+            pacer: Pacer::new(budget.paced),
             responses: Responses::default(),
-            relay: Relay::new(recovered.boot),
+            relay: Relay::new(recovered.boot, budget.relayed),
             scans: Scans::default(),
             watches: Watches::new(options.max_watches),
             membership: Membership::new(
@@ -203,7 +206,7 @@ impl<D: Disk> Replica<D> {
             timers: Timers::new(now),
             clock: ClusterClock::default(),
             session_expiry: SessionExpiry::new(now),
-            leases: LeaseKeeper::default(),
+            leases: LeaseKeeper::new(budget.waiting_writes),
             is_scan_due: false,
             counters: Counters::default(),
             event_log: EventLog::new(now),

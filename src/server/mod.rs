@@ -67,7 +67,7 @@ pub use self::startup::{Ports, RunError, StartError, config, prepare_process, ta
 pub use self::tls::{REMINDER_PERIOD, Reloader, Renewal};
 use crate::net::{self, ConnectionId, ListenerKind, Resolver, TcpDriver, TcpSocket};
 use crate::raft;
-use crate::replica::{self, Replica};
+use crate::replica::{self, Budget, Replica};
 use crate::storage::{Disk, Recovered, Storage};
 use crate::time::{Clock, Duration, Instant};
 use crate::wire::cluster_version::VersionRange;
@@ -155,7 +155,8 @@ impl<D: Disk> Server<D> {
         if let Some(side) = ports.side {
             driver.listen_for_http(side)?;
         }
-        let limits = Limits::for_descriptors(descriptors, entries.len());
+        let limits = Limits::for_descriptors(descriptors, entries.len())
+            .within(Budget::for_memory(config.memory_bytes), config.tls.is_some());
         let last_index = replica.durable_index();
         let advertise = config.advertise.clone();
         let identity = LocalIdentity {

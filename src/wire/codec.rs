@@ -245,6 +245,11 @@ impl Writer {
         self.bytes.reserve(bytes);
     }
 
+    /// Reserves capacity for `bytes` more bytes, without adding any for later growth.
+    pub fn reserve_exact(&mut self, bytes: usize) {
+        self.bytes.reserve_exact(bytes);
+    }
+
     /// Appends raw bytes, without a length prefix.
     pub fn put(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);

@@ -290,7 +290,8 @@ fn documented_limits() -> BTreeMap<&'static str, Option<u64>> {
 
 #[test]
 fn status_shows_each_documented_limit() -> Result<()> {
-    let cluster = bootstrapped(1)?;
+    // The table has the limits of a node with plenty of memory.
+    let cluster = bootstrapped_with(1, &["--max-memory-bytes", &(64_u64 << 30).to_string()])?;
     kv(&cluster, 0, "put k v")?;
     let status = kv(&cluster, 0, "--json status")?.json();
     let shown = status["nodes"][0]["bounds"].as_object().context("no bounds")?.clone();

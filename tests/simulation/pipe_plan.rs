@@ -1,6 +1,6 @@
 //! The socket parameters drawn from a seed, and the kinds of socket faults.
 
-use kvstore::replica::SnapshotOptions;
+use kvstore::replica::{Budget, SnapshotOptions};
 use kvstore::server::conn::Limits;
 use kvstore::wire::MAX_MEMBERS;
 
@@ -162,6 +162,7 @@ impl PipePlan {
             unknown: self.unknown,
             claims: self.unknown,
             client_output_bytes: 2 << 20,
+            budget: Budget::MAX,
             peer_output_bytes: (window + 2 * snapshots.slice_bytes + self.reserve_bytes).min(16 << 20),
         }
     }

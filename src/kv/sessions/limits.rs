@@ -4,6 +4,9 @@ use crate::time::Duration;
 use crate::types::{ClientId, ClusterTime};
 use crate::wire::client::{SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW};
 
+/// A smaller quota on stored data leaves sessions as much memory as this one, in bytes.
+const MIN_DATA_BYTES: u64 = 64 << 20;
+
 /// Limits on sessions.
 ///
 /// Nodes with different limits would diverge, so the limits are part of the format version and not
@@ -47,6 +50,18 @@ impl SessionLimits {
         ephemeral: Quota { sessions: 1 << 19, kept_bytes: 64 << 20 },
         named: Quota { sessions: 1 << 14, kept_bytes: 64 << 20 },
     };
+
+    /// Returns these limits, lowered so that sessions take at most a twentieth of `data_bytes`, the cluster's quota on
+    /// stored data. That quota is replicated, so all nodes agree on the result.
+    #[must_use]
+    pub fn within(self, data_bytes: u64) -> Self {
+        let data_bytes = data_bytes.max(MIN_DATA_BYTES);
+        let lower = |Quota { sessions, kept_bytes }, data_bytes_per_session: u64| Quota {
+            sessions: (data_bytes / data_bytes_per_session).min(sessions as u64) as usize,
+            kept_bytes: kept_bytes.min(data_bytes / 96),
+        };
+        Self { ephemeral: lower(self.ephemeral, 12 << 10), named: lower(self.named, 64 << 10), ..self }
+    }
 
     /// Returns the time from which a session's lifetime is counted: its last activity (`alive`), rounded up
     /// to a multiple of a thousandth of the lifetime. Rounding avoids moving a busy session's deadline on

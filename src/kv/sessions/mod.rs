@@ -81,6 +81,8 @@ struct PendingWrite<'a> {
     write: &'a Write,
     timestamp: ClusterTime,
     holder: Holder,
+    /// The limits under the current quota on stored data.
+    limits: &'a SessionLimits,
     /// The resources that the writer's account used before any session was evicted for this write.
     held_before: Holding,
 }
@@ -182,7 +184,8 @@ pub(super) enum SessionCheck {
 /// - Each table holds only sessions with its kind of [`ClientId`].
 /// - `deadlines` has exactly one item per ephemeral session, derived from the session's `alive` time.
 /// - No id has an open session and is also in `ended`.
-/// - No quota is exceeded. Closed ids count as sessions.
+/// - No quota in `limits` is exceeded. Closed ids count as sessions. A table grows only
+///   [within](SessionLimits::within) the quota on stored data, but does not shrink when that is lowered.
 #[derive(Clone)]
 pub(super) struct Sessions {
     pub(super) limits: SessionLimits,
@@ -243,13 +246,15 @@ impl Sessions {
         write: &Write,
         receipt: &Receipt,
         timestamp: ClusterTime,
+        quota_bytes: u64,
     ) -> SessionCheck {
-        let limits = self.limits;
+        let limits = &self.limits.within(quota_bytes);
         let is_postdated = EphemeralId::of(&write.client).is_some_and(|id| {
             id.born > timestamp && id.born.since(timestamp) > limits.grace / CLOCK_SLACK_DIVISOR
         });
         let held_before = self.table(&write.client).ledger.holding(account);
-        let claim = PendingWrite { write, timestamp, holder: Holder { account, is_postdated }, held_before };
+        let claim =
+            PendingWrite { write, timestamp, holder: Holder { account, is_postdated }, limits, held_before };
         let headroom = self.evict_for(&claim, Resource::KeptBytes, kept_bytes(&receipt.summary));
         let judged = self.table_mut(&write.client).change(&write.client, |session| {
             let before = session.alive();
@@ -262,17 +267,17 @@ impl Sessions {
 
     /// Opens a session for a client's first write, and records that write's result.
     fn record_first(&mut self, claim: &PendingWrite<'_>, receipt: &Receipt) -> SessionCheck {
-        let PendingWrite { write, timestamp, holder, .. } = *claim;
+        let PendingWrite { write, timestamp, holder, limits, .. } = *claim;
         if let Some(error) = self.rejection_to_open(&write.client, timestamp) {
             return SessionCheck::Rejected(error);
         }
         let slots = self.evict_for(claim, Resource::Sessions, 1);
         if slots.amount == 0 {
-            return self.limits.busy(&write.client, Resource::Sessions, slots.limited_by);
+            return limits.busy(&write.client, Resource::Sessions, slots.limited_by);
         }
         let mut session = SessionState::open(holder, write, timestamp);
         let headroom = self.headroom(claim, Resource::KeptBytes);
-        let check = self.limits.check_and_record(&mut session, claim, receipt, headroom);
+        let check = limits.check_and_record(&mut session, claim, receipt, headroom);
         if matches!(check, SessionCheck::New) {
             self.open(session);
         }
@@ -299,7 +304,7 @@ impl Sessions {
     /// Returns how many more sessions or result bytes this write may use without evicting anything.
     fn headroom(&self, claim: &PendingWrite<'_>, resource: Resource) -> Headroom {
         let (client, Holder { account, is_postdated }) = (&claim.write.client, claim.holder);
-        let (table, limit) = (self.table(client), self.limits.limit(client, resource));
+        let (table, limit) = (self.table(client), claim.limits.limit(client, resource));
         let free = limit.saturating_sub(match (resource, client) {
             (Resource::KeptBytes, _) => table.totals.kept_bytes,
             (Resource::Sessions, ClientId::Named(_)) => table.sessions.len() as u64,
@@ -481,10 +486,11 @@ impl Sessions {
     }
 
     /// Returns the current usage of each session limit.
-    pub(super) fn resources(&self) -> Vec<ResourceUsage> {
+    pub(super) fn resources(&self, quota_bytes: u64) -> Vec<ResourceUsage> {
+        let limits = self.limits.within(quota_bytes);
         let kinds = [
-            ("library", &self.ephemeral, self.ended.len(), &self.limits.ephemeral),
-            ("named", &self.named, 0, &self.limits.named),
+            ("library", &self.ephemeral, self.ended.len(), &limits.ephemeral),
+            ("named", &self.named, 0, &limits.named),
         ];
         let resources = kinds.into_iter().flat_map(|(kind, table, closed, quota)| {
             let (sessions, limit) = ((table.sessions.len() + closed) as u64, quota.sessions as u64);

@@ -51,6 +51,10 @@ pub(super) struct LeaseKeeper {
 }
 
 impl LeaseKeeper {
+    pub(super) fn new(max_renewals: usize) -> Self {
+        Self { renewals: Renewals::new(max_renewals), ..Self::default() }
+    }
+
     /// Queues a grant or renewal until the end of this turn.
     pub(super) fn push(&mut self, pending: PendingRequest) {
         self.arrived.push(pending);
@@ -166,7 +170,7 @@ impl LeaseKeeper {
 
     /// Returns the name, current usage and maximum of the limit on waiting renewals.
     pub(super) fn limit(&self) -> (&'static str, usize, usize) {
-        ("waiting_renewals", self.renewals.len(), Renewals::MAX_WAITING)
+        ("waiting_renewals", self.renewals.len(), self.renewals.max_waiting)
     }
 }
 

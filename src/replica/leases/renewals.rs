@@ -20,20 +20,23 @@ pub(super) struct Renewals {
     /// The proposed entries with their index and term, oldest first.
     proposed: VecDeque<(LogIndex, Term, Batch)>,
     usage: Usage,
+    /// The maximum number of waiting renewals. Renewals are proposed even if the uncommitted log is full, so
+    /// this also limits how far they can overfill it.
+    pub(super) max_waiting: usize,
 }
 
 impl Renewals {
-    /// The maximum number of waiting renewals. Renewals are proposed even if the uncommitted log is full, so
-    /// this also limits how far they can overfill it.
-    pub(super) const MAX_WAITING: usize = 1 << 16;
+    pub(super) fn new(max_waiting: usize) -> Self {
+        Self { max_waiting, ..Self::default() }
+    }
 
     pub(super) fn len(&self) -> usize {
         self.usage.total()
     }
 
-    /// Adds a renewal to the next entry, unless its identity has used its share of `MAX_WAITING`.
+    /// Adds a renewal to the next entry, unless its identity has used its share of `max_waiting`.
     pub(super) fn add(&mut self, waiter: Waiter, id: LeaseId) -> Result<(), RequestError> {
-        if !self.usage.allows(waiter.account, 1, Self::MAX_WAITING) {
+        if !self.usage.allows(waiter.account, 1, self.max_waiting) {
             return Err(busy("too many lease renewals are in progress"));
         }
         self.usage.add(waiter.account, 1);

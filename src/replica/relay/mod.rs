@@ -16,6 +16,7 @@ mod outbox;
 
 use std::collections::BTreeMap;
 
+use super::QueueLimit;
 use super::requests::PendingRequest;
 use super::transport::{ClientConnection, Responses, Transport, Waiter, busy};
 use crate::time::{Duration, Instant};
@@ -26,8 +27,6 @@ use crate::wire::entry::Member;
 use crate::wire::peer::{Message, RelayRequest, RelayResponse};
 use outbox::Outbox;
 
-/// The maximum number of requests for which a follower awaits the leader's response.
-const MAX_SENT: usize = 4096;
 /// How long a follower awaits the leader's response. The client has sent other attempts long before that.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -61,6 +60,8 @@ pub(super) struct Relay {
     last_id: u64,
     sent: BTreeMap<u64, Sent>,
     usage: Usage,
+    /// The maximum number of requests for which a follower awaits the leader's response.
+    max_sent: usize,
     received: BTreeMap<u64, Received>,
     outbox: Outbox,
 }
@@ -80,7 +81,7 @@ impl Relay {
         let mut request = Request { id, unresponsive_leader: None, ..request };
         request.body.detach();
         let message = Message::RelayRequest(Box::new(RelayRequest { boot: self.boot, identity, request }));
-        if !(self.usage.allows(waiter.account, 1, MAX_SENT)
+        if !(self.usage.allows(waiter.account, 1, self.max_sent)
             && self.outbox.push(leader, waiter.account, message))
         {
             return Err(busy("too many requests are being relayed to the leader"));
@@ -165,9 +166,17 @@ impl Relay {
 
 impl Relay {
     /// Creates the state of the process with this boot number.
-    pub(super) fn new(boot: BootNumber) -> Self {
+    pub(super) fn new(boot: BootNumber, limit: QueueLimit) -> Self {
         let (sent, received) = (BTreeMap::new(), BTreeMap::new());
-        Self { boot, last_id: 0, sent, usage: Usage::default(), received, outbox: Outbox::default() }
+        Self {
+            boot,
+            last_id: 0,
+            sent,
+            usage: Usage::default(),
+            max_sent: limit.requests,
+            received,
+            outbox: Outbox::new(limit.bytes),
+        }
     }
 
     /// Takes the responses to relayed requests out of `responses`, and sends what the links have capacity for.
@@ -186,8 +195,8 @@ impl Relay {
     /// Returns the name, current usage and maximum of each limit on relaying.
     pub(super) fn limits(&self) -> [(&'static str, usize, usize); 2] {
         [
-            ("relayed_requests", self.sent.len(), MAX_SENT),
-            ("relayed_bytes", self.outbox.bytes(), Outbox::MAX_BYTES),
+            ("relayed_requests", self.sent.len(), self.max_sent),
+            ("relayed_bytes", self.outbox.bytes(), self.outbox.max_bytes),
         ]
     }
 

@@ -31,11 +31,14 @@ pub(super) struct Outbox {
     small: Vec<(Member, Message)>,
     large: BTreeMap<Member, VecDeque<LargeMessage>>,
     bytes: Usage,
+    /// The limit on the total size of the large messages that wait. Only the newest may exceed it.
+    pub(super) max_bytes: usize,
 }
 
 impl Outbox {
-    /// The limit on the total size of the large messages that wait. Only the newest may exceed it.
-    pub(super) const MAX_BYTES: usize = 16 << 20;
+    pub(super) fn new(max_bytes: usize) -> Self {
+        Self { max_bytes, ..Self::default() }
+    }
 
     pub(super) fn bytes(&self) -> usize {
         self.bytes.total()
@@ -47,12 +50,12 @@ impl Outbox {
     }
 
     /// Queues a message. Returns `false` instead if it is large and `account` has used its share of
-    /// [`Self::MAX_BYTES`].
+    /// `max_bytes`.
     pub(super) fn push(&mut self, to: Member, account: Account, message: Message) -> bool {
         let bytes = to_bytes(&message).len();
         if bytes <= SMALL_BYTES {
             self.small.push((to, message));
-        } else if self.bytes.allows(account, bytes, Self::MAX_BYTES) {
+        } else if self.bytes.allows(account, bytes, self.max_bytes) {
             self.bytes.add(account, bytes);
             self.large.entry(to).or_default().push_back(LargeMessage { message, account, bytes });
         } else {

@@ -23,6 +23,7 @@ use std::sync::Arc;
 pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
 pub(super) use pending::PendingRequest;
 
+use super::Budget;
 use super::time::Timers;
 use super::transport::{ClientConnection, Header, Responses, Waiter, busy};
 use crate::kv::Applied;
@@ -40,7 +41,7 @@ use reads::Reads;
 use writes::{Waiters, Writes};
 
 /// The waiting requests of all clients.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Requests {
     /// The account and identity of each connection that presented a certificate. Other connections are
     /// anonymous.
@@ -55,6 +56,17 @@ pub(super) struct Requests {
 
 // Connections and limits.
 impl Requests {
+    pub(super) fn new(budget: &Budget) -> Self {
+        Self {
+            identities: BTreeMap::new(),
+            parking: Parking::new(budget.parked),
+            reads: Reads::new(budget.reads),
+            writes: Writes::new(budget.waiting_writes),
+            back_pressure: BackPressure::default(),
+            leader_seen: (None, Term::ZERO),
+        }
+    }
+
     /// Records the identity of a new connection. Its requests count towards that identity's limits.
     pub(super) fn on_client_hello(&mut self, client: ClientConnection, identity: Option<Identity>) {
         if let Some(identity) = identity {
@@ -124,11 +136,11 @@ impl Requests {
     /// Returns the name, current usage and maximum of each limit on waiting requests.
     pub(super) fn limits(&self) -> [(&'static str, usize, usize); 5] {
         [
-            ("waiting_writes", self.writes.waiters(), Writes::MAX_WAITERS),
-            ("waiting_reads", self.reads.len(), Reads::MAX_READS),
-            ("waiting_read_bytes", self.reads.bytes(), Reads::MAX_BYTES),
-            ("parked_requests", self.parking.len(), Parking::MAX_PARKED),
-            ("parked_bytes", self.parking.bytes(), Parking::MAX_BYTES),
+            ("waiting_writes", self.writes.waiters(), self.writes.max_waiters),
+            ("waiting_reads", self.reads.len(), self.reads.limit.requests),
+            ("waiting_read_bytes", self.reads.bytes(), self.reads.limit.bytes),
+            ("parked_requests", self.parking.len(), self.parking.limit.requests),
+            ("parked_bytes", self.parking.bytes(), self.parking.limit.bytes),
         ]
     }
 }

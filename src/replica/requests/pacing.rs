@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use super::fair_queue::{EXPENSIVE_BYTES, FairQueue};
 use super::pending::{Backlog, PendingRequest};
 use crate::raft::{Log, Raft};
+use crate::replica::QueueLimit;
 use crate::replica::transport::{ClientConnection, busy};
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
@@ -57,6 +58,8 @@ struct PacedEntry {
 pub(crate) struct Pacer {
     queue: FairQueue,
     backlog: Backlog,
+    /// The limits on `queue`. Expensive writes may use half of each.
+    limit: QueueLimit,
     next_timeout: Option<Instant>,
     unapplied: VecDeque<PacedEntry>,
     unapplied_bytes: u64,
@@ -71,9 +74,9 @@ pub(crate) struct Pacer {
 
 // The queue.
 impl Pacer {
-    /// The maximum number of queued writes, and the limit on their total size. Expensive writes may use half.
-    const MAX_QUEUED: usize = 8192;
-    const MAX_QUEUED_BYTES: usize = 64 << 20;
+    pub(crate) fn new(limit: QueueLimit) -> Self {
+        Self { limit, ..Self::default() }
+    }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.backlog.requests().total() == 0
@@ -96,13 +99,8 @@ impl Pacer {
     /// Queues a write whose `work_bytes` is set, or rejects it if too many are waiting.
     pub(crate) fn push(&mut self, mut write: PendingRequest) -> Result<(), RequestError> {
         let divisor = if write.work_bytes < EXPENSIVE_BYTES { 1 } else { 2 };
-        if !self.queue.allows(&write)
-            || !self.backlog.allows(
-                write.waiter(),
-                Self::MAX_QUEUED / divisor,
-                Self::MAX_QUEUED_BYTES / divisor,
-            )
-        {
+        let limit = QueueLimit { requests: self.limit.requests / divisor, bytes: self.limit.bytes / divisor };
+        if !self.queue.allows(&write) || !self.backlog.allows(write.waiter(), limit) {
             return Err(Self::rejection());
         }
         write.request.body.detach();
@@ -142,8 +140,8 @@ impl Pacer {
 
     /// Forgets the paced entries, and returns the queued writes. Call it when the leader changes.
     pub(crate) fn reset(&mut self) -> Vec<PendingRequest> {
-        let Self { slow_until, catch_up_bytes, .. } = *self;
-        let mut before = std::mem::replace(self, Self { slow_until, catch_up_bytes, ..Self::default() });
+        let Self { limit, slow_until, catch_up_bytes, .. } = *self;
+        let mut before = std::mem::replace(self, Self { slow_until, catch_up_bytes, ..Self::new(limit) });
         before.queue.take_if(|_| true)
     }
 
@@ -163,8 +161,8 @@ impl Pacer {
             usize::try_from(self.unapplied_bytes.min(MAX_UNAPPLIED_BYTES)).unwrap_or(usize::MAX);
         [
             ("unapplied_work_bytes", unapplied_bytes, MAX_UNAPPLIED_BYTES as usize),
-            ("paced_writes", self.backlog.requests().total(), Self::MAX_QUEUED),
-            ("paced_write_bytes", self.backlog.bytes().total(), Self::MAX_QUEUED_BYTES),
+            ("paced_writes", self.backlog.requests().total(), self.limit.requests),
+            ("paced_write_bytes", self.backlog.bytes().total(), self.limit.bytes),
         ]
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use slab::Slab;
 
 use super::pending::{Backlog, PendingRequest};
+use crate::replica::QueueLimit;
 use crate::replica::transport::ClientConnection;
 use crate::timer_wheel::TimerKey;
 
@@ -12,23 +13,21 @@ use crate::timer_wheel::TimerKey;
 ///
 /// Invariants:
 /// - Each request has a timer in the replica's timer wheel.
-/// - There are at most `MAX_PARKED` requests. `backlog` counts them, and only the newest may take it past
-///   `MAX_BYTES`.
+/// - There are at most `limit.requests` requests. `backlog` counts them, and only the newest may take it past
+///   `limit.bytes`.
 /// - `of_clients` indexes the slots by connection, so closing a connection does not scan all requests.
 #[derive(Debug, Default)]
 pub(super) struct Parking {
     parked: Slab<(PendingRequest, TimerKey)>,
     of_clients: BTreeSet<(ClientConnection, usize)>,
     backlog: Backlog,
+    pub(super) limit: QueueLimit,
 }
 
 impl Parking {
-    /// The maximum number of requests that can be parked (waiting for a leader). Further requests are
-    /// rejected as busy.
-    pub(super) const MAX_PARKED: usize = 4096;
-    /// The limit on the total bytes of keys and values in requests that are waiting for a leader. Further
-    /// requests are rejected as busy.
-    pub(super) const MAX_BYTES: usize = 32 << 20;
+    pub(super) fn new(limit: QueueLimit) -> Self {
+        Self { limit, ..Self::default() }
+    }
 
     pub(super) fn len(&self) -> usize {
         self.parked.len()
@@ -42,7 +41,7 @@ impl Parking {
     /// Returns whether `pending` can be parked without exceeding the limits, or its client identity's share
     /// of them.
     pub(super) fn allows(&self, pending: &PendingRequest) -> bool {
-        self.backlog.allows(pending.waiter(), Self::MAX_PARKED, Self::MAX_BYTES)
+        self.backlog.allows(pending.waiter(), self.limit)
     }
 
     /// Returns the slot that the next call to `park` will use, so that the request's timer can refer to it.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::fair_queue::EXPENSIVE_BYTES;
+use crate::replica::QueueLimit;
 use crate::replica::transport::{ClientConnection, Waiter};
 use crate::time::{Duration, Instant};
 use crate::types::Revision;
@@ -138,11 +139,10 @@ impl Backlog {
         &self.bytes
     }
 
-    /// Returns whether `waiter` can be added without exceeding its account's share of `max_requests` or
-    /// `max_bytes`.
-    pub(super) fn allows(&self, waiter: Waiter, max_requests: usize, max_bytes: usize) -> bool {
-        self.requests.allows(waiter.account, 1, max_requests)
-            && self.bytes.allows(waiter.account, waiter.bytes, max_bytes)
+    /// Returns whether `waiter` can be added without exceeding its account's share of `limit`.
+    pub(super) fn allows(&self, waiter: Waiter, limit: QueueLimit) -> bool {
+        self.requests.allows(waiter.account, 1, limit.requests)
+            && self.bytes.allows(waiter.account, waiter.bytes, limit.bytes)
     }
 
     pub(super) fn add(&mut self, waiter: Waiter) {

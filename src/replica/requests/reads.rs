@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::fair_queue::FairQueue;
 use super::pending::{Backlog, PendingRequest};
 use crate::raft::ReadState;
+use crate::replica::QueueLimit;
 use crate::replica::transport::ClientConnection;
 use crate::types::LogIndex;
 
@@ -21,7 +22,7 @@ use crate::types::LogIndex;
 /// A scan then waits in `scans`, so that a flood of expensive scans delays a cheaper scan, or another
 /// connection's, by only one of them.
 ///
-/// Invariant: `backlog` counts all four queues, and only the newest read may take it past `MAX_BYTES`.
+/// Invariant: `backlog` counts all four queues, and only the newest read may take it past `limit.bytes`.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     turn: Vec<PendingRequest>,
@@ -35,14 +36,13 @@ pub(super) struct Reads {
     gone: BTreeSet<ClientConnection>,
     last_batch: u64,
     backlog: Backlog,
+    pub(super) limit: QueueLimit,
 }
 
 impl Reads {
-    /// The maximum number of pending reads. Further reads are rejected as busy.
-    pub(super) const MAX_READS: usize = 1 << 16;
-    /// The limit on the total size of keys, prefixes and values in pending reads. Further reads are rejected
-    /// as busy.
-    pub(super) const MAX_BYTES: usize = 32 << 20;
+    pub(super) fn new(limit: QueueLimit) -> Self {
+        Self { limit, ..Self::default() }
+    }
 
     pub(super) fn len(&self) -> usize {
         self.backlog.requests().total()
@@ -56,7 +56,7 @@ impl Reads {
     /// Returns whether `read` can be queued without exceeding the limits, or its client identity's share of
     /// them.
     pub(super) fn allows(&self, read: &PendingRequest) -> bool {
-        self.backlog.allows(read.waiter(), Self::MAX_READS, Self::MAX_BYTES)
+        self.backlog.allows(read.waiter(), self.limit)
     }
 
     /// Returns whether the connection of `read` may add to its expensive scans. Those that still wait for their read

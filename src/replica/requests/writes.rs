@@ -44,6 +44,8 @@ impl AwaitedEntry {
 pub(super) struct Writes {
     awaited: VecDeque<AwaitedEntry>,
     backlog: Backlog,
+    /// The maximum number of waiting writes. Further writes are rejected as busy.
+    pub(super) max_waiters: usize,
     /// The last write that was rejected because its client identity had used up its share of the uncommitted
     /// log.
     throttled: Option<Waiter>,
@@ -52,21 +54,23 @@ pub(super) struct Writes {
 }
 
 impl Writes {
-    /// The maximum number of waiting writes. Further writes are rejected as busy.
-    pub(super) const MAX_WAITERS: usize = 1 << 16;
     /// The maximum number of log entries that a new leader scans for unapplied writes. The scan delays its
     /// first heartbeat, by a few milliseconds at this limit. Without a limit, it could cover millions of
     /// entries after the whole cluster restarts.
     const MAX_LOOKED_THROUGH: u64 = 1 << 12;
 
+    pub(super) fn new(max_waiters: usize) -> Self {
+        Self { max_waiters, ..Self::default() }
+    }
+
     pub(super) fn waiters(&self) -> usize {
         self.backlog.requests().total()
     }
 
-    /// Returns whether one more write from `account` can wait without exceeding `MAX_WAITERS`, or that
+    /// Returns whether one more write from `account` can wait without exceeding `max_waiters`, or that
     /// account's share of it.
     pub(super) fn allows(&self, account: Account) -> bool {
-        self.backlog.requests().allows(account, 1, Self::MAX_WAITERS)
+        self.backlog.requests().allows(account, 1, self.max_waiters)
     }
 
     /// Returns whether a write exceeds its client identity's share of the uncommitted log, which has

@@ -9,8 +9,11 @@
 //! requesting a lot, only for not reading.
 //!
 //! A withheld response keeps its value alive even if the store drops it, so withheld bytes are limited too.
-//! At that limit, the response to a read is replaced with `Busy`. The response to a write cannot be replaced,
-//! because `Busy` would claim that the write was not applied, so the connection is closed instead.
+//! At that limit, a response is replaced with an error that makes the client retry. So is a large response that
+//! does not fit in the memory for the output of all clients.
+//!
+//! While the memory for input is scarce, large frames are received one at a time. Otherwise many
+//! clients could each get half of a frame in, and be disconnected before any of them finishes.
 //!
 //! The frames of watches are never withheld, and do not count as responses to requests. The replica produces
 //! them only while the connection's `stream_window` is open.
@@ -30,8 +33,8 @@ use super::conn::{
 };
 use super::inbound::{Inbound, Inbox};
 use super::metrics::RequestCounts;
-use crate::net::{ConnectionId, Socket};
-use crate::replica::ClientConnection;
+use crate::net::{ConnectionId, Socket, Stream};
+use crate::replica::{Budget, ClientConnection};
 use crate::time::{Duration, Instant};
 use crate::tls::MAX_RECORD_BYTES;
 use crate::types::account::Account;
@@ -42,7 +45,7 @@ use crate::wire::client::{
 };
 use crate::wire::frame::{self, FrameKind, HEADER_BYTES};
 use crate::wire::hello::{ClientHello, Reject};
-use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, Writer};
+use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, Writer};
 
 /// A client without watches that sends no request for this long is disconnected. The client library
 /// reconnects for its next request.
@@ -53,21 +56,17 @@ pub(super) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
 /// The most requests that one client may have in flight. At the limit, the node stops reading from the client
 /// until fewer than half that many are in flight.
 const MAX_UNANSWERED: usize = 1024;
-/// The limit on unsent output across all clients. When it is exceeded, the node finds the account
-/// (certificate owner) with the most unsent output and closes that account's connection with the most.
-const ALL_OUTPUT_BYTES: usize = 256 << 20;
 /// The most input buffered for one client: an incomplete frame plus an incomplete TLS record.
 const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES + MAX_RECORD_BYTES;
-/// The limit on the bytes of incomplete frames across all clients. When it is exceeded, the node finds the
-/// account (certificate owner) with the most buffered input and closes its connection with the oldest
-/// incomplete frame. Healthy clients finish a frame within milliseconds.
-pub(super) const ALL_INPUT_BYTES: usize = 256 << 20;
-/// The most memory that one client's withheld responses (queued because its output buffer is full) may keep
-/// alive. Beyond this limit, the client's reads are rejected with `Busy`.
-pub(super) const WITHHELD_BYTES: usize = 64 << 20;
-/// The most memory that withheld responses (queued because an output buffer is full) may keep alive across
-/// all clients.
-pub(super) const ALL_WITHHELD_BYTES: usize = 256 << 20;
+/// While the memory for input is scarce, a client may buffer this many bytes before it waits for its turn.
+const WAITING_INPUT_BYTES: usize = 16 << 10;
+/// The client whose turn it is to finish a frame loses that turn if it sends nothing for this long.
+const FINISHING_TIMEOUT: Duration = Duration::from_millis(50);
+/// A response of at most this many bytes can always be withheld. It is no larger than the error that would
+/// replace it, and `MAX_UNANSWERED` limits the number of both.
+const SMALL_RESPONSE_BYTES: usize = 256;
+/// A response of more than this many bytes is encoded only if the output of all clients has space for it.
+const LARGE_RESPONSE_BYTES: usize = 16 << 10;
 /// A flush stops writing to clients after this many bytes. The remaining clients wait for the next flush, so
 /// that they do not delay messages to other nodes.
 const FLUSH_BYTES: u64 = 4 << 20;
@@ -96,7 +95,7 @@ struct ClientState {
     /// arrived.
     input_bytes: usize,
     input_since: Instant,
-    /// The bytes of this client's unsent output that are currently counted towards `ALL_OUTPUT_BYTES`.
+    /// The bytes of this client's unsent output that are currently counted towards `Budget::output_bytes`.
     output_bytes: usize,
     stream_window: StreamWindow,
 }
@@ -121,6 +120,39 @@ impl ClientState {
     /// Returns how many more requests may be read from the client, or 0 if it has too much unsent output.
     fn available(&self, unsent: usize) -> usize {
         if unsent > SOFT_OUTPUT_BYTES { 0 } else { MAX_UNANSWERED - self.unanswered }
+    }
+
+    /// Appends a response to the client's output, or an error if it is large and `output`, the unsent output of all
+    /// clients, has no space for it.
+    fn encode<S: Socket>(
+        &mut self,
+        id: ConnectionId,
+        response: &Response,
+        stream: &mut Stream<S>,
+        output: &mut AccountShares,
+        max_output_bytes: usize,
+    ) {
+        let bytes = held_bytes(response).min(MAX_RESPONSE_BYTES);
+        if bytes <= LARGE_RESPONSE_BYTES {
+            return frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
+        }
+        // The last quarter is for small responses and watches, for which a full pool means a closed connection.
+        let free = (max_output_bytes / 4 * 3).saturating_sub(output.sum());
+        let fits = bytes as u64 <= self.account.allowance(output.held_by(self.account) as u64, free as u64);
+        if !fits {
+            return frame::encode(FrameKind::Response, stream.output(), |out| {
+                retry_error(response).encode(out)
+            });
+        }
+        // The buffer doubles as usual, but not beyond what it can hold before responses are withheld.
+        let (needed, usable) =
+            (bytes + SMALL_RESPONSE_BYTES, SOFT_OUTPUT_BYTES.saturating_sub(stream.unsent()));
+        let out = stream.output();
+        if out.capacity() - out.len() < needed {
+            out.reserve_exact(needed + out.len().min(usable));
+        }
+        frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
+        output.update(self.account, id, &mut self.output_bytes, stream.unsent());
     }
 
     /// Returns when the client's idle timeout expires. A client with a request in flight is never idle.
@@ -164,14 +196,17 @@ impl InFlightHistogram {
 #[derive(Debug)]
 pub(super) struct Clients {
     clients: ConnectionMap<ClientState>,
+    budget: Budget,
     /// The bytes buffered for incomplete frames, per connection and per account (certificate owner).
     input: AccountShares,
     /// The connections with an incomplete frame, ordered by account and then by when the frame began.
     slowest: BTreeSet<(Account, Instant, ConnectionId)>,
+    /// The client that may finish its frame while the memory for input is scarce, and when that frame began.
+    finishing: Option<(ConnectionId, Instant)>,
     /// The memory held by responses that wait for space in an output buffer, per connection and per account.
     withheld: AccountShares,
-    /// The unsent bytes of clients whose last socket write was partial or postponed, per connection and per
-    /// account.
+    /// The unsent bytes of clients that have a large response or whose last socket write was partial or postponed,
+    /// per connection and per account. Above the limit, the account with the most loses its largest connection.
     output: AccountShares,
     in_flight: InFlightHistogram,
     /// Clients whose output waits for the next flush, so that no client takes too much of one event loop
@@ -183,11 +218,13 @@ pub(super) struct Clients {
 
 impl Clients {
     /// Creates an empty set of clients.
-    pub(super) fn new() -> Self {
+    pub(super) fn new(budget: Budget) -> Self {
         Self {
             clients: ConnectionMap::default(),
+            budget,
             input: AccountShares::default(),
             slowest: BTreeSet::new(),
+            finishing: None,
             withheld: AccountShares::default(),
             output: AccountShares::default(),
             in_flight: InFlightHistogram::new(),
@@ -208,6 +245,30 @@ impl Clients {
     /// Returns how many more requests may be read from a client that has `unsent` bytes of output waiting.
     pub(super) fn available(&self, id: ConnectionId, unsent: usize) -> usize {
         self.clients.get(id).map_or(0, |client| client.available(unsent))
+    }
+
+    /// Returns how many bytes may be read from a client in this turn of the event loop. Once an account holds a third
+    /// of the memory for input, its clients take turns to finish their frames.
+    pub(super) fn input_allowance<S: Socket>(
+        &mut self,
+        connections: &Connections<S>,
+        id: ConnectionId,
+    ) -> usize {
+        let is_scarce =
+            |client: &&ClientState| self.input.held_by(client.account) > self.budget.input_bytes / 3;
+        let Some(client) = self.clients.get(id).filter(is_scarce) else { return usize::MAX };
+        let must_wait = self.finishing.is_some_and(|(other, since)| {
+            other != id
+                && connections.get(other).is_some_and(|other| {
+                    other.input_since() == Some(since)
+                        && (other.is_ready() || !other.is_unresponsive(connections.now(), FINISHING_TIMEOUT))
+                })
+        });
+        if must_wait || client.input_bytes == 0 {
+            return WAITING_INPUT_BYTES.saturating_sub(client.input_bytes);
+        }
+        self.finishing = Some((id, client.input_since));
+        usize::MAX
     }
 
     /// Returns when a client will time out, either because its connection makes no progress or because it is
@@ -296,8 +357,8 @@ impl Clients {
         inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
     }
 
-    /// Updates a client's buffered input after a read, and closes connections while the total exceeds
-    /// `ALL_INPUT_BYTES`.
+    /// Updates a client's buffered input after a read, While the total exceeds its limit, the account with the most
+    /// input loses its connection with the oldest incomplete frame. Healthy clients finish a frame within milliseconds.
     pub(super) fn on_read<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
         let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else { return };
         let bytes = connection.stream.arriving();
@@ -310,7 +371,7 @@ impl Clients {
             self.slowest.insert((client.account, since, id));
         }
         self.input.update(client.account, id, &mut client.input_bytes, bytes);
-        while self.input.sum() > ALL_INPUT_BYTES
+        while self.input.sum() > self.budget.input_bytes
             && let Some((account, _)) = self.input.largest_holder()
             && let Some(&(_, _, slowest)) = self.slowest.range((account, Instant::ZERO, FIRST_ID)..).next()
         {
@@ -341,22 +402,21 @@ impl Clients {
         let is_ordered =
             matches!(response.body, ResponseBody::WatchCreated { .. } | ResponseBody::WatchProgress { .. });
         if is_ordered || stream.unsent() <= SOFT_OUTPUT_BYTES && client.withheld.is_empty() {
-            frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
+            client.encode(id, response, stream, &mut self.output, self.budget.output_bytes);
             self.in_flight.set(client, client.unanswered.saturating_sub(1));
             return self.on_output(connections, id);
         }
         let bytes = held_bytes(response);
-        let (held, free) = (self.withheld.held_by(client.account), ALL_WITHHELD_BYTES - self.withheld.sum());
-        let is_too_much = client.withheld_bytes + bytes > WITHHELD_BYTES
+        let (held, free) =
+            (self.withheld.held_by(client.account), self.budget.withheld_bytes - self.withheld.sum());
+        let is_too_much = client.withheld_bytes + bytes > self.budget.client_withheld_bytes()
             || bytes as u64 > client.account.allowance(held as u64, free as u64);
         if bytes == 0 || !is_too_much {
             let now = client.withheld_bytes + bytes;
             self.withheld.update(client.account, id, &mut client.withheld_bytes, now);
             client.withheld.push_back(response.clone());
-        } else if is_read_response(response) {
-            client.withheld.push_back(busy(response));
         } else {
-            self.give_up(connections, id, "the client is not reading its responses");
+            client.withheld.push_back(retry_error(response));
         }
     }
 
@@ -418,7 +478,7 @@ impl Clients {
                 self.postpone(connections, id);
             }
         }
-        while self.output.sum() > ALL_OUTPUT_BYTES
+        while self.output.sum() > self.budget.output_bytes
             && let Some((_, slowest)) = self.output.largest_holder()
         {
             self.give_up(
@@ -460,7 +520,7 @@ impl Clients {
         {
             let now = client.withheld_bytes - held_bytes(&response);
             self.withheld.update(client.account, id, &mut client.withheld_bytes, now);
-            frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
+            client.encode(id, &response, stream, &mut self.output, self.budget.output_bytes);
             self.in_flight.set(client, client.unanswered.saturating_sub(1));
         }
         if client.withheld.is_empty() {
@@ -474,7 +534,7 @@ impl Clients {
         written
     }
 
-    /// Defers a client's output to the next flush, and counts that output towards `ALL_OUTPUT_BYTES`.
+    /// Defers a client's output to the next flush, and counts that output towards `Budget::output_bytes`.
     fn postpone<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
         let Some(connection) = connections.get_mut(id) else { return };
         connection.defer_flush();
@@ -508,11 +568,11 @@ impl Clients {
         [
             ("client_requests", self.in_flight.max(), MAX_UNANSWERED),
             ("client_input_bytes", self.input.largest_share(), CLIENT_INPUT_BYTES),
-            ("all_clients_input_bytes", self.input.sum(), ALL_INPUT_BYTES),
-            ("client_withheld_bytes", self.withheld.largest_share(), WITHHELD_BYTES),
-            ("all_clients_withheld_bytes", self.withheld.sum(), ALL_WITHHELD_BYTES),
+            ("all_clients_input_bytes", self.input.sum(), self.budget.input_bytes),
+            ("client_withheld_bytes", self.withheld.largest_share(), self.budget.client_withheld_bytes()),
+            ("all_clients_withheld_bytes", self.withheld.sum(), self.budget.withheld_bytes),
             ("client_output_bytes", self.output.largest_share(), limits.client_output_bytes),
-            ("all_clients_output_bytes", self.output.sum(), ALL_OUTPUT_BYTES),
+            ("all_clients_output_bytes", self.output.sum(), self.budget.output_bytes),
         ]
     }
 }
@@ -524,6 +584,7 @@ fn is_read_response(response: &Response) -> bool {
         ResponseBody::Value(_)
             | ResponseBody::Range(_)
             | ResponseBody::Txn(_)
+            | ResponseBody::Outline(_)
             | ResponseBody::History(..)
             | ResponseBody::Lease(_)
             | ResponseBody::Leases(_)
@@ -535,9 +596,10 @@ fn is_read_response(response: &Response) -> bool {
     )
 }
 
-/// Returns how many bytes of memory `response` keeps alive while it waits for space in the output buffer.
+/// Returns how many bytes of memory `response` keeps alive while it waits for space in the output buffer, or 0 if it is
+/// small.
 fn held_bytes(response: &Response) -> usize {
-    match &response.body {
+    let bytes = match &response.body {
         // These three error messages may quote a long key, so their length counts. Other errors count as 0:
         // they are short, and `MAX_UNANSWERED` limits their number.
         ResponseBody::Error(
@@ -555,7 +617,8 @@ fn held_bytes(response: &Response) -> usize {
             encoded.len()
         }
         body => body.payload_bytes(),
-    }
+    };
+    if bytes > SMALL_RESPONSE_BYTES { bytes } else { 0 }
 }
 
 /// Returns the error for a request that cannot be decoded.
@@ -570,11 +633,15 @@ fn undecodable(error: &DecodeError) -> RequestError {
     }
 }
 
-/// Returns the `Busy` error that replaces a read's response when unread responses already use too much
-/// memory.
-fn busy(response: &Response) -> Response {
-    let hint = "too many unread responses: read them, then retry".to_owned();
-    Response { body: ResponseBody::Error(RequestError::Busy(hint)), ..*response }
+/// Returns the error that replaces `response` when unread responses use too much memory.
+fn retry_error(response: &Response) -> Response {
+    let error = if is_read_response(response) {
+        RequestError::Busy("too many unread responses: read them, then retry".to_owned())
+    } else {
+        // `Busy` would claim that a write was not applied. The retry gets the recorded result.
+        RequestError::LeadershipLost
+    };
+    Response { body: ResponseBody::Error(error), ..*response }
 }
 
 /// Test access to the memory counters, so that tests can reach the limits without sending hundreds of

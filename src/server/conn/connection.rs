@@ -124,6 +124,11 @@ impl<S: Socket> ConnectionSlot<S> {
         self.stream.is_readable() || self.has_more
     }
 
+    /// Returns whether the connection is queued for reading.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.is_ready
+    }
+
     /// Returns when the connection times out for lack of progress, or `None` if no input or output is
     /// pending.
     pub(crate) fn stalls_at(&self) -> Option<Instant> {

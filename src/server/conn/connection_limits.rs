@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 
 use crate::net::ConnectionId;
+use crate::replica::Budget;
 use crate::types::account::{Account, Usage};
 use crate::wire::MAX_MEMBERS;
 use crate::wire::hello::DialBack;
@@ -69,6 +70,8 @@ pub struct Limits {
     /// The maximum unsent output per link to a node, in bytes. Must exceed what Raft may have in flight to
     /// one node.
     pub peer_output_bytes: usize,
+    /// The limits on the buffers of all clients together.
+    pub budget: Budget,
 }
 
 impl Limits {
@@ -98,7 +101,15 @@ impl Limits {
             viewers: viewers as usize,
             client_output_bytes: CLIENT_OUTPUT_BYTES,
             peer_output_bytes: PEER_OUTPUT_BYTES,
+            budget: Budget::MAX,
         }
+    }
+
+    /// Returns these limits, lowered to fit in `budget`.
+    #[must_use]
+    pub fn within(self, budget: Budget, has_tls: bool) -> Self {
+        let clients = if has_tls { budget.tls_clients } else { budget.plain_clients };
+        Self { clients: self.clients.min(clients), budget, ..self }
     }
 }
 

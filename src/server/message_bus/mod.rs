@@ -116,7 +116,7 @@ impl<S: Socket> MessageBus<S> {
         let mut bus = Self {
             connections,
             links,
-            clients: Clients::new(),
+            clients: Clients::new(limits.budget),
             http: HttpConnections::default(),
             handshakes: Handshakes::default(),
             inbox: Inbox::new(),
@@ -389,6 +389,7 @@ impl<S: Socket> MessageBus<S> {
         let (stream, kind) = (&connection.stream, connection.kind());
         if kind == ConnectionKind::Client {
             budget.frames = budget.frames.min(self.clients.available(id, stream.unsent()));
+            budget.bytes = budget.bytes.min(self.clients.input_allowance(&self.connections, id));
         }
         let mut frames = 0;
         let result = if !stream.is_connected() {

@@ -8,6 +8,7 @@ use testkit::ca::TestCa;
 use super::*;
 use crate::net::SocketIo;
 use crate::net::memory::{Host, MemorySocket, Network};
+use crate::replica::Budget;
 use crate::server::peers::LocalIdentity;
 use crate::server::peers::PeerEntry;
 use crate::server::peers::tests::{member, membership_of};
@@ -43,6 +44,7 @@ const LIMITS: Limits = Limits {
     viewers: 2,
     client_output_bytes: 8 << 20,
     peer_output_bytes: 16 << 20,
+    budget: Budget::MAX,
 };
 
 fn address(id: u64) -> SocketAddr {

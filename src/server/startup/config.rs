@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use thiserror::Error;
 
+use crate::replica::Budget;
 use crate::server::metrics::memory_limit_bytes;
 use crate::server::peers::PeerEntry;
 use crate::time::Duration;
@@ -25,8 +26,6 @@ pub const DEFAULT_SNAPSHOT_LOG_KIB: u64 = 64 << 10;
 /// The default time, in seconds, that all members must run a new release before the cluster enables its
 /// features. The delay gives the operator time to notice a bad release and roll back.
 pub const DEFAULT_UPGRADE_AFTER_SECS: u32 = 600;
-/// The default limit on the number of watches.
-pub const DEFAULT_MAX_WATCHES: u32 = 1 << 16;
 
 /// The minimum number of heartbeat intervals in the shortest election timeout, so that one lost or late
 /// heartbeat does not start an election.
@@ -91,9 +90,10 @@ pub struct Flags {
     /// can roll back.
     #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS)]
     pub upgrade_after_secs: u32,
-    /// The maximum number of watches on this node. Their keys may take 512 bytes per watch on average.
-    #[arg(long, value_name = "N", default_value_t = DEFAULT_MAX_WATCHES)]
-    pub max_watches: u32,
+    /// The maximum number of watches on this node. Their keys may take 512 bytes per watch on average
+    /// [default: 7 per MiB of memory, up to 65536].
+    #[arg(long, value_name = "N")]
+    pub max_watches: Option<u32>,
     /// The memory that this node may use. Set it if other programs share the memory [default: the cgroup's
     /// limit, or the machine's memory].
     #[arg(long, value_name = "BYTES", default_value_t = memory_limit_bytes(), hide_default_value = true)]
@@ -326,7 +326,9 @@ impl ServerConfig {
             snapshot_log_bytes: snapshot_log_kib << 10,
             http,
             upgrade_after: Duration::from_secs(flags.upgrade_after_secs.into()),
-            max_watches: flags.max_watches as usize,
+            max_watches: flags
+                .max_watches
+                .map_or(Budget::for_memory(flags.max_memory_bytes).watches, |count| count as usize),
             memory_bytes: flags.max_memory_bytes,
             max_data_bytes: max_data_bytes(flags.max_data_bytes, flags.max_memory_bytes)?,
             tls: flags.tls,
@@ -491,7 +493,7 @@ mod tests {
             snapshot_log_kib: DEFAULT_SNAPSHOT_LOG_KIB,
             http: None,
             upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
-            max_watches: DEFAULT_MAX_WATCHES,
+            max_watches: None,
             max_memory_bytes: 8 << 30,
             max_data_bytes: None,
             tls: None,

@@ -7,6 +7,7 @@
 mod bytes;
 mod http;
 mod limits;
+mod memory;
 mod nodes;
 mod overload;
 mod slow;

@@ -1,7 +1,7 @@
 //! Tests for client connections: the handshake, requests, rejections and limits.
 
 use super::*;
-use crate::server::clients::{ALL_INPUT_BYTES, ALL_WITHHELD_BYTES, SOFT_OUTPUT_BYTES, WITHHELD_BYTES};
+use crate::server::clients::SOFT_OUTPUT_BYTES;
 use crate::types::account::Account;
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Entry, Payload};
@@ -388,36 +388,75 @@ fn responses_over_the_withheld_limit_become_busy_errors() {
     }
 }
 
-#[test]
-fn write_response_over_the_withheld_limit_closes_the_connection() {
-    let mut world = World::bootstrapped(1);
-    let (mut client, name) = world.connected(1);
-    // The first two responses fill the output buffer. The rest are withheld (held back until the buffer
-    // drains), and add up to exactly `WITHHELD_BYTES`.
-    let most = (1 << 20) + 64;
-    let (whole, rest) = (WITHHELD_BYTES / most, WITHHELD_BYTES % most);
-    let sizes = [1 << 20; 2].into_iter().chain(std::iter::repeat_n(1 << 20, whole)).chain([rest - 64]);
-    for (id, bytes) in sizes.enumerate() {
-        world.node(1).bus.reply(name, &response(id as u64, bytes));
+/// Returns a node with the smallest budget, and `count` clients of it.
+fn small_node(count: usize) -> (World, Vec<(TestClient, ClientConnection)>) {
+    let limits = Limits { clients: count, budget: Budget::for_memory(0), ..LIMITS };
+    let mut world = World { limits, ..World::new() }.bootstrap(1);
+    let clients = (0..count).map(|_| world.connected(1)).collect();
+    (world, clients)
+}
+
+/// Reads until `count` responses have arrived, and returns their bodies.
+fn read_responses(world: &mut World, client: &mut TestClient, count: usize) -> Vec<ResponseBody> {
+    let mut bodies = Vec::new();
+    while bodies.len() < count {
+        assert!(!client.is_closed, "the connection was closed after {} responses", bodies.len());
+        world.settle();
+        bodies
+            .extend(client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap().body));
     }
-    world.settle();
-    assert_eq!(world.inbound(1), [], "all responses fit within the limit");
-    world.node(1).bus.reply(name, &response(198, 1));
-    world.settle();
-    assert_eq!(world.inbound(1), [], "a read can be retried, so the connection stays open");
-    let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
-    world
-        .node(1)
-        .bus
-        .reply(name, &Response { id: 199, revision: Revision(2), index: LogIndex(50), term: Term(3), body });
-    world.settle();
-    assert_eq!(
-        world.inbound(1),
-        [Inbound::ClientGone(name)],
-        "an applied write must never be reported as rejected"
-    );
-    let responses = client.receive().into_iter().map(|frame| Response::decode(frame.payload).unwrap());
-    assert!(responses.into_iter().all(|reply| matches!(reply.body, ResponseBody::Value(_))));
+    bodies
+}
+
+#[test]
+fn write_response_over_the_withheld_limit_is_sent_or_retried_but_never_rejected() {
+    let (mut world, mut clients) = small_node(1);
+    let (client, name) = &mut clients[0];
+    let bus = &mut world.node(1).bus;
+    // The first response fills the output buffer, and the next four use up the limit on withheld responses.
+    bus.reply(*name, &response(0, 1 << 20));
+    (1..5).for_each(|id| bus.reply(*name, &response(id, (1 << 20) - 64)));
+    let small = ResponseBody::Written { outcome: Outcome::Done, cached: false };
+    let outcome = Outcome::Mismatch { current: Some(vec![7; 1000].into()), truncated: false };
+    for body in [small.clone(), ResponseBody::Written { outcome, cached: false }] {
+        bus.reply(*name, &Response { body, ..response(5, 0) });
+    }
+    let bodies = read_responses(&mut world, client, 7);
+    assert_eq!(bodies[5..], [small, ResponseBody::Error(RequestError::LeadershipLost)]);
+}
+
+/// The frames add up to twice the node's memory for input, and all arrive at the same pace.
+#[test]
+fn large_frames_over_the_input_limit_take_turns_and_close_no_connection() {
+    let (mut world, mut clients) = small_node(12);
+    let mut frame = Writer::new();
+    frame::encode(FrameKind::Request, &mut frame, |out| {
+        request(1).encode(out);
+        out.put(&vec![0; 1 << 20]);
+    });
+    let mut unsent = vec![frame.as_slice(); clients.len()];
+    let mut responses = 0;
+    for _ in 0..2000 {
+        for ((client, _), unsent) in clients.iter_mut().zip(&mut unsent) {
+            if !unsent.is_empty() {
+                *unsent = &unsent[client.socket.write(&unsent[..unsent.len().min(40_000)]).unwrap_or(0)..];
+            }
+            responses += client.receive().len();
+        }
+        world.turn_of(0);
+    }
+    assert_eq!((world.inbound(1), responses), (vec![], clients.len()));
+}
+
+#[test]
+fn large_responses_over_the_output_limit_become_busy_errors_and_close_no_connection() {
+    let (mut world, mut clients) = small_node(8);
+    clients.iter().for_each(|(_, name)| world.node(1).bus.reply(*name, &response(1, 1 << 20)));
+    let bodies = clients.iter_mut().flat_map(|(client, _)| read_responses(&mut world, client, 1));
+    let is_busy: Vec<bool> =
+        bodies.map(|body| matches!(body, ResponseBody::Error(RequestError::Busy(_)))).collect();
+    assert_eq!(is_busy, [false, false, false, false, true, true, true, true]);
+    assert_eq!(world.inbound(1), []);
 }
 
 #[test]
@@ -548,7 +587,12 @@ fn client_with_the_oldest_partial_frame_is_evicted_when_the_input_pool_is_full()
     quick.send_bytes(b"K");
     world.settle();
     // Pretend that other clients use the rest of the memory that all clients share for input.
-    world.node(1).bus.clients.input_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 3);
+    world.node(1).bus.clients.input_pool().update(
+        Account::ANONYMOUS,
+        ELSEWHERE,
+        &mut 0,
+        LIMITS.budget.input_bytes - 3,
+    );
     world.settle();
     assert_eq!(world.inbound(1), [], "the input pool is exactly full");
     quick.send_bytes(b"V");
@@ -575,7 +619,7 @@ fn withheld_responses_of_all_clients_share_a_limit() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
     // Pretend that responses to other clients use the rest of the memory for withheld responses.
-    let others = ALL_WITHHELD_BYTES - response(0, 1 << 20).body.payload_bytes();
+    let others = LIMITS.budget.withheld_bytes - response(0, 1 << 20).body.payload_bytes();
     world.node(1).bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut 0, others);
     for id in 0..3 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
@@ -681,16 +725,15 @@ fn flushing_and_closing_many_clients_is_spread_over_several_turns() {
 fn closing_a_client_releases_its_withheld_responses_once() {
     let mut world = World::bootstrapped(1);
     let (mut client, name) = world.connected(1);
-    // The first response fills the output buffer, so the others are held back. A write's response cannot be
-    // replaced by `Busy`, so the connection is closed when one exceeds the limit on withheld responses.
+    // The first response fills the output buffer, so the others are held back. Frames of watches are never
+    // withheld, so the connection is closed when they exceed the limit on its output.
     for id in 0..3 {
         world.node(1).bus.reply(name, &response(id, 1 << 20));
     }
     let bus = &mut world.node(1).bus;
-    let (mut others, free) = (0, ALL_WITHHELD_BYTES - bus.clients.withheld_pool().sum());
+    let (mut others, free) = (0, LIMITS.budget.withheld_bytes - bus.clients.withheld_pool().sum());
     bus.clients.withheld_pool().update(Account::ANONYMOUS, ELSEWHERE, &mut others, free);
-    let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
-    bus.reply(name, &Response { id: 3, revision: Revision(2), index: LogIndex(50), term: Term(3), body });
+    (3..10).for_each(|id| bus.stream(name, &response(id, 1 << 20)));
     // The socket drains before the connection is closed.
     let id = ConnectionId::from_u64(name.0);
     while bus.connections.flush(id) > 0 {
@@ -700,7 +743,7 @@ fn closing_a_client_releases_its_withheld_responses_once() {
     bus.flush();
     assert_eq!(bus.clients.withheld_pool().sum(), others);
     world.settle();
-    assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
+    assert_eq!(world.inbound(1), [Inbound::ClientDrained(name), Inbound::ClientGone(name)]);
 }
 
 #[test]
@@ -719,7 +762,7 @@ fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower(
     };
     let (mut alice, ..) = connect("alice", b"K");
     let (_mallory, name, account) = connect("mallory", b"K");
-    world.node(1).bus.clients.input_pool().update(account, ELSEWHERE, &mut 0, ALL_INPUT_BYTES - 2);
+    world.node(1).bus.clients.input_pool().update(account, ELSEWHERE, &mut 0, LIMITS.budget.input_bytes - 2);
     alice.stream.output().put(b"V");
     world.talk(&mut alice);
     assert_eq!(world.inbound(1), [Inbound::ClientGone(name)]);
