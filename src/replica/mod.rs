@@ -27,6 +27,7 @@
 //! [`Replica`] connects them: this file has its inputs and the order of effects, `dispatch.rs` routes client
 //! requests, and `queries.rs` has its read-only views.
 
+mod budget;
 mod counters;
 mod defragmentation;
 mod dispatch;
@@ -44,6 +45,7 @@ mod time;
 mod transport;
 mod watches;
 
+pub use budget::{Budget, QueueLimit};
 pub use counters::Counters;
 pub use recovered::{StateError, check_commands, state_of, whole_state};
 pub use snapshots::SnapshotOptions;
@@ -95,7 +97,7 @@ pub struct ReplicaOptions {
     /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only reports this in
     /// `status`.
     pub fsync: bool,
-    /// When to take snapshots, and how much of the log to keep in memory.
+    /// When to take snapshots, and how much of the log to keep after one.
     pub snapshots: SnapshotOptions,
 }
 
@@ -175,16 +177,24 @@ impl<D: Disk> Replica<D> {
             boot: recovered.boot,
             versions: options.versions,
         };
+        let budget = Budget::for_memory(options.memory_bytes);
         let space =
             Space::new(options.fsync, storage.segment_bytes(), options.memory_bytes, options.max_data_bytes);
         Ok(Self {
-            raft: Raft::recover(config, recovered.hard_state, snapshot, recovered.entries, now),
+            raft: Raft::recover(
+                config,
+                recovered.hard_state,
+                snapshot,
+                storage.term_starts(),
+                recovered.entries,
+                now,
+            ),
             state,
             storage,
-            requests: Requests::default(),
-            pacer: Pacer::default(),
+            requests: Requests::new(&budget),
+            pacer: Pacer::new(budget.paced),
             responses: Responses::default(),
-            relay: Relay::new(recovered.boot),
+            relay: Relay::new(recovered.boot, budget.relayed),
             retention: Retention::default(),
             defragmentation: Defragmentation::default(),
             watches: Watches::new(options.max_watches),
@@ -201,7 +211,7 @@ impl<D: Disk> Replica<D> {
             timers: Timers::new(now),
             clock: ClusterClock::default(),
             session_expiry: SessionExpiry::new(now),
-            leases: LeaseKeeper::default(),
+            leases: LeaseKeeper::new(budget.waiting_writes),
             is_scan_due: false,
             counters: Counters::default(),
             event_log: EventLog::new(now),
@@ -385,7 +395,7 @@ impl<D: Disk> Replica<D> {
     /// 4. Send the messages that depend on that sync (votes, acknowledgements, vote requests). Raft creates
     ///    them only now.
     /// 5. Apply the newly committed entries, respond to their clients, and notify followers.
-    /// 6. Do background work: membership, disk space, peer status and snapshots.
+    /// 6. Do background work: membership, disk space, peer status, snapshots and reads of old entries.
     ///
     /// `now` is the start of the turn. A sync can be slow, so `clock` is read again after it, and timeouts
     /// for later messages count from then. `clock` is also used to time syncs and snapshot work.
@@ -461,6 +471,8 @@ impl<D: Disk> Replica<D> {
         self.membership.forward_join_requests(&self.raft, transport);
         self.membership.send_status(now, &self.space, self.pacer.is_lagging(), &self.raft, transport);
         self.work_on_snapshots(now, &mut clock, transport)?;
+        self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
+        self.raft.wanted_entries().for_each(|from| self.storage.read_entries(from));
         self.release_memory(now);
         self.storage.mark_synced()?;
         self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
@@ -702,6 +714,7 @@ impl<D: Disk> Replica<D> {
                     self.snapshots.install(received, &mut self.raft, &mut self.storage, &mut self.state)?;
                 }
             }
+            storage::StorageEvent::EntriesRead(entries) => self.raft.on_entries_read(&entries),
             storage::StorageEvent::NoSpaceForSegment => {
                 self.space.on_no_space_for_segment(now, self.raft.member().id)
             }
