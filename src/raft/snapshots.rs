@@ -66,6 +66,14 @@ impl Raft {
         if index <= known || index > log.stable() {
             return None;
         }
+        self.applied_snapshot()
+    }
+
+    /// Returns the metadata that describes the currently applied state, or `None` if no entry has been applied.
+    #[must_use]
+    pub fn applied_snapshot(&self) -> Option<Snapshot> {
+        let log = &self.core.log;
+        let index = log.applied();
         // Use the configuration in effect at the snapshot's index, not the latest one, which may be
         // uncommitted and could still be truncated.
         let configuration = log.configuration_at(index)?.clone();

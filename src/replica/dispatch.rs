@@ -6,6 +6,7 @@
 
 use super::membership::is_joining;
 use super::requests::{Pacer, PendingRequest};
+use super::snapshots::FileId;
 use super::transport::{Header, Transport, Waiter, busy};
 use super::watches::NewWatch;
 use super::{Replica, leases};
@@ -91,9 +92,9 @@ impl<D: Disk> Replica<D> {
                 Ok(())
             }
             &RequestBody::Backup { snapshot: Some(snapshot), offset }
-                if self.snapshots.can_resume_backup(waiter.client, snapshot, &self.storage) =>
+                if self.snapshots.downloads.has_backup(waiter, snapshot, offset) =>
             {
-                self.snapshots.resume_backup(now, waiter, snapshot, offset)
+                self.snapshots.downloads.read(waiter, FileId::Backup(snapshot), offset)
             }
             &RequestBody::Export(step) if step != ExportStep::Begin => self.on_export_step(now, waiter, step),
 
@@ -373,19 +374,27 @@ impl<D: Disk> Replica<D> {
         scan.map_or(0, |scan| self.respond_to_read(now, scan))
     }
 
+    /// Starts a backup whose first request has waited for its read index.
+    fn begin_backup(&mut self, now: Instant, waiter: Waiter) -> Result<(), RequestError> {
+        let snapshot = self.raft.applied_snapshot().ok_or_else(|| RequestError::NoCluster(String::new()))?;
+        self.snapshots.downloads.begin_backup(now, waiter, snapshot, &self.state, &mut self.storage)
+    }
+
     /// Serves one request of an export. The first must have waited for its read index.
     fn on_export_step(&mut self, now: Instant, waiter: Waiter, step: ExportStep) -> Result<(), RequestError> {
         match step {
-            ExportStep::Begin => self.snapshots.begin_export(
+            ExportStep::Begin => self.snapshots.downloads.begin_export(
                 now,
                 waiter,
                 self.raft.member().id,
                 &self.state,
                 &mut self.storage,
             ),
-            ExportStep::Read { export, offset } => self.snapshots.read_export(waiter, export, offset),
+            ExportStep::Read { export, offset } => {
+                self.snapshots.downloads.read(waiter, FileId::Export(export), offset)
+            }
             ExportStep::End { export } => {
-                self.snapshots.end_export(waiter, export);
+                self.snapshots.downloads.end_export(waiter, export);
                 self.respond(waiter, ResponseBody::ExportEnded);
                 Ok(())
             }
@@ -411,7 +420,7 @@ impl<D: Disk> Replica<D> {
             ref body @ (RequestBody::Backup { .. } | RequestBody::Export(_)) => {
                 let begun = match *body {
                     RequestBody::Export(step) => self.on_export_step(now, waiter, step),
-                    _ => self.snapshots.begin_backup(waiter, self.raft.log().applied()),
+                    _ => self.begin_backup(now, waiter),
                 };
                 begun.unwrap_or_else(|error| self.reject(waiter, error));
                 return 0;

@@ -18,7 +18,7 @@
 //! | `scans/` | the pinned keys of scans that take several pages |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
-//! | `snapshots/` | taking, sending and receiving snapshots; backups |
+//! | `snapshots/` | taking, sending and receiving snapshots; backups and exports |
 //! | `space/` | the free disk space and memory of this node and its peers; proposing the quota |
 //! | `time/` | timers, the cluster clock and session expiry |
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
@@ -253,7 +253,7 @@ impl<D: Disk> Replica<D> {
         self.serve(now, self.requests.accept(now, client, request));
     }
 
-    /// Drops a closed connection's reads, watches, backups and requests that were waiting for a leader. Its writes
+    /// Drops a closed connection's reads, watches and requests that were waiting for a leader. Its writes
     /// that are already in the log are still applied.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);

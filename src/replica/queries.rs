@@ -212,7 +212,7 @@ impl<D: Disk> Replica<D> {
             .chain(self.pacer.limits())
             .chain(self.watches.limits())
             .chain([self.leases.limit()])
-            .chain(self.snapshots.limits())
+            .chain(self.snapshots.downloads.limits())
             .chain(self.scans.limits());
         limits
             .map(|(name, used, limit)| ResourceUsage {

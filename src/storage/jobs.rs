@@ -35,9 +35,9 @@ pub enum JobKind {
     Snapshots,
     /// Preallocates files for future log segments, and removes obsolete files.
     Files,
-    /// Reads snapshots for followers and backups.
+    /// Reads snapshots for followers.
     Reads,
-    /// Does long computations, such as encoding an export.
+    /// Does long computations, such as encoding a backup.
     Compute,
     /// Frees large values.
     Drops,

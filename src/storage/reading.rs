@@ -1,4 +1,4 @@
-//! Reads the current snapshot file in the background, for followers and backups.
+//! Reads the current snapshot file in the background, for followers.
 
 use std::io;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use crate::types::LogIndex;
 use crate::wire::entry::SnapshotId;
 
 /// The maximum number of snapshot reads in flight. The limit exceeds the number of readers, because one
-/// reader can have several reads in flight. On a slow disk, a reader can disconnect and request another chunk
-/// before its first chunk has been read.
+/// reader can have several reads in flight. On a slow disk, a transfer can start again before its first chunk
+/// has been read.
 const MAX_READS: usize = 64;
 
 /// A snapshot file that is open for reading. It remains readable after a newer snapshot has replaced it.
 /// Sequential reads from offset 0 are verified against the checksums, so that this node detects a damaged
-/// file instead of sending it to a follower or a backup.
+/// file instead of sending it to a follower.
 #[derive(Debug)]
 pub struct OpenSnapshot<F> {
     file: Arc<F>,

@@ -317,7 +317,7 @@ fn backup_fails_if_its_snapshot_keeps_being_replaced() {
     let place = tempfile::tempdir().unwrap();
     let file = place.path().join("backup");
     let (status, _, stderr) = line(&restless.address, &format!("backup {}", file.display()));
-    assert!(status == 4 && stderr.contains("replaced by a newer one"), "{stderr}");
+    assert!(status == 4 && stderr.contains("cancelled every download"), "{stderr}");
     assert_eq!(place.path().read_dir().unwrap().count(), 0, "nothing is left of it");
 }
 

@@ -218,21 +218,19 @@ fn backup_over_the_limit_is_busy_until_another_disconnects() -> Result<()> {
 }
 
 #[test]
-fn backup_restarts_with_a_newer_snapshot_if_its_snapshot_is_gone() -> Result<()> {
+fn backup_restarts_with_the_current_state_if_it_cannot_be_continued() -> Result<()> {
     let cluster = bootstrapped(1)?;
     fill(&cluster, 30, 30_000)?;
     let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
     let first = connect()?.backup(None, 0)?.value;
     kv(&cluster, 0, "put newer yes")?;
-    ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
-    // Use a new connection, which does not hold the old snapshot file open.
-    let fresh = connect()?.backup(Some(first.snapshot), first.chunk.len() as u64)?.value;
+    // The node keeps only the latest chunk, so it cannot continue at another offset.
+    let fresh = connect()?.backup(Some(first.snapshot), 1000)?.value;
     ensure!(fresh.snapshot.index > first.snapshot.index && fresh.offset == 0, "{fresh:?}");
-    // A backup of a snapshot that still exists can be resumed on any connection.
-    let next = connect()?.backup(Some(fresh.snapshot), 1000)?.value;
-    ensure!(next.snapshot == fresh.snapshot && next.offset == 1000);
-    let beyond = connect()?.backup(Some(fresh.snapshot), fresh.snapshot.bytes + 1);
-    ensure!(beyond.is_err_and(|error| error.word() == "malformed"));
+    // A running backup can be resumed on any connection.
+    let offset = fresh.chunk.len() as u64;
+    let next = connect()?.backup(Some(fresh.snapshot), offset)?.value;
+    ensure!(next.snapshot == fresh.snapshot && next.offset == offset);
     Ok(())
 }
 

@@ -126,16 +126,15 @@ enum Failure {
     /// The snapshot that this node sent has valid checksums, but its state has no header.
     #[error("node {0} sent a snapshot whose state has no header: use the same release as the node")]
     NoState(NodeId),
-    /// The backup restarted too often, because the snapshot kept being replaced.
+    /// The backup restarted too often, because the nodes kept cancelling it.
     #[error(
-        "each snapshot was replaced by a newer one before its download finished: use a single node \
-         over a faster connection, or increase the nodes' --snapshot-log-kib"
+        "the nodes cancelled every download before it finished: run one backup at a time, and check their logs"
     )]
     Overtaken,
-    /// The snapshot was replaced after part of it had been written to standard output.
+    /// The download was lost after part of it had been written to standard output.
     #[error(
-        "the snapshot was replaced by a newer one before its download finished, so the output is not \
-         a valid backup: try again, or write to a file"
+        "the node failed or cancelled the download, so the output is not a valid backup: try again without \
+         pausing for 30 s, or write to a file"
     )]
     Torn,
     /// `backup --keep` could not read the new backup back.

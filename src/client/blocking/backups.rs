@@ -30,7 +30,7 @@ impl Client {
     /// Fetches the next chunk of a backup.
     ///
     /// Pass `None` and 0 in the first call. After that, pass the snapshot of the previous chunk and the
-    /// number of bytes received so far. If a chunk belongs to a different snapshot, the backup has restarted:
+    /// number of bytes received so far. If a later chunk has offset 0, the backup has restarted:
     /// discard the earlier chunks. The backup is complete when all bytes of the snapshot have arrived.
     pub fn backup(&self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error> {
         let chunk = part!(ResponseBody::BackupChunk { snapshot, offset, chunk } => BackupChunk { snapshot, offset, chunk });

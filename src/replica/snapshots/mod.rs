@@ -1,5 +1,5 @@
 //! Limits the size of the log by taking snapshots. Also [sends](sending) snapshots to followers that need
-//! compacted entries, and [receives](receiving) them from the leader.
+//! compacted entries, [receives](receiving) them from the leader, and serves [downloads] of the state.
 //!
 //! A snapshot is a clone of the state machine at one applied entry, written by a background thread. That
 //! thread also drops clones, replaced states and cancelled snapshots, because freeing them would block the
@@ -9,29 +9,31 @@
 //! Transfers advance at the end of each turn, by at most one chunk per follower, so they never delay requests
 //! or heartbeats for long.
 
-mod backups;
-mod exports;
+mod downloads;
+mod encoders;
 mod receiving;
 mod sending;
 
 use std::collections::VecDeque;
 
 use super::space::{Space, timeout};
-use super::transport::{ClientConnection, Responder, Transport, Waiter};
-use crate::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
+use super::transport::{ClientConnection, Responder, Transport, Waiter, busy};
+use crate::kv::{SessionLimits, SnapshotReader, StateMachine};
 use crate::raft::{LogLimits, Raft, SnapshotInput};
 use crate::storage::{Disk, Storage, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, NodeId};
 use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use crate::wire::client::{ExportId, RequestError};
+use crate::wire::client::{RequestError, ResponseBody};
 use crate::wire::entry::{Entry, Member, SnapshotId};
 use crate::wire::peer::InstallSnapshot;
-use backups::{Backups, MAX_BACKUPS};
-use exports::Exports;
+use downloads::Downloads;
+pub(super) use encoders::FileId;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
 
+/// The maximum number of clients that can wait for a snapshot. Further requests are rejected as busy.
+const MAX_WAITERS: usize = 64;
 /// The maximum number of entries that one turn of the event loop removes from the in-memory log.
 const COMPACT_ENTRIES: usize = 4096;
 /// The estimated bytes of framing that a log entry needs on disk, assuming that it is not batched with other
@@ -103,8 +105,9 @@ pub(super) struct Snapshots<D: Disk> {
     /// saved` log line.
     longest_turn: Duration,
     sender: Sender<D::File>,
-    backups: Backups<D::File>,
-    exports: Exports,
+    /// The clients that have requested a snapshot, each with the log index that it must cover.
+    waiters: Vec<(Waiter, LogIndex)>,
+    pub(super) downloads: Downloads,
 }
 
 /// The snapshot that is being written to disk. There is at most one at a time.
@@ -150,8 +153,8 @@ impl<D: Disk> Snapshots<D> {
             busy_since: None,
             longest_turn: Duration::ZERO,
             sender: Sender::new(slice_bytes),
-            backups: Backups::new(slice_bytes),
-            exports: Exports::default(),
+            waiters: Vec::new(),
+            downloads: Downloads::new(slice_bytes),
         }
     }
 
@@ -193,8 +196,8 @@ impl<D: Disk> Snapshots<D> {
             || storage.has_news()
             || self.sender.has_chunk_to_send(raft)
             || raft.has_compactable(now, self.log_limits())
-            || self.backups.has_work(storage.snapshot_id())
-            || self.exports.has_work()
+            || self.waiters.iter().any(|(_, index)| covers(storage.snapshot_id(), *index))
+            || self.downloads.has_work()
             || self.is_due(now, raft, storage, state, space)
     }
 
@@ -230,8 +233,12 @@ impl<D: Disk> Snapshots<D> {
         }
         self.sender.send_chunks(now, raft, storage, transport)?;
         raft.compact(now, COMPACT_ENTRIES, self.log_limits());
-        self.backups.serve(now, storage, responder)?;
-        self.exports.serve(now, storage, responder);
+        if let Some(saved) = storage.snapshot_id() {
+            for (waiter, _) in self.waiters.extract_if(.., |(_, index)| *index <= saved.index) {
+                responder.respond(waiter, ResponseBody::SnapshotSaved(saved));
+            }
+        }
+        self.downloads.serve(now, storage, responder);
         if self.is_waiting_for_space(now) {
             self.reject_waiting(responder);
         }
@@ -275,7 +282,7 @@ impl<D: Disk> Snapshots<D> {
         let is_wanted = log_bytes.max(self.work_bytes / WORK_PER_LOG_BYTE)
             >= self.threshold(raft.member().id)
             || space.would_free_space(log_bytes, storage, state)
-            || self.backups.wants_beyond(storage.snapshot_id());
+            || self.waiters.iter().any(|(_, index)| !covers(storage.snapshot_id(), *index));
         matches!(self.work, SnapshotWork::None)
             && is_wanted
             && !self.is_waiting_for_space(now)
@@ -289,10 +296,8 @@ impl<D: Disk> Snapshots<D> {
         let (state, log_bytes) = (state.clone(), std::mem::take(&mut self.log_bytes));
         let work_bytes = std::mem::take(&mut self.work_bytes);
         self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes, work_bytes };
-        let (expected_bytes, slice_bytes) = (state.snapshot_bytes(), self.options.slice_bytes);
-        let mut writer = SnapshotWriter::new(state);
-        let slices = std::iter::from_fn(move || writer.next_slice(slice_bytes));
-        storage.write_snapshot(snapshot, expected_bytes, slices);
+        let expected_bytes = state.snapshot_bytes();
+        storage.write_snapshot(snapshot, expected_bytes, encoders::slices(state, self.options.slice_bytes));
     }
 
     /// Records that the local snapshot is durable, which allows the log before it to be discarded.
@@ -380,7 +385,10 @@ impl<D: Disk> Snapshots<D> {
     /// Rejects the clients that wait for a snapshot, unless one is currently being written.
     fn reject_waiting(&mut self, responder: &mut Responder<'_>) {
         if self.being_written().is_none() {
-            self.backups.reject_waiting(responder);
+            for (waiter, _) in std::mem::take(&mut self.waiters) {
+                let why = "the node does not have enough disk space for a snapshot: free some space";
+                responder.reject(waiter, RequestError::NoSpace(why.to_owned()));
+            }
         }
     }
 }
@@ -399,68 +407,20 @@ impl<D: Disk> Snapshots<D> {
     /// Makes `waiter` wait for a snapshot of the current state, or for the snapshot that is already being
     /// written.
     pub(super) fn request_snapshot(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {
-        self.backups.wait_for_snapshot(waiter, self.being_written().unwrap_or(applied))
-    }
-
-    /// Starts a backup that contains all entries up to `applied`.
-    pub(super) fn begin_backup(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {
-        self.backups.begin(waiter, applied)
-    }
-
-    /// Returns whether `client` can still read `snapshot`.
-    pub(super) fn can_resume_backup(
-        &self,
-        client: ClientConnection,
-        snapshot: SnapshotId,
-        storage: &Storage<D>,
-    ) -> bool {
-        self.backups.has(client, snapshot, storage.snapshot_id())
-    }
-
-    /// Queues a request for the chunk of `snapshot` that starts at `offset`.
-    pub(super) fn resume_backup(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        snapshot: SnapshotId,
-        offset: u64,
-    ) -> Result<(), RequestError> {
-        self.backups.request_chunk(now, waiter, snapshot, offset)
-    }
-
-    /// Starts an export of `state` on `node`, which is this node.
-    pub(super) fn begin_export(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        node: NodeId,
-        state: &StateMachine,
-        storage: &mut Storage<D>,
-    ) -> Result<(), RequestError> {
-        self.exports.begin(now, waiter, node, state, storage)
-    }
-
-    /// Queues a request for the chunk of `export` that starts at `offset`.
-    pub(super) fn read_export(
-        &mut self,
-        waiter: Waiter,
-        export: ExportId,
-        offset: u64,
-    ) -> Result<(), RequestError> {
-        self.exports.read(waiter, export, offset)
-    }
-
-    pub(super) fn end_export(&mut self, waiter: Waiter, export: ExportId) {
-        self.exports.end(waiter, export);
-    }
-
-    /// Returns the name, current use and maximum of the limits on backups and exports.
-    pub(super) fn limits(&self) -> [(&'static str, usize, usize); 2] {
-        [("backups", self.backups.len(), MAX_BACKUPS), ("exports", self.exports.len(), MAX_BACKUPS)]
+        if !waiter.account.may_join(self.waiters.iter().map(|(waiter, _)| waiter.account), MAX_WAITERS) {
+            return Err(busy("too many requests are waiting for a snapshot"));
+        }
+        self.waiters.push((waiter, self.being_written().unwrap_or(applied)));
+        Ok(())
     }
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
-        self.backups.on_client_gone(client);
-        self.exports.on_client_gone(client);
+        self.waiters.retain(|(waiter, _)| waiter.client != client);
+        self.downloads.on_client_gone(client);
     }
+}
+
+/// Returns whether `snapshot` exists and contains the entry at `index`.
+fn covers(snapshot: Option<SnapshotId>, index: LogIndex) -> bool {
+    snapshot.is_some_and(|snapshot| index <= snapshot.index)
 }

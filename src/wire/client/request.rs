@@ -62,14 +62,14 @@ pub enum RequestBody {
     ListSessions,
     /// Makes the receiving node take a snapshot. The node responds once the snapshot is durable.
     Snapshot,
-    /// Requests the next chunk of a backup. For the first request, `snapshot` is `None` and the node picks a
-    /// snapshot that includes all writes acknowledged so far. If a later response carries a different
-    /// snapshot id, the client must restart the backup.
+    /// Requests the next chunk of a backup. For the first request, `snapshot` is `None` and the node encodes a
+    /// snapshot that includes all writes acknowledged so far. If a later response has offset 0,
+    /// the client must restart the backup.
     Backup {
         /// The snapshot of which the client has received the first `offset` bytes, or `None` in the first
         /// request.
         snapshot: Option<SnapshotId>,
-        /// The byte offset of the requested chunk in the snapshot file.
+        /// The byte offset of the requested chunk in the snapshot file: that of the next chunk, or of the previous one.
         offset: u64,
     },
     /// Starts, continues or ends the download of a snapshot in etcd's format.

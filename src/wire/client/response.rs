@@ -61,7 +61,7 @@ pub enum ResponseBody {
     SnapshotSaved(SnapshotId),
     /// One chunk of a backup.
     BackupChunk {
-        /// The snapshot that is being sent. If the request named a different one, the backup restarts.
+        /// The snapshot that is being sent. It differs from the requested one only if the backup restarts.
         snapshot: SnapshotId,
         /// The byte offset of the chunk in the snapshot file.
         offset: u64,

@@ -113,40 +113,31 @@ fn snapshot_that_no_longer_fits_is_abandoned_and_retried() {
 }
 
 #[test]
-fn replaced_snapshot_counts_as_free_space_unless_it_is_being_read() {
-    const READER: ClientConnection = ClientConnection(10);
-    for is_read in [false, true] {
-        let disk = Free::default();
-        let mut world = World::bootstrapped_on(vec![Free::clone(&disk)], LATE);
-        world.put_much();
-        let (now, body) = (world.now, RequestBody::Backup { snapshot: None, offset: 0 });
-        let backup = Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body };
-        world.node(0).on_request(now, READER, backup);
-        world.pass(200);
-        let ResponseBody::BackupChunk { snapshot, .. } = world.response(1).unwrap().1.body else {
-            panic!("no backup");
-        };
-        if !is_read {
-            world.node(0).on_client_gone(READER);
-        }
-        assert_eq!(world.write_at_leader(2, put(1_001, "key", "value")), written(false));
-        let reserve_bytes = world.status(0).disk.reserve_bytes;
-        world.ask(0, 3, RequestBody::Snapshot);
-        world.until_drafts(1);
-        world.until_drafts(0);
-        disk.set_stalled(true);
-        world.settle();
-        assert!(matches!(world.response(3).unwrap().1.body, ResponseBody::SnapshotSaved(_)));
-        // The disk had a little more than the reserve, and now holds both snapshots.
-        disk.set(reserve_bytes + 20_000 - snapshot.bytes);
-        world.pass(150);
-        assert_eq!(is_no_space(&world.write_at_leader(4, put(1_002, "key", "value"))), is_read);
-        world.node(0).on_client_gone(READER);
-        disk.set_stalled(false);
-        world.pass(150);
-        let response = world.write_at_leader(5, put(1_003, "key", "value"));
-        assert!(is_no_space(&response), "space that was not freed no longer counts as free: {response:?}");
-    }
+fn replaced_snapshot_counts_as_free_space_until_it_is_freed() {
+    let disk = Free::default();
+    let mut world = World::bootstrapped_on(vec![Free::clone(&disk)], LATE);
+    world.put_much();
+    world.ask(0, 1, RequestBody::Snapshot);
+    world.pass(200);
+    let ResponseBody::SnapshotSaved(snapshot) = world.response(1).unwrap().1.body else {
+        panic!("no snapshot");
+    };
+    assert_eq!(world.write_at_leader(2, put(1_001, "key", "value")), written(false));
+    let reserve_bytes = world.status(0).disk.reserve_bytes;
+    world.ask(0, 3, RequestBody::Snapshot);
+    world.until_drafts(1);
+    world.until_drafts(0);
+    disk.set_stalled(true);
+    world.settle();
+    assert!(matches!(world.response(3).unwrap().1.body, ResponseBody::SnapshotSaved(_)));
+    // The disk had a little more than the reserve, and now holds both snapshots.
+    disk.set(reserve_bytes + 20_000 - snapshot.bytes);
+    world.pass(150);
+    assert_eq!(world.write_at_leader(4, put(1_002, "key", "value")), written(false));
+    disk.set_stalled(false);
+    world.pass(150);
+    let response = world.write_at_leader(5, put(1_003, "key", "value"));
+    assert!(is_no_space(&response), "space that was not freed no longer counts as free: {response:?}");
 }
 
 #[test]

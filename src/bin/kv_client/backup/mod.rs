@@ -19,8 +19,8 @@ use kvstore::wire::entry::{Snapshot, SnapshotId, revision_of_state};
 use crate::Failure;
 use partial_file::PartialFile;
 
-/// How many times a backup download may start over before it fails. More restarts mean that the nodes replace
-/// their snapshots faster than one can be downloaded.
+/// How many times a backup download may start over before it fails. A node cancels a download if several
+/// together need too much memory.
 const MAX_RESTARTS: usize = 20;
 /// How long the report of a complete backup may delay the exit.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ pub(crate) type Summary = (Snapshot, Revision, u64);
 
 /// Downloads a backup, and returns its summary.
 ///
-/// The download survives broken connections. It starts over if the snapshot is replaced, unless part of it
+/// The download survives broken connections. It starts over if its node fails or cancels it, unless part of it
 /// has already gone to standard output. The client's timeout applies to each chunk.
 pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary>, Failure> {
     target.check()?;

@@ -320,8 +320,8 @@ impl Pending {
     pub(super) fn hedge_delay(&self, leads: bool, usual: Duration) -> Duration {
         match (self.asked.route(), &self.asked) {
             _ if self.asked.begins_export() => EXPORT_HEDGE_DELAY,
-            // Do not try other nodes while one is taking a snapshot. A snapshot can take any amount of time,
-            // and another node would only start a second one. No other node can continue an export.
+            // Do not try other nodes while one is taking a snapshot or measuring a backup. That can take any amount of
+            // time, and another node would only start a second one. No other node can continue an export.
             (
                 _,
                 Call::Other(

@@ -1,0 +1,293 @@
+//! Serves downloads of the whole state: backups, and exports in the format of etcd's snapshot file.
+//!
+//! The first request is a linearizable read, so the file contains every write that was acknowledged before it. The node
+//! then keeps a clone of the state, and a background thread [encodes](super::encoders) each chunk when the client
+//! requests it. Nothing is written to disk.
+//!
+//! A download belongs to an account and not to a connection, because a client can reconnect, and a proxy runs several
+//! exports over one connection.
+
+use std::ops::Range;
+use std::sync::mpsc::Receiver;
+
+use super::encoders::{Encoder, FileId};
+use crate::kv::StateMachine;
+use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
+use crate::storage::{Disk, Storage};
+use crate::time::{Duration, Instant};
+use crate::types::NodeId;
+use crate::types::account::Account;
+use crate::wire::client::{ExportId, RequestError};
+use crate::wire::entry::{Snapshot, SnapshotId};
+
+/// The maximum number of concurrent backups, and also of concurrent exports.
+const MAX_DOWNLOADS: usize = 4;
+/// A download ends if its client requests no chunk for this long.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// The same for a backup whose connection has closed. Its client has probably exited.
+const MAX_DISCONNECTED: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Backup,
+    Export,
+}
+
+impl Kind {
+    fn plural(self) -> &'static str {
+        match self {
+            Self::Backup => "backups",
+            Self::Export => "exports",
+        }
+    }
+}
+
+enum Stage {
+    /// A background job has the encoder.
+    Encoding(Receiver<Encoder>),
+    Ready(Encoder),
+}
+
+struct Download {
+    kind: Kind,
+    account: Account,
+    /// The connection of the latest request, until it closes.
+    client: Option<ClientConnection>,
+    stage: Stage,
+    /// The file and the position of its latest chunk, once the first chunk is encoded.
+    position: Option<(FileId, Range<u64>)>,
+    /// The request that waits for a chunk, with the chunk's offset.
+    request: Option<(Waiter, u64)>,
+    /// When the download began or last sent a chunk.
+    used_at: Instant,
+    is_ended: bool,
+}
+
+/// The running downloads, oldest first.
+///
+/// Invariant: at most [`MAX_DOWNLOADS`] of each kind hold a slot. A download that has ended holds its slot until its job
+/// has finished, so that clients cannot fill the queue of jobs.
+pub(crate) struct Downloads {
+    chunk_bytes: usize,
+    running: Vec<Download>,
+    exports_begun: u64,
+}
+
+impl Downloads {
+    /// Creates the list. A backup is sent in chunks of `chunk_bytes`.
+    pub(super) fn new(chunk_bytes: usize) -> Self {
+        Self { chunk_bytes, running: Vec::new(), exports_begun: 0 }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    /// Returns the name, current use and maximum of the limits on backups and exports.
+    pub(crate) fn limits(&self) -> [(&'static str, usize, usize); 2] {
+        [Kind::Backup, Kind::Export].map(|kind| (kind.plural(), self.slots(kind).count(), MAX_DOWNLOADS))
+    }
+
+    /// Returns the account of each download that holds a slot of `kind`.
+    fn slots(&self, kind: Kind) -> impl Iterator<Item = Account> {
+        let holds_slot = move |download: &&Download| {
+            download.kind == kind && (!download.is_ended || matches!(download.stage, Stage::Encoding(_)))
+        };
+        self.running.iter().filter(holds_slot).map(|download| download.account)
+    }
+
+    /// Starts a backup of `state`, which `snapshot` describes. `waiter` gets the first chunk. The backup replaces an
+    /// earlier one on the same connection.
+    pub(crate) fn begin_backup(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        snapshot: Snapshot,
+        state: &StateMachine,
+        storage: &mut Storage<impl Disk>,
+    ) -> Result<(), RequestError> {
+        for earlier in &mut self.running {
+            if (earlier.kind, earlier.client) == (Kind::Backup, Some(waiter.client)) {
+                earlier.check_idle()?;
+                earlier.is_ended = true;
+            }
+        }
+        let chunk_bytes = self.chunk_bytes;
+        let encode = move |state| Encoder::backup(&snapshot, state, chunk_bytes);
+        self.begin(now, waiter, Kind::Backup, state, storage, encode)
+    }
+
+    /// Starts an export of `state` on `node`, which is this node. `waiter` gets the first chunk.
+    pub(crate) fn begin_export(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        node: NodeId,
+        state: &StateMachine,
+        storage: &mut Storage<impl Disk>,
+    ) -> Result<(), RequestError> {
+        let id = ExportId { node, index: state.index(), number: self.exports_begun };
+        self.begin(now, waiter, Kind::Export, state, storage, move |state| Encoder::export(id, state))?;
+        self.exports_begun += 1;
+        Ok(())
+    }
+
+    fn begin(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        kind: Kind,
+        state: &StateMachine,
+        storage: &mut Storage<impl Disk>,
+        encode: impl FnOnce(StateMachine) -> Encoder + Send + 'static,
+    ) -> Result<(), RequestError> {
+        if !waiter.account.may_join(self.slots(kind), MAX_DOWNLOADS) {
+            let (count, plural) = (self.slots(kind).count(), kind.plural());
+            return Err(RequestError::Busy(format!(
+                "this node is already serving {count} {plural}: try another node, or try again later"
+            )));
+        }
+        let clone = state.clone();
+        self.running.push(Download {
+            kind,
+            account: waiter.account,
+            client: Some(waiter.client),
+            stage: Stage::Encoding(storage.run_in_background(move || encode(clone))),
+            position: None,
+            request: Some((waiter, 0)),
+            used_at: now,
+            is_ended: false,
+        });
+        Ok(())
+    }
+
+    /// Returns whether `waiter` can read the backup `snapshot` at `offset`.
+    pub(crate) fn has_backup(&self, waiter: Waiter, snapshot: SnapshotId, offset: u64) -> bool {
+        self.running.iter().any(|download| download.has_chunk(waiter, FileId::Backup(snapshot), offset))
+    }
+
+    /// Queues a request for the chunk of `id` at `offset`, which must be the latest chunk or the next one.
+    pub(crate) fn read(&mut self, waiter: Waiter, id: FileId, offset: u64) -> Result<(), RequestError> {
+        // Backups of the same state share their id. Each client finds one that ends where it wants to continue, unless
+        // it has missed a response.
+        let preference = |download: &&mut Download| {
+            let is_next = download.position.as_ref().is_some_and(|(_, chunk)| chunk.end == offset);
+            (download.request.is_none(), is_next, download.client == Some(waiter.client))
+        };
+        let found = self.running.iter_mut().filter(|download| download.has_chunk(waiter, id, offset));
+        let download = found.max_by_key(preference).ok_or_else(|| {
+            RequestError::Malformed(format!(
+                "this node has no such download at offset {offset}. It cancels a download that pauses for {} s, or \
+                 that needs too much memory beside others",
+                MAX_PAUSE.as_secs()
+            ))
+        })?;
+        download.check_idle()?;
+        (download.request, download.client) = (Some((waiter, offset)), Some(waiter.client));
+        Ok(())
+    }
+
+    pub(crate) fn end_export(&mut self, waiter: Waiter, id: ExportId) {
+        for download in &mut self.running {
+            download.is_ended |= download.chunk_of(waiter, FileId::Export(id)).is_some();
+        }
+    }
+
+    /// Ends all downloads. Their clones are released by the next calls to [`Self::serve`].
+    pub(super) fn end_all(&mut self) {
+        self.running.iter_mut().for_each(|download| download.is_ended = true);
+    }
+
+    pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
+        for download in self.running.iter_mut().filter(|download| download.client == Some(client)) {
+            (download.client, download.request) = (None, None);
+            // Without the first chunk, the client does not know the id.
+            download.is_ended |= download.position.is_none();
+        }
+    }
+
+    /// Returns whether [`Self::serve`] can make progress before a job finishes.
+    pub(super) fn has_work(&self) -> bool {
+        let is_due = |download: &Download| download.request.is_some() || download.is_ended;
+        self.running.iter().any(|download| matches!(download.stage, Stage::Ready(_)) && is_due(download))
+    }
+
+    /// Sends the chunks that are ready, starts the jobs for the others, and removes the downloads that have ended.
+    /// Idle ones need no timer, because heartbeats and election timeouts wake the event loop often enough.
+    pub(super) fn serve(
+        &mut self,
+        now: Instant,
+        storage: &mut Storage<impl Disk>,
+        responder: &mut Responder<'_>,
+    ) {
+        for download in std::mem::take(&mut self.running) {
+            self.running.extend(download.advance(now, storage, responder));
+        }
+    }
+}
+
+impl Download {
+    /// Returns the position of the latest chunk, if this is a download of `id` that `waiter` may continue.
+    fn chunk_of(&self, waiter: Waiter, id: FileId) -> Option<&Range<u64>> {
+        let (file, chunk) = self.position.as_ref()?;
+        (*file == id && self.account == waiter.account && !self.is_ended).then_some(chunk)
+    }
+
+    fn has_chunk(&self, waiter: Waiter, id: FileId, offset: u64) -> bool {
+        self.chunk_of(waiter, id).is_some_and(|chunk| offset == chunk.start || offset == chunk.end)
+    }
+
+    fn check_idle(&self) -> Result<(), RequestError> {
+        match self.request {
+            Some(_) => Err(busy("a request for this download is already pending: wait for its response")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns how long the node has been waiting for the client's next request.
+    fn pause(&self, now: Instant) -> Duration {
+        if self.request.is_some() { Duration::ZERO } else { now.since(self.used_at) }
+    }
+
+    /// Serves the pending request as far as possible. Returns `None` if the download has ended.
+    fn advance(
+        mut self,
+        now: Instant,
+        storage: &mut Storage<impl Disk>,
+        responder: &mut Responder<'_>,
+    ) -> Option<Self> {
+        let is_disconnected = self.kind == Kind::Backup && self.client.is_none();
+        self.is_ended |= self.pause(now) >= if is_disconnected { MAX_DISCONNECTED } else { MAX_PAUSE };
+        if let Some((waiter, _)) = self.request.take_if(|_| self.is_ended) {
+            responder.reject(waiter, busy("the node cancelled this download to free memory: start it again"));
+        }
+        let encoder = match self.stage {
+            Stage::Ready(encoder) => encoder,
+            Stage::Encoding(ref job) => match job.try_recv() {
+                Ok(encoder) => encoder,
+                Err(_) => return Some(self),
+            },
+        };
+        self.position = Some((encoder.id, encoder.offset()..encoder.end()));
+        match self.request {
+            Some((waiter, offset)) if offset == encoder.offset() => {
+                responder.respond(waiter, encoder.response());
+                (self.request, self.used_at) = (None, now);
+                // The client of an export ends it with a request.
+                self.is_ended = self.kind == Kind::Backup && encoder.remaining_bytes() == 0;
+            }
+            Some(_) => {
+                // The job replaces the latest chunk, so only the next one can be requested from now on.
+                let position = Some((encoder.id, encoder.end()..encoder.end()));
+                let stage = Stage::Encoding(storage.run_in_background(move || encoder.advance()));
+                return Some(Self { stage, position, ..self });
+            }
+            None => {}
+        }
+        if self.is_ended {
+            storage.drop_in_background(encoder);
+            return None;
+        }
+        Some(Self { stage: Stage::Ready(encoder), ..self })
+    }
+}

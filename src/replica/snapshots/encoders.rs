@@ -1,0 +1,107 @@
+//! Encodes a clone of the state as a file to download, one chunk at a time. All of this runs on a background thread.
+
+use bytes::Bytes;
+
+use crate::kv::{EtcdSnapshotWriter, SnapshotWriter, StateMachine};
+use crate::storage::encode_backup;
+use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
+use crate::wire::client::{ExportId, ResponseBody};
+use crate::wire::entry::{Snapshot, SnapshotId};
+
+/// The name under which a client requests the chunks of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FileId {
+    /// A backup, which is a snapshot file. Backups of the same state have the same id.
+    Backup(SnapshotId),
+    /// An export, which is a file in the format of etcd's snapshots.
+    Export(ExportId),
+}
+
+/// The latest chunk of a file, and the source of the following ones.
+pub(super) struct Encoder {
+    pub(super) id: FileId,
+    total_bytes: u64,
+    chunks: Box<dyn Iterator<Item = Bytes> + Send>,
+    offset: u64,
+    chunk: Bytes,
+}
+
+impl Encoder {
+    /// Encodes the first chunk of a backup of `state`, which `snapshot` describes.
+    ///
+    /// Every chunk names the size and the checksum of the file, so the whole file is first encoded and discarded.
+    pub(super) fn backup(snapshot: &Snapshot, state: StateMachine, chunk_bytes: usize) -> Self {
+        let encode = |state| encode_backup(snapshot, slices(state, chunk_bytes));
+        let mut id = SnapshotId { index: snapshot.index, term: snapshot.term, bytes: 0, checksum: 0 };
+        for part in encode(state.clone()) {
+            id.bytes += part.len() as u64;
+            id.checksum = part.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
+        }
+        Self::new(FileId::Backup(id), id.bytes, in_chunks(encode(state), chunk_bytes))
+    }
+
+    /// Encodes the first chunk of the export `id` of `state`.
+    pub(super) fn export(id: ExportId, state: StateMachine) -> Self {
+        let mut writer = EtcdSnapshotWriter::new(state);
+        let total_bytes = writer.total_bytes();
+        let chunks = std::iter::from_fn(move || writer.next_slice(MAX_SNAPSHOT_CHUNK_BYTES));
+        Self::new(FileId::Export(id), total_bytes, chunks)
+    }
+
+    fn new(id: FileId, total_bytes: u64, chunks: impl Iterator<Item = Bytes> + Send + 'static) -> Self {
+        Self { id, total_bytes, chunks: Box::new(chunks), offset: 0, chunk: Bytes::new() }.advance()
+    }
+
+    /// Encodes the next chunk, which is empty at the end of the file.
+    pub(super) fn advance(mut self) -> Self {
+        self.offset = self.end();
+        self.chunk = self.chunks.next().unwrap_or_default();
+        self
+    }
+
+    /// Returns the position of the latest chunk in the file.
+    pub(super) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Returns the position of the next chunk.
+    pub(super) fn end(&self) -> u64 {
+        self.offset + self.chunk.len() as u64
+    }
+
+    /// Returns the number of bytes after the latest chunk.
+    pub(super) fn remaining_bytes(&self) -> u64 {
+        self.total_bytes - self.end()
+    }
+
+    /// Returns the response that carries the latest chunk.
+    pub(super) fn response(&self) -> ResponseBody {
+        let (offset, remaining_bytes, chunk) = (self.offset, self.remaining_bytes(), self.chunk.clone());
+        match self.id {
+            FileId::Backup(snapshot) => ResponseBody::BackupChunk { snapshot, offset, chunk },
+            FileId::Export(export) => ResponseBody::ExportChunk { export, remaining_bytes, chunk },
+        }
+    }
+}
+
+/// Serializes `state` lazily, in slices of `slice_bytes`.
+pub(super) fn slices(state: StateMachine, slice_bytes: usize) -> impl Iterator<Item = Bytes> + Send {
+    let mut writer = SnapshotWriter::new(state);
+    std::iter::from_fn(move || writer.next_slice(slice_bytes))
+}
+
+/// Cuts the concatenation of `parts` into chunks of `chunk_bytes`. Only the last may be shorter.
+fn in_chunks(mut parts: impl Iterator<Item = Bytes>, chunk_bytes: usize) -> impl Iterator<Item = Bytes> {
+    let mut rest = Bytes::new();
+    std::iter::from_fn(move || {
+        let mut chunk = Vec::with_capacity(chunk_bytes);
+        while chunk.len() < chunk_bytes {
+            if rest.is_empty() {
+                let Some(part) = parts.next() else { break };
+                rest = part;
+            }
+            chunk.extend_from_slice(&rest.split_to(rest.len().min(chunk_bytes - chunk.len())));
+        }
+        (!chunk.is_empty()).then(|| chunk.into())
+    })
+}
