@@ -200,6 +200,16 @@ impl StateMachine {
         Self { cluster, keyspace: self.keyspace.without_history(revision), ..self }
     }
 
+    /// Returns the whole state, and leaves an empty one with the same cluster, index, revision, time and quota.
+    pub(crate) fn take_data(&mut self, limits: SessionLimits) -> Self {
+        let Self { cluster, index, cluster_time, storage_limits, .. } = *self;
+        let keyspace = Keyspace::default().without_history(self.revision());
+        std::mem::replace(
+            self,
+            Self { cluster, index, cluster_time, storage_limits, keyspace, ..Self::new(limits) },
+        )
+    }
+
     /// Returns the index of the last applied log entry.
     #[must_use]
     pub fn index(&self) -> LogIndex {

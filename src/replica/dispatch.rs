@@ -196,6 +196,7 @@ impl<D: Disk> Replica<D> {
             RequestBody::WatchCredit { watch, bytes } => self.watches.add_credit(waiter.client, watch, bytes),
             RequestBody::CancelWatch { watch } => _ = self.watches.cancel(waiter.client, watch),
             _ if self.watches.request_progress(waiter) => {}
+            _ if !self.has_state() => return Err(busy("this node is loading a snapshot")),
             _ => {
                 let (complete, horizon) = (self.state.revision(), self.state.changes().horizon());
                 self.respond(waiter, ResponseBody::WatchProgress { complete, horizon });
@@ -512,7 +513,7 @@ impl<D: Disk> Replica<D> {
         self.send_responses(transport);
         self.watches.end_all(&self.not_leader());
         while self.watches.has_work(self.state.changes()) {
-            self.send_to_clients(transport);
+            self.watches.deliver(self.state.changes(), self.header(), transport);
         }
     }
 

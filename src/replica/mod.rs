@@ -101,6 +101,8 @@ pub struct ReplicaOptions {
 /// Invariants:
 /// - The state machine's index equals the log's applied index. An entry that takes several turns to apply
 ///   counts in neither until it is complete, so reads and snapshots meanwhile see the state before it.
+/// - While a snapshot is being loaded, the state machine is empty except for its index, revision and time. Nothing is
+///   then applied to it or read from it ([`Replica::has_state`]).
 /// - Every response is queued in `responses`, and is sent only after the state that it reports is durable on
 ///   a majority.
 pub struct Replica<D: Disk> {
@@ -228,6 +230,8 @@ impl<D: Disk> Replica<D> {
                 }
                 self.membership.on_peer_status(from, &status, &self.raft, &mut self.space)
             }
+            // The log must not overtake the snapshot that is being loaded. The leader sends the entries again.
+            Message::AppendEntries(_) if !self.has_state() => {}
             Message::AppendEntries(AppendEntries { leader_commit, .. }) => {
                 self.membership.on_append_entries(leader_commit);
                 self.raft.step(now, from, message);
@@ -344,6 +348,7 @@ impl<D: Disk> Replica<D> {
                 ReplicaTimer::Expiry => {
                     self.session_expiry.propose(now, &self.clock, &mut self.raft, &self.state)
                 }
+                ReplicaTimer::Watches if !self.has_state() => {}
                 ReplicaTimer::Watches => self.watches.tick(now, self.state.changes(), &mut self.raft),
                 // These timers only wake the event loop. `process_ready` checks for their work in every turn.
                 ReplicaTimer::Leases
@@ -406,8 +411,11 @@ impl<D: Disk> Replica<D> {
 
         let has_clients =
             self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty();
-        let mut turn_bytes =
-            if std::mem::take(&mut self.is_scan_due) { self.respond_to_scan(now) } else { 0 };
+        let mut turn_bytes = if std::mem::take(&mut self.is_scan_due) && self.has_state() {
+            self.respond_to_scan(now)
+        } else {
+            0
+        };
         if has_clients {
             self.apply_committed(now, MAX_APPLY_ENTRIES, &mut turn_bytes);
         }
@@ -474,7 +482,9 @@ impl<D: Disk> Replica<D> {
     /// and the response to a write does not wait for the watches that the write wakes.
     fn send_to_clients(&mut self, transport: &mut impl Transport) {
         self.send_responses(transport);
-        self.watches.deliver(self.state.changes(), self.header(), transport);
+        if self.has_state() {
+            self.watches.deliver(self.state.changes(), self.header(), transport);
+        }
         if let Some(released) = self.watches.take_released() {
             self.storage.drop_in_background(released);
         }
@@ -489,6 +499,9 @@ impl<D: Disk> Replica<D> {
     /// Applies at most `most` committed entries, responds to the clients that wait for them, and serves the
     /// reads that are now ready. Adds the work that this takes to `turn_bytes`, the work of the turn so far.
     fn apply_committed(&mut self, now: Instant, most: usize, turn_bytes: &mut u64) {
+        if !self.has_state() {
+            return;
+        }
         let start = self.state.work_bytes();
         let end = start + MAX_APPLY_BYTES.min(LONG_TURN_BYTES.saturating_sub(*turn_bytes));
         for _ in 0..most {
@@ -669,6 +682,13 @@ impl<D: Disk> Replica<D> {
         }
         let responder = &mut self.responses.at(self.header());
         self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
+        self.snapshots.continue_loading(
+            now,
+            &mut self.raft,
+            &mut self.storage,
+            &mut self.state,
+            |storage| self.membership.store_join_record(storage),
+        )?;
         if self.snapshots.is_due(now, &self.raft, &self.storage, &self.state, &self.space) {
             self.snapshots.begin(&self.raft, &mut self.storage, &self.state);
         }
@@ -682,10 +702,9 @@ impl<D: Disk> Replica<D> {
             }
             storage::StorageEvent::SnapshotWritten => {
                 if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
-                    self.membership.store_join_record(&mut self.storage)?;
-                    let before = self.state.changes().clone();
-                    self.snapshots.install(received, &mut self.raft, &mut self.storage, &mut self.state)?;
-                    self.watches.on_history_replaced(now, before, self.state.changes());
+                    let clones = (std::mem::take(&mut self.scans), self.watches.take_retained());
+                    self.storage.drop_in_background(clones);
+                    self.snapshots.begin_loading(received, &mut self.storage, &mut self.state);
                 }
             }
             storage::StorageEvent::NoSpaceForSegment => {
@@ -707,7 +726,7 @@ impl<D: Disk> Replica<D> {
             pacing: self.pacer.deadline(now),
             announcements: self.membership.status_deadline(&self.space, &self.raft),
             snapshot: self.snapshots.deadline(now),
-            watches: self.watches.deadline(self.state.changes()),
+            watches: self.watches.deadline(self.state.changes()).filter(|_| self.has_state()),
         });
     }
 }

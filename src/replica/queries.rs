@@ -26,6 +26,12 @@ impl<D: Disk> Replica<D> {
         &self.state
     }
 
+    /// Returns `false` while this node has freed its data in order to load a snapshot. Reads and watches then wait.
+    #[must_use]
+    pub fn has_state(&self) -> bool {
+        self.snapshots.has_state()
+    }
+
     /// Returns the leader of the current term, if known. It may be this node.
     #[must_use]
     pub fn leader(&self) -> Option<Member> {
@@ -48,13 +54,14 @@ impl<D: Disk> Replica<D> {
     #[must_use]
     pub fn has_work(&self, now: Instant) -> bool {
         let log = self.raft.log();
-        log.applied() < log.committed()
+        let has_work_on_state = log.applied() < log.committed()
             || self.requests.has_work(log.applied())
+            || self.watches.has_work(self.state.changes());
+        (has_work_on_state && self.has_state())
             || self.pacer.has_work(now)
             || self.leases.has_arrivals()
             || !self.responses.is_empty()
             || self.relay.has_work()
-            || self.watches.has_work(self.state.changes())
             || self.has_snapshot_work(now)
             || self.raft.has_ready(now)
     }

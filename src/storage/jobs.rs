@@ -12,9 +12,11 @@ use std::sync::mpsc::Sender;
 use bytes::Bytes;
 
 use super::draft::Draft;
+use super::loading::{self, Decode, Rebuild};
 use super::reading::SnapshotRead;
 use super::wal::{self, Obsolete};
 use super::{Disk, StorageOptions, WriteError, spares};
+use crate::wire::entry::SnapshotId;
 
 /// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for each freed
 /// block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but only 5 ms with steps
@@ -31,7 +33,7 @@ pub struct Job<F> {
 /// The queue that a job runs in. Jobs of one kind run in order; different kinds run independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobKind {
-    /// Writes and frees snapshot files.
+    /// Writes, loads and frees snapshot files.
     Snapshots,
     /// Preallocates files for future log segments, and removes obsolete files.
     Files,
@@ -58,6 +60,10 @@ pub(super) enum JobWork<F> {
     Discard(Draft<F>),
     /// Reads one chunk of a snapshot file.
     Read(SnapshotRead<F>),
+    /// Decodes the state in a received snapshot file.
+    Decode(SnapshotId, Decode),
+    /// Rebuilds the state from the current snapshot and the log.
+    Reread(Rebuild),
     /// Unlinks a replaced snapshot. The file stays open, so its blocks are not freed yet.
     Unlink(String, Arc<F>),
     /// Frees and closes an unlinked snapshot file.
@@ -88,7 +94,11 @@ impl<F> Job<F> {
     #[must_use]
     pub fn kind(&self) -> JobKind {
         match self.work {
-            JobWork::Write { .. } | JobWork::Discard(_) | JobWork::Close(_) => JobKind::Snapshots,
+            JobWork::Write { .. }
+            | JobWork::Discard(_)
+            | JobWork::Close(_)
+            | JobWork::Decode(..)
+            | JobWork::Reread(_) => JobKind::Snapshots,
             JobWork::MakeSpare { .. } | JobWork::Clear(_) | JobWork::Unlink(..) => JobKind::Files,
             JobWork::Read(_) => JobKind::Reads,
             JobWork::Compute(_) => JobKind::Compute,
@@ -107,6 +117,11 @@ impl<F> Job<F> {
             JobWork::Write { draft, needed_bytes } => draft.write(disk, options, needed_bytes),
             JobWork::Discard(draft) => draft.discard(disk, options).map(|()| JobOutcome::Nothing),
             JobWork::Read(extract) => extract.read(disk),
+            JobWork::Decode(id, decode) => {
+                loading::decode(disk, id, decode);
+                Ok(JobOutcome::Nothing)
+            }
+            JobWork::Reread(rebuild) => loading::reread(disk, rebuild).map(|()| JobOutcome::Nothing),
             JobWork::Unlink(name, _open) => {
                 wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| JobOutcome::Nothing)
             }
@@ -140,6 +155,8 @@ impl<F> fmt::Debug for JobWork<F> {
             Self::MakeSpare { .. } => "MakeSpare",
             Self::Clear(_) => "Clear",
             Self::Read(_) => "Read",
+            Self::Decode(..) => "Decode",
+            Self::Reread(_) => "Reread",
             Self::Unlink(..) => "Unlink",
             Self::Close(_) => "Close",
             Self::Write { .. } => "Write",

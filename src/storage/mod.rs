@@ -36,6 +36,7 @@ mod draft;
 mod error;
 mod inspect;
 mod jobs;
+mod loading;
 mod reading;
 mod recovery;
 mod restore;

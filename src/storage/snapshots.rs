@@ -162,6 +162,11 @@ impl<D: Disk> Storage<D> {
         }
     }
 
+    /// Returns the id of the snapshot that has been received completely, if there is one.
+    pub(super) fn received_id(&self) -> Option<SnapshotId> {
+        if let Content::Whole(id, _) = self.writing.as_ref()?.content { Some(id) } else { None }
+    }
+
     /// Records the completed local snapshot in the log, and releases the entries that it covers.
     ///
     /// # Errors

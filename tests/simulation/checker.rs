@@ -470,7 +470,7 @@ impl Checker {
         if index != replica.raft().log().applied().0 {
             violated!("the state follows the log", "node {} is at {index}", node);
         }
-        if self.reference.digest_at(index) != replica.state().digest() {
+        if replica.has_state() && self.reference.digest_at(index) != replica.state().digest() {
             violated!("same index, same state", "node {} differs at {index}", node);
         }
     }

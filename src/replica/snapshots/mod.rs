@@ -11,14 +11,16 @@
 
 mod downloads;
 mod encoders;
+mod loading;
 mod receiving;
 mod sending;
 
 use std::collections::VecDeque;
+use std::sync::mpsc::Receiver;
 
 use super::space::{Space, timeout};
 use super::transport::{ClientConnection, Responder, Transport, Waiter, busy};
-use crate::kv::{SessionLimits, SnapshotReader, StateMachine};
+use crate::kv::{SessionLimits, StateMachine};
 use crate::raft::{LogLimits, Raft, SnapshotInput};
 use crate::storage::{Disk, Storage, WriteError};
 use crate::time::{Duration, Instant};
@@ -29,6 +31,7 @@ use crate::wire::entry::{Entry, Member, SnapshotId};
 use crate::wire::peer::InstallSnapshot;
 use downloads::Downloads;
 pub(super) use encoders::FileId;
+use loading::Loading;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
 
@@ -110,7 +113,7 @@ pub(super) struct Snapshots<D: Disk> {
     pub(super) downloads: Downloads,
 }
 
-/// The snapshot that is being written to disk. There is at most one at a time.
+/// The snapshot that is being written to disk or loaded. There is at most one at a time.
 enum SnapshotWork {
     None,
     /// A snapshot of the local state is being written.
@@ -124,10 +127,13 @@ enum SnapshotWork {
     Receiving {
         id: SnapshotId,
         offset: u64,
-        reader: SnapshotReader,
+        is_format_checked: bool,
     },
     /// All chunks of the leader's snapshot have arrived, but they are not all on disk yet.
     Received(ReceivedSnapshot),
+    Loading(Loading),
+    /// Loading has failed, and a background job is rebuilding the previous state.
+    Restoring(Receiver<StateMachine>),
 }
 
 // Taking snapshots, and the snapshot work done in each turn of the event loop.
@@ -177,10 +183,7 @@ impl<D: Disk> Snapshots<D> {
 
     /// Returns the index of the local snapshot that is being written, if any.
     pub(super) fn being_written(&self) -> Option<LogIndex> {
-        match &self.work {
-            SnapshotWork::Writing { index, .. } => Some(*index),
-            SnapshotWork::None | SnapshotWork::Receiving { .. } | SnapshotWork::Received(_) => None,
-        }
+        if let SnapshotWork::Writing { index, .. } = self.work { Some(index) } else { None }
     }
 
     /// Returns whether any snapshot work can be done immediately.
@@ -270,6 +273,13 @@ impl<D: Disk> Snapshots<D> {
         common.saturating_add(common / 8 * (id.0 % 4))
     }
 
+    /// Returns whether a new snapshot would be less than half as large as the last, and save a quarter of
+    /// `floor_bytes`. It then frees disk space and shortens a restart, which would otherwise load deleted data.
+    fn has_shrunk(&self, state: &StateMachine) -> bool {
+        let bytes = state.snapshot_bytes();
+        self.last_bytes.saturating_sub(bytes) > bytes.max(self.options.floor_bytes / 4)
+    }
+
     pub(super) fn is_due(
         &self,
         now: Instant,
@@ -281,6 +291,7 @@ impl<D: Disk> Snapshots<D> {
         let log_bytes = self.log_bytes;
         let is_wanted = log_bytes.max(self.work_bytes / WORK_PER_LOG_BYTE)
             >= self.threshold(raft.member().id)
+            || self.has_shrunk(state)
             || space.would_free_space(log_bytes, storage, state)
             || self.waiters.iter().any(|(_, index)| !covers(storage.snapshot_id(), *index));
         matches!(self.work, SnapshotWork::None)
@@ -317,15 +328,21 @@ impl<D: Disk> Snapshots<D> {
         Ok(())
     }
 
-    /// Cancels the snapshot that is being written or received.
+    /// Cancels the snapshot that is being written, received or loaded.
     pub(super) fn stop(&mut self, storage: &mut Storage<D>) {
-        let work = std::mem::replace(&mut self.work, SnapshotWork::None);
-        if let SnapshotWork::Writing { log_bytes, work_bytes, .. } = work {
-            self.work_bytes += work_bytes;
-            self.log_bytes += log_bytes;
-        }
-        storage.drop_in_background(work);
         storage.abandon_snapshot();
+        match std::mem::replace(&mut self.work, SnapshotWork::None) {
+            SnapshotWork::Writing { log_bytes, work_bytes, .. } => {
+                self.work_bytes += work_bytes;
+                self.log_bytes += log_bytes;
+            }
+            SnapshotWork::Loading(loading) => {
+                self.begin_restoring(loading.applied, storage);
+                storage.drop_in_background(loading);
+            }
+            restoring @ SnapshotWork::Restoring(_) => self.work = restoring,
+            SnapshotWork::None | SnapshotWork::Receiving { .. } | SnapshotWork::Received(_) => {}
+        }
     }
 
     /// Resets the timing of snapshot work at the start of an event loop turn.

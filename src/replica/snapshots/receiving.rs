@@ -1,7 +1,7 @@
 //! Receives the leader's snapshot on a follower, chunk by chunk.
 //!
-//! Each chunk is written to disk in the background and decoded into a new state machine. When both are
-//! complete, the snapshot replaces the follower's log and state.
+//! Each chunk is verified, and written to disk in the background. The follower keeps its state until the file is
+//! durable, and then [loads](super::loading) it.
 //!
 //! These are methods of [`Snapshots`] because a node writes one snapshot at a time: receiving one cancels a
 //! local one.
@@ -10,11 +10,12 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 
+use super::loading::Loading;
 use super::{SnapshotWork, Snapshots};
-use crate::kv::{SnapshotReader, StateMachine};
+use crate::kv::SnapshotReader;
 use crate::raft::Raft;
 use crate::replica::transport::Responder;
-use crate::storage::{Disk, SnapshotFileError, Storage, WriteError};
+use crate::storage::{Disk, SnapshotFileError, Storage};
 use crate::time::{Duration, Instant};
 use crate::wire::entry::{Member, SnapshotId};
 use crate::wire::peer::{InstallResult, InstallSnapshot};
@@ -31,10 +32,10 @@ const OFFER_TTL: Duration = Duration::from_secs(10);
 const MAX_WAITING: usize = 64;
 
 /// A snapshot from the leader that has arrived completely.
+#[derive(Clone, Copy)]
 pub(crate) struct ReceivedSnapshot {
-    id: SnapshotId,
-    from: Member,
-    state: StateMachine,
+    pub(super) id: SnapshotId,
+    pub(super) from: Member,
 }
 
 impl<D: Disk> Snapshots<D> {
@@ -66,9 +67,10 @@ impl<D: Disk> Snapshots<D> {
         if !raft.needs_snapshot(&id) {
             return; // The leader's next probe shows that the snapshot is no longer needed.
         }
-        if matches!(&self.work, SnapshotWork::Received(received) if received.id == id) {
-            // The snapshot has arrived but is still being written, so acknowledge only the bytes. `Installed`
-            // is sent once the whole snapshot is on disk.
+        if let SnapshotWork::Received(received) | SnapshotWork::Loading(Loading { received, .. }) = &self.work
+            && received.id == id
+        {
+            // The snapshot has arrived but is still being written or loaded, so acknowledge only the bytes.
             let received = InstallResult::Received { chunk: offset, offset: id.bytes };
             return raft.respond_to_chunk(from, id, received);
         }
@@ -90,11 +92,11 @@ impl<D: Disk> Snapshots<D> {
         }
     }
 
-    /// Returns whether to ignore this snapshot, because it was recently found unusable or the disk is too
-    /// full.
+    /// Returns whether to ignore this snapshot, because it was recently found unusable, the disk is too
+    /// full, or another one is being loaded.
     fn would_reject(&self, now: Instant, id: &SnapshotId) -> bool {
         let is_rejected = self.rejected.is_some_and(|(rejected, until)| rejected == *id && now < until);
-        is_rejected || self.is_waiting_for_space(now)
+        is_rejected || self.is_waiting_for_space(now) || !self.has_state()
     }
 
     fn is_receiving(&self, id: &SnapshotId) -> bool {
@@ -124,8 +126,7 @@ impl<D: Disk> Snapshots<D> {
         self.offered = None;
         self.stop(storage);
         storage.begin_receive(id);
-        let reader = SnapshotReader::new(self.limits);
-        self.work = SnapshotWork::Receiving { id, offset: 0, reader };
+        self.work = SnapshotWork::Receiving { id, offset: 0, is_format_checked: false };
         log::info!("receiving a snapshot index={} bytes={}", id.index, id.bytes);
         true
     }
@@ -139,7 +140,7 @@ impl<D: Disk> Snapshots<D> {
         raft: &mut Raft,
         storage: &mut Storage<D>,
     ) {
-        let SnapshotWork::Receiving { offset, reader, .. } = &mut self.work else { return };
+        let SnapshotWork::Receiving { offset, is_format_checked, .. } = &mut self.work else { return };
         let start = *offset;
         *offset += chunk.len() as u64;
         let offset = *offset;
@@ -152,30 +153,17 @@ impl<D: Disk> Snapshots<D> {
             }
             Err(error) => return self.reject_snapshot(now, from, id, &error, storage),
         };
-        if let Err(error) = payloads.iter().try_for_each(|payload| reader.feed(payload)) {
+        // The first slice reveals a format that this program does not support, before the node gives up its state.
+        if let Some(first) = payloads.first()
+            && !std::mem::replace(is_format_checked, true)
+            && let Err(error) = SnapshotReader::new(self.limits).feed(first)
+        {
             return self.reject_snapshot(now, from, id, &error, storage);
         }
-        let received = InstallResult::Received { chunk: start, offset };
-        if offset < id.bytes {
-            return raft.respond_to_chunk(from, id, received);
+        if offset >= id.bytes {
+            self.work = SnapshotWork::Received(ReceivedSnapshot { id, from });
         }
-        let SnapshotWork::Receiving { reader, .. } = std::mem::replace(&mut self.work, SnapshotWork::None)
-        else {
-            unreachable!("the last chunk was just received");
-        };
-        match reader.finish_at(id.index) {
-            Ok(state) => {
-                self.work = SnapshotWork::Received(ReceivedSnapshot { id, from, state });
-                raft.respond_to_chunk(from, id, received);
-            }
-            Err(_) => self.reject_snapshot(
-                now,
-                from,
-                id,
-                &"its state is incomplete, or its index differs from the one in its header",
-                storage,
-            ),
-        }
+        raft.respond_to_chunk(from, id, InstallResult::Received { chunk: start, offset });
     }
 
     /// Logs why the incoming snapshot is unusable, and cancels it.
@@ -185,7 +173,7 @@ impl<D: Disk> Snapshots<D> {
     }
 
     /// Cancels an intact but unusable snapshot, and ignores it for [`PAUSE`], since a retry would fail too.
-    fn reject_snapshot(
+    pub(super) fn reject_snapshot(
         &mut self,
         now: Instant,
         from: Member,
@@ -208,28 +196,9 @@ impl<D: Disk> Snapshots<D> {
             unreachable!("only a fully received snapshot can finish writing")
         };
         if !raft.needs_snapshot(&received.id) {
-            storage.drop_in_background(received.state);
             storage.abandon_snapshot();
             return None;
         }
         Some(received)
-    }
-
-    /// Replaces this node's log and `state` with a received snapshot.
-    pub(crate) fn install(
-        &mut self,
-        received: ReceivedSnapshot,
-        raft: &mut Raft,
-        storage: &mut Storage<D>,
-        state: &mut StateMachine,
-    ) -> Result<(), WriteError> {
-        let ReceivedSnapshot { id, from, state: received_state } = received;
-        let (_, snapshot) = storage.install_snapshot()?;
-        raft.on_snapshot_installed(snapshot);
-        storage.drop_in_background(std::mem::replace(state, received_state));
-        (self.last_bytes, self.log_bytes, self.work_bytes, self.no_space_until) = (id.bytes, 0, 0, None);
-        raft.respond_to_chunk(from, id, InstallResult::Installed);
-        log::info!("snapshot installed index={} term={} bytes={}", id.index, id.term, id.bytes);
-        Ok(())
     }
 }

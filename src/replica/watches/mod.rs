@@ -252,7 +252,7 @@ impl Watches {
         (!self.is_empty() || !self.retained.is_empty()).then_some(self.next_tick)
     }
 
-    /// Keeps `before` for open and resuming watches, after a compaction or a snapshot has replaced it with `live`.
+    /// Keeps `before` for open and resuming watches, after a compaction has replaced it with `live`.
     pub(super) fn on_history_replaced(&mut self, now: Instant, before: History, live: &History) {
         self.retained.push(now, before, live);
         // Finding the slowest watch visits every connection, so that is left to `tick`.
@@ -262,6 +262,11 @@ impl Watches {
     /// Takes the versions of the history that are no longer kept, for the caller to free on another thread.
     pub(super) fn take_released(&mut self) -> Option<Vec<History>> {
         self.retained.take_released()
+    }
+
+    /// Takes all dropped changes that are still kept, for the caller to free on another thread.
+    pub(super) fn take_retained(&mut self) -> impl Send + use<> {
+        std::mem::take(&mut self.retained)
     }
 
     /// Takes note of the result of a read index request, in case `tick` made that request.

@@ -147,7 +147,7 @@ impl Pages {
             () if replica.exit_at().is_some() => Some("leaving"),
             () if replica.join_record().is_none() => Some("not bootstrapped"),
             () if replica.leader().is_none() => Some("no leader"),
-            () if !has_caught_up => Some("catching up"),
+            () if !has_caught_up || !replica.has_state() => Some("catching up"),
             // Check uncommitted configurations too. Until this node's promotion to voter is committed,
             // stopping another node could undo it, so this node must not report that it is ready.
             () if log.configurations().any(|configuration| is_joining(configuration, local)) => {

@@ -31,6 +31,7 @@ mod leadership_transfer;
 mod leases;
 mod leaving;
 mod limited_disk;
+mod loading_snapshots;
 mod pacing;
 mod peer_status;
 mod quorum;

@@ -434,6 +434,20 @@ fn large_state_is_not_written_again_for_a_log_of_less_than_half_its_size() {
 }
 
 #[test]
+fn snapshot_is_taken_when_most_of_the_state_is_deleted() {
+    let mut world = World::bootstrapped_with(1, TINY);
+    world.turn_off_history();
+    world.ask(0, 1, put(1, "large", &"x".repeat(200_000)));
+    world.put_numbers(2..4);
+    world.ask(0, 4, RequestBody::Snapshot);
+    world.settle();
+    assert!(world.node(0).snapshot_bytes() > 200_000);
+    world.ask(0, 5, put(5, "large", ""));
+    world.put_numbers(6..8);
+    assert!(world.node(0).snapshot_bytes() < 20_000);
+}
+
+#[test]
 fn state_whose_index_differs_from_its_snapshot_is_rejected() {
     let mut world = World::bootstrapped(1);
     world.ask(0, 1, put(1, "key", "value"));

@@ -1,0 +1,144 @@
+//! Replaces a follower's state with a received snapshot, without holding both states in memory.
+//!
+//! 1. The file is durable and its checksums match, but the log does not refer to it yet.
+//! 2. The node gives up its state and every clone of it, and waits until background threads have freed them.
+//! 3. A background thread decodes the file.
+//! 4. The node records the snapshot in its log, and acknowledges it.
+//!
+//! Until step 4, the old snapshot and the log stay on disk. A restart therefore returns to the old state. So does a
+//! file that cannot be decoded: the node then reads its directory again.
+//!
+//! While it has no state, the node answers heartbeats and votes. Reads and watches wait. It ignores entries, so that its
+//! log cannot overtake the snapshot. It cannot be elected, because its log lacks the snapshot's last entry, which is
+//! committed.
+
+use std::sync::mpsc::{self, Receiver, TryRecvError};
+
+use super::receiving::ReceivedSnapshot;
+use super::{SnapshotWork, Snapshots};
+use crate::kv::{SnapshotReader, StateMachine};
+use crate::raft::Raft;
+use crate::replica::recovered::whole_state;
+use crate::storage::{Disk, Storage, WriteError};
+use crate::time::Instant;
+use crate::types::LogIndex;
+use crate::wire::peer::InstallResult;
+
+/// A received snapshot that is becoming the node's state.
+pub(super) struct Loading {
+    pub(super) received: ReceivedSnapshot,
+    /// The index of the state that the node has given up.
+    pub(super) applied: LogIndex,
+    stage: Stage,
+}
+
+enum Stage {
+    /// Background jobs may still hold the clones of cancelled downloads.
+    EndingDownloads,
+    /// The channel's sender is in the queue of values to free, behind the old state.
+    Freeing(Receiver<()>),
+    Decoding(Receiver<Result<StateMachine, String>>),
+}
+
+impl<D: Disk> Snapshots<D> {
+    /// Returns `false` while the node's state machine is only an empty stand-in.
+    pub(crate) fn has_state(&self) -> bool {
+        !matches!(self.work, SnapshotWork::Loading(_) | SnapshotWork::Restoring(_))
+    }
+
+    /// Frees the data of `state`, and starts to load `received`. The caller must have released its clones of `state`.
+    pub(crate) fn begin_loading(
+        &mut self,
+        received: ReceivedSnapshot,
+        storage: &mut Storage<D>,
+        state: &mut StateMachine,
+    ) {
+        log::info!("loading a snapshot index={} bytes={}", received.id.index, received.id.bytes);
+        self.downloads.end_all();
+        storage.drop_in_background(state.take_data(self.limits));
+        let (applied, stage) = (state.index(), Stage::EndingDownloads);
+        self.work = SnapshotWork::Loading(Loading { received, applied, stage });
+    }
+
+    /// Advances the loading or restoring of a state. `before_install` runs just before the log records a snapshot.
+    pub(crate) fn continue_loading(
+        &mut self,
+        now: Instant,
+        raft: &mut Raft,
+        storage: &mut Storage<D>,
+        state: &mut StateMachine,
+        before_install: impl FnOnce(&mut Storage<D>) -> Result<(), WriteError>,
+    ) -> Result<(), WriteError> {
+        if let SnapshotWork::Restoring(job) = &self.work
+            && let Ok(restored) = job.try_recv()
+        {
+            log::info!("returned to the state before the unusable snapshot index={}", restored.index());
+            (*state, self.work) = (restored, SnapshotWork::None);
+        }
+        let Some((ReceivedSnapshot { id, from }, decoded)) = self.poll_decoded(storage) else {
+            return Ok(());
+        };
+        match decoded {
+            Err(why) => self.reject_snapshot(now, from, id, &why, storage),
+            // No correct peer can cause this.
+            Ok(loaded) if raft.is_leader() || !raft.needs_snapshot(&id) => {
+                storage.drop_in_background(loaded);
+                self.reject_snapshot(now, from, id, &"it contradicts the committed log", storage);
+            }
+            Ok(loaded) => {
+                before_install(storage)?;
+                let (_, snapshot) = storage.install_snapshot()?;
+                raft.on_snapshot_installed(snapshot);
+                (*state, self.work) = (loaded, SnapshotWork::None);
+                (self.last_bytes, self.log_bytes, self.work_bytes, self.no_space_until) =
+                    (id.bytes, 0, 0, None);
+                raft.respond_to_chunk(from, id, InstallResult::Installed);
+                log::info!("snapshot installed index={} term={} bytes={}", id.index, id.term, id.bytes);
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves through the stages of loading as far as possible, and returns the result of the last one.
+    fn poll_decoded(
+        &mut self,
+        storage: &mut Storage<D>,
+    ) -> Option<(ReceivedSnapshot, Result<StateMachine, String>)> {
+        let SnapshotWork::Loading(Loading { received, stage, .. }) = &mut self.work else { return None };
+        loop {
+            *stage = match stage {
+                Stage::EndingDownloads if self.downloads.is_empty() => {
+                    let (marker, freed) = mpsc::channel();
+                    storage.drop_in_background(marker);
+                    Stage::Freeing(freed)
+                }
+                Stage::Freeing(freed) if freed.try_recv() == Err(TryRecvError::Disconnected) => {
+                    let (limits, index) = (self.limits, received.id.index);
+                    Stage::Decoding(storage.decode_received(move |slices| {
+                        let mut reader = SnapshotReader::new(limits);
+                        for slice in slices {
+                            reader.feed(&slice?).map_err(|error| error.to_string())?;
+                        }
+                        reader.finish_at(index).map_err(|error| error.to_string())
+                    }))
+                }
+                Stage::Decoding(job) => return job.try_recv().ok().map(|decoded| (*received, decoded)),
+                Stage::EndingDownloads | Stage::Freeing(_) => return None,
+            };
+        }
+    }
+
+    /// Starts to rebuild the state at `applied` from the snapshot and the log on disk.
+    pub(super) fn begin_restoring(&mut self, applied: LogIndex, storage: &mut Storage<D>) {
+        let limits = self.limits;
+        self.work = SnapshotWork::Restoring(storage.reread(move |snapshot, mut entries| {
+            entries.retain(|entry| entry.index <= applied);
+            let whole = whole_state(snapshot, entries, limits).map_err(|error| error.to_string())?;
+            let state = whole.map_or_else(|| StateMachine::new(limits), |(_, state)| state);
+            match state.index() == applied {
+                true => Ok(state),
+                false => Err(format!("the log ends before entry {applied}")),
+            }
+        }));
+    }
+}
