@@ -7,7 +7,7 @@ use super::node::Transition;
 use super::read_index::ForwardedReads;
 use super::ready::{Cause, RaftEvent, ReadState};
 use super::snapshots::SnapshotInput;
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::peer::{
     AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
@@ -148,6 +148,14 @@ impl Follower {
     pub(super) fn on_unread(&mut self, now: Instant, from: Option<Member>, config: &Config) {
         if self.leader == from {
             self.election_deadline = self.election_deadline.max(now + config.heartbeat);
+        }
+    }
+
+    /// Postpones the election by the duration of a slow disk write. Only the leader's messages cause such writes, so
+    /// they cannot postpone it indefinitely.
+    pub(super) fn on_stalled(&mut self, duration: Duration) {
+        if self.leader.is_some() {
+            self.election_deadline = self.election_deadline + duration;
         }
     }
 

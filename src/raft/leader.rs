@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::config::Config;
 use super::core::{Core, ProposeError};
 use super::log::Position;
 use super::node::Transition;
@@ -38,6 +39,8 @@ pub(super) struct Leader {
     /// follower keeps up. Extra heartbeats sent to confirm reads do not count as intervals.
     committed_before: [LogIndex; 3],
     readiness_deadline: Instant,
+    /// After a slow disk write, the leader does not step down before this time.
+    grace_until: Instant,
     no_op: LogIndex,
     term: Term,
     /// The timings of the election that this leader won. Reported and cleared when its first entry is
@@ -58,6 +61,7 @@ impl Leader {
             commit_deadline: now,
             committed_before: [LogIndex::ZERO; 3],
             readiness_deadline: now,
+            grace_until: now,
             no_op: core.log.last_index().next(),
             term: core.term(),
             timeline: Some(timeline),
@@ -110,7 +114,7 @@ impl Leader {
 
     pub(super) fn next_deadline(&self, core: &Core) -> Instant {
         let transfer = self.transfer.map_or(Instant::MAX, |transfer| transfer.next_deadline());
-        let quorum_lost = self.heard_quorum_at() + core.config.election_max;
+        let quorum_lost = (self.heard_quorum_at() + core.config.election_max).max(self.grace_until);
         let is_owed = self.progress.values().any(|progress| owed_commit(core, progress, true).is_some());
         let commit = if is_owed { self.commit_deadline } else { Instant::MAX };
         self.heartbeat_deadline.min(commit).min(transfer).min(quorum_lost)
@@ -121,7 +125,15 @@ impl Leader {
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
         self.tick_transfer(core, now);
         let has_quorum = self.has_fresh_quorum(now, core.config.election_max);
-        if has_quorum { Transition::Stay } else { Transition::Follower }
+        if has_quorum || now < self.grace_until { Transition::Stay } else { Transition::Follower }
+    }
+
+    /// Gives the followers time to respond after a slow disk write. A write that began after the quorum was lost does
+    /// not count, so an isolated leader still steps down.
+    pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, config: &Config) {
+        if self.has_fresh_quorum(began, config.election_max) {
+            self.grace_until = now + config.election_min;
+        }
     }
 
     /// Returns whether this leader has heard from a majority within `window`.

@@ -68,6 +68,19 @@ impl Raft {
         }
     }
 
+    /// Reports that this node was blocked in a disk write from `began` until `now`. The peers' silence meanwhile proves
+    /// little: a leader has sent no heartbeats to answer, and nodes that share storage stall together.
+    pub fn on_synced(&mut self, began: Instant, now: Instant) {
+        if now.since(began) <= self.core.config.heartbeat {
+            return;
+        }
+        match &mut self.role {
+            Role::Follower(follower) => follower.on_stalled(now.since(began)),
+            Role::Candidate(_) => {}
+            Role::Leader(leader) => leader.on_stalled(began, now, &self.core.config),
+        }
+    }
+
     /// Returns the reason for this candidate's election or, on a follower, for the election that it would
     /// start next. Returns `None` on a leader.
     #[must_use]

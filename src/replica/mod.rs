@@ -438,6 +438,7 @@ impl<D: Disk> Replica<D> {
             self.storage.mark_synced()?;
             now = now.max(clock());
             self.counters.syncs.record(now.since(began), 1);
+            self.raft.on_synced(began, now);
             transport.on_synced(now);
         }
 

@@ -499,6 +499,48 @@ fn lagging_initial_member_learns_the_current_configuration() {
     assert!(world.node(2).configurations().contains(&configuration));
 }
 
+/// Runs a turn of `node` whose sync ends at `end`.
+fn turn_with_slow_sync(world: &mut World, node: usize, end: Instant) {
+    let (now, mut times) = (world.now, [world.now].into_iter());
+    world.network.sender = node;
+    let replica = world.nodes[node].as_mut().unwrap();
+    replica.tick(now);
+    replica.process_ready(now, || times.next().unwrap_or(end), &mut world.network).unwrap();
+}
+
+#[test]
+fn disks_that_stall_together_cause_no_election() {
+    let mut world = World::bootstrapped(3);
+    world.pass(50);
+    let (term, end) = (world.node(0).raft().term(), world.now + Duration::from_millis(400));
+    world.ask(0, 1, put(1, "key", "value"));
+    for node in 0..3 {
+        turn_with_slow_sync(&mut world, node, end);
+        if node == 0 {
+            world.deliver_all();
+        }
+    }
+    // Every node checks its timers before it hears from another.
+    world.now = end;
+    (0..3).for_each(|node| world.turn(node));
+    world.pass(500);
+    assert_eq!((world.leader(), world.node(0).raft().term()), (Some(0), term));
+    assert_eq!(world.response(1).unwrap().1.body, written(false));
+}
+
+#[test]
+fn isolated_leader_with_a_slow_disk_steps_down() {
+    let mut world = World::bootstrapped(3);
+    world.cut_off.insert(0);
+    for number in 1..=6 {
+        let end = world.now + Duration::from_millis(100);
+        world.ask(0, number, put(number, "key", "value"));
+        turn_with_slow_sync(&mut world, 0, end);
+        world.now = end;
+    }
+    assert!(!world.node(0).raft().is_leader());
+}
+
 #[test]
 fn cluster_of_one_serves_by_itself() {
     let mut world = World::bootstrapped(1);
