@@ -19,7 +19,7 @@
 //! | `retention.rs` | how long compacted changes are kept for scans and watches |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
-//! | `snapshots/` | taking, sending and receiving snapshots; backups |
+//! | `snapshots/` | taking, sending and receiving snapshots; backups and exports |
 //! | `space/` | the free disk space and memory of this node and its peers; proposing the quota |
 //! | `time/` | timers, the cluster clock and session expiry |
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
@@ -106,6 +106,8 @@ pub struct ReplicaOptions {
 /// Invariants:
 /// - The state machine's index equals the log's applied index. An entry that takes several turns to apply
 ///   counts in neither until it is complete, and reads and snapshots wait for it.
+/// - While a snapshot is being loaded, the state machine is empty except for its index, revision and time. Nothing is
+///   then applied to it or read from it ([`Replica::has_state`]).
 /// - Every response is queued in `responses`, and is sent only after the state that it reports is durable on
 ///   a majority.
 pub struct Replica<D: Disk> {
@@ -243,6 +245,8 @@ impl<D: Disk> Replica<D> {
                 }
                 self.membership.on_peer_status(from, &status, &self.raft, &mut self.space)
             }
+            // The log must not overtake the snapshot that is being loaded. The leader sends the entries again.
+            Message::AppendEntries(_) if !self.has_state() => {}
             Message::AppendEntries(AppendEntries { leader_commit, .. }) => {
                 self.membership.on_append_entries(leader_commit);
                 self.raft.step(now, from, message);
@@ -268,7 +272,7 @@ impl<D: Disk> Replica<D> {
         self.serve(now, self.requests.accept(now, client, request));
     }
 
-    /// Drops a closed connection's reads, watches, backups and requests that were waiting for a leader. Its writes
+    /// Drops a closed connection's reads, watches and requests that were waiting for a leader. Its writes
     /// that are already in the log are still applied.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);
@@ -358,6 +362,7 @@ impl<D: Disk> Replica<D> {
                 ReplicaTimer::Expiry => {
                     self.session_expiry.propose(now, &self.clock, &mut self.raft, &self.state)
                 }
+                ReplicaTimer::Watches if !self.has_state() => {}
                 ReplicaTimer::Watches => self.watches.tick(now, self.state.changes(), &mut self.raft),
                 // These timers only wake the event loop. `process_ready` checks for their work in every turn.
                 ReplicaTimer::Leases
@@ -421,8 +426,11 @@ impl<D: Disk> Replica<D> {
 
         let has_clients =
             self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty();
-        let mut turn_bytes =
-            if std::mem::take(&mut self.is_scan_due) { self.respond_to_scan(now) } else { 0 };
+        let mut turn_bytes = if std::mem::take(&mut self.is_scan_due) && self.has_state() {
+            self.respond_to_scan(now)
+        } else {
+            0
+        };
         if has_clients {
             self.apply_committed(now, MAX_APPLY_ENTRIES, &mut turn_bytes);
         }
@@ -445,6 +453,7 @@ impl<D: Disk> Replica<D> {
             self.storage.mark_synced()?;
             now = now.max(clock());
             self.counters.syncs.record(now.since(began), 1);
+            self.raft.on_synced(began, now);
             transport.on_synced(now);
         }
 
@@ -493,7 +502,9 @@ impl<D: Disk> Replica<D> {
     /// and the response to a write does not wait for the watches that the write wakes.
     fn send_to_clients(&mut self, transport: &mut impl Transport) {
         self.send_responses(transport);
-        self.watches.deliver(self.state.changes(), self.header(), transport);
+        if self.has_state() {
+ self.watches.deliver(self.state.changes(), self.header(), transport);
+}
     }
 
     fn release_memory(&mut self, now: Instant) {
@@ -518,6 +529,9 @@ impl<D: Disk> Replica<D> {
     /// Applies at most `most` committed entries, responds to the clients that wait for them, and serves the
     /// reads that are now ready. Adds the work that this takes to `turn_bytes`, the work of the turn so far.
     fn apply_committed(&mut self, now: Instant, most: usize, turn_bytes: &mut u64) {
+        if !self.has_state() {
+            return;
+        }
         let start = self.state.work_bytes();
         let end = start + MAX_APPLY_BYTES.min(LONG_TURN_BYTES.saturating_sub(*turn_bytes));
         let was_busy = self.state.is_busy();
@@ -697,6 +711,13 @@ impl<D: Disk> Replica<D> {
         }
         let responder = &mut self.responses.at(self.header());
         self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
+        self.snapshots.continue_loading(
+            now,
+            &mut self.raft,
+            &mut self.storage,
+            &mut self.state,
+            |storage| self.membership.store_join_record(storage),
+        )?;
         if self.snapshots.is_due(now, &self.raft, &self.storage, &self.state, &self.space) {
             self.snapshots.begin(&self.raft, &mut self.storage, &self.state);
         }
@@ -710,8 +731,7 @@ impl<D: Disk> Replica<D> {
             }
             storage::StorageEvent::SnapshotWritten => {
                 if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
-                    self.membership.store_join_record(&mut self.storage)?;
-                    self.snapshots.install(received, &mut self.raft, &mut self.storage, &mut self.state)?;
+                    self.snapshots.begin_loading(received, &mut self.storage, &mut self.state);
                 }
             }
             storage::StorageEvent::EntriesRead(entries) => self.raft.on_entries_read(&entries),
@@ -735,7 +755,7 @@ impl<D: Disk> Replica<D> {
             defragmentation: self.defragmentation.deadline(),
             announcements: self.membership.status_deadline(&self.space, &self.raft),
             snapshot: self.snapshots.deadline(now),
-            watches: self.watches.deadline(self.state.changes()),
+            watches: self.watches.deadline(self.state.changes()).filter(|_| self.has_state()),
         });
     }
 }

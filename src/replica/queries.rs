@@ -26,6 +26,12 @@ impl<D: Disk> Replica<D> {
         &self.state
     }
 
+    /// Returns `false` while this node has freed its data in order to load a snapshot. Reads and watches then wait.
+    #[must_use]
+    pub fn has_state(&self) -> bool {
+        self.snapshots.has_state()
+    }
+
     /// Returns the leader of the current term, if known. It may be this node.
     #[must_use]
     pub fn leader(&self) -> Option<Member> {
@@ -47,12 +53,13 @@ impl<D: Disk> Replica<D> {
     /// Returns whether `process_ready` has work that it can do immediately.
     #[must_use]
     pub fn has_work(&self, now: Instant) -> bool {
-        self.requests.has_work(self.raft.log().applied())
+        let has_work_on_state =
+            self.requests.has_work(self.raft.log().applied()) || self.watches.has_work(self.state.changes());
+        (has_work_on_state && self.has_state())
             || self.pacer.has_work(now)
             || self.leases.has_arrivals()
             || !self.responses.is_empty()
             || self.relay.has_work()
-            || self.watches.has_work(self.state.changes())
             || self.has_snapshot_work(now)
             || self.raft.has_ready(now)
     }
@@ -210,7 +217,7 @@ impl<D: Disk> Replica<D> {
             .chain(self.pacer.limits())
             .chain(self.watches.limits())
             .chain([self.leases.limit()])
-            .chain(self.snapshots.limits())
+            .chain(self.snapshots.downloads.limits())
             .chain([super::retention::limit(&self.state)]);
         limits
             .map(|(name, used, limit)| ResourceUsage {

@@ -13,10 +13,11 @@ use bytes::Bytes;
 
 use super::draft::Draft;
 use super::entry_index::EntryRead;
+use super::loading::{self, Decode, Rebuild};
 use super::reading::SnapshotRead;
 use super::wal::{self, Obsolete};
 use super::{Disk, StorageOptions, WriteError, spares};
-use crate::wire::entry::Entry;
+use crate::wire::entry::{Entry, SnapshotId};
 
 /// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for each freed
 /// block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but only 5 ms with steps
@@ -33,13 +34,13 @@ pub struct Job<F> {
 /// The queue that a job runs in. Jobs of one kind run in order; different kinds run independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobKind {
-    /// Writes and frees snapshot files.
+    /// Writes, loads and frees snapshot files.
     Snapshots,
     /// Preallocates files for future log segments, and removes obsolete files.
     Files,
-    /// Reads log entries, and snapshots for followers and backups.
+    /// Reads log entries and snapshots for followers.
     Reads,
-    /// Does long computations, such as encoding an export.
+    /// Does long computations, such as encoding a backup.
     Compute,
     /// Frees large values.
     Drops,
@@ -62,6 +63,10 @@ pub(super) enum JobWork<F> {
     Read(SnapshotRead<F>),
     /// Reads entries from a log segment.
     ReadEntries(EntryRead),
+    /// Decodes the state in a received snapshot file.
+    Decode(SnapshotId, Decode),
+    /// Rebuilds the state from the current snapshot and the log.
+    Reread(Rebuild),
     /// Unlinks a replaced snapshot. The file stays open, so its blocks are not freed yet.
     Unlink(String, Arc<F>),
     /// Frees and closes an unlinked snapshot file.
@@ -94,7 +99,11 @@ impl<F> Job<F> {
     #[must_use]
     pub fn kind(&self) -> JobKind {
         match self.work {
-            JobWork::Write { .. } | JobWork::Discard(_) | JobWork::Close(_) => JobKind::Snapshots,
+            JobWork::Write { .. }
+            | JobWork::Discard(_)
+            | JobWork::Close(_)
+            | JobWork::Decode(..)
+            | JobWork::Reread(_) => JobKind::Snapshots,
             JobWork::MakeSpare { .. } | JobWork::Clear(_) | JobWork::Unlink(..) => JobKind::Files,
             JobWork::Read(_) | JobWork::ReadEntries(_) => JobKind::Reads,
             JobWork::Compute(_) => JobKind::Compute,
@@ -114,6 +123,11 @@ impl<F> Job<F> {
             JobWork::Discard(draft) => draft.discard(disk, options).map(|()| JobOutcome::Nothing),
             JobWork::Read(extract) => extract.read(disk),
             JobWork::ReadEntries(read) => Ok(read.run(disk)),
+            JobWork::Decode(id, decode) => {
+                loading::decode(disk, id, decode);
+                Ok(JobOutcome::Nothing)
+            }
+            JobWork::Reread(rebuild) => loading::reread(disk, rebuild).map(|()| JobOutcome::Nothing),
             JobWork::Unlink(name, _open) => {
                 wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| JobOutcome::Nothing)
             }
@@ -148,6 +162,8 @@ impl<F> fmt::Debug for JobWork<F> {
             Self::Clear(_) => "Clear",
             Self::Read(_) => "Read",
             Self::ReadEntries(_) => "ReadEntries",
+            Self::Decode(..) => "Decode",
+            Self::Reread(_) => "Reread",
             Self::Unlink(..) => "Unlink",
             Self::Close(_) => "Close",
             Self::Write { .. } => "Write",

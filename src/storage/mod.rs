@@ -38,6 +38,7 @@ mod entry_index;
 mod error;
 mod inspect;
 mod jobs;
+mod loading;
 mod reading;
 mod recovery;
 mod restore;

@@ -1,5 +1,5 @@
 //! Limits the size of the log by taking snapshots. Also [sends](sending) snapshots to followers that need
-//! compacted entries, and [receives](receiving) them from the leader.
+//! compacted entries, [receives](receiving) them from the leader, and serves [downloads] of the state.
 //!
 //! A snapshot is a clone of the state machine at one applied entry, written by a background thread. That
 //! thread also drops clones, replaced states and cancelled snapshots, because freeing them would block the
@@ -9,29 +9,34 @@
 //! Transfers advance at the end of each turn, by at most one chunk per follower, so they never delay requests
 //! or heartbeats for long.
 
-mod backups;
-mod exports;
+mod downloads;
+mod encoders;
+mod loading;
 mod receiving;
 mod sending;
 
 use std::collections::VecDeque;
+use std::sync::mpsc::Receiver;
 
 use super::space::{Space, timeout};
-use super::transport::{ClientConnection, Responder, Transport, Waiter};
-use crate::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
+use super::transport::{ClientConnection, Responder, Transport, Waiter, busy};
+use crate::kv::{SessionLimits, StateMachine};
 use crate::raft::{Raft, SnapshotInput};
 use crate::storage::{Disk, Storage, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, NodeId};
 use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use crate::wire::client::{ExportId, RequestError};
+use crate::wire::client::{RequestError, ResponseBody};
 use crate::wire::entry::{Entry, Member, SnapshotId};
 use crate::wire::peer::{InstallSnapshot, SpaceLevel};
-use backups::{Backups, MAX_BACKUPS};
-use exports::Exports;
+use downloads::Downloads;
+pub(super) use encoders::FileId;
+use loading::Loading;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
 
+/// The maximum number of clients that can wait for a snapshot. Further requests are rejected as busy.
+const MAX_WAITERS: usize = 64;
 /// The estimated bytes of framing that a log entry needs on disk, assuming that it is not batched with other
 /// entries.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
@@ -98,11 +103,12 @@ pub(super) struct Snapshots<D: Disk> {
     /// saved` log line.
     longest_turn: Duration,
     sender: Sender<D::File>,
-    backups: Backups<D::File>,
-    exports: Exports,
+    /// The clients that have requested a snapshot, each with the log index that it must cover.
+    waiters: Vec<(Waiter, LogIndex)>,
+    pub(super) downloads: Downloads,
 }
 
-/// The snapshot that is being written to disk. There is at most one at a time.
+/// The snapshot that is being written to disk or loaded. There is at most one at a time.
 enum SnapshotWork {
     None,
     /// A snapshot of the local state is being written.
@@ -116,10 +122,13 @@ enum SnapshotWork {
     Receiving {
         id: SnapshotId,
         offset: u64,
-        reader: SnapshotReader,
+        is_format_checked: bool,
     },
     /// All chunks of the leader's snapshot have arrived, but they are not all on disk yet.
     Received(ReceivedSnapshot),
+    Loading(Loading),
+    /// Loading has failed, and a background job is rebuilding the previous state.
+    Restoring(Receiver<StateMachine>),
 }
 
 // Taking snapshots, and the snapshot work done in each turn of the event loop.
@@ -145,8 +154,8 @@ impl<D: Disk> Snapshots<D> {
             busy_since: None,
             longest_turn: Duration::ZERO,
             sender: Sender::new(slice_bytes),
-            backups: Backups::new(slice_bytes),
-            exports: Exports::default(),
+            waiters: Vec::new(),
+            downloads: Downloads::new(slice_bytes),
         }
     }
 
@@ -169,10 +178,7 @@ impl<D: Disk> Snapshots<D> {
 
     /// Returns the index of the local snapshot that is being written, if any.
     pub(super) fn being_written(&self) -> Option<LogIndex> {
-        match &self.work {
-            SnapshotWork::Writing { index, .. } => Some(*index),
-            SnapshotWork::None | SnapshotWork::Receiving { .. } | SnapshotWork::Received(_) => None,
-        }
+        if let SnapshotWork::Writing { index, .. } = self.work { Some(index) } else { None }
     }
 
     /// Returns whether any snapshot work can be done immediately.
@@ -187,8 +193,8 @@ impl<D: Disk> Snapshots<D> {
         (storage.can_receive() && !self.waiting.is_empty())
             || storage.has_news()
             || self.sender.has_chunk_to_send(raft)
-            || self.backups.has_work(storage.snapshot_id())
-            || self.exports.has_work()
+            || self.waiters.iter().any(|(_, index)| covers(storage.snapshot_id(), *index))
+            || self.downloads.has_work()
             || self.is_due(now, raft, storage, state, space)
     }
 
@@ -223,8 +229,12 @@ impl<D: Disk> Snapshots<D> {
             self.stop(storage); // The log has caught up without the snapshot.
         }
         self.sender.send_chunks(now, raft, storage, transport)?;
-        self.backups.serve(now, storage, responder)?;
-        self.exports.serve(now, storage, responder);
+        if let Some(saved) = storage.snapshot_id() {
+            for (waiter, _) in self.waiters.extract_if(.., |(_, index)| *index <= saved.index) {
+                responder.respond(waiter, ResponseBody::SnapshotSaved(saved));
+            }
+        }
+        self.downloads.serve(now, storage, responder);
         if self.is_waiting_for_space(now) {
             self.reject_waiting(responder);
         }
@@ -267,6 +277,13 @@ impl<D: Disk> Snapshots<D> {
         common.saturating_add(common / 8 * (id.0 % 4))
     }
 
+    /// Returns whether a new snapshot would be less than half as large as the last, and save a quarter of
+    /// `floor_bytes`. It then frees disk space and shortens a restart, which would otherwise load deleted data.
+    fn has_shrunk(&self, state: &StateMachine) -> bool {
+        let bytes = state.snapshot_bytes();
+        self.last_bytes.saturating_sub(bytes) > bytes.max(self.options.floor_bytes / 4)
+    }
+
     pub(super) fn is_due(
         &self,
         now: Instant,
@@ -278,8 +295,9 @@ impl<D: Disk> Snapshots<D> {
         let log_bytes = self.log_bytes;
         let is_wanted = log_bytes.max(self.work_bytes / WORK_PER_LOG_BYTE)
             >= self.threshold(raft.member().id)
+            || self.has_shrunk(state)
             || space.would_free_space(log_bytes, storage, state)
-            || self.backups.wants_beyond(storage.snapshot_id());
+            || self.waiters.iter().any(|(_, index)| !covers(storage.snapshot_id(), *index));
         matches!(self.work, SnapshotWork::None)
             && is_wanted
             && !state.is_busy()
@@ -294,10 +312,8 @@ impl<D: Disk> Snapshots<D> {
         let (state, log_bytes) = (state.clone(), std::mem::take(&mut self.log_bytes));
         let work_bytes = std::mem::take(&mut self.work_bytes);
         self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes, work_bytes };
-        let (expected_bytes, slice_bytes) = (state.snapshot_bytes(), self.options.slice_bytes);
-        let mut writer = SnapshotWriter::new(state);
-        let slices = std::iter::from_fn(move || writer.next_slice(slice_bytes));
-        storage.write_snapshot(snapshot, expected_bytes, slices);
+        let expected_bytes = state.snapshot_bytes();
+        storage.write_snapshot(snapshot, expected_bytes, encoders::slices(state, self.options.slice_bytes));
     }
 
     /// Records that the local snapshot is durable, which allows the log before it to be discarded.
@@ -317,15 +333,21 @@ impl<D: Disk> Snapshots<D> {
         Ok(())
     }
 
-    /// Cancels the snapshot that is being written or received.
+    /// Cancels the snapshot that is being written, received or loaded.
     pub(super) fn stop(&mut self, storage: &mut Storage<D>) {
-        let work = std::mem::replace(&mut self.work, SnapshotWork::None);
-        if let SnapshotWork::Writing { log_bytes, work_bytes, .. } = work {
-            self.work_bytes += work_bytes;
-            self.log_bytes += log_bytes;
-        }
-        storage.drop_in_background(work);
         storage.abandon_snapshot();
+        match std::mem::replace(&mut self.work, SnapshotWork::None) {
+            SnapshotWork::Writing { log_bytes, work_bytes, .. } => {
+                self.work_bytes += work_bytes;
+                self.log_bytes += log_bytes;
+            }
+            SnapshotWork::Loading(loading) => {
+                self.begin_restoring(loading.applied, storage);
+                storage.drop_in_background(loading);
+            }
+            restoring @ SnapshotWork::Restoring(_) => self.work = restoring,
+            SnapshotWork::None | SnapshotWork::Receiving { .. } | SnapshotWork::Received(_) => {}
+        }
     }
 
     /// Resets the timing of snapshot work at the start of an event loop turn.
@@ -385,7 +407,10 @@ impl<D: Disk> Snapshots<D> {
     /// Rejects the clients that wait for a snapshot, unless one is currently being written.
     fn reject_waiting(&mut self, responder: &mut Responder<'_>) {
         if self.being_written().is_none() {
-            self.backups.reject_waiting(responder);
+            for (waiter, _) in std::mem::take(&mut self.waiters) {
+                let why = "the node does not have enough disk space for a snapshot: free some space";
+                responder.reject(waiter, RequestError::NoSpace(why.to_owned()));
+            }
         }
     }
 }
@@ -404,68 +429,20 @@ impl<D: Disk> Snapshots<D> {
     /// Makes `waiter` wait for a snapshot of the current state, or for the snapshot that is already being
     /// written.
     pub(super) fn request_snapshot(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {
-        self.backups.wait_for_snapshot(waiter, self.being_written().unwrap_or(applied))
-    }
-
-    /// Starts a backup that contains all entries up to `applied`.
-    pub(super) fn begin_backup(&mut self, waiter: Waiter, applied: LogIndex) -> Result<(), RequestError> {
-        self.backups.begin(waiter, applied)
-    }
-
-    /// Returns whether `client` can still read `snapshot`.
-    pub(super) fn can_resume_backup(
-        &self,
-        client: ClientConnection,
-        snapshot: SnapshotId,
-        storage: &Storage<D>,
-    ) -> bool {
-        self.backups.has(client, snapshot, storage.snapshot_id())
-    }
-
-    /// Queues a request for the chunk of `snapshot` that starts at `offset`.
-    pub(super) fn resume_backup(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        snapshot: SnapshotId,
-        offset: u64,
-    ) -> Result<(), RequestError> {
-        self.backups.request_chunk(now, waiter, snapshot, offset)
-    }
-
-    /// Starts an export of `state` on `node`, which is this node.
-    pub(super) fn begin_export(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        node: NodeId,
-        state: &StateMachine,
-        storage: &mut Storage<D>,
-    ) -> Result<(), RequestError> {
-        self.exports.begin(now, waiter, node, state, storage)
-    }
-
-    /// Queues a request for the chunk of `export` that starts at `offset`.
-    pub(super) fn read_export(
-        &mut self,
-        waiter: Waiter,
-        export: ExportId,
-        offset: u64,
-    ) -> Result<(), RequestError> {
-        self.exports.read(waiter, export, offset)
-    }
-
-    pub(super) fn end_export(&mut self, waiter: Waiter, export: ExportId) {
-        self.exports.end(waiter, export);
-    }
-
-    /// Returns the name, current use and maximum of the limits on backups and exports.
-    pub(super) fn limits(&self) -> [(&'static str, usize, usize); 2] {
-        [("backups", self.backups.len(), MAX_BACKUPS), ("exports", self.exports.len(), MAX_BACKUPS)]
+        if !waiter.account.may_join(self.waiters.iter().map(|(waiter, _)| waiter.account), MAX_WAITERS) {
+            return Err(busy("too many requests are waiting for a snapshot"));
+        }
+        self.waiters.push((waiter, self.being_written().unwrap_or(applied)));
+        Ok(())
     }
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
-        self.backups.on_client_gone(client);
-        self.exports.on_client_gone(client);
+        self.waiters.retain(|(waiter, _)| waiter.client != client);
+        self.downloads.on_client_gone(client);
     }
+}
+
+/// Returns whether `snapshot` exists and contains the entry at `index`.
+fn covers(snapshot: Option<SnapshotId>, index: LogIndex) -> bool {
+    snapshot.is_some_and(|snapshot| index <= snapshot.index)
 }

@@ -123,9 +123,8 @@ fn voter_that_is_low_on_memory_stops_puts_until_it_recovers_or_keys_are_deleted(
     }
     assert!(world.node(2).state().changes().bytes() <= MIB);
 
-    // The history holds the deleted values until the next revision.
     world.write_at_leader(20, write(20, delete_prefix("b/")));
-    assert_eq!(world.put_kib(21, "small", 0), written(false));
+    assert!(world.node(2).state().changes().bytes() <= MIB, "the history gives up a large delete");
     assert!(is_rejected(world.put_kib(22, "small", 0)));
 
     world.cut_off.insert(2);
