@@ -155,7 +155,7 @@ impl Follower {
     /// they cannot postpone it indefinitely.
     pub(super) fn on_stalled(&mut self, duration: Duration) {
         if self.leader.is_some() {
-            self.election_deadline = self.election_deadline + duration;
+            self.election_deadline += duration;
         }
     }
 

@@ -319,7 +319,6 @@ impl Raft {
             || !core.outbox.is_empty()
             || core.hard_state != core.durable.hard_state
             || core.log.stable() < core.log.last_index()
-            || core.log.peek_to_apply().is_some()
     }
 
     /// Returns the next committed entry to apply. Each entry is returned once, in log order. An entry that has left

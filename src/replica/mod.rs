@@ -503,8 +503,8 @@ impl<D: Disk> Replica<D> {
     fn send_to_clients(&mut self, transport: &mut impl Transport) {
         self.send_responses(transport);
         if self.has_state() {
- self.watches.deliver(self.state.changes(), self.header(), transport);
-}
+            self.watches.deliver(self.state.changes(), self.header(), transport);
+        }
     }
 
     fn release_memory(&mut self, now: Instant) {
@@ -709,6 +709,7 @@ impl<D: Disk> Replica<D> {
             self.snapshots.mark_busy(&mut clock);
             self.on_storage_event(now, event)?;
         }
+        self.snapshots.downloads.limit_memory(now, &self.state);
         let responder = &mut self.responses.at(self.header());
         self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
         self.snapshots.continue_loading(

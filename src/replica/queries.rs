@@ -53,8 +53,9 @@ impl<D: Disk> Replica<D> {
     /// Returns whether `process_ready` has work that it can do immediately.
     #[must_use]
     pub fn has_work(&self, now: Instant) -> bool {
-        let has_work_on_state =
-            self.requests.has_work(self.raft.log().applied()) || self.watches.has_work(self.state.changes());
+        let has_work_on_state = self.raft.log().peek_to_apply().is_some()
+            || self.requests.has_work(self.raft.log().applied())
+            || self.watches.has_work(self.state.changes());
         (has_work_on_state && self.has_state())
             || self.pacer.has_work(now)
             || self.leases.has_arrivals()

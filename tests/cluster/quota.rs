@@ -15,6 +15,7 @@ use testkit::footprint::Footprint;
 use testkit::setup::{CALM, client_of, kv, kv_client, prepared_with};
 
 const DEFAULT_MEMORY_MIB: u64 = 160;
+const TIMEOUT: Duration = Duration::from_secs(60);
 const LARGE_BYTES: usize = 1 << 20;
 /// The number of rejections after which a writer stops, once it has also sent its share of the bytes.
 const REJECTIONS: u64 = 20;
@@ -73,6 +74,7 @@ impl Drop for Cgroup {
 fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<()> {
     let has_large_values = matches!(writer, Writer::LargeValues | Writer::Overwrites);
     let (mut rejections, mut sent_bytes, mut stored_keys) = (0, 0, u64::MAX);
+    let mut accepted_at = Instant::now();
     for n in 0_u64.. {
         let key = n % stored_keys;
         let value_bytes = LARGE_BYTES >> if writer == Writer::Overwrites { key % 8 } else { 0 };
@@ -82,7 +84,6 @@ fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<
         };
         let result = match writer {
             Writer::LargeValues | Writer::Overwrites => {
-                sent_bytes += value_bytes;
                 client.put(format!("{writer:?}/{key}"), vec![1; value_bytes]).map(drop)
             }
             Writer::TinyKeys => client.txn(keys(LeaseId::NONE, 0)).map(drop),
@@ -92,15 +93,18 @@ fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<
         };
         match result {
             Ok(()) => {}
-            Err(Error::Store(StoreError::QuotaExceeded { .. }) | Error::NoSpace(_)) => {
+            Err(Error::Store(StoreError::QuotaExceeded { .. })) => {
                 rejections += 1;
                 if writer == Writer::Overwrites {
                     stored_keys = stored_keys.min(n.max(1));
                     rejections = REJECTIONS;
                 }
             }
+            // A node is low on memory, which must pass.
+            Err(Error::NoSpace(_)) if accepted_at.elapsed() < TIMEOUT => continue,
             Err(error) => return Err(error).context(format!("{writer:?}")),
         }
+        (accepted_at, sent_bytes) = (Instant::now(), sent_bytes + value_bytes);
         if rejections >= REJECTIONS && (sent_bytes >= bytes || !has_large_values) {
             break;
         }
@@ -110,7 +114,7 @@ fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<
 
 fn fill_and_recover(cluster: &mut Cluster, writers: &[Writer], memory_bytes: u64) -> Result<()> {
     let since = Instant::now();
-    let client = client_of(cluster, &[0, 1, 2], Duration::from_secs(60))?;
+    let client = client_of(cluster, &[0, 1, 2], TIMEOUT)?;
     let bytes = 4 * usize::try_from(memory_bytes)? / writers.len();
     thread::scope(|scope| {
         let start = |writer: &Writer| {

@@ -26,6 +26,8 @@ const MAX_DOWNLOADS: usize = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The same for a backup whose connection has closed. Its client has probably exited.
 const MAX_DISCONNECTED: Duration = Duration::from_secs(3);
+/// After a pause of this length, a download is the first to be cancelled when memory is short.
+const IDLE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -61,6 +63,9 @@ struct Download {
     /// When the download began or last sent a chunk.
     used_at: Instant,
     is_ended: bool,
+    /// What the state stored when it was cloned, and how much had left its history by then.
+    stored_bytes: u64,
+    dropped_bytes: u64,
 }
 
 /// The running downloads, oldest first.
@@ -157,6 +162,8 @@ impl Downloads {
             request: Some((waiter, 0)),
             used_at: now,
             is_ended: false,
+            stored_bytes: state.stored_bytes(),
+            dropped_bytes: state.changes().dropped_bytes(),
         });
         Ok(())
     }
@@ -203,6 +210,32 @@ impl Downloads {
             (download.client, download.request) = (None, None);
             // Without the first chunk, the client does not know the id.
             download.is_ended |= download.position.is_none();
+        }
+    }
+
+    /// Cancels downloads until the old versions that their clones keep alive fit in the quota of `state`.
+    ///
+    /// The last download is never cancelled: its clone is no larger than the quota. Idle ones go first, and otherwise
+    /// the newest, so that clients that start again cannot keep each other from finishing.
+    pub(crate) fn limit_memory(&mut self, now: Instant, state: &StateMachine) {
+        let dropped_bytes = state.changes().dropped_bytes();
+        loop {
+            let open = || self.running.iter().filter(|download| !download.is_ended);
+            let since = |download: &Download| dropped_bytes.saturating_sub(download.dropped_bytes);
+            let separate_bytes: u64 = open().map(|download| since(download).min(download.stored_bytes)).sum();
+            // The clones share their old versions, and all of those were dropped after the oldest clone was taken.
+            let held_bytes = separate_bytes.min(open().next().map_or(0, since));
+            if open().count() <= 1 || held_bytes <= state.quota_bytes() {
+                return;
+            }
+            let open = self.running.iter_mut().filter(|download| !download.is_ended);
+            let pause = |download: &&mut Download| Some(download.pause(now)).filter(|pause| *pause >= IDLE);
+            let Some(cancelled) = open.max_by_key(pause) else { return };
+            cancelled.is_ended = true;
+            log::warn!(
+                "cancelled a download: backups and exports keep up to {held_bytes} bytes of overwritten data in \
+                 memory, which exceeds the quota. Run one at a time"
+            );
         }
     }
 
