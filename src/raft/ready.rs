@@ -305,8 +305,8 @@ impl Raft {
         self.core.outbox.take_messages()
     }
 
-    /// Returns whether there is anything to send, persist or apply now. Work that waits for a timeout or a
-    /// response does not count.
+    /// Returns whether there is anything to send or persist now. Work that waits for a timeout or a response does not
+    /// count.
     #[must_use]
     pub fn has_ready(&self, now: Instant) -> bool {
         let core = &self.core;

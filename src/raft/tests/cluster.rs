@@ -454,7 +454,8 @@ impl Cluster {
 
     /// Returns whether a node has pending output and is not busy writing.
     pub(super) fn has_ready(&self, id: NodeId) -> bool {
-        !self.is_writing(id) && self.raft(id).has_ready(self.now)
+        let raft = self.raft(id);
+        !self.is_writing(id) && (raft.has_ready(self.now) || raft.log().peek_to_apply().is_some())
     }
 
     /// Completes every node's disk writes and delivers messages until the cluster is idle. No simulated time
