@@ -535,7 +535,7 @@ fn notices_come_early_when_the_history_moves_fast_or_is_compacted() {
     let mut last_notice = None;
     // Each put takes a fifth of the history, so the regular notices would come only as the history is replaced.
     for step in 0..21 {
-        let revision = world.change(if step < 20 { put_of("b", &"x".repeat(20_000)) } else { compact(21) });
+        let revision = world.change(if step < 20 { put_of("b", &"x".repeat(21_000)) } else { compact(21) });
         world.pass(20);
         last_notice = std::iter::from_fn(|| world.response(0)).last().or(last_notice);
         let Some((_, Response { body: ResponseBody::WatchProgress { complete, horizon }, .. })) = last_notice
