@@ -53,9 +53,10 @@ impl StateMachine {
     /// is complete.
     ///
     /// # Panics
-    /// If `index` is not the next index, or the timestamp is earlier than that of the last entry. Either means
-    /// that this state was built from a different log. Also if the previous entry is still in progress.
+    /// If `index` is not the next index, which means that this state was built from a different log. Also if the
+    /// previous entry is still in progress.
     pub fn apply(&mut self, index: LogIndex, timestamp: ClusterTime, command: Command) -> Applied {
+        let timestamp = timestamp.max(self.cluster_time);
         match command {
             Command::Write(write) => self.apply_write(index, timestamp, Caller::default(), write),
             Command::AuthenticatedWrite(account, write) => {
@@ -113,13 +114,9 @@ impl StateMachine {
     pub fn advance(&mut self, index: LogIndex, timestamp: ClusterTime) {
         assert!(!self.is_busy(), "the previous entry is still in progress");
         assert_eq!(index, self.index.next(), "entries must be applied in order");
-        assert!(
-            timestamp >= self.cluster_time,
-            "timestamp {timestamp} is earlier than the cluster time {}",
-            self.cluster_time
-        );
         self.index = index;
-        self.cluster_time = timestamp;
+        // Only a faulty leader sends a lower timestamp, but a follower cannot always check that before it stores the entry.
+        self.cluster_time = timestamp.max(self.cluster_time);
     }
 
     /// Returns whether an entry is in progress. Until it is complete, the keys must not be read and the state must not be

@@ -19,7 +19,8 @@ use crate::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 ///
 /// Invariants, asserted wherever they could break:
 /// 1. `entries` is contiguous and ends at `last`. All earlier entries after the base are on this node's disk.
-/// 2. Terms and timestamps never decrease from one entry to the next.
+/// 2. Terms never decrease from one entry to the next. Nor do timestamps, unless a faulty leader has replaced the
+///    entries after one that was on disk only. A lower timestamp then counts as the previous one.
 /// 3. base ≤ `applied` ≤ `committed` ≤ last index.
 /// 4. An entry at or below `committed` is never changed or truncated.
 /// 5. `stable` ≤ last index, and all entries up to `stable` are on this node's disk.
@@ -368,7 +369,7 @@ impl Log {
     /// Appends an entry to the end of the log.
     ///
     /// # Panics
-    /// If the entry does not have the next index, or its term or timestamp is lower than the last entry's.
+    /// If the entry does not have the next index, or its term is lower than the last entry's.
     pub fn append(&mut self, entry: Entry) {
         let last = self.last();
         assert_eq!(
@@ -384,15 +385,10 @@ impl Log {
             entry.term,
             last.term
         );
-        assert!(
-            entry.timestamp >= self.last_timestamp(),
-            "the timestamp of entry {} is lower than that of the previous entry",
-            entry.index
-        );
         self.held_bytes += entry.memory_bytes();
         self.uncommitted_bytes += entry.encoded().len();
         (self.last, self.last_timestamp) =
-            (Position { index: entry.index, term: entry.term }, entry.timestamp);
+            (Position { index: entry.index, term: entry.term }, entry.timestamp.max(self.last_timestamp));
         if entry.term > last.term {
             self.term_starts.push(self.last);
         }
@@ -538,7 +534,7 @@ impl Log {
     /// lastApplied, apply `log[lastApplied]`" (Figure 2).
     pub fn next_to_apply(&mut self) -> Option<Entry> {
         let entry = self.peek_to_apply()?.clone();
-        (self.applied, self.applied_timestamp) = (entry.index, entry.timestamp);
+        (self.applied, self.applied_timestamp) = (entry.index, entry.timestamp.max(self.applied_timestamp));
         self.to_apply.advance_to(entry.index.next());
         Some(entry)
     }

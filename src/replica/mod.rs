@@ -473,16 +473,20 @@ impl<D: Disk> Replica<D> {
         self.snapshots.on_work(applied_bytes);
 
         self.membership.step(now, &mut self.raft, &self.space);
-        self.check_disk_space(now);
+        if self.has_state() {
+            self.check_disk_space(now);
+        }
         self.space.propose_limits(now, &self.clock, &mut self.raft, &self.state);
         self.space.prepare_segment(now, &self.raft, &mut self.storage);
         self.membership.note_acknowledged(&self.raft);
         self.membership.forward_join_requests(&self.raft, transport);
         self.membership.send_status(now, &self.space, self.pacer.is_lagging(), &self.raft, transport);
         self.work_on_snapshots(now, &mut clock, transport)?;
-        self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
-        self.raft.wanted_entries().for_each(|from| self.storage.read_entries(from));
-        self.release_memory(now);
+        if self.has_state() {
+            self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
+            self.raft.wanted_entries().for_each(|from| self.storage.read_entries(from));
+            self.release_memory(now);
+        }
         self.storage.mark_synced()?;
         self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
         self.extend_clock(now);

@@ -68,7 +68,10 @@ pub(super) struct Circumstances {
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     pages: Holds,
-    watches: Holds,
+    /// The changes that watches have read since they were compacted. Such a watch may be reopened to read them again.
+    reads: Holds,
+    /// The changes that were compacted recently.
+    compactions: Holds,
     /// The oldest revision that could be watched at the end of the last turn.
     watchable: Revision,
 }
@@ -81,7 +84,7 @@ impl Retention {
 
     /// Keeps the changes from `revision` onwards for a watch that is reading them.
     pub(super) fn hold_for_watch(&mut self, now: Instant, revision: Revision) {
-        self.watches.add(revision, now + WATCH_TIMEOUT);
+        self.reads.add(revision, now + WATCH_TIMEOUT);
     }
 
     /// Releases the changes that are no longer held, or that exceed the limit.
@@ -99,14 +102,16 @@ impl Retention {
             return;
         }
         if before < self.watchable {
-            self.hold_for_watch(now, before);
+            self.compactions.add(before, now + WATCH_TIMEOUT);
         }
         // No watch can resume without a leader, so an outage must not use up the time.
-        if let (false, Some(&(revision, _))) = (has_leader, self.watches.0.front()) {
-            self.hold_for_watch(now, revision);
+        if let (false, Some(&(revision, _))) = (has_leader, self.compactions.0.front()) {
+            self.compactions.add(revision, now + WATCH_TIMEOUT);
         }
-        let useful = watched.unwrap_or(self.watchable).min(history.oldest_within(RESUME_BYTES));
-        let held = [paged, self.watches.oldest(now).map(|held| held.max(useful))];
+        // The oldest revision has lost its changes if it is large. Watches may still be moving here to read them.
+        let useful =
+            watched.unwrap_or(self.watchable).min(history.oldest()).min(history.oldest_within(RESUME_BYTES));
+        let held = [paged, self.reads.oldest(now), self.compactions.oldest(now).map(|held| held.max(useful))];
         let max_bytes = max_bytes(state).min(if is_low_on_memory { LOW_MEMORY_BYTES } else { u64::MAX });
         let affordable = history.oldest_within(history.bytes().saturating_add(max_bytes));
         let released =

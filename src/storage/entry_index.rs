@@ -76,22 +76,25 @@ impl EntryIndex {
     }
 }
 
-/// A request to read the entries `indexes` from one span.
+/// A request to read consecutive entries. Each span comes with the indexes to take from it, and there is at least one.
 #[derive(Debug)]
-pub(super) struct EntryRead {
-    span: Span,
-    indexes: Range<LogIndex>,
-}
+pub(super) struct EntryRead(Vec<(Span, Range<LogIndex>)>);
 
 impl EntryRead {
     pub(super) fn run<D: Disk>(self, disk: &mut D) -> JobOutcome<D::File> {
-        let name = segment_name(self.span.salt.segment);
-        let entries = self.read(disk, &name).map_err(|cause| wal::failed(disk, "read", &name, &cause));
+        let entries = self.0.iter().try_fold(Vec::new(), |mut entries, (span, indexes)| {
+            let name = segment_name(span.salt.segment);
+            let read = span.read(disk, &name, indexes);
+            entries.extend(read.map_err(|cause| wal::failed(disk, "read", &name, &cause))?);
+            Ok(entries)
+        });
         JobOutcome::Entries(self, entries)
     }
+}
 
-    fn read<D: Disk>(&self, disk: &mut D, name: &str) -> io::Result<Vec<Entry>> {
-        let Span { salt, ref bytes, .. } = self.span;
+impl Span {
+    fn read<D: Disk>(&self, disk: &mut D, name: &str, indexes: &Range<LogIndex>) -> io::Result<Vec<Entry>> {
+        let Span { salt, ref bytes, .. } = *self;
         let (file, mut buffer) = (disk.open(name)?, vec![0; bytes.len()]);
         disk::read_exact(disk, &file, bytes.start as u64, &mut buffer)?;
         let (buffer, mut entries, mut offset) = (Bytes::from(buffer), Vec::new(), bytes.start);
@@ -100,7 +103,7 @@ impl EntryRead {
             let (kind, payload) = record_at(&rest, offset, salt).ok_or_else(|| damaged(offset))?;
             if kind == RecordKind::Batch {
                 let batch = StoredBatch::decode(rest.slice(payload.clone())).map_err(|_| damaged(offset))?;
-                entries.extend(batch.entries.into_iter().filter(|entry| self.indexes.contains(&entry.index)));
+                entries.extend(batch.entries.into_iter().filter(|entry| indexes.contains(&entry.index)));
             }
             offset += record_bytes(payload.len());
         }
@@ -115,7 +118,7 @@ fn damaged(offset: usize) -> io::Error {
 }
 
 impl<D: Disk> Storage<D> {
-    /// Starts to read the entry at index `from` and some that follow it, usually up to a sixteenth of a segment.
+    /// Starts to read the entry at index `from` and some that follow it, usually about a quarter of a segment.
     /// [`StorageEvent::EntriesRead`] delivers them. A damaged record is fatal, like a failed write.
     ///
     /// Does nothing if that read is in flight, if too many reads are, or if the log does not have the entry. Repeat
@@ -130,8 +133,12 @@ impl<D: Disk> Storage<D> {
         {
             return;
         }
-        let indexes = from..spans.get(later).map_or(*next, |span| span.first);
-        self.begin(JobWork::ReadEntries(EntryRead { span: spans[later - 1].clone(), indexes }));
+        // A read takes two turns, so it must bring more than a turn can append, or the reader could fall further behind.
+        let end_bytes = spans[later - 1].bytes_before + self.segment_bytes() / 4;
+        let parts = (later - 1..spans.len()).take_while(|at| spans[*at].bytes_before < end_bytes).map(|at| {
+            (spans[at].clone(), from.max(spans[at].first)..spans.get(at + 1).map_or(*next, |span| span.first))
+        });
+        self.begin(JobWork::ReadEntries(EntryRead(parts.collect())));
     }
 
     /// Handles the completion of a read of entries.
@@ -140,9 +147,10 @@ impl<D: Disk> Storage<D> {
         read: &EntryRead,
         entries: Result<Vec<Entry>, WriteError>,
     ) -> Result<Option<StorageEvent>, WriteError> {
-        self.entry_reads.remove(&read.indexes.start);
+        let (span, indexes) = &read.0[0];
+        self.entry_reads.remove(&indexes.start);
         // A segment that was released during the read may have been renamed or overwritten, which is not damage.
-        if read.span.salt.segment < self.wal.oldest_segment() {
+        if span.salt.segment < self.wal.oldest_segment() {
             return Ok(None);
         }
         self.write(|_, _, _| entries).map(|entries| Some(StorageEvent::EntriesRead(entries)))

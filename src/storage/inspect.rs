@@ -120,6 +120,15 @@ pub fn inspect<D: Disk>(disk: &mut D) -> Inspection {
     Inspection { segments, files, recovered, snapshot, verdict }
 }
 
+/// Returns whether the directory is readable and its node has joined a cluster. Unlike [`inspect`], this does not keep the
+/// log in memory.
+pub fn has_joined<D: Disk>(disk: &mut D) -> bool {
+    let mut survey = None;
+    // A directory that is partly damaged still shows whether its node has joined.
+    _ = recovery::survey(disk, None, StorageOptions::default().versions, 0, &mut survey);
+    survey.is_some_and(|survey| survey.summary().state.join_record.is_some())
+}
+
 /// Infers the segment size of the node's last run from its spare (preallocated) files, which all have the
 /// configured size. The segments themselves are unreliable, because one may be enlarged for a big batch.
 fn last_options<D: Disk>(disk: &mut D) -> StorageOptions {

@@ -57,7 +57,7 @@ use std::sync::{Arc, Weak};
 pub use backup::{BackupError, BackupWriter, read_backup};
 pub use disk::{Disk, FileDisk};
 pub use error::{OpenError, WriteError};
-pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, Start, TornTail, inspect};
+pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, Start, TornTail, has_joined, inspect};
 pub use jobs::{FinishedJob, Job, JobKind};
 pub use reading::OpenSnapshot;
 pub use restore::{RestoreError, restore};
@@ -227,6 +227,8 @@ pub struct Storage<D: Disk> {
     opened: Vec<(LogIndex, Arc<D::File>)>,
     /// The number of snapshot reads in flight.
     reads: usize,
+    /// The number of jobs in flight that prepare or remove segment files.
+    segment_jobs: usize,
     /// Obsolete snapshot files whose blocks are still being freed.
     freeing: Vec<Weak<D::File>>,
     failed: Option<WriteError>,
@@ -295,6 +297,7 @@ impl<D: Disk> Storage<D> {
             opened: Vec::new(),
             freeing: Vec::new(),
             reads: 0,
+            segment_jobs: 0,
             failed: None,
         };
         Ok((storage, recovered))
@@ -395,6 +398,7 @@ impl<D: Disk> Storage<D> {
                 JobOutcome::Written(draft) => self.on_part_written(Some(draft)),
                 JobOutcome::NoSpaceForSnapshot => self.on_part_written(None),
                 JobOutcome::Spares { expected, made } => {
+                    self.segment_jobs -= 1;
                     let is_full = made.len() < expected;
                     self.wal.spares().on_made(expected, made);
                     is_full.then_some(StorageEvent::NoSpaceForSegment)
@@ -418,6 +422,7 @@ impl<D: Disk> Storage<D> {
     /// Starts a disk job, unless an earlier write has failed.
     fn begin(&mut self, work: JobWork<D::File>) {
         if self.failed.is_none() {
+            self.segment_jobs += usize::from(matches!(work, JobWork::MakeSpare { .. } | JobWork::Clear(_)));
             let job = Job { options: self.wal.options(), work };
             self.done.extend(self.disk.begin(job));
         }

@@ -356,7 +356,13 @@ impl<D: Disk> Storage<D> {
 
     /// Releases the log segments whose entries are all at or below `upto` and covered by the current snapshot. Some
     /// files are kept for reuse as future segments, and the rest are removed.
+    ///
+    /// Does nothing while the disk is far behind with earlier releases, so repeat the call in every turn.
     pub fn release_log(&mut self, upto: LogIndex) {
+        const MAX_JOBS: usize = 16;
+        if self.segment_jobs >= MAX_JOBS {
+            return;
+        }
         let Some(SnapshotId { index, .. }) = self.summary.state.snapshot else { return };
         let upto = upto.min(index);
         let released = self.wal.release(upto);

@@ -23,7 +23,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kvstore::local_cluster::cleanup::end_with;
 use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
-use kvstore::storage::{FileDisk, Storage, StorageOptions, inspect};
+use kvstore::storage::{FileDisk, Storage, StorageOptions, has_joined};
 use kvstore::terminal::allocator::{self, Allocator};
 use kvstore::terminal::log_writer::{self, write_with_timeout};
 use kvstore::terminal::{
@@ -157,8 +157,7 @@ fn exit_status(result: anyhow::Result<()>, invocation: &Invocation) -> ExitCode 
 
 /// Returns whether the node stored in `directory` has joined a cluster.
 fn has_cluster(directory: &Path) -> bool {
-    let found = FileDisk::read_only(directory).ok().and_then(|mut disk| inspect(&mut disk).recovered);
-    found.is_some_and(|found| found.join_record.is_some())
+    FileDisk::read_only(directory).is_ok_and(|mut disk| has_joined(&mut disk))
 }
 
 /// Binds the node's ports, and retries for as long as the error may be temporary.

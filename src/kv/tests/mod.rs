@@ -380,11 +380,11 @@ fn entry_skipped_panics() {
 }
 
 #[test]
-#[should_panic(expected = "is earlier than the cluster time")]
-fn decreasing_timestamp_panics() {
+fn cluster_time_never_decreases() {
     let mut machine = StateMachine::new(SMALL);
     machine.advance(LogIndex(1), ClusterTime(5));
     machine.advance(LogIndex(2), ClusterTime(4));
+    assert_eq!(machine.cluster_time(), ClusterTime(5));
 }
 
 #[test]

@@ -28,7 +28,7 @@ use crate::types::{LogIndex, NodeId};
 use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use crate::wire::client::{RequestError, ResponseBody};
 use crate::wire::entry::{Entry, Member, SnapshotId};
-use crate::wire::peer::{InstallSnapshot, SpaceLevel};
+use crate::wire::peer::InstallSnapshot;
 use downloads::Downloads;
 pub(super) use encoders::FileId;
 use loading::Loading;
@@ -251,7 +251,7 @@ impl<D: Disk> Snapshots<D> {
     /// - Every node keeps the [latest entries](SnapshotOptions::kept_log_percent), because it may become the leader
     ///   of a follower that was briefly away. They are released well before the disk is low on space.
     /// - A leader keeps the entries that responsive followers need, up to twice the snapshot's size, unless its disk
-    ///   is low on space. That is enough for a download of the snapshot. Before the download starts, the log has grown
+    ///   is nearly low on space. That is enough for a download of the snapshot. Before the download starts, the log has grown
     ///   by about half the snapshot's size at most, or a new snapshot would be due. During the download, it grows by
     ///   less than the snapshot's size if the follower can keep up.
     pub(super) fn compact_log(&self, now: Instant, raft: &mut Raft, storage: &mut Storage<D>, space: &Space) {
@@ -261,7 +261,7 @@ impl<D: Disk> Snapshots<D> {
             true => self.last_bytes.max(floor_bytes / 4).saturating_mul(kept_log_percent) / 100,
             false => 0,
         };
-        let needed_bytes = match disk.level == SpaceLevel::Enough {
+        let needed_bytes = match disk.free_bytes / 5 * 4 >= disk.reserve_bytes {
             true => self.last_bytes.max(floor_bytes).saturating_mul(2),
             false => 0,
         };

@@ -124,7 +124,7 @@ fn voter_that_is_low_on_memory_stops_puts_until_it_recovers_or_keys_are_deleted(
     assert!(world.node(2).state().changes().bytes() <= MIB);
 
     world.write_at_leader(20, write(20, delete_prefix("b/")));
-    assert!(world.node(2).state().changes().bytes() <= MIB, "the history gives up a large delete");
+    assert!(world.node(0).state().changes().bytes() <= MIB, "the history gives up a large delete");
     assert!(is_rejected(world.put_kib(22, "small", 0)));
 
     world.cut_off.insert(2);

@@ -133,6 +133,7 @@ fn write_retried_after_snapshot_and_restart_gets_the_first_response() {
 #[test]
 fn follower_that_was_away_for_long_is_sent_a_snapshot() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
+    world.turn_off_history();
     world.put_numbers(1..20);
     world.kill(2);
     world.put_numbers(20..300);
@@ -252,6 +253,10 @@ fn resuming_a_damaged_snapshot_stops_the_sender() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
+    // The entries of the leadership transfers below must not make another snapshot due.
+    world.ask(0, 1, RequestBody::Snapshot);
+    world.pass(10);
+    assert!(world.response(1).is_some());
     world.restart(2);
     world.turns(8);
     world.cut_off.insert(2);
@@ -299,6 +304,7 @@ fn snapshot_taken_while_another_is_being_sent_disturbs_neither() {
 #[test]
 fn stalled_snapshot_transfer_does_not_block_compaction() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
+    world.turn_off_history();
     world.kill(2);
     world.put_numbers(1..100);
     world.restart(2);
@@ -309,7 +315,7 @@ fn stalled_snapshot_transfer_does_not_block_compaction() {
     world.put_numbers(100..300);
     let after = world.snapshot_index(0);
     assert!(after > before.plus(100), "the leader goes on taking snapshots: {before}, {after}");
-    assert!(world.node(0).raft().log().held_bytes() < 30_000);
+    assert!(world.first_index(0) > before.plus(100));
     world.cut_off.remove(&2);
     world.assert_same(250..300);
 }

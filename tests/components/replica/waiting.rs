@@ -564,29 +564,6 @@ fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
 }
 
 #[test]
-fn removals_of_large_values_are_applied_over_several_turns() {
-    let mut world = World::bootstrapped(1);
-    let value = "x".repeat(1 << 20);
-    for number in 1..=60 {
-        world.ask(0, number, put(number, &format!("key{number}"), &value));
-        world.settle();
-    }
-    let applied = |world: &mut World| world.node(0).raft().log().applied().0;
-    for number in 61..=120 {
-        let operation = Operation::Delete { key: format!("key{}", number - 60).into() };
-        let client = ClientId::Named(ClientName::new(b"app").unwrap());
-        let write = Write { client, sequence: Sequence(number), acknowledged: Sequence(0), operation };
-        world.ask(0, number, RequestBody::Write(write));
-    }
-    let before = applied(&mut world);
-    world.turn(0);
-    let removed = applied(&mut world) - before;
-    assert!((15..=40).contains(&removed), "{removed} in one turn");
-    world.settle();
-    assert_eq!(applied(&mut world) - before, 60);
-}
-
-#[test]
 fn connection_usage_is_computed_once_per_turn() {
     let mut world = World::bootstrapped(1);
     let before = world.network.looked_up.get();

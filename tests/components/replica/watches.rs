@@ -394,6 +394,25 @@ fn large_history_keeps_compacted_changes_only_for_open_watches() {
     assert_eq!((world.received(WATCH).revisions(), world.usage(0, "retained_history_bytes")), (vec![3], 0));
 }
 
+#[test]
+fn large_revision_that_the_history_drops_can_be_read_again_while_it_is_being_read() {
+    let mut world = World::bootstrapped(1);
+    (0..34).for_each(|key| {
+        _ = world.change(Operation::Put { key: format!("a{key}").into(), value: vec![0; 1 << 20].into() })
+    });
+    world.change(Operation::SetHistoryLimit { max_bytes: 1 << 20 });
+    let revision = world.change(delete_prefix("a"));
+    assert_eq!(world.node(0).state().changes().watchable(), Revision(revision + 1));
+    for id in [WATCH, OTHER_WATCH] {
+        world.pass(4_000);
+        world.open_watch(0, id, resume("a", revision));
+        assert_eq!(world.received(id).events.len(), 34);
+        world.ask(0, 9, RequestBody::CancelWatch { watch: id });
+    }
+    world.pass(5_200);
+    assert_eq!(world.usage(0, "retained_history_bytes"), 0);
+}
+
 /// etcd#18089 and etcd#10681.
 #[test]
 fn watch_from_the_compacted_revision_gets_its_event_with_the_previous_value() {
