@@ -134,8 +134,8 @@ fn backup_with_retention_keeps_the_last_good_backup_on_a_full_disk() -> Result<(
     let cluster = bootstrapped(1)?;
     let directory = cluster.directory().join("backups");
     let Some(_disk) = SmallDisk::mount(&directory, "size=2m")? else { return Ok(()) };
-    // The backup has each value twice, in the store and in the history, so only one backup fits.
-    fill(&cluster, 20, 30_000)?;
+    // Only one backup fits.
+    fill(&cluster, 20, 60_000)?;
     let made = backup(&cluster, 0, &directory, &["--keep", "1"])?;
     ensure!(made.status == 0, "{made:?}");
     let failed = backup(&cluster, 0, &directory, &["--keep", "1"])?;
@@ -152,8 +152,7 @@ fn verification_does_not_hold_both_the_backup_and_its_state_in_memory() -> Resul
     let cluster = bootstrapped(1)?;
     let directory = cluster.directory().join("backups");
     fs::create_dir(&directory)?;
-    // The backup has each value twice, in the store and in the history, so its size is 32 MB.
-    fill(&cluster, 160, 100_000)?;
+    fill(&cluster, 320, 100_000)?;
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -d 56000; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_kv_client")]);
     command.args(["--port", &cluster.port(0).to_string(), "backup", "--keep", "1"]).arg(&directory);

@@ -141,6 +141,18 @@ fn transaction_returns_results_that_exceed_a_response() -> Result<()> {
     Ok(())
 }
 
+/// Waits until `nodes` have applied all committed entries, and retain no compacted changes.
+pub(crate) fn wait_until_compacted_changes_are_freed(cluster: &Cluster, nodes: &[usize]) -> Result<()> {
+    nodes.iter().try_for_each(|node| {
+        // A linearizable read brings the node up to date.
+        cluster.client_of(*node)?.history()?;
+        eventually("no compacted changes", || {
+            let resources = cluster.status(*node).ok()?.resources;
+            resources.iter().any(|used| used.name == "retained_history_bytes" && used.used == 0).then_some(())
+        })
+    })
+}
+
 #[test]
 fn transaction_retried_at_a_new_leader_returns_its_original_results_until_they_are_compacted() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
@@ -161,6 +173,7 @@ fn transaction_retried_at_a_new_leader_returns_its_original_results_until_they_a
     let retry = client.txn_as(id.clone(), sell.clone())?;
     assert_eq!((retry.cached, retry.revision, retry.value), (true, first.revision, first.value));
     client.compact(client.put("later", "")?.revision)?;
+    wait_until_compacted_changes_are_freed(&cluster, &[1, 2])?;
     assert_eq!(
         client.txn_as(id, sell),
         Err(Error::ResultsLost { succeeded: true, revision: first.revision })

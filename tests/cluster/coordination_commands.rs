@@ -8,6 +8,7 @@ use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run
 
 use crate::background::{Background, kv_command};
 use crate::commands::check;
+use crate::coordination::wait_until_compacted_changes_are_freed;
 use crate::permissions::secured;
 
 /// Checks that `object` has all fields of `expected`.
@@ -107,6 +108,7 @@ fn retried_txn_whose_history_is_gone_reports_that_it_was_applied() -> Result<()>
     for arguments in ["put|k|1", once, "put|k|3", "put|k|4", "compact|5"] {
         expect(&cluster, arguments, 0, &json!({}))?;
     }
+    wait_until_compacted_changes_are_freed(&cluster, &[0])?;
     expect(&cluster, once, 3, &json!({ "error": "results_lost", "succeeded": true, "revision": 3 }))?;
     Ok(())
 }

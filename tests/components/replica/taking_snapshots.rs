@@ -315,7 +315,7 @@ fn stalled_snapshot_transfer_does_not_block_compaction() {
     world.put_numbers(100..300);
     let after = world.snapshot_index(0);
     assert!(after > before.plus(100), "the leader goes on taking snapshots: {before}, {after}");
-    assert!(world.first_index(0) > before.plus(100));
+    assert!(world.node(0).raft().log().first_index() > before.plus(100));
     world.cut_off.remove(&2);
     world.assert_same(250..300);
 }
