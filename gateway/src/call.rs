@@ -105,6 +105,11 @@ pub trait Output {
         self.has_capacity(call)
     }
 
+    /// Returns whether the call's own unread responses leave it without capacity, whatever other calls hold.
+    fn is_full(&mut self, _call: CallKey) -> bool {
+        false
+    }
+
     /// Returns whether the call's connection has recently taken responses, so that a wait for capacity will end.
     fn is_reading(&mut self, _call: CallKey) -> bool {
         false

@@ -29,8 +29,8 @@ pub enum Limit {
     Watches,
     /// The keys that delimit the watched ranges, in bytes.
     WatchKeyBytes,
-    /// The events of large revisions, in bytes. They belong to no single caller, so this limit has no `Quota`. Watches
-    /// that need another large revision wait instead.
+    /// The events of large revisions, in bytes. A copy counts towards the share of the caller that it was fetched for.
+    /// Its size is not known in advance, so this limit has no `Quota`. Watches that need another copy wait instead.
     EventBytes,
     /// Open keep-alive streams.
     KeepAliveStreams,

@@ -162,6 +162,7 @@ impl Connection {
     /// Writes output until the socket blocks or the turn's share is used. If the protocol has ended, adds the
     /// numbers of the calls that this cancels to `cancelled`.
     pub(super) fn write(&mut self, now: Instant, cancelled: &mut Vec<u64>) -> io::Result<()> {
+        let unsent_before = self.stream.unsent();
         self.stream.flush()?;
         self.has_more_output = false;
         let mut written = 0;
@@ -183,7 +184,7 @@ impl Connection {
             self.stream.output().put(&output);
             self.stream.flush()?;
         }
-        self.reading.1 += written;
+        self.reading.1 += (unsent_before + written).saturating_sub(self.stream.unsent());
         if self.reading.1 >= READING_BYTES {
             self.reading = (now + READING_TIME, 0);
         }
@@ -239,6 +240,13 @@ impl Connection {
     /// Returns whether the caller has recently taken a substantial amount of output.
     pub(super) fn is_reading(&self, now: Instant) -> bool {
         now < self.reading.0
+    }
+
+    /// Returns [`Protocol::large_progress`] without the bytes that the socket has not taken. One piece of a response
+    /// can have more bytes than a slow caller reads in a minute.
+    pub(super) fn large_progress(&self) -> Option<usize> {
+        let Phase::Open(protocol) = &self.phase else { return None };
+        Some(protocol.large_progress()?.saturating_sub(self.stream.unsent()))
     }
 
     /// Returns whether closing the connection would interrupt no call.

@@ -13,7 +13,7 @@ use kvstore::types::account::{Account, Caller};
 use super::connection::Connection;
 use super::limits::{
     CONNECTION_UNSENT_BYTES, HANDSHAKE_STEPS_PER_TURN, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
-    OVER_BUDGET_GRACE, STALL_TIMEOUT,
+    OVER_BUDGET_GRACE, READING_BYTES, READING_TIME, STALL_TIMEOUT,
 };
 use super::metrics::ConnectionMetrics;
 use super::protocol::{Protocol, Shared};
@@ -36,7 +36,7 @@ struct Entry {
     /// The size of a response that counts against its permit instead of the budget. It alone exceeds the connection's
     /// limit on unsent bytes, so there is at most one.
     exempt: Option<(usize, Permit)>,
-    /// The last value of [`Protocol::large_progress`], and the time at which the connection is closed if that stays.
+    /// A value of [`Connection::large_progress`], and the time by which that must have grown by [`READING_BYTES`].
     large_progress: Option<(usize, Instant)>,
     /// The connection's share of `quota`, from the start of an authorized call until it is idle again. Without one, it
     /// is in `idle`.
@@ -83,6 +83,8 @@ pub(super) struct Connections {
     over_budget_since: Option<Instant>,
     /// The clients that keep the table above its budget with connections that are reading.
     spared: BTreeSet<Account>,
+    /// The time since which every eviction has left 1.5 times the budget in use, at which all clients wait.
+    all_waiting_since: Option<Instant>,
     /// The calls that wait for `held_bytes` to fall below the budget.
     starved: BTreeSet<CallKey>,
     /// The calls of closed connections, which have not been reported to the service yet.
@@ -107,6 +109,7 @@ impl Connections {
             held_bytes: 0,
             over_budget_since: None,
             spared: BTreeSet::new(),
+            all_waiting_since: None,
             starved: BTreeSet::new(),
             cancelled: VecDeque::new(),
             evicted: 0,
@@ -135,6 +138,10 @@ impl Connections {
             );
             let Some(&(_, oldest)) = self.idle.first() else { return };
             self.close(now, oldest);
+        }
+        // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to read nothing.
+        if let Err(error) = socket.limit_unsent() {
+            log::debug!("cannot limit the unsent bytes of connection {id}: {error}");
         }
         let connection = Connection::new(now, id, socket, tls);
         self.unauthenticated.extend(tls.map(|_| id));
@@ -302,7 +309,7 @@ impl Connections {
             self.update(now, id);
         }
         if self.held_bytes < self.budget_bytes {
-            self.over_budget_since = None;
+            (self.over_budget_since, self.all_waiting_since) = (None, None);
             self.spared.clear();
             return;
         }
@@ -318,14 +325,18 @@ impl Connections {
         entry.exempt.take_if(|_| entry.connection.held_bytes() < CONNECTION_UNSENT_BYTES);
         entry.recount(&mut self.held_bytes);
 
-        let progress = entry.connection.protocol().and_then(|protocol| protocol.large_progress());
-        if progress != entry.large_progress.map(|(bytes, _)| bytes) {
+        let progress = entry.connection.large_progress();
+        if progress.zip(entry.large_progress).is_none_or(|(bytes, (last, _))| bytes >= last + READING_BYTES) {
             entry.large_progress = progress.map(|bytes| (bytes, now + STALL_TIMEOUT));
         }
         let stalled_at = entry.large_progress.map_or(Instant::MAX, |(_, at)| at);
         if stalled_at <= now {
             self.evicted += 1;
-            let reason = format!("it read nothing of a large response for {} s", STALL_TIMEOUT.as_secs());
+            let reason = format!(
+                "it read less than {} KiB of a large response in {} s",
+                READING_BYTES >> 10,
+                STALL_TIMEOUT.as_secs()
+            );
             self.log_rejection(now, id, &reason);
             return self.close(now, id);
         }
@@ -366,7 +377,8 @@ impl Connections {
     /// Closes the largest connection of the client that holds the most, until a quarter of the budget is free. Freeing
     /// less would let their callers fill it again immediately.
     ///
-    /// A connection that is reading will free its memory, so it is spared unless the table is far over its budget.
+    /// A connection that is reading will free its memory, so it is spared unless the table is far over its budget, or
+    /// all clients have waited for [`READING_TIME`]. Fast readers free their memory well before that.
     fn evict_largest(&mut self, now: Instant) {
         let mut holders: Vec<_> = self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
         holders.sort_unstable();
@@ -393,9 +405,15 @@ impl Connections {
             }
         }
         self.spared = readers.iter().map(|id| self.entries[id].connection.caller().client).collect();
-        let is_far_over_budget = self.is_far_over_budget();
+        self.all_waiting_since =
+            (self.held_bytes >= self.max_held_bytes()).then(|| self.all_waiting_since.unwrap_or(now));
+        let max_bytes = match self.all_waiting_since {
+            Some(since) if now >= since + READING_TIME => self.budget_bytes,
+            _ if self.is_far_over_budget() => self.max_held_bytes(),
+            _ => usize::MAX,
+        };
         for id in readers {
-            if is_far_over_budget && self.held_bytes >= self.max_held_bytes() {
+            if self.held_bytes >= max_bytes {
                 self.close(now, id);
                 self.evicted += 1;
             }
@@ -563,6 +581,12 @@ impl Output for TurnOutput<'_> {
         let protocol =
             self.connections.entries.get_mut(&call.connection).and_then(|entry| entry.connection.protocol());
         protocol.is_some_and(|protocol| protocol.has_capacity(call.number))
+    }
+
+    fn is_full(&mut self, call: CallKey) -> bool {
+        let protocol =
+            self.connections.entries.get_mut(&call.connection).and_then(|entry| entry.connection.protocol());
+        protocol.is_some_and(|protocol| protocol.is_full(call.number))
     }
 
     fn is_reading(&mut self, call: CallKey) -> bool {

@@ -3,7 +3,8 @@
 //! A caller that reaches a limit of its call or connection waits. The gateway's total, the *memory budget*, is
 //! [`Limit::BufferBytes`](crate::shares::Limit::BufferBytes). Above it, large watch events and large ranges wait. It is
 //! enforced by closing connections of the clients that hold the most, so that other callers do not wait for them. A
-//! connection that is reading stays open, and only the calls of its client wait.
+//! connection that is reading stays open, and only the calls of its client wait, until such connections hold half as
+//! much again.
 
 use std::time::Duration;
 
@@ -45,6 +46,9 @@ pub const CALL_UNSENT_BYTES: usize = 256 << 10;
 /// The unsent bytes at which a connection stops taking requests, events and large results. Keep-alive streams
 /// are exempt.
 pub const CONNECTION_UNSENT_BYTES: usize = 8 << 20;
+/// The unsent bytes of a connection at which its streamed ranges wait. A caller may leave those unread for any time, so
+/// they must leave space for its other calls.
+pub const STREAMED_UNSENT_BYTES: usize = CONNECTION_UNSENT_BYTES / 2;
 /// The total size of the large requests that one connection receives at the same time, in bytes.
 pub const CONNECTION_UPLOAD_BYTES: usize = 8 << 20;
 /// The most unary calls of one connection that the service holds at the same time, not counting
@@ -57,8 +61,8 @@ pub const OVER_BUDGET_GRACE: Duration = Duration::from_secs(1);
 pub const READING_BYTES: usize = 64 << 10;
 /// See [`READING_BYTES`].
 pub const READING_TIME: Duration = Duration::from_secs(5);
-/// The time after which a connection that takes nothing of its large responses is closed. These do not count against
-/// the memory budget, but against limits that only their end can free.
+/// The time in which a connection must take [`READING_BYTES`] of its large responses, or be closed. These do not count
+/// against the memory budget, but against limits that only their end can free.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The bytes that an open call counts against the budget, which also limits the total number of calls.
 pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;

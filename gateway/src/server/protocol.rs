@@ -107,6 +107,9 @@ pub trait Protocol {
     /// Returns the bytes of memory that the caller's requests and responses hold.
     fn held_bytes(&self) -> usize;
 
+    /// See [`Output::is_full`](crate::call::Output::is_full).
+    fn is_full(&self, call: u64) -> bool;
+
     /// Returns how many bytes of large responses have been taken so far, or `None` if no such response is unsent. A
     /// response is large if it is encoded as its caller reads.
     fn large_progress(&self) -> Option<usize>;

@@ -23,7 +23,8 @@
 //! # Streamed ranges
 //!
 //! `RangeStream` is a large read that sends each page instead of keeping it. It holds nothing here while it waits for
-//! capacity, so only its caller's deadline limits that wait.
+//! capacity, so only its caller's deadline limits the wait for its own last page to be read. A wait for the responses of
+//! other calls ends after [`BLOCKED_TIMEOUT`], because the caller may never read those.
 //!
 //! # Serializable reads
 //!
@@ -418,7 +419,9 @@ impl UnaryCalls {
             out.finish(key, Err(Status::TIMED_OUT));
         }
         for (key, call) in &mut self.calls {
-            if matches!(call.stage, Stage::Blocked(_)) && out.is_reading(*key) {
+            if matches!(call.stage, Stage::Blocked(_))
+                && (out.is_reading(*key) || call.handler.is_streamed() && out.is_full(*key))
+            {
                 (call.stage, call.deadline) = (Stage::Blocked(now), deadline(&call.head, now));
             }
         }
@@ -429,10 +432,10 @@ impl UnaryCalls {
             (_, true) => Some(Status::NO_LEADER),
             // The driver ends a started request by its deadline, and knows what delayed it.
             (Stage::Started(_), false) => None,
+            (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= now => Some(Status::TIMED_OUT),
             (Stage::Blocked(_), false) if call.handler.is_streamed() => {
                 call.head.deadline.is_some_and(|deadline| deadline <= now).then_some(Status::TIMED_OUT)
             }
-            (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= now => Some(Status::TIMED_OUT),
             (_, false) => (call.deadline <= now).then(|| timeout_status(is_leaderless)),
         };
         let failed: Vec<_> =

@@ -421,6 +421,40 @@ fn large_revisions_take_turns_at_their_limit_without_delaying_small_ones() -> Re
     Ok(())
 }
 
+#[test]
+fn caller_that_holds_its_share_of_large_revisions_does_not_delay_those_of_others() -> Result<()> {
+    let mut store = Store::start(1)?;
+    // One copy of 8 MiB uses up a caller's share, and a second would use up the limit.
+    store.gateway = Gateway::start_with(&store.cluster, &["--limit", "event-bytes=9200000"])?;
+    let delete_large = |prefix: &'static str| -> Result<i64> {
+        (0..8).try_for_each(|index| store.put(&format!("{prefix}{index}"), vec![0; 1 << 20]).map(drop))?;
+        let delete = DeleteRange { keys: KeyRange::prefix(prefix), previous: false };
+        Ok(store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed())
+    };
+    let (first, second) = (delete_large("a")?, delete_large("b")?);
+    let until = |end: &'static str, revision| WatchCreateRequest {
+        range_end: end.into(),
+        prev_kv: true,
+        fragment: true,
+        ..key_from("a", revision)
+    };
+    let mut greedy = store.stream()?;
+    greedy.create(until("b", first))?;
+    assert!(greedy.next()?.fragment);
+    let _unread = std::mem::replace(&mut greedy.stream, greedy.client.open()?);
+    greedy.create(until("c", first))?;
+
+    // Each needs its own copy, so the second follows the greedy caller's second request in any case.
+    for end in ["d", "e"] {
+        let mut other = store.stream()?;
+        other.create(until(end, second))?;
+        assert_eq!(revisions(&read_revision(&mut other, true)?), [second; 8]);
+    }
+    let is_open = greedy.client.call(&RangeRequest { key: "a".into(), ..RangeRequest::default() }).is_ok();
+    ensure!(is_open, "the others have waited until the greedy caller was closed");
+    Ok(())
+}
+
 /// etcd issue 17557 and kine issue 568.
 #[test]
 fn progress_reports_the_current_revision_although_the_watched_keys_never_change() -> Result<()> {

@@ -15,7 +15,7 @@ use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, Input};
 use crate::server::limits::{
     CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, CONNECTION_UPLOAD_BYTES, MAX_CALLS_IN_FLIGHT,
-    MAX_RESETS_PER_SECOND, MAX_STREAM_MESSAGE_BYTES, REQUEST_TIMEOUT,
+    MAX_RESETS_PER_SECOND, MAX_STREAM_MESSAGE_BYTES, REQUEST_TIMEOUT, STREAMED_UNSENT_BYTES,
 };
 use crate::server::metrics::CANCELLED;
 use crate::server::protocol::Shared;
@@ -135,12 +135,10 @@ impl Calls {
             self.waiting.pop_first()
         } else if !self.uploads.is_empty() && self.may_start_upload() {
             self.uploads.pop_first()
-        } else if self.is_below_unsent_limit() {
-            let number = self.stalled.pop_front()?;
+        } else {
+            let number = self.stalled.remove(self.next_to_resume()?)?;
             self.open.get_mut(&number)?.is_stalled = false;
             Some(number)
-        } else {
-            None
         }
     }
 
@@ -152,7 +150,7 @@ impl Calls {
             || !self.ready.is_empty()
             || !self.waiting.is_empty() && self.may_start_call()
             || !self.uploads.is_empty() && self.may_start_upload()
-            || !self.stalled.is_empty() && self.is_below_unsent_limit()
+            || self.next_to_resume().is_some()
     }
 
     fn may_start_call(&self) -> bool {
@@ -164,8 +162,20 @@ impl Calls {
         self.upload_bytes < CONNECTION_UPLOAD_BYTES
     }
 
-    fn is_below_unsent_limit(&self) -> bool {
-        self.signal.unsent() < CONNECTION_UNSENT_BYTES
+    /// Returns whether the connection's unsent bytes allow an open call to send more.
+    fn is_below_unsent_limit(&self, number: u64) -> bool {
+        match self.open[&number].method {
+            // A large range on the same connection must not cost the caller its leases.
+            Method::LeaseKeepAlive => true,
+            Method::RangeStream => self.signal.unsent() < STREAMED_UNSENT_BYTES,
+            _ => self.signal.unsent() < CONNECTION_UNSENT_BYTES,
+        }
+    }
+
+    /// Returns the index of the first call in `stalled` that need not wait any longer.
+    fn next_to_resume(&self) -> Option<usize> {
+        let mut stalled = self.stalled.iter().take_while(|_| self.signal.unsent() < CONNECTION_UNSENT_BYTES);
+        stalled.position(|number| self.is_below_unsent_limit(*number))
     }
 
     fn call(&mut self, number: u64) -> &mut Call {
@@ -268,13 +278,12 @@ impl Calls {
 
     /// Returns whether an open call may send more. If not, it is polled again once it may.
     fn check_capacity(&mut self, number: u64) -> bool {
-        let is_below_limit = self.is_below_unsent_limit();
+        let is_below_limit = self.is_below_unsent_limit(number);
         let call = self.call(number);
         if !call.signal.has_capacity() {
             return false;
         }
-        // A large range on the same connection must not cost the caller its leases.
-        if is_below_limit || call.method == Method::LeaseKeepAlive {
+        if is_below_limit {
             return true;
         }
         if !std::mem::replace(&mut call.is_stalled, true) {
@@ -290,6 +299,10 @@ impl Calls {
         let has_capacity = self.check_capacity(number);
         self.call(number).awaits_capacity |= !has_capacity;
         has_capacity
+    }
+
+    pub(super) fn is_full(&self, number: u64) -> bool {
+        self.open.get(&number).is_some_and(|call| !call.signal.has_capacity())
     }
 
     pub(super) fn pause_requests(&mut self, number: u64, is_paused: bool) {

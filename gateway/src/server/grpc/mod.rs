@@ -279,6 +279,10 @@ impl Protocol for GrpcProtocol {
         self.calls.held_bytes() + filtered + buffers.input.len() + buffers.output.len()
     }
 
+    fn is_full(&self, call: u64) -> bool {
+        self.calls.is_full(call)
+    }
+
     fn large_progress(&self) -> Option<usize> {
         self.calls.large_progress()
     }

@@ -493,6 +493,10 @@ impl Protocol for JsonProtocol {
         self.input.len() + self.output.len() + rest + self.exchange.as_ref().map_or(0, held)
     }
 
+    fn is_full(&self, _: u64) -> bool {
+        self.has_pieces() || self.output.len() >= CALL_UNSENT_BYTES
+    }
+
     fn large_progress(&self) -> Option<usize> {
         self.has_pieces().then_some(self.large_sent_bytes)
     }

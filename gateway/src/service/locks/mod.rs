@@ -327,6 +327,10 @@ impl Output for Intercept<'_> {
         self.is_contender(key) || self.out.has_own_capacity(key)
     }
 
+    fn is_full(&mut self, key: CallKey) -> bool {
+        self.out.is_full(key)
+    }
+
     fn is_reading(&mut self, key: CallKey) -> bool {
         self.out.is_reading(key)
     }

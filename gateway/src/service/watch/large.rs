@@ -9,15 +9,16 @@
 
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
-use kvstore::client::nonblocking::{Driver, Identity, Instant, WatchId};
+use kvstore::client::nonblocking::{Driver, Instant, WatchId};
 use kvstore::client::{Error, KeyRange, RangeEnd, Revision, WatchOptions};
+use kvstore::types::account::Caller;
 
 use super::events::{bytes_of, to_api};
 use crate::api::Event;
-use crate::call::{CallKey, EventFilter};
+use crate::call::{CallHead, CallKey, EventFilter};
+use crate::shares::Holdings;
 
 /// A revision is large once one watch has received this many bytes of it.
 const LARGE_BYTES: u64 = 4 << 20;
@@ -39,6 +40,8 @@ struct Fetched {
     scope: Scope,
     events: Result<Rc<Vec<Event>>, Error>,
     bytes: usize,
+    /// The caller that caused the fetch.
+    caller: Caller,
     /// Since when no response has referred to `events`.
     unused_since: Option<Instant>,
 }
@@ -46,12 +49,14 @@ struct Fetched {
 /// The large revisions, and the streams that wait for one.
 ///
 /// Invariants:
-/// - A fetch starts only while `fetched` has less than `max_bytes`, so that is exceeded by at most one revision.
+/// - `holdings` has the bytes of `fetched`, by caller.
+/// - A fetch starts only while its caller is below its share of `max_bytes`, so that is exceeded by at most one revision.
 /// - A stream is in at most one of `ready` and `blocked`, and there once.
 pub(super) struct LargeRevisions {
     max_bytes: usize,
     fetched: Vec<Fetched>,
-    fetch: Option<(WatchId, Scope)>,
+    holdings: Holdings,
+    fetch: Option<(WatchId, Scope, Caller)>,
     /// The streams that may be able to take their revision.
     ready: VecDeque<CallKey>,
     /// The streams that wait until the fetch ends or a copy is dropped.
@@ -60,7 +65,14 @@ pub(super) struct LargeRevisions {
 
 impl LargeRevisions {
     pub(super) fn new(max_bytes: usize) -> Self {
-        Self { max_bytes, fetched: Vec::new(), fetch: None, ready: VecDeque::new(), blocked: Vec::new() }
+        Self {
+            max_bytes,
+            fetched: Vec::new(),
+            holdings: Holdings::default(),
+            fetch: None,
+            ready: VecDeque::new(),
+            blocked: Vec::new(),
+        }
     }
 
     /// Returns the driver's watches that are receiving a large revision, other than the fetch, with that revision.
@@ -72,16 +84,16 @@ impl LargeRevisions {
     }
 
     pub(super) fn is_fetch(&self, source: WatchId) -> bool {
-        self.fetch.as_ref().is_some_and(|(fetch, _)| *fetch == source)
+        self.fetch.as_ref().is_some_and(|(fetch, ..)| *fetch == source)
     }
 
     /// Returns events of `revision` that include all that `filter` selects, or the reason why they cannot be fetched.
-    /// If they are not here yet, returns `None`, and starts to fetch them for `identity` if that is possible.
+    /// If they are not here yet, returns `None`, and starts to fetch them for the call with `head` if that is possible.
     pub(super) fn get(
         &mut self,
         revision: Revision,
         filter: &EventFilter,
-        identity: Option<Arc<Identity>>,
+        head: &CallHead,
         driver: &mut Driver,
     ) -> Option<Result<Rc<Vec<Event>>, Error>> {
         let scope = Scope { revision, keys: filter.keys.clone(), with_previous: filter.with_previous };
@@ -93,47 +105,48 @@ impl LargeRevisions {
             fetched.unused_since.take_if(|_| fetched.events.is_ok());
             return Some(fetched.events.clone());
         }
-        if self.fetch.is_none()
-            && self.fetched.iter().map(|fetched| fetched.bytes).sum::<usize>() < self.max_bytes
-        {
+        if self.fetch.is_none() && self.holdings.allowance(head.caller, self.max_bytes) > 0 {
             let options = WatchOptions { from: revision, previous: scope.with_previous };
-            let source = driver.on_behalf_of(identity).watch(scope.keys.clone(), options, None);
+            let source = driver.on_behalf_of(head.identity.clone()).watch(scope.keys.clone(), options, None);
             let source = source.expect("`Selection` limits the keys");
+            // The history may have dropped the revision, which the nodes then retain only for resumed watches.
             driver.mark_watch_reopened(source);
-            self.fetch = Some((source, scope));
+            self.fetch = Some((source, scope, head.caller));
         }
         None
     }
 
     /// Handles the driver's report that the fetch has something new.
     pub(super) fn on_updated(&mut self, driver: &mut Driver) {
-        let Some((source, _)) = self.fetch else { return };
+        let Some((source, ..)) = self.fetch else { return };
         // A watch has seen events of the revision in this range, so they are the first changes.
         let Some(changes) = driver.take_changes(source).transpose() else { return };
         let bytes =
             changes.as_ref().map_or(0, |changes| bytes_of(changes) + size_of_val(&changes.events[..]));
         let events = changes.map(|changes| Rc::new(changes.events.into_iter().map(to_api).collect()));
-        let (_, scope) = self.fetch.take().expect("there is a fetch");
+        let (_, scope, caller) = self.fetch.take().expect("there is a fetch");
         driver.cancel_watch(source);
-        self.fetched.push(Fetched { scope, events, bytes, unused_since: None });
+        self.holdings.add(caller, bytes);
+        self.fetched.push(Fetched { scope, events, bytes, caller, unused_since: None });
         self.ready.extend(self.blocked.drain(..));
     }
 
     pub(super) fn cancel_fetch(&mut self, driver: &mut Driver) {
-        if let Some((source, _)) = self.fetch.take() {
+        if let Some((source, ..)) = self.fetch.take() {
             driver.cancel_watch(source);
         }
     }
 
     /// Drops the copies that have been unused for [`LINGER`], unless a stream is about to look for one.
     pub(super) fn drop_unused(&mut self, now: Instant) {
-        let before = self.fetched.len();
-        self.fetched.retain_mut(|fetched| {
+        let is_needed = |fetched: &mut Fetched| {
             fetched.events.as_ref().is_ok_and(|events| Rc::strong_count(events) > 1)
                 || now.since(*fetched.unused_since.get_or_insert(now)) < LINGER
                 || !self.ready.is_empty()
-        });
-        if self.fetched.len() < before {
+        };
+        let unused: Vec<_> = self.fetched.extract_if(.., |fetched| !is_needed(fetched)).collect();
+        for Fetched { caller, bytes, .. } in unused {
+            self.holdings.remove(caller, bytes);
             self.ready.extend(self.blocked.drain(..));
         }
     }

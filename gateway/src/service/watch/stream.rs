@@ -510,8 +510,7 @@ impl Stream {
         let watch = self.watches.get_mut(&id).expect("a suspended watch exists");
         let (revision, mut filter) = (watch.position(context).next(), watch.selection.filter.clone());
         filter.with_previous &= revision != watch.compacted;
-        let identity = self.head.identity.clone();
-        let all = match context.shared.large.get(revision, &filter, identity, &mut context.cluster.driver) {
+        let all = match context.shared.large.get(revision, &filter, &self.head, &mut context.cluster.driver) {
             Some(Ok(all)) => all,
             Some(Err(error)) => return self.fail(id, &error, context),
             None => {

@@ -2,7 +2,8 @@
 
 use kv_gateway::api::{Event, PutRequest, Status, WatchResponse};
 use kv_gateway::api::{
-    KeyValue, LeaseKeepAliveResponse, Method, PutResponse, RangeRequest, RangeResponse, Response,
+    KeyValue, LeaseKeepAliveResponse, Method, PutResponse, RangeRequest, RangeResponse, RangeStreamRequest,
+    Response,
 };
 use kv_gateway::call::Input;
 use kv_gateway::server::limits::*;
@@ -217,6 +218,26 @@ fn watches_that_wait_for_their_connection_are_all_resumed() {
     wire.write(&reset(1));
     wire.read();
     assert!(matches!(wire.inputs[..], [(1, Input::Writable), (2, Input::Writable)]));
+}
+
+#[test]
+fn unread_range_streams_leave_capacity_for_the_other_calls_of_their_connection() {
+    let mut wire = Wire::http2();
+    wire.write(&streams(10).flat_map(|id| call(id, &RangeStreamRequest::default())).collect::<Vec<_>>());
+    for (number, _) in wire.take_requests() {
+        if wire.protocol.has_capacity(number) {
+            wire.protocol.send(number, range_response(MIB));
+        }
+        assert_eq!(wire.protocol.is_full(number), number < 4);
+    }
+    wire.read();
+    wire.write(&call(21, &RangeRequest::default()));
+    assert_eq!(wire.take_requests().len(), 1);
+    assert!(wire.protocol.has_capacity(10) && !wire.protocol.has_work());
+
+    wire.write(&reset(1));
+    wire.read();
+    assert_eq!(wire.count(|input| matches!(input, Input::Writable)), 6);
 }
 
 #[test]

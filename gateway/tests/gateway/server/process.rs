@@ -8,7 +8,7 @@ use anyhow::{Error, Result};
 use kv_gateway::api::{
     Code, LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Status,
 };
-use kv_gateway::server::limits::{CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, READING_BYTES};
+use kv_gateway::server::limits::{CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, READING_BYTES, READING_TIME};
 use kvstore::client::Operation;
 use rustix::process::{Signal, kill_process};
 use testkit::setup;
@@ -105,6 +105,26 @@ fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_bu
         std::thread::sleep(OVER_BUDGET_GRACE / 20);
     }
     http.await_metric("kv_gateway_evicted_connections_total", |count| count == 0)
+}
+
+#[test]
+fn slow_reader_that_makes_all_clients_wait_is_closed() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    // The result is between 1.5 and 2 times as large.
+    let gateway = Gateway::start_with(&cluster, &["--limit", "buffer-bytes=4400000"])?;
+    let (native, mut http) = (cluster.client()?, Http::connect(&gateway)?);
+    (0..7).try_for_each(|key| native.put(format!("k{key}"), vec![0; 1 << 20]).map(drop))?;
+    let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
+    let (began, mut slow) = (Instant::now(), TcpStream::connect(("127.0.0.1", gateway.port()))?);
+    slow.write_all(&[frames::preface(), frames::call(1, &all)].concat())?;
+    let mut read = || {
+        std::thread::sleep(READING_TIME / 20);
+        slow.write_all(&[0, 1].map(|stream| frames::window_update(stream, READING_BYTES as u32)).concat())?;
+        slow.read_exact(&mut vec![0; READING_BYTES])
+    };
+    assert!((0..100).any(|_| read().is_err()), "the caller has read most of its result");
+    assert!(began.elapsed() >= READING_TIME, "the caller had no time to read");
+    http.await_metric("kv_gateway_evicted_connections_total", |count| count == 1)
 }
 
 #[test]

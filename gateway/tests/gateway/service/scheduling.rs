@@ -40,6 +40,8 @@ struct Callers {
     paused: BTreeSet<CallKey>,
     /// Whether the callers are said to be reading earlier responses.
     are_reading: bool,
+    /// Whether the calls without capacity are said to wait for their own responses.
+    are_full: bool,
 }
 
 impl Output for Callers {
@@ -58,6 +60,10 @@ impl Output for Callers {
             None => {}
         }
         !self.blocked.contains(&call)
+    }
+
+    fn is_full(&mut self, _: CallKey) -> bool {
+        self.are_full
     }
 
     fn is_reading(&mut self, _: CallKey) -> bool {
@@ -296,16 +302,20 @@ fn streamed_range_waits_for_its_caller_and_stays_at_one_revision() -> Result<()>
     assert_eq!(parts(&fixture, first), expected);
 
     fixture.native.compact(deleted)?;
-    kill(&mut fixture.cluster, 0)?;
-    fixture.cluster.start(0)?;
     fixture.unblock(second);
-    assert_eq!(fixture.wait_for(second)?, Err(Status::COMPACTED));
-    assert_eq!(parts(&fixture, second), expected[..1]);
+    fixture.wait_for(second)??;
+    assert_eq!(parts(&fixture, second), expected);
 
     let unread = fixture.call(RangeStreamRequest(get_all()));
     fixture.block(unread, 2)?;
-    fixture.service.turn(fixture.clock.now() + Duration::from_secs(60), &mut fixture.callers);
-    assert_eq!(fixture.result(unread), None);
+    let start = fixture.clock.now();
+    for (seconds, are_full, result) in
+        [(60, true, None), (89, false, None), (90, false, Some(Err(Status::TIMED_OUT)))]
+    {
+        fixture.callers.are_full = are_full;
+        fixture.service.turn(start + Duration::from_secs(seconds), &mut fixture.callers);
+        assert_eq!(fixture.result(unread), result);
+    }
     Ok(())
 }
 
