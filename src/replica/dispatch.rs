@@ -87,9 +87,7 @@ impl<D: Disk> Replica<D> {
                 self.respond(waiter, ResponseBody::BackupRecorded);
                 Ok(())
             }
-            &RequestBody::Backup { snapshot: Some(snapshot), offset }
-                if self.snapshots.downloads.has_backup(waiter, snapshot, offset) =>
-            {
+            &RequestBody::Backup { snapshot: Some(snapshot), offset } => {
                 self.snapshots.downloads.read(waiter, FileId::Backup(snapshot), offset)
             }
             &RequestBody::Export(step) if step != ExportStep::Begin => self.on_export_step(now, waiter, step),

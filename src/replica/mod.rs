@@ -521,7 +521,8 @@ impl<D: Disk> Replica<D> {
             is_low_on_memory: self.space.capacity().is_low_on_memory,
         };
         self.retention.end_turn(now, circumstances, &mut self.state, &mut self.storage);
-        self.defragmentation.step(now, self.snapshots.being_written().is_some(), &mut self.state);
+        let is_cloned = self.snapshots.being_written().is_some() || self.snapshots.downloads.has_clones();
+        self.defragmentation.step(now, is_cloned, &mut self.state);
     }
 
     /// Sends the queued responses, each to its client or to the follower that relayed its request.
@@ -713,7 +714,7 @@ impl<D: Disk> Replica<D> {
             self.snapshots.mark_busy(&mut clock);
             self.on_storage_event(now, event)?;
         }
-        self.snapshots.downloads.limit_memory(now, &self.state);
+        self.snapshots.downloads.limit_memory(now, &self.state, self.space.capacity().is_low_on_memory);
         let responder = &mut self.responses.at(self.header());
         self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
         self.snapshots.continue_loading(

@@ -4,7 +4,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 
 use kvstore::types::{LogIndex, Term};
-use kvstore::wire::client::ResponseBody;
+use kvstore::wire::client::{RequestBody, RequestError, ResponseBody};
 use kvstore::wire::entry::SnapshotId;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -89,6 +89,29 @@ fn backup_to_stdout_is_not_restarted() {
     let (status, stdout, stderr) = line(&restless.address, "backup -");
     assert_eq!((status, stdout.len()), (4, 9), "{stderr}");
     assert!(stderr.contains("the output is not a valid backup"), "{stderr}");
+}
+
+#[test]
+fn cancelled_backup_starts_again_a_limited_number_of_times() {
+    let cancelling = FakeNode::alone(Box::new(|request| {
+        let snapshot = SnapshotId { index: LogIndex(7), term: Term(1), bytes: 5_000, checksum: 7 };
+        let body = match request.body {
+            RequestBody::Backup { snapshot: None, .. } => {
+                ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() }
+            }
+            _ => ResponseBody::Error(RequestError::Malformed("no such download".into())),
+        };
+        Reaction::Respond(7, body)
+    }));
+    let place = tempfile::tempdir().unwrap();
+    let (_, _, stderr) = line(&cancelling.address, &format!("backup {}/all", place.path().display()));
+    assert!(
+        stderr.contains("restarting the backup") && stderr.contains("cancelled every download"),
+        "{stderr}"
+    );
+    assert_eq!(place.path().read_dir().unwrap().count(), 0);
+    let (status, stdout, stderr) = line(&cancelling.address, "backup -");
+    assert_eq!((status, stdout.len()), (4, 9), "{stderr}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::{Client, Options};
+use kvstore::client::{Client, Error, Options};
 use kvstore::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run};
@@ -217,14 +217,15 @@ fn backup_over_the_limit_is_busy_until_another_disconnects() -> Result<()> {
 }
 
 #[test]
-fn backup_restarts_with_the_current_state_if_it_cannot_be_continued() -> Result<()> {
+fn backup_that_cannot_be_continued_is_rejected() -> Result<()> {
     let cluster = bootstrapped(1)?;
     fill(&cluster, 30, 30_000)?;
     let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
     let first = connect()?.backup(None, 0)?.value;
     kv(&cluster, 0, "put newer yes")?;
     // The node keeps only the latest chunk, so it cannot continue at another offset.
-    let fresh = connect()?.backup(Some(first.snapshot), 1000)?.value;
+    ensure!(matches!(connect()?.backup(Some(first.snapshot), 1000), Err(Error::Malformed(_))));
+    let fresh = connect()?.backup(None, 0)?.value;
     ensure!(fresh.snapshot.index > first.snapshot.index && fresh.offset == 0, "{fresh:?}");
     // A running backup can be resumed on any connection.
     let offset = fresh.chunk.len() as u64;
@@ -251,7 +252,7 @@ fn backup_fails_over_when_its_node_is_killed() -> Result<()> {
     let made = making.join().expect("no panic")?;
     ensure!(made.status == 0, "{made:?}");
     ensure!(inspect(&file, &[])?.status == 0);
-    // Unless node 3 had already finished, the client resumed or restarted the backup on node 2, or on node 1,
+    // Unless node 3 had already finished, the client restarted the backup on node 2, or on node 1,
     // whose address it has learned.
     ensure!(made.json()["node"].is_u64(), "{made:?}");
     ensure!(

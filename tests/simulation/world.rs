@@ -68,9 +68,6 @@ pub(crate) struct World {
     phase: Phase,
     /// Requests that begin after this time must be served.
     settled_at: Instant,
-    /// Whether the liveness check has given a node a slow disk. It stays set, because that disk's backlog outlasts
-    /// the check.
-    had_slow_disk: bool,
 }
 
 /// The random number streams that the world itself uses.
@@ -276,7 +273,6 @@ impl World {
             trace: Trace::new(is_printed),
             phase: Phase::Faults,
             settled_at: Instant::MAX,
-            had_slow_disk: false,
             plan,
         };
         world.schedule_beginning();

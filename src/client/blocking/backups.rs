@@ -30,8 +30,10 @@ impl Client {
     /// Fetches the next chunk of a backup.
     ///
     /// Pass `None` and 0 in the first call. After that, pass the snapshot of the previous chunk and the
-    /// number of bytes received so far. If a later chunk has offset 0, the backup has restarted:
-    /// discard the earlier chunks. The backup is complete when all bytes of the snapshot have arrived.
+    /// number of bytes received so far. The backup is complete when all bytes of the snapshot have arrived.
+    ///
+    /// Only the node that sent the previous chunk can continue a backup. The call fails with [`Error::Malformed`] if
+    /// that node has cancelled it, and after about five seconds if the node is unreachable. Start again with `None` then.
     pub fn backup(&self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error> {
         let chunk = part!(ResponseBody::BackupChunk { snapshot, offset, chunk } => BackupChunk { snapshot, offset, chunk });
         self.call(RequestBody::Backup { snapshot, offset }, chunk)

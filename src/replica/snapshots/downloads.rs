@@ -18,13 +18,13 @@ use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::types::account::Account;
 use crate::wire::client::{ExportId, RequestError};
-use crate::wire::entry::{Snapshot, SnapshotId};
+use crate::wire::entry::Snapshot;
 
 /// The maximum number of concurrent backups, and also of concurrent exports.
 const MAX_DOWNLOADS: usize = 4;
 /// A download ends if its client requests no chunk for this long.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// The same for a backup whose connection has closed. Its client has probably exited.
+/// The same for a backup whose connection has closed or whose last chunk was sent. Its client has probably exited.
 const MAX_DISCONNECTED: Duration = Duration::from_secs(3);
 /// After a pause of this length, a download is the first to be cancelled when memory is short.
 const IDLE: Duration = Duration::from_secs(1);
@@ -60,8 +60,12 @@ struct Download {
     position: Option<(FileId, Range<u64>)>,
     /// The request that waits for a chunk, with the chunk's offset.
     request: Option<(Waiter, u64)>,
-    /// When the download began or last sent a chunk.
-    used_at: Instant,
+    /// When the download began, last sent a chunk or lost its connection. `None` stands for the current turn.
+    used_at: Option<Instant>,
+    /// Whether the last chunk of a backup was sent. Only that chunk is kept, in case the client has missed it.
+    is_complete: bool,
+    /// Whether memory has been short during this download. No other can begin then, unless this one is idle.
+    is_short_of_memory: bool,
     is_ended: bool,
     /// What the state stored when it was cloned, and how much had left its history by then.
     stored_bytes: u64,
@@ -71,7 +75,7 @@ struct Download {
 /// The running downloads, oldest first.
 ///
 /// Invariant: at most [`MAX_DOWNLOADS`] of each kind hold a slot. A download that has ended holds its slot until its job
-/// has finished, so that clients cannot fill the queue of jobs.
+/// has finished, so that clients cannot fill the queue of jobs. At most as many complete backups are kept, without a slot.
 pub(crate) struct Downloads {
     chunk_bytes: usize,
     running: Vec<Download>,
@@ -88,6 +92,11 @@ impl Downloads {
         self.running.is_empty()
     }
 
+    /// Returns whether any download keeps a clone of the state.
+    pub(crate) fn has_clones(&self) -> bool {
+        self.running.iter().any(|download| !download.is_complete)
+    }
+
     /// Returns the name, current use and maximum of the limits on backups and exports.
     pub(crate) fn limits(&self) -> [(&'static str, usize, usize); 2] {
         [Kind::Backup, Kind::Export].map(|kind| (kind.plural(), self.slots(kind).count(), MAX_DOWNLOADS))
@@ -96,7 +105,7 @@ impl Downloads {
     /// Returns the account of each download that holds a slot of `kind`.
     fn slots(&self, kind: Kind) -> impl Iterator<Item = Account> {
         let holds_slot = move |download: &&Download| {
-            download.kind == kind && (!download.is_ended || matches!(download.stage, Stage::Encoding(_)))
+            download.kind == kind && (download.is_open() || matches!(download.stage, Stage::Encoding(_)))
         };
         self.running.iter().filter(holds_slot).map(|download| download.account)
     }
@@ -152,6 +161,13 @@ impl Downloads {
                 "this node is already serving {count} {plural}: try another node, or try again later"
             )));
         }
+        let needs_the_memory =
+            |other: &Download| other.is_open() && other.is_short_of_memory && other.pause(now) < IDLE;
+        if self.running.iter().any(needs_the_memory) {
+            return Err(busy(
+                "this node has no memory for another download: try another node, or try again later",
+            ));
+        }
         let clone = state.clone();
         self.running.push(Download {
             kind,
@@ -160,17 +176,14 @@ impl Downloads {
             stage: Stage::Encoding(storage.run_in_background(move || encode(clone))),
             position: None,
             request: Some((waiter, 0)),
-            used_at: now,
+            used_at: Some(now),
+            is_complete: false,
+            is_short_of_memory: false,
             is_ended: false,
             stored_bytes: state.stored_bytes(),
             dropped_bytes: state.changes().dropped_bytes(),
         });
         Ok(())
-    }
-
-    /// Returns whether `waiter` can read the backup `snapshot` at `offset`.
-    pub(crate) fn has_backup(&self, waiter: Waiter, snapshot: SnapshotId, offset: u64) -> bool {
-        self.running.iter().any(|download| download.has_chunk(waiter, FileId::Backup(snapshot), offset))
     }
 
     /// Queues a request for the chunk of `id` at `offset`, which must be the latest chunk or the next one.
@@ -207,34 +220,39 @@ impl Downloads {
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         for download in self.running.iter_mut().filter(|download| download.client == Some(client)) {
-            (download.client, download.request) = (None, None);
+            (download.client, download.request, download.used_at) = (None, None, None);
             // Without the first chunk, the client does not know the id.
             download.is_ended |= download.position.is_none();
         }
     }
 
-    /// Cancels downloads until the old versions that their clones keep alive fit in the quota of `state`.
+    /// Cancels downloads until the old versions that their clones keep alive fit in the quota of `state`. That
+    /// estimate omits the copied nodes of the tree, so only one download may run while the node `is_low_on_memory`.
     ///
     /// The last download is never cancelled: its clone is no larger than the quota. Idle ones go first, and otherwise
     /// the newest, so that clients that start again cannot keep each other from finishing.
-    pub(crate) fn limit_memory(&mut self, now: Instant, state: &StateMachine) {
+    pub(crate) fn limit_memory(&mut self, now: Instant, state: &StateMachine, is_low_on_memory: bool) {
         let dropped_bytes = state.changes().dropped_bytes();
         loop {
-            let open = || self.running.iter().filter(|download| !download.is_ended);
+            let open = || self.running.iter().filter(|download| download.is_open());
             let since = |download: &Download| dropped_bytes.saturating_sub(download.dropped_bytes);
             let separate_bytes: u64 = open().map(|download| since(download).min(download.stored_bytes)).sum();
             // The clones share their old versions, and all of those were dropped after the oldest clone was taken.
             let held_bytes = separate_bytes.min(open().next().map_or(0, since));
-            if open().count() <= 1 || held_bytes <= state.quota_bytes() {
+            if held_bytes <= state.quota_bytes() && !is_low_on_memory {
                 return;
             }
-            let open = self.running.iter_mut().filter(|download| !download.is_ended);
+            self.running.iter_mut().for_each(|download| download.is_short_of_memory = true);
+            if self.running.iter().filter(|download| download.is_open()).count() <= 1 {
+                return;
+            }
+            let open = self.running.iter_mut().filter(|download| download.is_open());
             let pause = |download: &&mut Download| Some(download.pause(now)).filter(|pause| *pause >= IDLE);
             let Some(cancelled) = open.max_by_key(pause) else { return };
             cancelled.is_ended = true;
             log::warn!(
-                "cancelled a download: backups and exports keep up to {held_bytes} bytes of overwritten data in \
-                 memory, which exceeds the quota. Run one at a time"
+                "cancelled a download because memory is short: backups and exports keep about {held_bytes} bytes of \
+                 overwritten data. Run one at a time"
             );
         }
     }
@@ -256,10 +274,17 @@ impl Downloads {
         for download in std::mem::take(&mut self.running) {
             self.running.extend(download.advance(now, storage, responder));
         }
+        let complete = self.running.iter_mut().rev().filter(|download| download.is_complete);
+        complete.skip(MAX_DOWNLOADS).for_each(|download| download.is_ended = true);
     }
 }
 
 impl Download {
+    /// Returns whether the download still needs its clone of the state.
+    fn is_open(&self) -> bool {
+        !self.is_ended && !self.is_complete
+    }
+
     /// Returns the position of the latest chunk, if this is a download of `id` that `waiter` may continue.
     fn chunk_of(&self, waiter: Waiter, id: FileId) -> Option<&Range<u64>> {
         let (file, chunk) = self.position.as_ref()?;
@@ -267,7 +292,8 @@ impl Download {
     }
 
     fn has_chunk(&self, waiter: Waiter, id: FileId, offset: u64) -> bool {
-        self.chunk_of(waiter, id).is_some_and(|chunk| offset == chunk.start || offset == chunk.end)
+        self.chunk_of(waiter, id)
+            .is_some_and(|chunk| offset == chunk.start || offset == chunk.end && !self.is_complete)
     }
 
     fn check_idle(&self) -> Result<(), RequestError> {
@@ -279,7 +305,7 @@ impl Download {
 
     /// Returns how long the node has been waiting for the client's next request.
     fn pause(&self, now: Instant) -> Duration {
-        if self.request.is_some() { Duration::ZERO } else { now.since(self.used_at) }
+        self.used_at.filter(|_| self.request.is_none()).map_or(Duration::ZERO, |used_at| now.since(used_at))
     }
 
     /// Serves the pending request as far as possible. Returns `None` if the download has ended.
@@ -289,25 +315,37 @@ impl Download {
         storage: &mut Storage<impl Disk>,
         responder: &mut Responder<'_>,
     ) -> Option<Self> {
-        let is_disconnected = self.kind == Kind::Backup && self.client.is_none();
+        self.used_at.get_or_insert(now);
+        let is_disconnected = self.kind == Kind::Backup && (self.client.is_none() || self.is_complete);
         self.is_ended |= self.pause(now) >= if is_disconnected { MAX_DISCONNECTED } else { MAX_PAUSE };
         if let Some((waiter, _)) = self.request.take_if(|_| self.is_ended) {
             responder.reject(waiter, busy("the node cancelled this download to free memory: start it again"));
         }
-        let encoder = match self.stage {
+        let mut encoder = match self.stage {
             Stage::Ready(encoder) => encoder,
             Stage::Encoding(ref job) => match job.try_recv() {
                 Ok(encoder) => encoder,
                 Err(_) => return Some(self),
             },
         };
+        if self.is_ended {
+            storage.drop_in_background(encoder);
+            return None;
+        }
+        if !encoder.is_measured() {
+            let stage = Stage::Encoding(storage.run_in_background(move || encoder.advance()));
+            return Some(Self { stage, ..self });
+        }
         self.position = Some((encoder.id, encoder.offset()..encoder.end()));
         match self.request {
             Some((waiter, offset)) if offset == encoder.offset() => {
                 responder.respond(waiter, encoder.response());
-                (self.request, self.used_at) = (None, now);
+                (self.request, self.used_at) = (None, Some(now));
                 // The client of an export ends it with a request.
-                self.is_ended = self.kind == Kind::Backup && encoder.remaining_bytes() == 0;
+                if self.kind == Kind::Backup && encoder.remaining_bytes() == 0 {
+                    self.is_complete = true;
+                    storage.drop_in_background(encoder.take_source());
+                }
             }
             Some(_) => {
                 // The job replaces the latest chunk, so only the next one can be requested from now on.
@@ -316,10 +354,6 @@ impl Download {
                 return Some(Self { stage, position, ..self });
             }
             None => {}
-        }
-        if self.is_ended {
-            storage.drop_in_background(encoder);
-            return None;
         }
         Some(Self { stage: Stage::Ready(encoder), ..self })
     }

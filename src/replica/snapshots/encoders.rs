@@ -8,6 +8,11 @@ use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use crate::wire::client::{ExportId, ResponseBody};
 use crate::wire::entry::{Snapshot, SnapshotId};
 
+/// One job measures this much of a backup. All downloads share a thread, so a longer job would delay their chunks.
+const MEASURED_BYTES_PER_JOB: u64 = 4 << 20;
+
+type Parts = Box<dyn Iterator<Item = Bytes> + Send>;
+
 /// The name under which a client requests the chunks of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileId {
@@ -18,26 +23,27 @@ pub(crate) enum FileId {
 }
 
 /// The latest chunk of a file, and the source of the following ones.
+///
+/// Invariant: while `unmeasured` is set, there is no chunk, and `id` and `total_bytes` describe only a part of the file.
 pub(super) struct Encoder {
     pub(super) id: FileId,
     total_bytes: u64,
-    chunks: Box<dyn Iterator<Item = Bytes> + Send>,
+    unmeasured: Option<Parts>,
+    chunks: Parts,
     offset: u64,
     chunk: Bytes,
 }
 
 impl Encoder {
-    /// Encodes the first chunk of a backup of `state`, which `snapshot` describes.
+    /// Starts to measure a backup of `state`, which `snapshot` describes.
     ///
     /// Every chunk names the size and the checksum of the file, so the whole file is first encoded and discarded.
     pub(super) fn backup(snapshot: &Snapshot, state: StateMachine, chunk_bytes: usize) -> Self {
         let encode = |state| encode_backup(snapshot, slices(state, chunk_bytes));
-        let mut id = SnapshotId { index: snapshot.index, term: snapshot.term, bytes: 0, checksum: 0 };
-        for part in encode(state.clone()) {
-            id.bytes += part.len() as u64;
-            id.checksum = part.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
-        }
-        Self::new(FileId::Backup(id), id.bytes, in_chunks(encode(state), chunk_bytes))
+        let id = SnapshotId { index: snapshot.index, term: snapshot.term, bytes: 0, checksum: 0 };
+        let unmeasured: Parts = Box::new(encode(state.clone()));
+        let chunks = in_chunks(encode(state), chunk_bytes);
+        Self { unmeasured: Some(unmeasured), ..Self::new(FileId::Backup(id), 0, chunks) }.advance()
     }
 
     /// Encodes the first chunk of the export `id` of `state`.
@@ -45,18 +51,39 @@ impl Encoder {
         let mut writer = EtcdSnapshotWriter::new(state);
         let total_bytes = writer.total_bytes();
         let chunks = std::iter::from_fn(move || writer.next_slice(MAX_SNAPSHOT_CHUNK_BYTES));
-        Self::new(FileId::Export(id), total_bytes, chunks)
+        Self::new(FileId::Export(id), total_bytes, chunks).advance()
     }
 
     fn new(id: FileId, total_bytes: u64, chunks: impl Iterator<Item = Bytes> + Send + 'static) -> Self {
-        Self { id, total_bytes, chunks: Box::new(chunks), offset: 0, chunk: Bytes::new() }.advance()
+        Self { id, total_bytes, unmeasured: None, chunks: Box::new(chunks), offset: 0, chunk: Bytes::new() }
     }
 
-    /// Encodes the next chunk, which is empty at the end of the file.
+    /// Measures some more of the file. Once it is measured, encodes the next chunk, which is empty at the end of the file.
     pub(super) fn advance(mut self) -> Self {
+        if let (Some(parts), FileId::Backup(id)) = (&mut self.unmeasured, &mut self.id) {
+            let pause_at = id.bytes + MEASURED_BYTES_PER_JOB;
+            for part in parts {
+                id.bytes += part.len() as u64;
+                id.checksum = part.last_chunk().map_or(0, |end| u32::from_le_bytes(*end));
+                if id.bytes >= pause_at {
+                    return self;
+                }
+            }
+            (self.total_bytes, self.unmeasured) = (id.bytes, None);
+        }
         self.offset = self.end();
         self.chunk = self.chunks.next().unwrap_or_default();
         self
+    }
+
+    /// Returns whether the id and the size of the file are known, and so whether there is a chunk.
+    pub(super) fn is_measured(&self) -> bool {
+        self.unmeasured.is_none()
+    }
+
+    /// Removes the source of further chunks, which owns the clone of the state.
+    pub(super) fn take_source(&mut self) -> Parts {
+        std::mem::replace(&mut self.chunks, Box::new(std::iter::empty()))
     }
 
     /// Returns the position of the latest chunk in the file.

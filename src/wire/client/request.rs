@@ -63,8 +63,8 @@ pub enum RequestBody {
     /// Makes the receiving node take a snapshot. The node responds once the snapshot is durable.
     Snapshot,
     /// Requests the next chunk of a backup. For the first request, `snapshot` is `None` and the node encodes a
-    /// snapshot that includes all writes acknowledged so far. If a later response has offset 0,
-    /// the client must restart the backup.
+    /// snapshot that includes all writes acknowledged so far. Only that node can continue the backup. A node that
+    /// does not have it responds with `Malformed`.
     Backup {
         /// The snapshot of which the client has received the first `offset` bytes, or `None` in the first
         /// request.

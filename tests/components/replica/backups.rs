@@ -32,7 +32,7 @@ fn begin(world: &mut World, client: u64) -> SnapshotId {
     }
 }
 
-/// Returns whether the node sends the chunk of `id` at `at`, instead of starting again.
+/// Returns whether the node sends the chunk of `id` at `at`.
 fn continues(world: &mut World, client: u64, id: SnapshotId, at: u64) -> bool {
     let body = ask_on(world, client, Some(id), at);
     matches!(body, ResponseBody::BackupChunk { snapshot, offset, .. } if (snapshot, offset) == (id, at))
@@ -43,7 +43,7 @@ fn is_busy(body: &ResponseBody) -> bool {
 }
 
 fn running(world: &mut World) -> u64 {
-    let resources = world.status(0).resources;
+    let resources = world.node(0).status().resources;
     resources.iter().find(|resource| resource.name == "backups").expect("backups have a limit").used
 }
 
@@ -68,7 +68,64 @@ fn backup_needs_no_disk_space_and_holds_the_state_at_its_start() {
     let (snapshot, _) = check.finish().unwrap();
     let state = kvstore::replica::state_of(&snapshot, slices, kvstore::kv::SessionLimits::STANDARD);
     assert_eq!(state.unwrap().digest(), digest);
-    assert_eq!(running(&mut world), 0, "the last chunk releases the clone");
+    assert_eq!(running(&mut world), 0, "the last chunk releases the slot");
+
+    let last = (id.bytes - 1) / CHUNK * CHUNK;
+    assert!(continues(&mut world, 11, id, last), "the last chunk is repeated");
+    assert!(!continues(&mut world, 11, id, id.bytes));
+    world.pass(3_000);
+    assert!(!continues(&mut world, 11, id, last));
+}
+
+#[test]
+fn backup_is_measured_in_steps_that_let_others_continue_and_stop_when_it_ends() {
+    let mut world = World::with_max_data_mib(&[64]);
+    for number in 1..=20 {
+        assert_eq!(world.put_kib(number, &format!("key{number}"), 1_500), written(false));
+    }
+    let id = begin(&mut world, 10);
+    send(&mut world, 11, None, 0);
+    while running(&mut world) < 2 {
+        world.turn(0);
+    }
+    send(&mut world, 10, Some(id), SnapshotOptions::default().slice_bytes as u64);
+    (0..3).for_each(|_| world.turn(0));
+    let body = world.response(10).expect("the chunk does not wait for the other backup").1.body;
+    assert!(matches!(body, ResponseBody::BackupChunk { .. }), "{body:?}");
+    assert!(world.response(11).is_none());
+    world.node(0).on_client_gone(ClientConnection(11));
+    world.turn(0);
+    assert_eq!(running(&mut world), 1);
+}
+
+#[test]
+fn newest_backup_is_cancelled_and_kept_out_when_clones_exceed_the_quota() {
+    let mut world = World::with_max_data_mib(&[2]);
+    let mut ids = Vec::new();
+    for number in 1..=20 {
+        assert_eq!(world.put_kib(number, &format!("key{}", number % 4), 400), written(false));
+        world.pass(10);
+        if number == 4 || number == 5 {
+            ids.push(begin(&mut world, 100 + number));
+        }
+        assert!(number != 6 || running(&mut world) == 2);
+    }
+    assert!(continues(&mut world, 104, ids[0], 0) && !continues(&mut world, 105, ids[1], 0));
+    assert!(is_busy(&ask_on(&mut world, 105, None, 0)));
+}
+
+#[test]
+fn one_backup_runs_while_memory_is_low_and_an_idle_one_gives_way() {
+    let mut world = World::bootstrapped_with(1, TINY);
+    world.put_numbers(1..40);
+    let [id, ..] = [10, 11, 12].map(|client| begin(&mut world, client));
+    world.set_memory_percent(0, 99);
+    assert_eq!(running(&mut world), 1);
+    assert!(continues(&mut world, 10, id, CHUNK));
+    assert!(is_busy(&ask_on(&mut world, 11, None, 0)));
+    world.pass(1_000);
+    begin(&mut world, 11);
+    assert!(!continues(&mut world, 10, id, 2 * CHUNK));
 }
 
 #[test]
@@ -82,6 +139,7 @@ fn backups_are_limited_and_resume_on_another_connection_for_a_short_time() {
     assert!((1..4).all(|chunks| continues(&mut world, 10, ids[0], chunks * CHUNK)));
     assert!(continues(&mut world, 11, ids[0], CHUNK));
 
+    world.pass(5_000);
     (10..=11).for_each(|client| world.node(0).on_client_gone(ClientConnection(client)));
     world.pass(2_000);
     assert!(continues(&mut world, 20, ids[0], 3 * CHUNK), "the previous chunk is repeated");
@@ -100,11 +158,9 @@ fn idle_backup_expires_and_slow_backup_continues() {
         assert!(continues(&mut world, 10, id, chunks * CHUNK));
     }
     assert_eq!(running(&mut world), 1);
-    world.put_numbers(40..41);
     let again = ask_on(&mut world, 11, Some(id), CHUNK);
-    assert!(
-        matches!(again, ResponseBody::BackupChunk { snapshot, offset: 0, .. } if snapshot.index > id.index)
-    );
+    assert!(matches!(again, ResponseBody::Error(RequestError::Malformed(_))), "{again:?}");
+    assert_eq!(running(&mut world), 1, "no new backup begins");
 }
 
 #[test]

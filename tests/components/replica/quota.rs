@@ -15,7 +15,7 @@ fn disks(max_data_mib: &[u64]) -> Vec<Free> {
 }
 
 impl World {
-    fn with_max_data_mib(max_data_mib: &[u64]) -> Self {
+    pub(crate) fn with_max_data_mib(max_data_mib: &[u64]) -> Self {
         let mut world = Self::bootstrapped_on(disks(max_data_mib), SnapshotOptions::default());
         world.pass(50);
         world
@@ -26,11 +26,11 @@ impl World {
         self.node(leader).state().quota_bytes() / MIB
     }
 
-    fn put_kib(&mut self, sequence: u64, key: &str, kib: usize) -> ResponseBody {
+    pub(crate) fn put_kib(&mut self, sequence: u64, key: &str, kib: usize) -> ResponseBody {
         self.write_at_leader(sequence, put(sequence, key, &"x".repeat(kib << 10)))
     }
 
-    fn set_memory_percent(&mut self, node: usize, percent: u64) {
+    pub(crate) fn set_memory_percent(&mut self, node: usize, percent: u64) {
         let limit = self.node(node).memory_bytes();
         self.node(node).on_memory_measured(limit / 100 * percent);
         self.pass(450);

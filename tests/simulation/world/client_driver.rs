@@ -258,6 +258,7 @@ impl World {
             (Ok(Completion { value: ResponseBody::BackupChunk { snapshot, offset, chunk }, .. }), _) => {
                 self.on_backup_chunk(client, *snapshot, *offset, chunk);
             }
+            (Err(_), Asked::Backup { .. }) => this.backup = None,
             (Ok(Completion { value: ResponseBody::Value(value), .. }), Asked::Get { key, .. }) => {
                 this.see(key, value.clone());
             }

@@ -173,7 +173,6 @@ impl World {
                 self.block(&ways);
             }
             Defect::SlowDisk => {
-                self.had_slow_disk = true;
                 self.nodes[node].slow_until = (Instant::MAX, self.plan.timing.election_max * 4);
             }
             Defect::Flapping | Defect::Restarting | Defect::Sleepy | Defect::FullDisk => {}
@@ -252,11 +251,8 @@ impl World {
             result,
             Err(Error::Unknown { reason, .. }) if !matches!(reason, kvstore::client::UnknownReason::Deadline)
         );
-        // A backup stays with its node for as long as that node keeps responding, because it would have to start
-        // again on another. On a slow disk, that can outlast a deadline that is far shorter than `kv_client`'s.
-        let is_slow_backup = matches!(record.asked, Asked::Backup { snapshot: Some(_), .. })
-            && matches!(result, Err(Error::TimedOut))
-            && self.had_slow_disk;
+        // Only one node can continue a backup, and it may be faulty or have cancelled the download.
+        let is_lost_backup = matches!(record.asked, Asked::Backup { snapshot: Some(_), .. });
         // Stale reads and status requests go to one specific node, which may be faulty. Requests may also
         // fail when a session limit is reached.
         let may_fail = self.checker.reference.is_near_limits()
@@ -265,7 +261,7 @@ impl World {
                 record.asked,
                 Asked::Get { stale: true, .. } | Asked::Scan { stale: true, .. } | Asked::Status
             );
-        if record.began > self.settled_at && !is_served && !may_fail && !is_slow_backup {
+        if record.began > self.settled_at && !is_served && !may_fail && !is_lost_backup {
             violated!("every request is answered", "operation {number}: {record:?} ended as {result:?}");
         }
     }

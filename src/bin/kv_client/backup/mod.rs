@@ -52,10 +52,18 @@ pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary
     let mut draft: Option<PartialBackup> = None;
     let mut state = Vec::new();
     let mut beginnings = 0;
+    let mut is_lost = false;
     loop {
-        let known = draft.as_ref().map(PartialBackup::check);
+        let known = draft.as_ref().filter(|_| !is_lost).map(PartialBackup::check);
         let fetched =
             client.backup(known.and_then(SnapshotCheck::id), known.map_or(0, SnapshotCheck::fed_bytes));
+        // If the cause is not limited to this download or its node, the new first request fails too and reports it.
+        is_lost = fetched.is_err() && known.is_some();
+        match draft {
+            Some(PartialBackup::Stdout(_)) if is_lost => return Err(Failure::Torn),
+            _ if is_lost => continue,
+            _ => {}
+        }
         let written = fetched.map_err(Failure::from).and_then(|reply| {
             beginnings += usize::from(reply.value.offset == 0);
             if beginnings > MAX_RESTARTS {

@@ -11,8 +11,8 @@ use crate::client::core::ephemeral_sessions::Slot;
 use crate::client::core::error::{Error, UnknownReason, WriteId};
 use crate::client::core::known_nodes::{KnownNode, KnownNodes, Round, Route};
 use crate::time::{Duration, Instant};
-use crate::types::Revision;
 use crate::types::identity::Identity;
+use crate::types::{NodeId, Revision};
 use crate::wire::client::{ExportStep, Operation, RequestBody, ResponseBody};
 
 /// Identifies one call of a client. No two calls that a caller starts have the same id.
@@ -144,6 +144,8 @@ pub(super) struct Pending {
     pub(super) payload_bytes: u64,
     /// The identity on whose behalf every attempt is sent, if any.
     pub(super) caller: Option<Arc<Identity>>,
+    /// The node that has the download which this call continues. No other node can serve the call.
+    pub(super) only_node: Option<NodeId>,
     pub(super) named_by: NamedBy,
     /// A write's client id and sequence number. If the caller gave none, they are assigned with the first
     /// attempt.
@@ -193,6 +195,7 @@ impl Pending {
         Self {
             id,
             payload_bytes: asked.payload_bytes() as u64,
+            only_node: None,
             asked,
             caller: None,
             named_by,
@@ -216,9 +219,9 @@ impl Pending {
 
     /// Returns whether the node can serve the call and has no attempt of it in flight.
     pub(super) fn can_use(&self, node: &KnownNode) -> bool {
-        let only_node =
-            if let Call::Other(RequestBody::Export(step)) = self.asked { step.node() } else { None };
-        only_node.is_none_or(|id| node.id == Some(id)) && node.takes(self.asked.route()) && !self.awaits(node)
+        self.only_node.is_none_or(|id| node.id == Some(id))
+            && node.takes(self.asked.route())
+            && !self.awaits(node)
     }
 
     /// Returns whether the call may still try the node in the current round (pass over the nodes).

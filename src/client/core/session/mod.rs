@@ -117,6 +117,7 @@ use crate::time::{Duration, Instant};
 use crate::types::identity::Identity;
 use crate::types::{NodeId, Revision};
 use crate::wire::client::{Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write};
+use crate::wire::entry::SnapshotId;
 use crate::wire::hello::{MemberAddress, ServerHello};
 
 pub use self::call::CallId;
@@ -143,8 +144,8 @@ pub const READ_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// How long to wait for a leadership transfer before also trying other nodes. The response comes only once
 /// the new leader is elected.
 pub const TRANSFER_HEDGE_DELAY: Duration = Duration::from_secs(2);
-/// How long to wait for the next chunk of a backup before also trying other nodes. Other work on the node may
-/// delay it.
+/// How long to wait for the next chunk of a backup before the connection counts as unresponsive. Other work on the
+/// node may delay it.
 pub const BACKUP_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// How long to wait for the first chunk of an export before also trying other nodes. It is long because each node
 /// that is asked reads all pairs, and keeps an export that is not used for 30 seconds.
@@ -268,6 +269,8 @@ pub struct Session {
     /// The leader's recent write latency: an exponential moving average that gives the newest sample a weight
     /// of 1/4.
     usual: Duration,
+    /// The backup of which a chunk last arrived, and the node that sent it.
+    backup: Option<(SnapshotId, NodeId)>,
     next_request: u64,
     rng: StdRng,
 }
@@ -295,6 +298,7 @@ impl Session {
             revision: Revision(0),
             next_spare: (Instant::MAX, SPARE_PAUSE_MIN),
             usual: Duration::ZERO,
+            backup: None,
             next_request: 1,
             rng: StdRng::seed_from_u64(seed),
         }
@@ -630,7 +634,16 @@ impl Session {
         identity: Option<WriteId>,
     ) {
         let round = self.known.begin_round(|_| false);
-        self.calls.put(Box::new(Pending::new(id, asked, identity, now, deadline, round)), Wake::NOW);
+        let only_node = match asked {
+            Call::Other(RequestBody::Export(step)) => step.node(),
+            Call::Other(RequestBody::Backup { snapshot: Some(wanted), .. }) => {
+                self.backup.filter(|(snapshot, _)| *snapshot == wanted).map(|(_, node)| node)
+            }
+            _ => None,
+        };
+        let mut pending = Pending::new(id, asked, identity, now, deadline, round);
+        pending.only_node = only_node;
+        self.calls.put(Box::new(pending), Wake::NOW);
     }
 }
 

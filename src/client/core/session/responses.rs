@@ -108,6 +108,9 @@ impl Session {
 
     fn on_result(&mut self, pending: &Pending, node: NodeId, response: Response) {
         let Response { revision, index: applied, term, body, .. } = response;
+        if let ResponseBody::BackupChunk { snapshot, .. } = body {
+            self.backup = Some((snapshot, node));
+        }
         // A write that changes no key creates no revision, so this call's first attempt may have been applied
         // at `revision_before` itself.
         let earliest = match (&pending.asked, &body) {

@@ -105,6 +105,27 @@ fn backup_tries_other_nodes_when_one_disk_is_full() {
 }
 
 #[test]
+fn backup_continues_only_on_its_node_and_fails_early_if_that_is_dead() {
+    let mut script = Script::new(&[A, B, C]);
+    let deadline = script.now + Duration::from_secs(600);
+    script.session.begin(script.now, deadline, RequestBody::Backup { snapshot: None, offset: 0 });
+    script.pull();
+    script.server_hello(A);
+    script.pull();
+    let snapshot =
+        crate::wire::entry::SnapshotId { index: LogIndex(7), term: Term(1), bytes: 99, checksum: 7 };
+    script.respond(A, 7, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() });
+    script.done();
+    script.session.begin(script.now, deadline, RequestBody::Backup { snapshot: Some(snapshot), offset: 9 });
+    assert!(script.pull().starts_with("ask a, "));
+    script.lost(A);
+    let words = script.pull();
+    assert!(!words.contains("dial b") && !words.contains("dial c"), "{words}");
+    script.now += TAKEN_WITHIN;
+    assert!(script.pull().contains("failed"));
+}
+
+#[test]
 fn snapshot_that_no_node_accepts_fails_before_its_deadline() {
     let mut script = Script::new(&[A]);
     script.session.begin(script.now, script.now + Duration::from_secs(60), RequestBody::Snapshot);
