@@ -74,7 +74,7 @@ fn main() -> ExitCode {
 }
 
 fn serve(config: Config) -> anyhow::Result<()> {
-    allocator::start_purging().context("cannot start a thread")?;
+    allocator::start_purging(None).context("cannot start a thread")?;
     let log = log_writer::init();
     let result = Server::start(config).and_then(|server| {
         // The event loop handles signals from here on, and lets the calls in flight finish.

@@ -1,4 +1,4 @@
-//! Divides an eighth of a node's memory among the buffers and queues that clients can fill.
+//! Divides a sixth of a node's memory among the buffers and queues that clients can fill.
 //!
 //! Each limit is a fixed share of the memory, up to a maximum. [`Budget::for_memory`] has the shares, and
 //! `docs/bounds.md` repeats them. Sessions are replicated, so their share comes from the quota instead.
@@ -21,8 +21,14 @@ const TLS_CONNECTION_BYTES: u64 = 12 << 10;
 pub struct QueueLimit {
     /// The maximum number of requests.
     pub requests: usize,
-    /// The limit on the bytes of their keys and values. Only the newest request may exceed it.
+    /// The limit on the bytes of their keys and values. Only small requests and the newest one may exceed it.
     pub bytes: usize,
+}
+
+impl QueueLimit {
+    /// A request with fewer bytes of keys and values is subject only to the limit on the number of requests, so that
+    /// one large request cannot lock it out.
+    pub const SMALL_BYTES: usize = 1 << 10;
 }
 
 /// The limits that depend on a node's memory. `docs/bounds.md` says what happens at each.
@@ -62,7 +68,7 @@ impl Budget {
         let part = if memory_bytes < MIN_MEMORY_BYTES { MIN_MEMORY_BYTES } else { memory_bytes } / PARTS;
         let requests = part / 2 / REQUEST_BYTES;
         Self {
-            input_bytes: at_most(6 * part, 256 << 20),
+            input_bytes: at_most(8 * part, 256 << 20),
             output_bytes: at_most(6 * part, 256 << 20),
             withheld_bytes: at_most(4 * part, 256 << 20),
             plain_clients: at_most(3 * part / PLAIN_CONNECTION_BYTES, 1 << 16),
@@ -97,7 +103,7 @@ mod tests {
     const SESSION_BYTES: u64 = 280;
 
     #[test]
-    fn all_limits_together_fit_in_an_eighth_of_the_memory() {
+    fn all_limits_together_fit_in_a_sixth_of_the_memory() {
         for mebibytes in [256, 300, 512, 1 << 10, 4 << 10, 16 << 10, 1 << 20] {
             let memory_bytes: u64 = mebibytes << 20;
             let Budget {
@@ -116,24 +122,26 @@ mod tests {
             let queue = |limit: QueueLimit| limit.requests as u64 * REQUEST_BYTES + limit.bytes as u64;
             // The default quota is less than 30% of the memory.
             let SessionLimits { ephemeral, named, .. } =
-                SessionLimits::STANDARD.within(memory_bytes * 3 / 10);
+                SessionLimits::STANDARD.with_reserve_within(memory_bytes * 3 / 10);
             let sum = (input_bytes + output_bytes + withheld_bytes) as u64
                 + (plain_clients as u64 * PLAIN_CONNECTION_BYTES)
                     .max(tls_clients as u64 * TLS_CONNECTION_BYTES)
                 + watches as u64 * WATCH_BYTES
                 + 2 * waiting_writes as u64 * REQUEST_BYTES
                 + [reads, parked, paced, relayed].map(queue).iter().sum::<u64>()
+                + ((reads.requests + parked.requests + paced.requests) * QueueLimit::SMALL_BYTES) as u64
                 + (ephemeral.sessions + named.sessions) as u64 * SESSION_BYTES
                 + (ephemeral.kept_bytes + named.kept_bytes);
-            assert!(sum <= memory_bytes / 8, "{sum} bytes with {mebibytes} MiB");
+            assert!(sum <= memory_bytes / 6, "{sum} bytes with {mebibytes} MiB");
         }
     }
 
     #[test]
     fn smallest_budget_holds_the_largest_frame() {
         let Budget { input_bytes, output_bytes, withheld_bytes, .. } = Budget::for_memory(0);
-        // Waiting connections may hold a third of the input, and large responses get three quarters of the output.
-        for bytes in [input_bytes / 3 * 2, output_bytes / 4 * 3, withheld_bytes] {
+        // Turns begin at a third of the input, and waiting connections may add a quarter. Large responses get three
+        // quarters of the output.
+        for bytes in [input_bytes / 12 * 5, output_bytes / 4 * 3, withheld_bytes] {
             assert!(bytes > MAX_CLIENT_FRAME_BYTES as usize, "{bytes}");
         }
     }

@@ -169,7 +169,8 @@ impl<D: Disk> Replica<D> {
     ) -> Result<Self, StateError> {
         let this_node = Member { id: recovered.node, incarnation: recovered.incarnation };
         let config = raft::Config { member: this_node, ..options.raft };
-        let snapshots = Snapshots::new(options.snapshots, options.sessions, storage.snapshot_id());
+        let snapshots =
+            Snapshots::new(options.snapshots, options.sessions, options.memory_bytes, storage.snapshot_id());
         let (state, snapshot) = recovered::state_and_snapshot(recovered.snapshot, options.sessions)?;
         check_commands(&recovered.entries)?;
         let now = clock();

@@ -17,18 +17,23 @@ const CHECK_PERIOD: Duration = Duration::from_millis(500);
 /// Free memory is purged once it exceeds this many bytes, and the peak use divided by `KEPT_DIVISOR`.
 const KEPT_BYTES: u64 = 8 << 20;
 const KEPT_DIVISOR: u64 = 8;
+/// Every check purges while the heap exceeds this percentage of the memory limit. A node that is low on memory
+/// recovers below 80%, and free memory must not keep it above that.
+const SCARCE_PERCENT: u64 = 75;
 /// mimalloc's unit of memory, in KiB. By default it purges only whole huge pages, and then never purges the rest of
 /// a huge page that it has once split.
 const PURGE_UNIT_KIB: c_long = 64;
 
-/// Starts the thread that returns free memory to the system, and stops other threads from doing so.
+/// Starts the thread that returns free memory to the system, and stops other threads from doing so. `memory_bytes`
+/// is the process's memory limit, if it has one.
 ///
 /// # Errors
 /// Fails if the operating system cannot create the thread.
-pub fn start_purging() -> io::Result<()> {
+pub fn start_purging(memory_bytes: Option<u64>) -> io::Result<()> {
     mimalloc::option_set(mi_option_purge_delay, c_long::MAX);
     mimalloc::option_set(mi_option_arena_purge_min_size, PURGE_UNIT_KIB);
-    thread::Builder::new().name("purge".to_owned()).spawn(purge_forever).map(drop)
+    let scarce_bytes = memory_bytes.map_or(u64::MAX, |bytes| bytes / 100 * SCARCE_PERCENT);
+    thread::Builder::new().name("purge".to_owned()).spawn(move || purge_forever(scarce_bytes)).map(drop)
 }
 
 /// Makes allocations fill the free space at the lowest addresses first. Copying the values that survive a large
@@ -38,13 +43,13 @@ pub fn prefer_low_addresses() {
     mimalloc::option_set(mi_option_page_max_reclaim, 0);
 }
 
-fn purge_forever() {
+fn purge_forever(scarce_bytes: u64) {
     let mut peak_bytes = 0;
     loop {
         thread::park_timeout(CHECK_PERIOD);
         let heap = Heap::measure().unwrap_or(Heap { used_bytes: 0, unused_bytes: u64::MAX });
         peak_bytes = heap.used_bytes.max(peak_bytes);
-        if heap.needs_purge(peak_bytes) {
+        if heap.needs_purge(peak_bytes, scarce_bytes) {
             mimalloc::collect(true);
             peak_bytes = heap.used_bytes;
         }
@@ -70,10 +75,11 @@ impl Heap {
     }
 
     /// Returns whether a purge is worth its cost. `peak_bytes` is the highest use seen since the last one.
-    fn needs_purge(&self, peak_bytes: u64) -> bool {
+    fn needs_purge(&self, peak_bytes: u64, scarce_bytes: u64) -> bool {
         // The second condition detects a peak between two checks. Padding alone cannot satisfy it.
         peak_bytes - self.used_bytes > KEPT_BYTES.max(peak_bytes / KEPT_DIVISOR)
             || self.unused_bytes > self.used_bytes + KEPT_BYTES
+            || self.used_bytes + self.unused_bytes > scarce_bytes
     }
 }
 
@@ -90,11 +96,12 @@ mod tests {
     #[test]
     fn purge_follows_a_large_drop_in_use_but_not_steady_churn() {
         let needs_purge = |peak: u64, used: u64, unused: u64| {
-            Heap { used_bytes: used << 20, unused_bytes: unused << 20 }.needs_purge(peak << 20)
+            Heap { used_bytes: used << 20, unused_bytes: unused << 20 }.needs_purge(peak << 20, 1500 << 20)
         };
         assert!(!needs_purge(1000, 900, 400));
         assert!(needs_purge(1000, 850, 150));
         assert!(!needs_purge(10, 4, 6));
         assert!(needs_purge(4, 4, 100));
+        assert!(needs_purge(1500, 1450, 100), "near the memory limit, a small drop is enough");
     }
 }

@@ -179,7 +179,7 @@ fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
 
 fn serve(config: &ServerConfig) -> anyhow::Result<()> {
     allocator::prefer_low_addresses();
-    allocator::start_purging().context("cannot start a thread")?;
+    allocator::start_purging(Some(config.memory_bytes)).context("cannot start a thread")?;
     if !config.fsync {
         log::warn!("--unsafe-no-fsync: a crash of the machine may lose acknowledged writes");
     }

@@ -63,6 +63,13 @@ impl SessionLimits {
         Self { ephemeral: lower(self.ephemeral, 12 << 10), named: lower(self.named, 64 << 10), ..self }
     }
 
+    /// Returns the limits for writes that only remove data. They are an eighth above those of [`Self::within`], so
+    /// that writers who have filled the table cannot block a delete. They never exceed `self`.
+    #[must_use]
+    pub fn with_reserve_within(self, data_bytes: u64) -> Self {
+        self.within((data_bytes.max(MIN_DATA_BYTES) / 8).saturating_mul(9))
+    }
+
     /// Returns the time from which a session's lifetime is counted: its last activity (`alive`), rounded up
     /// to a multiple of a thousandth of the lifetime. Rounding avoids moving a busy session's deadline on
     /// every write.

@@ -56,7 +56,7 @@ use super::store::{Keyed, Leaves, Tree};
 use crate::time::Duration;
 use crate::types::account::Account;
 use crate::types::{ClientId, ClusterTime};
-use crate::wire::client::{RequestError, ResourceUsage, SessionInfo, Write};
+use crate::wire::client::{Operation, RequestError, ResourceUsage, SessionInfo, Write};
 use closed_ids::{ClosedId, ClosedIds, EphemeralId};
 use ledger::{Holder, Holding, Ledger, Resource};
 use session::{Totals, WriteStatus, kept_bytes};
@@ -248,7 +248,10 @@ impl Sessions {
         timestamp: ClusterTime,
         quota_bytes: u64,
     ) -> SessionCheck {
-        let limits = &self.limits.within(quota_bytes);
+        let limits = &match only_removes(&write.operation) {
+            true => self.limits.with_reserve_within(quota_bytes),
+            false => self.limits.within(quota_bytes),
+        };
         let is_postdated = EphemeralId::of(&write.client).is_some_and(|id| {
             id.born > timestamp && id.born.since(timestamp) > limits.grace / CLOCK_SLACK_DIVISOR
         });
@@ -577,6 +580,17 @@ impl Sessions {
             ClientId::Ephemeral { .. } => &mut self.ephemeral,
             ClientId::Named(_) => &mut self.named,
         }
+    }
+}
+
+/// Returns whether `operation` deletes, revokes or compacts, and adds nothing.
+fn only_removes(operation: &Operation) -> bool {
+    match operation {
+        Operation::Txn(txn) => !txn.has_put() && !txn.is_read_only(),
+        other => matches!(
+            other,
+            Operation::Delete { .. } | Operation::RevokeLease { .. } | Operation::Compact { .. }
+        ),
     }
 }
 

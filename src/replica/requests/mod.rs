@@ -40,6 +40,9 @@ use parking::Parking;
 use reads::Reads;
 use writes::{Waiters, Writes};
 
+/// The largest result that is copied for every attempt of a write that waits for the same entry.
+const MAX_COPIED_BYTES: usize = 1 << 10;
+
 /// The waiting requests of all clients.
 #[derive(Debug)]
 pub(super) struct Requests {
@@ -300,14 +303,19 @@ impl Requests {
         applied: Applied,
         responses: &mut Responses,
     ) {
-        let waiters = self.take_waiters(header.index, term);
-        if waiters.is_empty() {
-            return;
-        }
+        let mut waiters = self.take_waiters(header.index, term);
+        let Some(newest) = waiters.pop() else { return };
         let (revision, body) = response_of(applied, header.revision);
+        let mut responder = responses.at(Header { revision, ..header });
+        // Only the newest attempt gets a large result, because no limit counts the copies until they are sent. A
+        // client that still awaits an earlier attempt retries, and gets the recorded result.
+        let is_large = !waiters.is_empty() && body.payload_bytes() > MAX_COPIED_BYTES;
         for waiter in waiters {
-            responses.at(Header { revision, ..header }).respond(waiter, body.clone());
+            let copy =
+                if is_large { ResponseBody::Error(RequestError::LeadershipLost) } else { body.clone() };
+            responder.respond(waiter, copy);
         }
+        responder.respond(newest, body);
     }
 
     /// Takes the clients that wait for an entry that was just applied.

@@ -142,7 +142,8 @@ impl Backlog {
     /// Returns whether `waiter` can be added without exceeding its account's share of `limit`.
     pub(super) fn allows(&self, waiter: Waiter, limit: QueueLimit) -> bool {
         self.requests.allows(waiter.account, 1, limit.requests)
-            && self.bytes.allows(waiter.account, waiter.bytes, limit.bytes)
+            && (waiter.bytes < QueueLimit::SMALL_BYTES
+                || self.bytes.allows(waiter.account, waiter.bytes, limit.bytes))
     }
 
     pub(super) fn add(&mut self, waiter: Waiter) {

@@ -81,6 +81,8 @@ pub(super) struct Snapshots<D: Disk> {
     options: SnapshotOptions,
     /// The session limits for a state machine built from a received snapshot.
     limits: SessionLimits,
+    /// The node's memory limit, which a received snapshot must fit.
+    memory_bytes: u64,
     work: SnapshotWork,
     /// Chunks from the leader that are waiting to be written to disk.
     waiting: VecDeque<(Member, InstallSnapshot)>,
@@ -134,7 +136,12 @@ enum SnapshotWork {
 // Taking snapshots, and the snapshot work done in each turn of the event loop.
 impl<D: Disk> Snapshots<D> {
     /// Creates the snapshot state. `last` is the snapshot that storage recovered at startup, if any.
-    pub(super) fn new(options: SnapshotOptions, limits: SessionLimits, last: Option<SnapshotId>) -> Self {
+    pub(super) fn new(
+        options: SnapshotOptions,
+        limits: SessionLimits,
+        memory_bytes: u64,
+        last: Option<SnapshotId>,
+    ) -> Self {
         let slice_bytes = options.slice_bytes;
         assert!(
             (1..=MAX_SNAPSHOT_CHUNK_BYTES).contains(&slice_bytes),
@@ -143,6 +150,7 @@ impl<D: Disk> Snapshots<D> {
         Self {
             options,
             limits,
+            memory_bytes,
             work: SnapshotWork::None,
             waiting: VecDeque::new(),
             rejected: None,

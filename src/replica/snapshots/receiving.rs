@@ -27,6 +27,10 @@ const PAUSE: Duration = Duration::from_secs(30);
 /// snapshot again within this time for as long as this node needs it.
 const OFFER_TTL: Duration = Duration::from_secs(10);
 
+/// A snapshot above this percentage of the node's memory is ignored, because loading it would get the node killed.
+/// The largest `--max-data-bytes` that a node accepts stays below it.
+const MAX_MEMORY_PERCENT: u64 = 75;
+
 /// The maximum number of queued chunks, equal to the number that a leader keeps in flight. Further chunks are
 /// dropped, and the leader resends them.
 const MAX_WAITING: usize = 64;
@@ -103,7 +107,7 @@ impl<D: Disk> Snapshots<D> {
         matches!(&self.work, SnapshotWork::Receiving { id: local, .. } if local == id)
     }
 
-    /// Starts receiving a snapshot. Returns `false` if it does not fit on disk.
+    /// Starts receiving a snapshot. Returns `false` if it does not fit in memory or on disk.
     ///
     /// Any other incoming snapshot is cancelled. A local snapshot is cancelled only if the new one fits,
     /// because finishing the local one may free space.
@@ -117,6 +121,16 @@ impl<D: Disk> Snapshots<D> {
     ) -> bool {
         if let SnapshotWork::Receiving { .. } | SnapshotWork::Received(_) = self.work {
             self.stop(storage);
+        }
+        if id.bytes > self.memory_bytes / 100 * MAX_MEMORY_PERCENT {
+            log::error!(
+                "ignoring the leader's snapshot of {} bytes, which does not fit this node's memory of {} bytes: add \
+                 memory, or delete keys and take a snapshot on the leader",
+                id.bytes,
+                self.memory_bytes
+            );
+            self.rejected = Some((id, now + PAUSE));
+            return false;
         }
         if !storage.has_space_for(id.bytes) {
             self.offered = Some((id.bytes, now + OFFER_TTL));

@@ -22,7 +22,7 @@ use crate::storage::{Disk, Storage};
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::MAX_CLIENT_FRAME_BYTES;
-use crate::wire::client::{DiskStatus, Op, Operation, RequestError, Txn};
+use crate::wire::client::{DiskStatus, Operation, RequestError};
 use crate::wire::entry::Member;
 use crate::wire::peer::{DiskSpace, PeerStatus, SpaceLevel};
 use peer_reports::PeerReports;
@@ -370,7 +370,7 @@ impl Space {
 fn can_add_data(operation: &Operation, state: &StateMachine) -> bool {
     match operation {
         Operation::Put { .. } | Operation::CompareAndSet { .. } | Operation::GrantLease { .. } => true,
-        Operation::Txn(txn) => has_put(txn),
+        Operation::Txn(txn) => txn.has_put(),
         Operation::SetHistoryLimit { max_bytes } => *max_bytes > state.history().max_bytes,
         Operation::Delete { .. }
         | Operation::RevokeLease { .. }
@@ -379,14 +379,6 @@ fn can_add_data(operation: &Operation, state: &StateMachine) -> bool {
         | Operation::SetLeaseLimit { .. }
         | Operation::CloseSession { .. } => false,
     }
-}
-
-fn has_put(txn: &Txn) -> bool {
-    txn.ops().any(|op| match op {
-        Op::Put(_) => true,
-        Op::Range(_) | Op::Delete(_) => false,
-        Op::Txn(nested) => has_put(nested),
-    })
 }
 
 fn quorum(raft: &Raft) -> Option<usize> {

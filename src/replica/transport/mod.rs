@@ -35,7 +35,7 @@ pub trait Transport {
     }
     /// Returns whether the connection can take another frame from [`Transport::stream`]. After returning
     /// `false`, the transport must call `Replica::on_client_drained` once the connection can take more.
-    fn may_stream(&self, _client: ClientConnection) -> bool {
+    fn may_stream(&mut self, _client: ClientConnection) -> bool {
         true
     }
     /// Writes as much queued data as the sockets accept without blocking.

@@ -25,7 +25,7 @@ impl<'a, T: Transport> Output<'a, T> {
         Self { transport, header, work: 0, events: 0, errors: 0 }
     }
 
-    pub(super) fn may_stream(&self, client: ClientConnection) -> bool {
+    pub(super) fn may_stream(&mut self, client: ClientConnection) -> bool {
         self.transport.may_stream(client)
     }
 

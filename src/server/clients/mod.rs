@@ -10,17 +10,18 @@
 //!
 //! A withheld response keeps its value alive even if the store drops it, so withheld bytes are limited too.
 //! At that limit, a response is replaced with an error that makes the client retry. So is a large response that
-//! does not fit in the memory for the output of all clients.
+//! does not fit in the memory for the output of all clients, even after closing those that have stopped reading.
 //!
 //! While the memory for input is scarce, large frames are received one at a time. Otherwise many
 //! clients could each get half of a frame in, and be disconnected before any of them finishes.
 //!
 //! The frames of watches are never withheld, and do not count as responses to requests. The replica produces
-//! them only while the connection's `stream_window` is open.
+//! them only while the connection's `stream_window` is open, and half of the memory for output is free.
 
 mod permissions;
 mod shares;
 mod stream_window;
+mod wait_queue;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -28,8 +29,10 @@ use bytes::Bytes;
 
 use self::shares::AccountShares;
 use self::stream_window::StreamWindow;
+use self::wait_queue::WaitQueue;
 use super::conn::{
-    CloseCause, ConnectionMap, ConnectionSlot, Connections, Limits, Priority, decode_all, malformed,
+    CloseCause, ConnectionMap, ConnectionSlot, ConnectionTimer, Connections, Limits, Priority, decode_all,
+    malformed,
 };
 use super::inbound::{Inbound, Inbox};
 use super::metrics::RequestCounts;
@@ -58,10 +61,16 @@ pub(super) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
 const MAX_UNANSWERED: usize = 1024;
 /// The most input buffered for one client: an incomplete frame plus an incomplete TLS record.
 const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES + MAX_RECORD_BYTES;
-/// While the memory for input is scarce, a client may buffer this many bytes before it waits for its turn.
+/// While the memory for input is scarce, a client may buffer at most this many bytes before it waits for its turn.
 const WAITING_INPUT_BYTES: usize = 16 << 10;
 /// The client whose turn it is to finish a frame loses that turn if it sends nothing for this long.
 const FINISHING_TIMEOUT: Duration = Duration::from_millis(50);
+/// A turn also ends after this long for each MiB that it has begun, so that a trickle of bytes cannot keep it.
+const TURN_PER_MEBIBYTE: Duration = Duration::from_secs(1);
+/// A client whose output has made no progress for this long is closed if others need the memory.
+const STALLED_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Only this many of the clients with the most output are checked for that, because each response may cause a check.
+const MAX_STALL_CHECKS: usize = 32;
 /// A response of at most this many bytes can always be withheld. It is no larger than the error that would
 /// replace it, and `MAX_UNANSWERED` limits the number of both.
 const SMALL_RESPONSE_BYTES: usize = 256;
@@ -122,27 +131,17 @@ impl ClientState {
         if unsent > SOFT_OUTPUT_BYTES { 0 } else { MAX_UNANSWERED - self.unanswered }
     }
 
-    /// Appends a response to the client's output, or an error if it is large and `output`, the unsent output of all
-    /// clients, has no space for it.
+    /// Appends a response to the client's output. A large one is counted in `output`, the unsent output of all clients.
     fn encode<S: Socket>(
         &mut self,
         id: ConnectionId,
         response: &Response,
         stream: &mut Stream<S>,
         output: &mut AccountShares,
-        max_output_bytes: usize,
     ) {
         let bytes = held_bytes(response).min(MAX_RESPONSE_BYTES);
         if bytes <= LARGE_RESPONSE_BYTES {
             return frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
-        }
-        // The last quarter is for small responses and watches, for which a full pool means a closed connection.
-        let free = (max_output_bytes / 4 * 3).saturating_sub(output.sum());
-        let fits = bytes as u64 <= self.account.allowance(output.held_by(self.account) as u64, free as u64);
-        if !fits {
-            return frame::encode(FrameKind::Response, stream.output(), |out| {
-                retry_error(response).encode(out)
-            });
         }
         // The buffer doubles as usual, but not beyond what it can hold before responses are withheld.
         let (needed, usable) =
@@ -158,6 +157,26 @@ impl ClientState {
     /// Returns when the client's idle timeout expires. A client with a request in flight is never idle.
     fn idle_at(&self, now: Instant) -> Instant {
         if self.unanswered > 0 { now + IDLE_TIMEOUT } else { self.active_at + IDLE_TIMEOUT }
+    }
+}
+
+/// One client's permission to finish its frame while the memory for input is scarce.
+#[derive(Clone, Copy, Debug)]
+struct InputTurn {
+    id: ConnectionId,
+    began_at: Instant,
+    /// The bytes of the frame that had arrived by then.
+    earlier_bytes: usize,
+}
+
+impl InputTurn {
+    /// Returns whether the client is open, and is either sending fast enough or waiting to be read.
+    fn continues<S: Socket>(self, connections: &Connections<S>) -> bool {
+        let Some(connection) = connections.get(self.id) else { return false };
+        let mebibytes = connection.stream.arriving().saturating_sub(self.earlier_bytes) >> 20;
+        let is_slow = connections.now().since(self.began_at) > TURN_PER_MEBIBYTE * (1 + mebibytes as u32);
+        connection.is_ready()
+            || !(is_slow || connection.is_unresponsive(connections.now(), FINISHING_TIMEOUT))
     }
 }
 
@@ -201,12 +220,17 @@ pub(super) struct Clients {
     input: AccountShares,
     /// The connections with an incomplete frame, ordered by account and then by when the frame began.
     slowest: BTreeSet<(Account, Instant, ConnectionId)>,
-    /// The client that may finish its frame while the memory for input is scarce, and when that frame began.
-    finishing: Option<(ConnectionId, Instant)>,
+    input_turn: Option<InputTurn>,
+    /// The clients that are not read until they get the turn, or the memory for input is no longer scarce.
+    waiting_frames: WaitQueue,
+    /// The clients whose watches wait for half of the memory for output to be free.
+    paused_streams: WaitQueue,
+    /// Whether a `ConnectionTimer::WaitingClients` is pending.
+    is_timer_set: bool,
     /// The memory held by responses that wait for space in an output buffer, per connection and per account.
     withheld: AccountShares,
-    /// The unsent bytes of clients that have a large response or whose last socket write was partial or postponed,
-    /// per connection and per account. Above the limit, the account with the most loses its largest connection.
+    /// The unsent bytes of clients that have a large response or a frame of a watch, or whose last socket write was
+    /// partial or postponed. Above the limit, the account with the most loses its largest connection.
     output: AccountShares,
     in_flight: InFlightHistogram,
     /// Clients whose output waits for the next flush, so that no client takes too much of one event loop
@@ -224,7 +248,10 @@ impl Clients {
             budget,
             input: AccountShares::default(),
             slowest: BTreeSet::new(),
-            finishing: None,
+            input_turn: None,
+            waiting_frames: WaitQueue::default(),
+            paused_streams: WaitQueue::default(),
+            is_timer_set: false,
             withheld: AccountShares::default(),
             output: AccountShares::default(),
             in_flight: InFlightHistogram::new(),
@@ -247,28 +274,53 @@ impl Clients {
         self.clients.get(id).map_or(0, |client| client.available(unsent))
     }
 
-    /// Returns how many bytes may be read from a client in this turn of the event loop. Once an account holds a third
-    /// of the memory for input, its clients take turns to finish their frames.
-    pub(super) fn input_allowance<S: Socket>(
-        &mut self,
-        connections: &Connections<S>,
-        id: ConnectionId,
-    ) -> usize {
-        let is_scarce =
-            |client: &&ClientState| self.input.held_by(client.account) > self.budget.input_bytes / 3;
-        let Some(client) = self.clients.get(id).filter(is_scarce) else { return usize::MAX };
-        let must_wait = self.finishing.is_some_and(|(other, since)| {
-            other != id
-                && connections.get(other).is_some_and(|other| {
-                    other.input_since() == Some(since)
-                        && (other.is_ready() || !other.is_unresponsive(connections.now(), FINISHING_TIMEOUT))
-                })
-        });
-        if must_wait || client.input_bytes == 0 {
-            return WAITING_INPUT_BYTES.saturating_sub(client.input_bytes);
+    /// Returns how many bytes may be read from a client in this turn of the event loop.
+    pub(super) fn input_allowance<S: Socket>(&self, connections: &Connections<S>, id: ConnectionId) -> usize {
+        if !self.is_input_scarce() || self.input_turn.is_some_and(|turn| turn.id == id) {
+            return usize::MAX;
         }
-        self.finishing = Some((id, client.input_since));
-        usize::MAX
+        // The waiting clients share a quarter of the memory, which leaves enough for the largest frame.
+        let share = WAITING_INPUT_BYTES.min(self.budget.input_bytes / 4 / connections.client_count().max(1));
+        self.clients.get(id).map_or(0, |client| share.saturating_sub(client.input_bytes))
+    }
+
+    fn is_input_scarce(&self) -> bool {
+        self.input.sum() > self.budget.input_bytes / 3
+    }
+
+    /// Queues a client that has no input allowance left. It is enlisted for reading when it has one again.
+    pub(super) fn wait_for_turn(&mut self, id: ConnectionId) {
+        self.waiting_frames.push(id);
+    }
+
+    /// Handles `ConnectionTimer::WaitingClients`.
+    pub(super) fn on_timer<S: Socket>(&mut self, connections: &mut Connections<S>, inbox: &mut Inbox) {
+        self.is_timer_set = false;
+        self.resume_waiting(connections, inbox);
+    }
+
+    /// Resumes the clients that no longer have to wait for memory. Sets a timer if others remain, because no event
+    /// announces that the client they wait for has stalled.
+    fn resume_waiting<S: Socket>(&mut self, connections: &mut Connections<S>, inbox: &mut Inbox) {
+        let (now, is_scarce) = (connections.now(), self.is_input_scarce());
+        self.input_turn.take_if(|turn| !is_scarce || !turn.continues(connections));
+        while self.input_turn.is_none()
+            && let Some(id) = self.waiting_frames.pop()
+        {
+            connections.enlist(id);
+            let earlier_bytes = self.clients.get(id).map_or(0, |client| client.input_bytes);
+            self.input_turn = is_scarce.then_some(InputTurn { id, began_at: now, earlier_bytes });
+        }
+        while !self.paused_streams.is_empty() && self.is_output_scarce() && self.close_stalled(connections) {}
+        while !self.is_output_scarce()
+            && let Some(id) = self.paused_streams.pop()
+        {
+            inbox.push_back(Inbound::ClientDrained(ClientConnection(id.to_u64())));
+        }
+        let is_any_waiting = !(self.waiting_frames.is_empty() && self.paused_streams.is_empty());
+        if is_any_waiting && !std::mem::replace(&mut self.is_timer_set, true) {
+            connections.schedule(now + FINISHING_TIMEOUT, ConnectionTimer::WaitingClients);
+        }
     }
 
     /// Returns when a client will time out, either because its connection makes no progress or because it is
@@ -314,6 +366,7 @@ impl Clients {
         // loop turns, and its requests must not be served meanwhile.
         connections.encryption().check_client(client.identity.as_ref())?;
         client.active_at = connections.now();
+        self.input_turn.take_if(|turn| turn.id == id);
         self.in_flight.set(client, client.unanswered + 1);
         let (request, rejected) = match Request::decode(payload) {
             Ok(request) => {
@@ -357,7 +410,7 @@ impl Clients {
         inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
     }
 
-    /// Updates a client's buffered input after a read, While the total exceeds its limit, the account with the most
+    /// Updates a client's buffered input after a read. While the total exceeds its limit, the account with the most
     /// input loses its connection with the oldest incomplete frame. Healthy clients finish a frame within milliseconds.
     pub(super) fn on_read<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
         let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else { return };
@@ -402,8 +455,7 @@ impl Clients {
         let is_ordered =
             matches!(response.body, ResponseBody::WatchCreated { .. } | ResponseBody::WatchProgress { .. });
         if is_ordered || stream.unsent() <= SOFT_OUTPUT_BYTES && client.withheld.is_empty() {
-            client.encode(id, response, stream, &mut self.output, self.budget.output_bytes);
-            self.in_flight.set(client, client.unanswered.saturating_sub(1));
+            self.encode(connections, id, response);
             return self.on_output(connections, id);
         }
         let bytes = held_bytes(response);
@@ -420,9 +472,53 @@ impl Clients {
         }
     }
 
-    /// Returns whether a client's connection can take another frame of a watch.
-    pub(super) fn may_stream(&self, id: ConnectionId) -> bool {
-        self.clients.get(id).is_some_and(|client| client.stream_window.is_open())
+    /// Finishes a request by appending its response to the client's output, or an error if there is no space for it.
+    fn encode<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId, response: &Response) {
+        let bytes = held_bytes(response).min(MAX_RESPONSE_BYTES);
+        while !self.has_space(id, bytes) && self.close_stalled(connections) {}
+        let error = (!self.has_space(id, bytes)).then(|| retry_error(response));
+        let Some((connection, client)) = connections.get_mut(id).zip(self.clients.get_mut(id)) else {
+            return;
+        };
+        client.encode(id, error.as_ref().unwrap_or(response), &mut connection.stream, &mut self.output);
+        self.in_flight.set(client, client.unanswered.saturating_sub(1));
+    }
+
+    /// Returns whether the output of all clients has space for a response of `bytes` bytes to this one.
+    fn has_space(&self, id: ConnectionId, bytes: usize) -> bool {
+        // The last quarter is for small responses and watches, for which a full pool means a closed connection.
+        let free = (self.budget.output_bytes / 4 * 3).saturating_sub(self.output.sum());
+        bytes <= LARGE_RESPONSE_BYTES
+            || self.clients.get(id).is_none_or(|ClientState { account, .. }| {
+                bytes as u64 <= account.allowance(self.output.held_by(*account) as u64, free as u64)
+            })
+    }
+
+    /// Closes the client with the most output among those that have stopped reading. Returns whether there was one.
+    fn close_stalled<S: Socket>(&mut self, connections: &mut Connections<S>) -> bool {
+        let stalled = self.output.largest_first().take(MAX_STALL_CHECKS).find(|id| {
+            connections
+                .get(*id)
+                .is_some_and(|slot| slot.is_blocked(connections.now(), STALLED_OUTPUT_TIMEOUT))
+        });
+        let Some(id) = stalled else { return false };
+        self.give_up(connections, id, "the client is not reading its responses, and others need the memory");
+        true
+    }
+
+    fn is_output_scarce(&self) -> bool {
+        self.output.sum() >= self.budget.output_bytes / 2
+    }
+
+    /// Returns whether a client's connection can take another frame of a watch. If not, an `Inbound::ClientDrained`
+    /// follows when it can.
+    pub(super) fn may_stream(&mut self, id: ConnectionId) -> bool {
+        let is_open = self.clients.get(id).is_some_and(|client| client.stream_window.is_open());
+        if is_open && self.is_output_scarce() {
+            self.paused_streams.push(id);
+            return false;
+        }
+        is_open
     }
 
     /// Encodes a frame that does not finish a request into a client's output buffer.
@@ -442,6 +538,7 @@ impl Clients {
         frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
         client.stream_window.on_queued(stream.unsent() - before, stream.unsent());
         client.active_at = now;
+        self.output.update(client.account, id, &mut client.output_bytes, stream.unsent());
         self.on_output(connections, id);
     }
 
@@ -487,6 +584,7 @@ impl Clients {
                 "the output memory limit was reached, and this client had the most unread output",
             );
         }
+        self.resume_waiting(connections, inbox);
     }
 
     /// Writes a client's output to its socket, then uses the freed buffer space to encode queued responses or
@@ -514,24 +612,33 @@ impl Clients {
         if stream.unsent() > SOFT_OUTPUT_BYTES / 2 {
             return written;
         }
-        let before = client.withheld.len();
-        while stream.unsent() <= SOFT_OUTPUT_BYTES
-            && let Some(response) = client.withheld.pop_front()
-        {
-            let now = client.withheld_bytes - held_bytes(&response);
-            self.withheld.update(client.account, id, &mut client.withheld_bytes, now);
-            client.encode(id, &response, stream, &mut self.output, self.budget.output_bytes);
-            self.in_flight.set(client, client.unanswered.saturating_sub(1));
+        let has_withheld = !client.withheld.is_empty();
+        if !has_withheld && client.unanswered < MAX_UNANSWERED / 2 {
+            connections.enlist(id);
         }
+        while let Some(response) = self.next_withheld(connections, id) {
+            self.encode(connections, id, &response);
+        }
+        if has_withheld {
+            self.postpone(connections, id);
+        }
+        written
+    }
+
+    /// Takes a client's oldest withheld response if its output buffer is not full.
+    fn next_withheld<S: Socket>(
+        &mut self,
+        connections: &Connections<S>,
+        id: ConnectionId,
+    ) -> Option<Response> {
+        let (unsent, client) = (connections.get(id)?.stream.unsent(), self.clients.get_mut(id)?);
+        let response = client.withheld.pop_front_if(|_| unsent <= SOFT_OUTPUT_BYTES)?;
+        let now = client.withheld_bytes - held_bytes(&response);
+        self.withheld.update(client.account, id, &mut client.withheld_bytes, now);
         if client.withheld.is_empty() {
             client.withheld.shrink_to_fit(); // free the capacity, which no memory limit counts
         }
-        if client.withheld.len() < before {
-            self.postpone(connections, id);
-        } else if client.unanswered < MAX_UNANSWERED / 2 {
-            connections.enlist(id);
-        }
-        written
+        Some(response)
     }
 
     /// Defers a client's output to the next flush, and counts that output towards `Budget::output_bytes`.
@@ -556,7 +663,9 @@ impl Clients {
         let Some(client) = self.clients.get_mut(id) else { return };
         self.slowest.remove(&(client.account, client.input_since, id));
         self.input.update(client.account, id, &mut client.input_bytes, 0);
-        client.withheld.clear();
+        self.waiting_frames.remove(id);
+        self.paused_streams.remove(id);
+        client.withheld = VecDeque::new();
         self.withheld.update(client.account, id, &mut client.withheld_bytes, 0);
         self.output.update(client.account, id, &mut client.output_bytes, 0);
         self.in_flight.set(client, 0);

@@ -92,6 +92,11 @@ impl AccountShares {
         self.connections.largest().map_or(0, |(share, _)| share)
     }
 
+    /// Returns the connections that have a share, in descending order of its size.
+    pub(super) fn largest_first(&self) -> impl Iterator<Item = ConnectionId> {
+        self.connections.by_size.iter().rev().map(|(_, id)| *id)
+    }
+
     /// Returns the account with the largest total share, and that account's largest connection.
     pub(super) fn largest_holder(&self) -> Option<(Account, ConnectionId)> {
         let (_, account) = self.accounts.largest()?;

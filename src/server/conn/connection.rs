@@ -124,6 +124,17 @@ impl<S: Socket> ConnectionSlot<S> {
         self.stream.is_readable() || self.has_more
     }
 
+    /// Returns whether the input buffer may hold frames that the last turn did not process.
+    pub(crate) fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    /// Returns whether the socket has accepted no output for longer than `timeout`. A connection that awaits a flush
+    /// does not count, because the pause may have been this node's.
+    pub(crate) fn is_blocked(&self, now: Instant, timeout: Duration) -> bool {
+        !self.is_dirty && self.output_since.is_some_and(|since| now.since(since) > timeout)
+    }
+
     /// Returns whether the connection is queued for reading.
     pub(crate) fn is_ready(&self) -> bool {
         self.is_ready

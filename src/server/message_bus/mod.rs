@@ -288,6 +288,9 @@ impl<S: Socket> MessageBus<S> {
             match timer {
                 ConnectionTimer::Connection(id) => self.on_connection_timer(id, key),
                 ConnectionTimer::Accept => self.connections.resume_accepting(),
+                ConnectionTimer::WaitingClients => {
+                    self.clients.on_timer(&mut self.connections, &mut self.inbox)
+                }
                 ConnectionTimer::Redial(entry) => self.links.on_redial(&mut self.connections, entry),
                 ConnectionTimer::DialBack(entry) => self.links.on_dial_back_timer(now, entry),
                 ConnectionTimer::Bootstrap => self.links.on_bootstrap_timer(&mut self.connections),
@@ -390,6 +393,10 @@ impl<S: Socket> MessageBus<S> {
         if kind == ConnectionKind::Client {
             budget.frames = budget.frames.min(self.clients.available(id, stream.unsent()));
             budget.bytes = budget.bytes.min(self.clients.input_allowance(&self.connections, id));
+            if budget.frames > 0 && budget.bytes == 0 && !connection.has_more() {
+                self.clients.wait_for_turn(id);
+                budget.frames = 0;
+            }
         }
         let mut frames = 0;
         let result = if !stream.is_connected() {
@@ -405,7 +412,7 @@ impl<S: Socket> MessageBus<S> {
         } else if stream.is_write_closed() {
             Err(CloseCause::Local("the client can no longer receive responses"))
         } else {
-            Ok(()) // Reading resumes once the client's responses have been sent.
+            Ok(()) // Reading resumes once the client's responses have been sent, or it has the turn.
         };
         if let Err(cause) = result {
             self.end(id, cause);
@@ -599,7 +606,7 @@ impl<S: Socket> Transport for MessageBus<S> {
         self.clients.stream(&mut self.connections, ConnectionId::from_u64(client.0), response);
     }
 
-    fn may_stream(&self, client: ClientConnection) -> bool {
+    fn may_stream(&mut self, client: ClientConnection) -> bool {
         self.clients.may_stream(ConnectionId::from_u64(client.0))
     }
 

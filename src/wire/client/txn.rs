@@ -80,6 +80,16 @@ impl Txn {
         })
     }
 
+    /// Returns whether any branch, at any level, contains a put.
+    #[must_use]
+    pub fn has_put(&self) -> bool {
+        self.ops().any(|op| match op {
+            Op::Put(_) => true,
+            Op::Range(_) | Op::Delete(_) => false,
+            Op::Txn(nested) => nested.has_put(),
+        })
+    }
+
     /// Returns the total size of the keys and values, in bytes. [`MAX_REQUEST_BYTES`] limits it.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {

@@ -26,6 +26,8 @@ pub(crate) struct FreeBytes {
     is_stalled: Cell<bool>,
     /// The `--max-data-bytes` of the node that next starts on this disk. There is initially no limit.
     pub(crate) max_data_bytes: Cell<u64>,
+    /// The memory of that node.
+    pub(crate) memory_bytes: Cell<u64>,
 }
 
 impl Default for FreeBytes {
@@ -38,6 +40,7 @@ impl Default for FreeBytes {
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
             max_data_bytes: Cell::new(u64::MAX),
+            memory_bytes: Cell::new(8 << 30),
         }
     }
 }

@@ -120,3 +120,18 @@ fn follower_returns_to_its_state_if_an_intact_snapshot_cannot_be_decoded() {
     world.pass(400);
     assert_eq!(world.node(2).state().digest(), world.node(0).state().digest());
 }
+
+#[test]
+fn snapshot_that_does_not_fit_in_memory_is_ignored() {
+    let mut world = one_behind();
+    let offer = offer(&mut world, 0);
+    let Message::InstallSnapshot(InstallSnapshot { snapshot, .. }) = &offer else { unreachable!() };
+    for (memory_bytes, is_loaded) in [(snapshot.bytes, false), (2 * snapshot.bytes, true)] {
+        world.free[2].memory_bytes.set(memory_bytes);
+        world.kill(2);
+        world.restart(2);
+        deliver(&mut world, offer.clone());
+        world.settle();
+        assert_eq!(world.snapshot_index(2) == snapshot.index, is_loaded);
+    }
+}

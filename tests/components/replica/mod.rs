@@ -15,8 +15,8 @@ use kvstore::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
 use kvstore::wire::client::{
-    Operation, Outcome, Request, RequestBody, RequestError, ResourceUsage, Response, ResponseBody,
-    UnresponsiveLeader, Write,
+    KeyRange, Operation, Outcome, Put, Range, Request, RequestBody, RequestError, ResourceUsage, Response,
+    ResponseBody, Txn, UnresponsiveLeader, Write,
 };
 use kvstore::wire::cluster_version::VersionRange;
 use kvstore::wire::entry::{Configuration, Member, RollbackEvidence};
@@ -86,7 +86,7 @@ impl Transport for Network {
         self.responses.push((self.sender, response.clone()));
     }
 
-    fn may_stream(&self, client: ClientConnection) -> bool {
+    fn may_stream(&mut self, client: ClientConnection) -> bool {
         !self.full.contains(&client)
     }
 
@@ -120,7 +120,7 @@ fn open_with(
     (snapshots, free): (SnapshotOptions, Free),
 ) -> Replica<LimitedDisk> {
     let path: PathBuf = directory.join(node.to_string());
-    let max_data_bytes = free.max_data_bytes.get();
+    let (max_data_bytes, memory_bytes) = (free.max_data_bytes.get(), free.memory_bytes.get());
     let disk = LimitedDisk::open(&path, free);
     let id = NodeId(node as u64 + 1);
     let small = storage::StorageOptions { segment_bytes, ..storage::StorageOptions::default() };
@@ -135,7 +135,7 @@ fn open_with(
         versions: VersionRange::SUPPORTED,
         upgrade_after: Duration::ZERO,
         max_watches: 1 << 16,
-        memory_bytes: 8 << 30,
+        memory_bytes,
         max_data_bytes,
         fsync: true,
         snapshots,
@@ -401,6 +401,22 @@ fn concurrent_duplicate_put_appends_one_entry() {
     let (first, second) = (world.response(1).unwrap().1, world.response(2).unwrap().1);
     assert_eq!((first.body, first.revision), (second.body, second.revision));
     assert_eq!(world.node(0).raft().log().last_index(), before.next());
+}
+
+#[test]
+fn only_the_newest_attempt_of_a_write_gets_a_large_result() {
+    let mut world = World::bootstrapped(1);
+    world.write_at_leader(1, put(1, "large", &"x".repeat(2_000)));
+    let RequestBody::Write(write) = ephemeral_put(1, "key", "") else { unreachable!() };
+    let txn = Txn::default().then(Range::new(KeyRange::key("large"))).then(Put::new("key", "value"));
+    let write = Write { operation: Operation::Txn(txn), ..write };
+    (2..5).for_each(|id| world.ask(0, id, RequestBody::Write(write.clone())));
+    world.settle();
+    assert!((2..4).all(|id| world.is_rejected(id, &RequestError::LeadershipLost)));
+    assert!(matches!(
+        world.response(4).unwrap().1.body,
+        ResponseBody::Written { outcome: Outcome::Txn(_), .. }
+    ));
 }
 
 #[test]
@@ -680,6 +696,9 @@ fn parked_requests_are_limited_by_their_bytes_too() {
     let rejected = world.response(100).expect("the request over the limit gets a response").1.body;
     assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
     assert!(world.response(1).is_none());
+    world.ask(2, 102, put(102, "key", "small"));
+    world.turn(2);
+    assert!(world.response(102).is_none(), "a small request is subject only to the limit on their number");
     world.pass(151);
     world.ask(2, 101, put(101, "key", &large));
     world.turn(2);

@@ -43,7 +43,7 @@ impl World {
         resources.iter().find(|resource| resource.name == name).expect("the limit exists").used
     }
 
-    fn is_rejected(&mut self, id: u64, rejected: &RequestError) -> bool {
+    pub(crate) fn is_rejected(&mut self, id: u64, rejected: &RequestError) -> bool {
         let body = self.response(id).map(|(_, response)| response.body);
         body == Some(ResponseBody::Error(rejected.clone()))
     }

@@ -38,6 +38,8 @@ pub(crate) enum ConnectionTimer {
     Connection(ConnectionId),
     /// Resume accepting connections.
     Accept,
+    /// Check whether the clients that wait for memory can continue.
+    WaitingClients,
     /// Dial this address book entry again.
     Redial(usize),
     /// Start a delayed dial-back, which asks the node at this address book entry to confirm incoming
@@ -334,6 +336,10 @@ impl<S: Socket> Connections<S> {
     /// Returns the name, current usage and maximum of each connection limit.
     pub(crate) fn counts(&self) -> [(&'static str, usize, usize); 5] {
         self.limits.counts()
+    }
+
+    pub(crate) fn client_count(&self) -> usize {
+        self.limits.clients()
     }
 
     /// Returns the HTTP connections that receive the event stream.

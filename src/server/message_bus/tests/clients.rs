@@ -389,7 +389,7 @@ fn responses_over_the_withheld_limit_become_busy_errors() {
 }
 
 /// Returns a node with the smallest budget, and `count` clients of it.
-fn small_node(count: usize) -> (World, Vec<(TestClient, ClientConnection)>) {
+pub(super) fn small_node(count: usize) -> (World, Vec<(TestClient, ClientConnection)>) {
     let limits = Limits { clients: count, budget: Budget::for_memory(0), ..LIMITS };
     let mut world = World { limits, ..World::new() }.bootstrap(1);
     let clients = (0..count).map(|_| world.connected(1)).collect();
@@ -425,27 +425,69 @@ fn write_response_over_the_withheld_limit_is_sent_or_retried_but_never_rejected(
     assert_eq!(bodies[5..], [small, ResponseBody::Error(RequestError::LeadershipLost)]);
 }
 
-/// The frames add up to twice the node's memory for input, and all arrive at the same pace.
-#[test]
-fn large_frames_over_the_input_limit_take_turns_and_close_no_connection() {
-    let (mut world, mut clients) = small_node(12);
+/// Returns a request of more than `bytes` bytes that the message bus itself responds to, because it is malformed.
+fn large_frame(bytes: usize) -> Writer {
     let mut frame = Writer::new();
     frame::encode(FrameKind::Request, &mut frame, |out| {
         request(1).encode(out);
-        out.put(&vec![0; 1 << 20]);
+        out.put(&vec![0; bytes]);
     });
-    let mut unsent = vec![frame.as_slice(); clients.len()];
-    let mut responses = 0;
-    for _ in 0..2000 {
-        for ((client, _), unsent) in clients.iter_mut().zip(&mut unsent) {
-            if !unsent.is_empty() {
-                *unsent = &unsent[client.socket.write(&unsent[..unsent.len().min(40_000)]).unwrap_or(0)..];
+    frame
+}
+
+/// The frames add up to more than the node's memory for input, and all arrive at the same pace.
+#[test]
+fn large_frames_over_the_input_limit_take_turns_and_close_no_connection() {
+    for (count, bytes, step) in [(12, 1 << 20, 40_000), (600, 20_000, 4_000)] {
+        let (mut world, mut clients) = small_node(count);
+        let frame = large_frame(bytes);
+        let mut unsent = vec![frame.as_slice(); count];
+        let mut responses = 0;
+        for _ in 0..2000 {
+            for ((client, _), unsent) in clients.iter_mut().zip(&mut unsent) {
+                if !unsent.is_empty() {
+                    *unsent = &unsent[client.socket.write(&unsent[..unsent.len().min(step)]).unwrap_or(0)..];
+                }
             }
-            responses += client.receive().len();
+            if !world.turn_of(0) && world.node(1).bus.ready_clients() == 0 {
+                break;
+            }
         }
-        world.turn_of(0);
+        clients.iter_mut().for_each(|(client, _)| responses += client.receive().len());
+        assert_eq!((world.inbound(1), responses), (vec![], count));
     }
-    assert_eq!((world.inbound(1), responses), (vec![], clients.len()));
+}
+
+#[test]
+fn frame_waits_without_spinning_and_gets_the_turn_from_a_client_that_trickles() {
+    let (mut world, mut clients) = small_node(2);
+    for chunk in large_frame(3 << 20).as_slice()[..2_900_000].chunks(50_000) {
+        clients[0].0.send_bytes(chunk);
+        (0..3).for_each(|_| _ = world.turn_of(0));
+    }
+    clients[1].0.send_bytes(large_frame(40_000).as_slice());
+    let mut trickle = |world: &mut World, millis: u64| {
+        for _ in 0..millis / 40 {
+            clients[0].0.send_bytes(&[0]);
+            world.pass(40);
+        }
+        clients[1].0.receive().len()
+    };
+    assert_eq!((trickle(&mut world, 900), world.node(1).bus.ready_clients()), (0, 0));
+    assert_eq!((trickle(&mut world, 200), world.inbound(1)), (1, vec![]));
+}
+
+#[test]
+fn client_that_has_stopped_reading_is_closed_when_a_response_needs_its_memory() {
+    let (mut world, mut clients) = small_node(5);
+    let (mut healthy, name) = clients.pop().unwrap();
+    clients.iter().for_each(|(_, name)| world.node(1).bus.reply(*name, &response(1, 1_150_000)));
+    for (millis, closed) in [(900, 0), (200, 1)] {
+        world.pass(millis);
+        world.node(1).bus.reply(name, &response(1, 1_500_000));
+        let is_served = matches!(read_responses(&mut world, &mut healthy, 1)[..], [ResponseBody::Value(_)]);
+        assert_eq!((usize::from(is_served), world.inbound(1).len()), (closed, closed));
+    }
 }
 
 #[test]

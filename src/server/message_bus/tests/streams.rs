@@ -99,3 +99,33 @@ fn client_that_only_receives_a_stream_is_not_idle() {
         assert_eq!(client.receive().len(), 1);
     }
 }
+
+#[test]
+fn streams_pause_at_half_of_the_output_memory_and_only_clients_that_do_not_read_are_closed() {
+    for stalled in [0, 4] {
+        let (mut world, mut clients) = super::clients::small_node(8);
+        let mut ready: Vec<ClientConnection> = clients.iter().map(|(_, name)| *name).collect();
+        let (never_read, mut received) = (ready[..stalled].to_vec(), 0);
+        let mut paused = Vec::new();
+        for _ in 0..60 {
+            for name in ready.drain(..) {
+                match world.node(1).bus.may_stream(name) {
+                    true => world.node(1).bus.stream(name, &events(1_400_000)),
+                    false => paused.push(name),
+                }
+            }
+            world.pass(50);
+            clients[stalled..].iter_mut().for_each(|(client, _)| received += client.receive().len());
+            for inbound in world.inbound(1) {
+                match inbound {
+                    Inbound::ClientDrained(name) => {
+                        ready.extend(paused.extract_if(.., |other| *other == name))
+                    }
+                    Inbound::ClientGone(name) => assert!(never_read.contains(&name)),
+                    other => panic!("{other:?}"),
+                }
+            }
+        }
+        assert_eq!(received, 8 - stalled);
+    }
+}
