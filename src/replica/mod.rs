@@ -473,6 +473,16 @@ impl<D: Disk> Replica<D> {
         self.pacer.end_turn(turn_began, &mut clock, finished_bytes, self.raft.log());
         self.snapshots.on_work(applied_bytes);
 
+        self.do_background_work(now, clock, transport)
+    }
+
+    /// Performs step 6 of [`Replica::process_ready`].
+    fn do_background_work(
+        &mut self,
+        now: Instant,
+        mut clock: impl FnMut() -> Instant,
+        transport: &mut impl Transport,
+    ) -> Result<(), WriteError> {
         self.membership.step(now, &mut self.raft, &self.space);
         if self.has_state() {
             self.check_disk_space(now);

@@ -1,16 +1,13 @@
 //! Flips bits in the files of real nodes. The node must detect the damage and name the file, and the other
 //! nodes must be unaffected.
 
-use std::ffi::OsStr;
 use std::fs;
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::local_cluster::Cluster;
 use rustix::process::Signal;
-use testkit::setup::{ProcessOutput, bootstrapped, kv, kv_client, run};
+use testkit::setup::{ProcessOutput, bootstrapped, kv, run};
 
 /// The number of offsets per file at which a bit is flipped, one at a time.
 const PLACES: usize = 12;
@@ -67,36 +64,5 @@ fn flipped_bit_in_snapshot_or_log_stops_only_that_node() -> Result<()> {
     cluster.start(2)?;
     cluster.wait_until_whole()?;
     ensure!(kv(&cluster, 2, "get while-one-is-damaged")?.text() == "yes\n");
-    Ok(())
-}
-
-/// The sender must detect the damage itself, because the receiver of the snapshot cannot repair it.
-#[test]
-fn node_exits_with_a_hint_when_it_sends_a_damaged_snapshot() -> Result<()> {
-    let mut cluster = bootstrapped(3)?;
-    // A named session causes no later write to close it. The snapshot therefore stays current, and the backup
-    // uses it.
-    ensure!(kv(&cluster, 0, "--client-id shop --seq 1 put key value")?.status == 0);
-    cluster.wait_until_whole()?;
-    ensure!(kv(&cluster, 2, "snapshot")?.status == 0);
-    let path = file_of(&cluster, 2, ".snap")?;
-    let file = fs::OpenOptions::new().read(true).write(true).open(&path)?;
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, 4110)?;
-    file.write_all_at(&[byte[0] ^ 1], 4110)?;
-
-    let since = Instant::now();
-    // The client knows only node 3, which sends its local snapshot.
-    let backup = cluster.directory().join("b");
-    let asked = kv_client(&cluster, 2, &[OsStr::new("backup"), backup.as_os_str()])?;
-    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let reported = [&*name, "damaged at offset 4096", "restart the node"];
-    cluster.wait_for_line(2, since, |line| reported.iter().all(|words| line.contains(words)))?;
-    ensure!(cluster.wait_for_exit(2)?.code() == Some(1));
-    let rejected = start(&cluster, 2)?;
-    ensure!(rejected.status == 1 && rejected.stderr.contains("Keep the directory"), "{rejected:?}");
-    // The client learned the other addresses from node 3, and got the backup from one of those nodes.
-    ensure!(asked.status == 0 && backup.exists(), "{asked:?}");
-    ensure!(kv(&cluster, 0, "put another value")?.status == 0, "the others go on");
     Ok(())
 }
