@@ -475,6 +475,9 @@ fn progress_reports_the_current_revision_although_the_watched_keys_never_change(
 fn idle_watch_is_notified_before_its_revision_is_dropped_if_its_client_accepts_that() -> Result<()> {
     let store = Store::start(1)?;
     store.client.set_history_limit(1 << 20)?;
+    // A value counts towards the history once it is replaced.
+    store.put("first", vec![0; 300 << 10])?;
+    store.put("busy", vec![0; 300 << 10])?;
     let go = [("user-agent", "grpc-go/1.33.3")];
     let strict = Gateway::start_with(&store.cluster, &["--no-unrequested-progress"])?;
     let mut client = strict.client()?;

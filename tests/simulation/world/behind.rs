@@ -12,9 +12,9 @@ use crate::pipe_plan::Mode;
 use crate::plan::{NodeLimits, Plan, Timing};
 
 /// The time allowed for connecting, bootstrapping and growing the state.
-const SETTLING: Duration = Duration::from_secs(8);
-/// How long the follower is down.
-const AWAY: Duration = Duration::from_secs(4);
+const SETTLING: Duration = Duration::from_secs(5);
+/// How long the follower is down. The history more than doubles meanwhile, so the leader takes a snapshot.
+const AWAY: Duration = Duration::from_secs(6);
 /// The run fails if the follower has not caught up within this time.
 const LONGEST: Duration = Duration::from_secs(60);
 const ONE_WAY: Duration = Duration::from_millis(15);

@@ -292,6 +292,7 @@ fn idle_etcdctl_watch_lock_and_election_survive_their_gateway_after_the_history_
         drop((stream, grpc));
 
         client.put("large", vec![0; 128 << 10])?;
+        client.delete("large")?;
         let last = client.put("other", "")?.revision;
         assert_eq!(client.history()?.value.oldest, last);
         watch.wait_for(&format!("progress notify: {last}"))?;

@@ -264,7 +264,8 @@ fn compaction_between_pages_fails_only_a_read_of_the_past() -> Result<()> {
     let past = fixture.call(RangeRequest { revision: 5, ..get_all() });
     fixture.block(past, 2)?;
     fixture.native.compact(fixture.native.delete("a")?.revision)?;
-    // A node keeps the state of a range that it is serving, but only until it restarts.
+    // A node retains the revision of a range that it is serving, but not in its snapshot.
+    ensure!(testkit::setup::kv(&fixture.cluster, 0, "snapshot")?.status == 0);
     kill(&mut fixture.cluster, 0)?;
     fixture.cluster.start(0)?;
     fixture.unblock(current);
