@@ -207,7 +207,8 @@ impl MessageNode {
             self.drop_link(now, peer);
         }
         let old = self.links.get(&peer).map(|old| old.hello.boot);
-        if old.is_some_and(|old| old > boot) {
+        // The hello of a dead process can arrive after the link to its successor has been closed again.
+        if old.max(Some(self.replica.seen(member).boot)) > Some(boot) {
             return;
         }
         let suspect = self.suspects.remove(&peer).filter(|lost| lost.hello.member == member);
