@@ -290,7 +290,7 @@ impl Store {
                 ResponseBody::Written { outcome, cached: false }
             }
             RequestBody::Get { key, .. } => ResponseBody::Value(self.pairs.get(key).cloned()),
-            RequestBody::Range { range, .. } => self.range(range),
+            RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => self.range(range),
             RequestBody::Status => ResponseBody::Status(Box::new(self.status())),
             RequestBody::Members | RequestBody::ChangeMembers { .. } => {
                 return reject(RequestError::Members("this node has no cluster to change".to_owned()));

@@ -11,11 +11,11 @@ use crate::wire::client::{Event, EventKind, KeyRange, RangeEnd};
 
 /// A chunk is full at this many changes. Fewer would make more chunks for a read of the past to search, and more would
 /// make inserting into the index slow.
-const MAX_CHANGES: usize = 2048;
+const MAX_CHANGES: usize = 4096;
 /// A chunk is also full at this size without its shared values. An append copies that much if a clone shares the chunk.
-const MAX_PACKED_BYTES: usize = 256 << 10;
+const MAX_PACKED_BYTES: usize = 512 << 10;
 /// A chunk is also full at this size as stored. A compaction frees only whole chunks.
-const MAX_BYTES: u64 = 4 << 20;
+const MAX_BYTES: u64 = 8 << 20;
 
 /// A change's revision, and the number of changes before it in that revision.
 pub(super) type Position = (Revision, u32);

@@ -25,7 +25,7 @@ const SKIPPED_PAIRS_PER_KEY: u64 = 2;
 /// A page in key order ends early after skipping this many, which takes a few milliseconds.
 const MAX_SKIPPED_PAIRS: u32 = 1 << 16;
 /// The most work of searching one chunk of the history.
-pub(crate) const CHUNK_WORK_BYTES: u64 = 12 * EXAMINED_KEY_BYTES;
+pub(crate) const CHUNK_WORK_BYTES: u64 = 13 * EXAMINED_KEY_BYTES;
 /// Comparing this many bytes counts as examining one more key.
 const COMPARED_BYTES_PER_KEY: usize = 128;
 /// The work of examining one small key, in the unit of `StateMachine::work_bytes`.

@@ -84,6 +84,8 @@ impl KeyValues {
     /// Offers the pairs from position `from` on to `take`, and removes those for which it returns `true`, until it
     /// has done so `most` times.
     pub(crate) fn remove_if(&mut self, from: usize, most: usize, mut take: impl FnMut(Pair<'_>) -> bool) {
+        // Each shared value is a cache miss. In this loop the misses overlap, which the atomic counts below prevent.
+        std::hint::black_box(self.shared[from..].iter().take(most).flatten().map(SharedValue::hash).max());
         let (mut kept, mut start) = (from, self.start(from));
         for at in from..self.ends.len() {
             let place = start..self.ends[at] as usize;

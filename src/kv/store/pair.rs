@@ -41,6 +41,11 @@ impl SharedValue {
         (value.len() >= SHARED_BYTES).then(|| Self(Arc::new((value.into(), hash_of(value)))))
     }
 
+    /// Returns the hash of the value.
+    pub(crate) fn hash(&self) -> u64 {
+        self.0.1
+    }
+
     /// Moves the value to a new allocation, unless that would leave a copy behind or it has memory pages of its own.
     pub(crate) fn reallocate(&mut self) {
         if Arc::strong_count(&self.0) == 1 && self.as_ref().len() < 64 << 10 {
@@ -148,7 +153,7 @@ impl<'a> Pair<'a> {
     /// Computes the pair's hash.
     pub(crate) fn hashed(self) -> Hashed<'a> {
         let hash = self.numbers().into_iter().fold(Hash64::new(PAIR_DOMAIN), Hash64::number);
-        let value = self.shared.map_or_else(|| hash_of(self.value), |shared| shared.0.1);
+        let value = self.shared.map_or_else(|| hash_of(self.value), SharedValue::hash);
         Hashed { pair: self, hash: hash.bytes(self.key).number(value).finish() }
     }
 

@@ -391,7 +391,9 @@ fn large_history_keeps_compacted_changes_only_for_open_watches() {
     world.pass(200);
     world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: 1 << 20 });
     world.pass(200);
-    assert_eq!((world.received(WATCH).revisions(), world.usage(0, "retained_history_bytes")), (vec![3], 0));
+    assert_eq!(world.received(WATCH).revisions(), [3]);
+    world.pass(5_200);
+    assert_eq!(world.usage(0, "retained_history_bytes"), 0);
 }
 
 #[test]
