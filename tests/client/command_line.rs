@@ -6,7 +6,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::process::{Command, Output, Stdio};
 
 use kvstore::types::{LogIndex, Term};
-use kvstore::wire::client::{RequestError, ResponseBody};
+use kvstore::wire::client::{RequestBody, RequestError, ResponseBody};
 use kvstore::wire::entry::SnapshotId;
 
 use crate::fake_node::{FakeNode, Reaction, Store, address_of, bound, reject, written};
@@ -110,7 +110,7 @@ fn scan_reads_later_pages_at_the_revision_of_the_first() {
     let node = Store::node();
     check(&node.address, "put a 1 => 0 OK$\nput b 2 => 0 OK$\nput c 3 => 0 OK$\nscan => 0 a^1$b^2$c^3$");
     let revisions = node.requests.try_iter().filter_map(|request| match request.body {
-        kvstore::wire::client::RequestBody::Range { range, .. } => Some(range.revision.0),
+        RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => Some(range.revision.0),
         _ => None,
     });
     assert_eq!(revisions.collect::<Vec<_>>(), [0, 14]);
