@@ -75,7 +75,7 @@ impl Payer {
 /// Invariants:
 /// - `deadlines` has exactly one item per lease, and `grants` counts the leases in each share.
 /// - `attachments` has exactly one item per stored key that has a lease. It is derived from the keys, so it
-///   is not part of snapshots or digests. `attached_bytes` is the sum of their [`attachment_bytes`].
+///   is not part of snapshots or digests. `attached_bytes` is the sum of their `attachment_bytes`.
 /// - `digest` is the wrapping sum of the hashes of all leases.
 #[derive(Clone)]
 pub struct Leases {

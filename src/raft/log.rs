@@ -9,7 +9,7 @@ use crate::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 
 /// The log entries after its *base*, which is either index 0 or an entry covered by a snapshot.
 ///
-/// Only the latest entries are in memory. The others are [read back](super::read_back) from disk when they are
+/// Only the latest entries are in memory. The others are read back from disk when they are
 /// needed. The terms and configurations of all entries stay in memory, so no rule of Raft waits for a read.
 ///
 /// ```text
