@@ -154,12 +154,13 @@ impl Store {
         });
     }
 
-    /// Moves the leaf for `key` to new allocations. Returns the first key after that leaf, if there is one.
+    /// Moves the leaf of the first pair from `key` onwards to new allocations. Returns the first key after that leaf,
+    /// if there is one.
     pub(super) fn reallocate_leaf(&mut self, key: &[u8]) -> Option<Vec<u8>> {
-        let last = self.pairs.change(key, |pairs, _| {
-            pairs.reallocate();
-            Some(pairs.key(pairs.len().checked_sub(1)?).to_vec())
-        })?;
+        // The leaf where `key` belongs may be empty.
+        let (pairs, _) = self.pairs.range(Bound::Included(key)).next()?;
+        let last = pairs.key(pairs.len() - 1).to_vec();
+        self.pairs.change(&last, |pairs, _| pairs.reallocate());
         self.pairs.range(Bound::Excluded(&last)).next().map(|(pairs, at)| pairs.key(at).to_vec())
     }
 
@@ -246,6 +247,18 @@ mod tests {
             store.delete_in_leaf(key, 1, |_| true, |_| ());
         }
         exists
+    }
+
+    /// Deleting a range from its start can leave an empty leaf as the only child of the first branch.
+    #[test]
+    fn reallocation_continues_past_an_empty_leaf() {
+        let key = |number: usize| format!("{number:0500}").into_bytes();
+        let mut store = Store::default();
+        (0..20_000).for_each(|number| put(&mut store, &key(number), b""));
+        for number in 0..15_000 {
+            delete(&mut store, &key(number));
+            assert!(store.reallocate_leaf(b"").is_some(), "the pass ended early after {number} deletes");
+        }
     }
 
     /// Generates short keys from a small alphabet, so that keys repeat and share prefixes.
