@@ -133,8 +133,8 @@ enum Failure {
     Overtaken,
     /// The download was lost after part of it had been written to standard output.
     #[error(
-        "the node failed or cancelled the download, so the output is not a valid backup: try again without \
-         pausing for 30 s, or write to a file"
+        "the node failed or cancelled the download, so the output is not a valid backup. The node's log says \
+         why; try again, or write to a file"
     )]
     Torn,
     /// `backup --keep` could not read the new backup back.
