@@ -10,12 +10,12 @@ use super::txn::{self, Plan, Step};
 use super::{Applied, StateMachine, check_write};
 use crate::types::account::Account;
 use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
-use crate::wire::client::{Command, Operation, Outcome, Write};
+use crate::wire::client::{Command, Operation, Outcome, StoreError, Write};
 
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
 const SESSION_WORK_BYTES: u64 = 4 << 10;
 /// The approximate cost of renewing one lease, in the same unit.
-const LEASE_WORK_BYTES: u64 = 2 << 10;
+pub(super) const LEASE_WORK_BYTES: u64 = 2 << 10;
 /// An entry that needs more work than this, about a millisecond, is spread over several calls.
 const MAX_IMMEDIATE_WORK_BYTES: u64 = 4 << 20;
 
@@ -80,7 +80,7 @@ impl StateMachine {
                 Ok(Report::Known(Applied::LimitsSet))
             }),
             Command::ExpireLeases => {
-                let expired = self.leases.expired(timestamp).next();
+                let expired = self.leases.expired(timestamp).next().filter(|_| !self.is_following());
                 let plan = expired.map(|id| Plan::end_lease(&self.leases, id)).unwrap_or_default();
                 self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::LeaseExpired(expired))))
             }
@@ -95,6 +95,7 @@ impl StateMachine {
         let applied = self.apply(index, timestamp, command);
         let applied = self.resume(u64::MAX).unwrap_or(applied);
         self.release_history(self.revision().next());
+        self.discarded = None;
         applied
     }
 
@@ -174,7 +175,7 @@ impl StateMachine {
             plan.steps.clear();
             summary = Summary::Failed(error);
         }
-        let revision = if plan.changes_keys() { self.revision().next() } else { self.revision() };
+        let revision = plan.revision_after(self.revision());
         let budget = plan.budget.rest();
         self.execute(index, timestamp, plan, |state| {
             let receipt = Receipt { revision, summary };
@@ -197,6 +198,10 @@ impl StateMachine {
         };
         let store = &self.keyspace.store;
         match &write.operation {
+            Operation::Follow { owner, step } => self.plan_follow(*owner, step),
+            operation if self.is_following() && changes_data(operation) => {
+                unchanged(Summary::Failed(StoreError::Following))
+            }
             Operation::Put { key, value } => put(key, value),
             Operation::Delete { key } if store.pair(key).is_some() => done(Step::Delete(key.clone())),
             Operation::CompareAndSet { key, expected, new } => match store.pair(key).map(|pair| pair.value) {
@@ -299,6 +304,12 @@ impl StateMachine {
             &Step::SetHistoryAge(max_age_ms) => {
                 self.keyspace.history.set_limits(HistoryLimits { max_age_ms, ..limits })
             }
+            Step::Follow(owner, step) => self.follow(*owner, step),
+            Step::ApplyStaged => return self.apply_staged(),
+            Step::RenewLease(id) => {
+                self.other_work_bytes += LEASE_WORK_BYTES;
+                self.leases.renew(*id, self.cluster_time);
+            }
             Step::CloseSession(client) => self.sessions.close(client, self.cluster_time),
         }
         true
@@ -313,7 +324,12 @@ impl StateMachine {
     }
 
     /// Deletes some of the `count` keys from `first` onwards that pass `filter`. Returns whether it has deleted them all.
-    fn delete_some(&mut self, first: &[u8], mut count: usize, filter: impl Fn(&Pair<'_>) -> bool) -> bool {
+    pub(super) fn delete_some(
+        &mut self,
+        first: &[u8],
+        mut count: usize,
+        filter: impl Fn(&Pair<'_>) -> bool,
+    ) -> bool {
         // Consecutive keys of one lease are detached together, which is several times as fast.
         let mut runs = Vec::<(LeaseId, Vec<u8>, usize)>::new();
         self.keyspace.delete_some(self.cluster_time, first, count, filter, |pair| {
@@ -345,7 +361,11 @@ impl StateMachine {
             }
         };
         // The results come first, because they may need the history that this drops.
-        self.keyspace.history.trim(self.cluster_time, self.history_capacity_bytes());
+        self.keyspace.history.trim(
+            self.cluster_time,
+            self.history_capacity_bytes(),
+            self.is_history_ageing(),
+        );
         applied
     }
 
@@ -361,4 +381,15 @@ impl StateMachine {
         self.other_work_bytes += budget.work_bytes();
         Applied::Written { revision, outcome, cached }
     }
+}
+
+/// Returns whether `operation` can change keys, leases or the start of the history.
+fn changes_data(operation: &Operation) -> bool {
+    !matches!(
+        operation,
+        Operation::CloseSession { .. }
+            | Operation::SetLeaseLimit { .. }
+            | Operation::SetHistoryLimit { .. }
+            | Operation::SetHistoryAge { .. }
+    )
 }

@@ -79,8 +79,7 @@ impl StateBuilder {
         if lease != LeaseId::NONE && !self.0.leases.contains(lease) {
             return Err(BuildError::LeaseNotFound(lease));
         }
-        let pair = Pair { key, value, shared: None, create_revision, mod_revision, version, lease };
-        if !self.0.keyspace.store.push(pair) {
+        if !self.0.keyspace.store.push(Pair::of(pair)) {
             return Err(BuildError::Contradiction("the keys are not in ascending order"));
         }
         self.0.leases.attach(lease, key);

@@ -37,6 +37,7 @@ impl StateMachine {
             | Operation::SetHistoryLimit { .. }
             | Operation::SetHistoryAge { .. }
             | Operation::SetLeaseLimit { .. }
+            | Operation::Follow { .. }
             | Operation::Put { .. }
             | Operation::Delete { .. }
             | Operation::CompareAndSet { .. }

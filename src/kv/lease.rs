@@ -272,6 +272,11 @@ impl Leases {
         self.limit = limit;
     }
 
+    /// Returns all leases, and leaves only the limit.
+    pub(super) fn take_all(&mut self) -> Self {
+        std::mem::replace(self, Self { limit: self.limit, ..Self::default() })
+    }
+
     /// Adds a lease that was granted at `timestamp`.
     ///
     /// # Panics

@@ -40,6 +40,7 @@ mod builder;
 mod check;
 mod estimate;
 mod etcd_snapshot;
+mod following;
 mod keyspace;
 mod lease;
 mod quota;
@@ -49,6 +50,7 @@ mod store;
 mod txn;
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -60,19 +62,21 @@ pub use etcd_snapshot::{
 };
 pub use keyspace::{Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
 pub use lease::{LeaseRecord, Leases};
+pub use quota::quota_bytes_of;
 pub use sessions::{Quota, SessionLimits};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
 pub(crate) use txn::oldest_read;
 
 use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use crate::wire::client::{
-    HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage, ResponseBody,
-    SessionInfo, StorageLimits, StoreError, Txn, Write,
+    Following, HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage,
+    ResponseBody, SessionInfo, StorageLimits, StoreError, Txn, Write,
 };
+use crate::wire::layout::to_bytes;
 use apply::Unfinished;
 use keyspace::{Budget, Keyspace};
 use sessions::{Sessions, Summary};
-use store::Hash64;
+use store::{Hash64, Store};
 use txn::Plan;
 
 /// The seed for the digest of the whole state. Each kind of hashed object has a different seed (domain).
@@ -136,10 +140,15 @@ pub struct StateMachine {
     leases: Leases,
     sessions: Sessions,
     storage_limits: StorageLimits,
+    following: Option<Box<Following>>,
+    /// The changes so far of the next revision of the followed store. A pair with version 0 stands for a deletion.
+    staged: Store,
     // The remaining fields are local: they are in neither snapshots nor the digest.
     /// The part of `work_bytes` that the store does not count.
     other_work_bytes: u64,
     unfinished: Option<Box<Unfinished>>,
+    /// See [`StateMachine::take_discarded`].
+    discarded: Option<Arc<dyn Send + Sync>>,
     /// See [`StateMachine::take_revision_of_results`].
     revision_of_results: Option<Revision>,
 }
@@ -159,6 +168,9 @@ impl StateMachine {
             leases: Leases::default(),
             sessions: Sessions::new(limits, ClusterTime::ZERO),
             storage_limits: StorageLimits::NONE,
+            following: None,
+            staged: Store::default(),
+            discarded: None,
             other_work_bytes: 0,
             unfinished: None,
             revision_of_results: None,
@@ -166,7 +178,7 @@ impl StateMachine {
     }
 
     /// Returns the state with which the new cluster `cluster` starts when it is restored from this one. It has no
-    /// history, and is at `revision`.
+    /// history, is at `revision`, and follows no other store.
     ///
     /// # Panics
     /// If `revision` is not above the current one.
@@ -174,18 +186,20 @@ impl StateMachine {
     pub fn into_restored(mut self, cluster: ClusterId, revision: Revision) -> Self {
         assert!(revision > self.revision(), "a restore must raise the revision");
         self.keyspace.restart_history(revision);
+        self.abandon_source();
         Self { cluster, ..self }
     }
 
-    /// Returns the whole state, and leaves an empty one with the same cluster, index, revision, time and quota.
+    /// Returns the whole state, and leaves an empty one with the same cluster, index, revision, time, quota and
+    /// following state.
     pub(crate) fn take_data(&mut self, limits: SessionLimits) -> Self {
         let Self { cluster, cluster_time, storage_limits, .. } = *self;
-        let index = self.index();
+        let (index, following) = (self.index(), self.following.clone());
         let mut keyspace = Keyspace::default();
         keyspace.restart_history(self.revision());
         std::mem::replace(
             self,
-            Self { cluster, index, cluster_time, storage_limits, keyspace, ..Self::new(limits) },
+            Self { cluster, index, cluster_time, storage_limits, following, keyspace, ..Self::new(limits) },
         )
     }
 
@@ -344,12 +358,14 @@ impl StateMachine {
         const SESSION_OVERHEAD_BYTES: u64 = 169;
         const CLOSED_ID_BYTES: u64 = 30;
         const FILE_OVERHEAD_BYTES: u64 = 8 << 10;
-        let pairs = self.keyspace.store.stored_bytes();
+        let pairs = self.keyspace.store.stored_bytes() + self.staged.stored_bytes();
+        let following = self.following().map_or(0, |following| to_bytes(following).len() as u64);
         let sessions = self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
         let closed = CLOSED_ID_BYTES * self.sessions.ended().len() as u64;
         // Pairs and changes take fewer bytes in a snapshot than they count as stored.
         FILE_OVERHEAD_BYTES
             + pairs
+            + following
             + self.changes().bytes()
             + self.leases.snapshot_bytes()
             + sessions
@@ -429,7 +445,9 @@ impl StateMachine {
         if let Some(entry) = &self.unfinished {
             return entry.digest;
         }
-        Hash64::new(STATE_DOMAIN)
+        let hash = Hash64::new(STATE_DOMAIN);
+        self.following()
+            .map_or(hash, |following| hash.bytes(&to_bytes(following)).number(self.staged.digest()))
             .bytes(&self.cluster.0.to_le_bytes())
             .number(self.index.0)
             .number(self.cluster_time.0)

@@ -3,6 +3,11 @@
 //! **Live** data is the current keys, values and leases. It may grow up to the quota, and the history gets what is
 //! left. The quota is replicated state, so every node rejects the same writes. A write that does not grow the live
 //! data is never rejected, even if the quota has been lowered below that data.
+//!
+//! The staged changes of a [followed store](super::following) count as live data. Until their revision is complete, they
+//! may exceed the quota by the size of the pairs that they replace.
+
+use std::collections::BTreeSet;
 
 use super::StateMachine;
 use super::lease::attachment_bytes;
@@ -10,7 +15,7 @@ use super::store::Pair;
 use super::txn::{Plan, Step};
 use crate::types::LeaseId;
 use crate::wire::MAX_CLIENT_FRAME_BYTES;
-use crate::wire::client::{StorageLimits, StoreError};
+use crate::wire::client::{FollowStep, KeyValue, StorageLimits, StoreError};
 
 /// What a lease counts: its record, its deadline, and its shares of the lease table.
 const LEASE_BYTES: u64 = 192;
@@ -36,7 +41,7 @@ impl StateMachine {
     /// that they use.
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
-        let pairs = self.keyspace.store.stored_bytes();
+        let pairs = self.keyspace.store.stored_bytes() + self.staged.stored_bytes();
         pairs + LEASE_BYTES * self.leases.len() as u64 + self.leases.attached_bytes()
     }
 
@@ -79,6 +84,7 @@ impl StateMachine {
                 pair_bytes(Pair { key, value, lease: *lease, ..Pair::default() })
             }
             Step::GrantLease { .. } => LEASE_BYTES,
+            Step::Follow(_, step) => self.followed_bytes(step),
             _ => 0,
         });
         let mut missing_bytes = added.sum::<u64>().saturating_sub(self.free_quota_bytes());
@@ -94,10 +100,34 @@ impl StateMachine {
         let fits = plan.steps.iter().any(|step| match step {
             Step::Put { key, .. } => store.pair(key).is_some_and(&mut suffices),
             Step::DeleteAll(span) => store.within(span).any(&mut suffices),
+            Step::Follow(_, step) => {
+                let keys: BTreeSet<_> = step.pairs().iter().map(|pair| &pair.key).collect();
+                // A stored pair counts as freed only for the first part of a revision that replaces it.
+                keys.into_iter()
+                    .filter_map(|key| self.staged.pair(key).or(store.pair(key)))
+                    .any(&mut suffices)
+            }
             _ => false,
         });
         if fits { Ok(()) } else { Err(StoreError::QuotaExceeded { quota_bytes: self.quota_bytes() }) }
     }
+
+    /// Returns the most that `step` adds to the live data, in bytes.
+    fn followed_bytes(&self, step: &FollowStep) -> u64 {
+        let puts = step.pairs().iter().filter(|pair| pair.version > 0);
+        let mut leases: BTreeSet<_> = puts.clone().map(|pair| pair.lease).collect();
+        if let FollowStep::SetLeases(ttls) = step {
+            leases.extend(ttls.iter().filter(|(_, ttl_ms)| *ttl_ms > 0).map(|(id, _)| *id));
+        }
+        let new_leases = leases.into_iter().filter(|id| *id != LeaseId::NONE && !self.leases.contains(*id));
+        puts.map(|pair| pair_bytes(Pair::of(pair))).sum::<u64>() + LEASE_BYTES * new_leases.count() as u64
+    }
+}
+
+/// Returns what `pair` counts towards the quota, in bytes.
+#[must_use]
+pub fn quota_bytes_of(pair: &KeyValue) -> u64 {
+    pair_bytes(Pair::of(pair))
 }
 
 fn pair_bytes(pair: Pair<'_>) -> u64 {

@@ -16,6 +16,8 @@
 //!   type 7   lease    id i64 | TTL u64 (ms) | deadline u64 | account u64 | client u64 | connection u64
 //!   type 8   limits   quota u64 | limit that disks and memory put on the history u64
 //!   type 9   revision revision u64 | timestamp u64          (of the changes that follow)
+//!   type 10  source   the following state, as in a status (absent if the store has never followed another)
+//!   type 11  staged   pair (of the source's next revision)
 //! stored pair: is the value omitted u8 | pair (see `store/pair.rs`)
 //! holder:    account u64 | postdated u8
 //! ```
@@ -26,8 +28,8 @@
 //! A shared value is written once. If a change in the history put it, the later pair that has it omits it, and the
 //! reader shares it again.
 //!
-//! The order is: header, limits, changes, key-value pairs, leases, ephemeral sessions, named sessions, closed ids,
-//! end. Each group is sorted, so two nodes at the same index produce identical bytes. Checksums are left to the storage
+//! The order is: header, limits, source, changes, key-value pairs, staged pairs, leases, ephemeral sessions, named
+//! sessions, closed ids, end. Each group is sorted, so two nodes at the same index produce identical bytes. Checksums are left to the storage
 //! and network layers. The final digest verifies that the rebuilt state equals the original.
 //!
 //! The writer consumes its clone of the state leaf by leaf, so memory that only the clone holds is freed
@@ -38,7 +40,7 @@ use thiserror::Error;
 
 use super::keyspace::HistoryLimits;
 use super::sessions::{MAX_TRACE_BYTES, SessionLeaves, SessionLimits, SessionState, Sessions};
-use super::store::{KeyValues, Leaf, Leaves, Pair, SharedLeaf, SharedValue};
+use super::store::{KeyValues, Leaf, Leaves, Pair, SharedLeaf, SharedValue, Store};
 use super::{History, LeaseRecord, StateMachine};
 use crate::types::{ClusterTime, LogIndex, Revision};
 use crate::wire::client::SESSION_WINDOW;
@@ -61,6 +63,8 @@ const CHANGE: u8 = 6;
 const LEASE: u8 = 7;
 const LIMITS: u8 = 8;
 const REVISION: u8 = 9;
+const SOURCE: u8 = 10;
+const STAGED: u8 = 11;
 
 /// The writer encodes about this many bytes of changes or pairs at a time.
 const BATCH_BYTES: usize = 8 << 10;
@@ -74,6 +78,9 @@ pub struct SnapshotWriter {
     pairs: Leaves<KeyValues>,
     /// The leaf that is being written, and the position of its next pair. A leaf can refer to many megabytes of values.
     leaf: Option<(SharedLeaf<KeyValues>, usize)>,
+    staged: Store,
+    /// The number of staged pairs that have been written.
+    staged_written: usize,
     leases: Leaves<Vec<LeaseRecord>>,
     /// The session trees that remain to be written, in reverse order.
     sessions: Vec<SessionLeaves>,
@@ -117,6 +124,9 @@ impl SnapshotWriter {
             put(&state.cluster, out);
         });
         put_item(&mut pending, LIMITS, |out| put(&state.storage_limits, out));
+        if let Some(following) = state.following() {
+            put_item(&mut pending, SOURCE, |out| put(following, out));
+        }
         let mut sessions: Vec<SessionLeaves> = state.sessions.into_leaves().into();
         sessions.reverse();
         Self {
@@ -124,6 +134,8 @@ impl SnapshotWriter {
             first_change,
             pairs: state.keyspace.store.into_leaves(),
             leaf: None,
+            staged: state.staged,
+            staged_written: 0,
             leases: state.leases.into_leaves(),
             sessions,
             written,
@@ -186,6 +198,10 @@ impl SnapshotWriter {
             }
             self.leaf = (at < leaf.len()).then_some((leaf, at));
             return;
+        }
+        if let Some(pair) = self.staged.nth(self.staged_written) {
+            self.staged_written += 1;
+            return put_item(&mut self.pending, STAGED, |out| pair.encode(|part| out.put(part)));
         }
         if let Some(leaf) = self.leases.next() {
             return leaf.iter().for_each(|lease| put_item(&mut self.pending, LEASE, |out| put(lease, out)));
@@ -321,6 +337,7 @@ impl SnapshotReader {
                 // temporary buffer.
                 Some((&PAIR, pair)) => self.take_pair(pair)?,
                 Some((&CHANGE, change)) => self.take_change(change)?,
+                Some((&STAGED, pair)) => self.take_staged(pair)?,
                 _ => self.take_item(&mut Reader::new(Bytes::copy_from_slice(item)))?,
             }
         }
@@ -374,6 +391,7 @@ impl SnapshotReader {
                 }
             }
             LIMITS => self.state.storage_limits = take(item, "limits")?,
+            SOURCE => self.state.following = Some(take(item, "following state")?),
             REVISION => {
                 let (revision, timestamp) = (Revision(item.u64()?), ClusterTime(item.u64()?));
                 let history = self.state.changes();
@@ -409,6 +427,15 @@ impl SnapshotReader {
         self.state.leases.attach(pair.lease, pair.key);
         self.read.pairs += 1;
         Ok(())
+    }
+
+    fn take_staged(&mut self, pair: &[u8]) -> Result<(), SnapshotError> {
+        self.check_place(STAGED)?;
+        let pair = Pair::decode(pair).ok_or(DecodeError::Invalid("staged pair"))?;
+        match self.state.is_following() && self.state.staged.push(pair) {
+            true => Ok(()),
+            false => Err(SnapshotError::Contradiction("a staged pair is out of order")),
+        }
     }
 
     fn take_change<'a>(&mut self, change: &'a [u8]) -> Result<(), SnapshotError> {

@@ -18,8 +18,8 @@ use crate::timer_wheel::TimerKey;
 use crate::types::{ClientId, LogIndex, Revision};
 use crate::wire::MAX_RESPONSE_BYTES;
 use crate::wire::client::{
-    Command, ExportStep, Operation, Range, RangeResult, RequestBody, RequestError, ResponseBody, StoreError,
-    UnresponsiveLeader, Write,
+    Command, ExportStep, FollowStage, FollowStep, Operation, Range, RangeResult, RequestBody, RequestError,
+    ResponseBody, StoreError, UnresponsiveLeader, Write,
 };
 use crate::wire::entry::Member;
 use crate::wire::peer::RelayRequest;
@@ -48,6 +48,19 @@ fn is_stale_read(body: &RequestBody) -> bool {
 /// Returns whether a request is served from this node's local state, however stale that is.
 fn is_local_read(body: &RequestBody) -> bool {
     is_stale_read(body) || matches!(body, RequestBody::Snapshot | RequestBody::Backup { .. })
+}
+
+/// Returns whether the response to a read depends on the store's keys or leases.
+fn reads_keys(read: &RequestBody) -> bool {
+    !matches!(read, RequestBody::History | RequestBody::ListSessions | RequestBody::Write(_))
+}
+
+/// Returns whether a write starts the TTL of a lease, and so needs a timestamp from after it was read.
+fn starts_ttl(operation: &Operation) -> bool {
+    matches!(
+        operation,
+        Operation::GrantLease { .. } | Operation::Follow { step: FollowStep::Enter(FollowStage::Ended), .. }
+    )
 }
 
 impl<D: Disk> Replica<D> {
@@ -125,14 +138,13 @@ impl<D: Disk> Replica<D> {
             }
             // Only the leader's cluster clock is running, so only the leader knows a lease's remaining time.
             RequestBody::LeaseInfo { .. } => self.on_read(pending),
-            RequestBody::RenewLease { .. }
-            | RequestBody::Write(Write { operation: Operation::GrantLease { .. }, .. }) => {
-                self.leases.push(pending);
-                Ok(())
-            }
-            RequestBody::Write(write) => {
+            RequestBody::Write(write) if !starts_ttl(&write.operation) => {
                 let write = write.clone();
                 self.on_write(now, waiter, pending, write, false)
+            }
+            RequestBody::RenewLease { .. } | RequestBody::Write(_) => {
+                self.leases.push(pending);
+                Ok(())
             }
         }
     }
@@ -419,6 +431,9 @@ impl<D: Disk> Replica<D> {
             _ if pending.is_abandoned_scan(now) => ResponseBody::Error(busy(
                 "the deadline passed while the read waited for other expensive reads",
             )),
+            ref body if self.state.is_copying() && reads_keys(body) => {
+                ResponseBody::Error(RequestError::Store(StoreError::Following))
+            }
             ref body @ (RequestBody::Backup { .. } | RequestBody::Export(_)) => {
                 let begun = match *body {
                     RequestBody::Export(step) => self.on_export_step(now, waiter, step),
@@ -457,9 +472,7 @@ impl<D: Disk> Replica<D> {
                 }
                 body
             }
-            RequestBody::History => {
-                ResponseBody::History(self.state.history(), self.space.quota_status(&self.raft, &self.state))
-            }
+            RequestBody::History => self.history_response(),
             RequestBody::Watch { keys, from, previous, credit, resumed } => self
                 .watches
                 .start(waiter, NewWatch { keys, from, previous, credit, resumed }, self.state.changes())
@@ -481,6 +494,11 @@ impl<D: Disk> Replica<D> {
             false => self.respond(waiter, body),
         }
         work_bytes + result_bytes as u64
+    }
+
+    fn history_response(&self) -> ResponseBody {
+        let quota = self.space.quota_status(&self.raft, &self.state);
+        ResponseBody::History(self.state.history(), quota, self.state.following().cloned().map(Box::new))
     }
 
     /// Returns the response for a page of `range`, and holds its revision if more pages may follow.

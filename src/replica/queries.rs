@@ -197,6 +197,7 @@ impl<D: Disk> Replica<D> {
             cluster_time: self.state.cluster_time(),
             disk: self.space.disk_status(),
             quota: self.space.quota_status(&self.raft, &self.state),
+            following: self.state.following().cloned(),
             security: SecurityStatus::default(), // Filled in by the transport.
             version: env!("CARGO_PKG_VERSION").to_owned(),
             members: self.membership.addresses(&self.raft),

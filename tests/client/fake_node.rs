@@ -380,6 +380,7 @@ impl Store {
             cluster_time: ClusterTime::ZERO,
             disk: DiskStatus { fsync: true, free_bytes: 3 << 30, reserve_bytes: 1 << 20 },
             quota: QuotaStatus::default(),
+            following: None,
             security: SecurityStatus::default(),
             version: "0.1.0".into(),
             members: self.members.clone(),

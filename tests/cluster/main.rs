@@ -22,6 +22,7 @@ mod demo;
 mod durability;
 mod examples;
 mod fairness;
+mod following;
 mod full_disk;
 mod hostile;
 mod http;

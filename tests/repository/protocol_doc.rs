@@ -147,6 +147,7 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
         cluster_time: ClusterTime(60_000),
         disk: DiskStatus { fsync: true, free_bytes: 3 << 30, reserve_bytes: 100 << 20 },
         quota: QuotaStatus { live_bytes: 256, stored_bytes: 512, quota_bytes: 1 << 30, alarm: String::new() },
+        following: None,
         security: SecurityStatus::default(),
         version: "0.1.0".to_owned(),
         members: vec![member(2, "h:1")],
@@ -334,6 +335,9 @@ fn each_documented_limit_matches_the_code() {
         ("keys and values of a transaction, in total", format!("{} bytes", grouped(MAX_REQUEST_BYTES))),
         ("compares and operations of a transaction, at all levels", grouped(MAX_TXN_ITEMS)),
         ("levels of a transaction", grouped(MAX_TXN_DEPTH)),
+        ("pairs or leases of a follow step", grouped(MAX_FOLLOW_ITEMS)),
+        ("keys and values of a follow step, in total", format!("{} bytes", grouped(MAX_FOLLOW_BYTES))),
+        ("addresses of a followed store", grouped(MAX_SOURCE_ADDRESSES)),
         ("lease TTL", format!("{MIN_LEASE_TTL_MS} to {} ms", grouped(MAX_LEASE_TTL_MS as usize))),
         ("payload of a handshake frame", format!("{} bytes", grouped(MAX_HELLO_BYTES as usize))),
         (

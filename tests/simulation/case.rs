@@ -6,6 +6,7 @@ use kvstore::time::Duration;
 
 use super::pipe_plan::Mode;
 use super::plan::{DueFault, Plan};
+use super::rng::Rng;
 
 /// Everything needed to reproduce a run.
 #[derive(Clone, Debug)]
@@ -48,6 +49,9 @@ impl Case {
         let mut plan = Plan::draw(self.seed, self.mode);
         // Leases keep a leader writing, so some seeds go without, to let the cluster be idle.
         plan.clients.coordinates = !self.seed.is_multiple_of(3);
+        // A small quota could stop the move. Stream 190 selects none of the kept seeds.
+        let may_follow = self.mode != Mode::Gateway && plan.quota_bytes.is_none();
+        plan.follows = may_follow && Rng::new(self.seed, 190).chance(100_000);
         let Reduction { skipped, clients, turmoil } = &self.reduction;
         if !self.is_whole() {
             let kept = faults.iter().filter(|due| !skipped.contains(due.number));

@@ -258,6 +258,8 @@ pub(crate) struct Plan {
     pub(crate) limits: NodeLimits,
     /// The smallest `--max-data-bytes` with which a process starts, or `None` if the run has no quota.
     pub(crate) quota_bytes: Option<u64>,
+    /// Whether the cluster begins by following another store.
+    pub(crate) follows: bool,
     pub(crate) snapshots: SnapshotOptions,
     pub(crate) faults: FaultPlan,
     /// The longest downtime, pause and partition.
@@ -289,6 +291,7 @@ impl Plan {
             clients: draw_clients(rng),
             limits: draw_node_limits(rng),
             quota_bytes: None,
+            follows: false,
             snapshots: draw_snapshots(rng),
             faults: draw_faults(rng, temper),
             longest_fault: rng.pick(&[ms(300), ms(2_000), ms(6_000)]).max(timing.election_max),

@@ -1,10 +1,11 @@
 //! Coverage statistics: how much of the system the runs exercised.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore::time::Duration;
 
 use super::coordination::Counts;
+use super::following::Milestone;
 use super::membership::MemberCounts;
 use super::pipe_plan::{Mode, SOCKET_FAULTS, SocketFault};
 use super::plan::Fault;
@@ -59,6 +60,7 @@ pub(crate) struct Stats {
     pub(crate) snapshots: SnapshotCounts,
     pub(crate) faults: FaultCounts,
     pub(crate) coordination: Counts,
+    pub(crate) following: BTreeSet<Milestone>,
     pub(crate) gateway: GatewayCounts,
     messages: [u64; MESSAGE_TYPES + 1],
 }
@@ -112,6 +114,7 @@ impl Stats {
         self.quota_rejections += run.quota_rejections;
         self.faults.add(&run.faults);
         self.coordination.add(&run.coordination);
+        self.following.extend(&run.following);
         self.gateway.add(&run.gateway);
         for (sum, count) in self.messages.iter_mut().zip(run.messages) {
             *sum += count;

@@ -287,7 +287,7 @@ impl Cluster {
         self.revision = self.revision.max(reply.revision);
         match &reply.value {
             ResponseBody::Written { .. } | ResponseBody::Members(_) => self.member = reply.node,
-            ResponseBody::History(_, quota) => self.quota.clone_from(quota),
+            ResponseBody::History(_, quota, _) => self.quota.clone_from(quota),
             ResponseBody::Status(status) => {
                 self.id = self.id.or(status.cluster.as_ref().ok().copied().map(short_id));
                 self.member = status.leader.unwrap_or(status.id);
@@ -374,6 +374,6 @@ impl Cluster {
 }
 
 /// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that there is none.
-fn short_id(id: ClusterId) -> u64 {
+pub(crate) fn short_id(id: ClusterId) -> u64 {
     ((id.0 >> 64) as u64 ^ id.0 as u64).max(1)
 }

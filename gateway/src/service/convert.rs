@@ -12,18 +12,18 @@ pub(super) fn detached(field: &Bytes) -> Bytes {
 }
 
 /// Converts a revision, version or count to the signed type that etcd's API uses for it.
-pub(super) fn signed(number: u64) -> i64 {
+pub(crate) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
 /// Converts a revision or limit for which etcd treats every negative number like 0.
-pub(super) fn unsigned(number: i64) -> u64 {
+pub(crate) fn unsigned(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
 }
 
 /// Returns the keys that `key` and `range_end` select. An empty end selects one key, and a single zero byte
 /// selects every key from `key` on.
-pub(super) fn key_range(key: Bytes, range_end: Bytes) -> KeyRange {
+pub(crate) fn key_range(key: Bytes, range_end: Bytes) -> KeyRange {
     let end = match range_end[..] {
         [] => RangeEnd::Single,
         [0] => RangeEnd::Unbounded,
@@ -108,6 +108,9 @@ fn store_status(error: StoreError) -> Status {
         StoreError::TtlOutOfRange => Status::LEASE_TTL_TOO_LARGE,
         StoreError::LeaseForbidden(_) => Status::PERMISSION_DENIED,
         StoreError::QuotaExceeded { .. } => Status::NO_SPACE,
+        StoreError::Following | StoreError::OutOfStep => {
+            Status::new(Code::FAILED_PRECONDITION, format!("kvstore: {error}"))
+        }
         StoreError::TooExpensive
         | StoreError::TooManyLeases { .. }
         | StoreError::TooManyWatches { .. }

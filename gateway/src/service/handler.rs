@@ -268,7 +268,7 @@ impl Handler {
             (Self::Status, ResponseBody::Status(status)) => {
                 members::status_response(cluster, status.leader, revision, index).into()
             }
-            (Self::ListAlarms, ResponseBody::History(_, quota)) => {
+            (Self::ListAlarms, ResponseBody::History(_, quota, _)) => {
                 AlarmResponse { alarms: members::alarms(header.as_ref(), &quota), header }.into()
             }
             (Self::Disarm, ResponseBody::History(..)) => AlarmResponse { header, alarms: Vec::new() }.into(),

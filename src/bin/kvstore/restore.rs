@@ -101,10 +101,15 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     };
     let typed = Cli::command().get_matches();
     let typed = typed.subcommand_matches("restore").expect("the subcommand is `restore`");
-    let made = found.and_then(|((term, state), notes)| {
+    let made = found.and_then(|((term, state), mut notes)| {
         let (old, new) =
             (state.revision(), revision.map_or_else(|| revision_at(SystemTime::now()), Revision));
         ensure!(old < new, RevisionError { old, new });
+        if state.is_copying() {
+            notes += "\nWARNING: the old cluster was still copying another store, so keys may be missing.";
+        } else if state.is_following() {
+            notes += "\nWARNING: the old cluster followed another store. The new one does not, and accepts writes.";
+        }
         let cluster = ClusterId(rand::random());
         let found = (term, state.into_restored(cluster, new));
         let report = summary(&found, &notes, &config, &start_command(typed, &config.data_dir));

@@ -5,8 +5,8 @@ use crate::client::core::{Error, Pager, RangePager, Reply};
 use crate::client::driver::check::check_key;
 use crate::types::Revision;
 use crate::wire::client::{
-    DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult, RequestBody,
-    ResponseBody, Txn,
+    DeleteRange, Following, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult,
+    RequestBody, ResponseBody, Txn,
 };
 
 /// Ranges and history.
@@ -76,7 +76,16 @@ impl Client {
 
     /// Returns the oldest revision that can be read or watched, and the size and age of the history.
     pub fn history(&self) -> Result<Reply<HistoryInfo>, Error> {
-        self.call(RequestBody::History, part!(ResponseBody::History(history, _) => history))
+        self.call(RequestBody::History, part!(ResponseBody::History(history, ..) => history))
+    }
+
+    /// Returns the state of the move from another store, or `None` if the cluster has never followed one. The read is
+    /// linearizable.
+    pub fn following(&self) -> Result<Reply<Option<Following>>, Error> {
+        self.call(
+            RequestBody::History,
+            part!(ResponseBody::History(.., following) => following.map(|boxed| *boxed)),
+        )
     }
 
     /// Sets how long a revision stays in the history after the next one. The default is ten minutes.

@@ -252,6 +252,8 @@ impl Error {
                 StoreError::TooManyWatches { .. } => "too_many_watches",
                 StoreError::ResultTooLarge => "too_large",
                 StoreError::QuotaExceeded { .. } => "quota_exceeded",
+                StoreError::Following => "following",
+                StoreError::OutOfStep => "out_of_step",
                 StoreError::TooDeep => "too_deep",
                 StoreError::TtlOutOfRange => "ttl_out_of_range",
                 StoreError::LeaseForbidden(_) => "forbidden",

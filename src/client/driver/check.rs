@@ -35,6 +35,13 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
             check_value(new)
         }
         Operation::Txn(txn) => check_txn(txn),
+        Operation::Follow { step, .. } if step.is_too_large() => {
+            Err(Error::TooLarge("the step has too many pairs, leases or bytes".into()))
+        }
+        Operation::Follow { step, .. } => step
+            .pairs()
+            .iter()
+            .try_for_each(|pair| check_key(&pair.key).and_then(|()| check_value(&pair.value))),
         Operation::CloseSession { .. }
         | Operation::GrantLease { .. }
         | Operation::RevokeLease { .. }

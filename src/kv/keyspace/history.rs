@@ -281,6 +281,11 @@ impl History {
         self.newest.0 += u64::from(std::mem::take(&mut self.open) > 0);
     }
 
+    /// Completes the next revision.
+    pub(crate) fn commit_even_if_empty(&mut self) {
+        (self.newest, self.open) = (self.newest.next(), 0);
+    }
+
     /// Appends the change at `position` with its previous and its new pair. Positions must be consecutive, and one of
     /// the pairs must exist.
     pub(crate) fn append(
@@ -310,15 +315,15 @@ impl History {
         self.limits = limits;
     }
 
-    /// Compacts the revisions that are too old at the cluster time `now`, and those that exceed the size limit or
-    /// `free_bytes`.
-    pub(crate) fn trim(&mut self, now: ClusterTime, free_bytes: u64) {
+    /// Compacts the revisions that exceed the size limit or `free_bytes`. If the history `is_ageing`, also compacts those
+    /// that are too old at the cluster time `now`.
+    pub(crate) fn trim(&mut self, now: ClusterTime, free_bytes: u64, is_ageing: bool) {
         let HistoryLimits { max_bytes, max_age_ms } = self.limits;
         let (max_bytes, step_ms) = (max_bytes.min(free_bytes), (max_age_ms / SLACK_DIVISOR).max(1));
         self.trimmed = (now, max_bytes);
         let time = ClusterTime(now.0.saturating_sub(max_age_ms) / step_ms * step_ms);
         // Repeating this for the same time would change nothing, so a node that has loaded a snapshot agrees.
-        if time != std::mem::replace(&mut self.expired_before, time) {
+        if is_ageing && time != std::mem::replace(&mut self.expired_before, time) {
             let revision = self.current_before(time);
             if self.mark(revision.max(self.watchable())).is_some_and(|mark| mark.timestamp < time) {
                 self.compact(revision);

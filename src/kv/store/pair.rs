@@ -96,6 +96,12 @@ impl<'a> Pair<'a> {
         Some(Self { key, value: rest, shared: None, create_revision, mod_revision, version, lease })
     }
 
+    /// Borrows a pair from a request.
+    pub(crate) fn of(pair: &'a KeyValue) -> Self {
+        let KeyValue { ref key, ref value, create_revision, mod_revision, version, lease } = *pair;
+        Self { key, value, shared: None, create_revision, mod_revision, version, lease }
+    }
+
     /// Returns this pair with `shared` as its value, or unchanged if that is `None`.
     pub(crate) fn with_shared(self, shared: Option<&'a SharedValue>) -> Self {
         Self { value: shared.map_or(self.value, SharedValue::as_ref), shared, ..self }

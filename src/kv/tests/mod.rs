@@ -13,6 +13,7 @@ use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 mod accounts;
 mod bounds;
 mod driver;
+mod following;
 mod leases;
 mod life;
 mod model;

@@ -17,7 +17,7 @@ impl Driver {
         driver
     }
 
-    fn set_quota(&mut self, quota_bytes: u64) {
+    pub(super) fn set_quota(&mut self, quota_bytes: u64) {
         let (index, limits) =
             (self.state.index().next(), StorageLimits { quota_bytes, ..StorageLimits::NONE });
         self.state.apply_fully(index, ClusterTime(index.0), Command::SetStorageLimits(limits));

@@ -6,12 +6,13 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::kv::Leases;
+use crate::kv::following::revision_after;
 use crate::kv::keyspace::{Budget, Keyspace};
 use crate::kv::lease::Payer;
 use crate::kv::sessions::Summary;
 use crate::kv::store::{Pair, Span, Spans, put_varint};
 use crate::types::{ClientId, LeaseId, Revision};
-use crate::wire::client::{Compare, CompareTarget, Op, Put, RangeEnd, Relation, StoreError, Txn};
+use crate::wire::client::{Compare, CompareTarget, FollowStep, Op, Put, RangeEnd, Relation, StoreError, Txn};
 
 /// One change to the state. Performing it cannot fail.
 #[derive(Clone, Debug)]
@@ -39,6 +40,11 @@ pub(crate) enum Step {
     SetHistoryLimit(u64),
     SetHistoryAge(u64),
     CloseSession(ClientId),
+    /// Performs a step of this owner, except for the parts that the next two variants cover.
+    Follow(u64, Box<FollowStep>),
+    /// Applies the staged changes, which completes their revision.
+    ApplyStaged,
+    RenewLease(LeaseId),
 }
 
 /// The changes that a log entry will make, in order. All changes to keys form one revision.
@@ -62,7 +68,16 @@ impl Plan {
         })
     }
 
-    /// Returns whether the plan is certain to change at most one key.
+    /// Returns the revision of a store at `current` after this plan.
+    pub(crate) fn revision_after(&self, current: Revision) -> Revision {
+        match self.steps.first() {
+            Some(Step::Follow(_, step)) => revision_after(step, current),
+            _ if self.changes_keys() => current.next(),
+            _ => current,
+        }
+    }
+
+    /// Returns whether the plan is certain to need little work beside that for the bytes of its entry.
     pub(crate) fn is_small(&self) -> bool {
         !matches!(&self.steps[..], [Step::DeleteAll(_)] | [_, _, ..])
     }

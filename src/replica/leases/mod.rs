@@ -7,7 +7,7 @@
 //!   lives for its TTL after a request was sent if the request's timestamp is taken after it was read. The
 //!   time at the start of a turn is too old for that, because the process may be paused before it reads the
 //!   socket. Grants and renewals therefore wait here until the turn has read all its input and has read the
-//!   clock again.
+//!   clock again. So does the end of the following state, which restarts every TTL.
 //! - **Elections do not make a lease immortal.** A new leader resumes from the last timestamp in the log, so
 //!   an election loses the time since that entry. While leases exist, an idle leader appends timestamps often
 //!   enough to lose little.
@@ -97,7 +97,7 @@ impl LeaseKeeper {
             let mut work_bytes = 0;
             let expired = state.leases().expired(timestamp).take(MAX_PENDING_EXPIRIES).take_while(|id| {
                 work_bytes += state.estimate_lease_end(*id);
-                work_bytes <= MAX_UNAPPLIED_BYTES
+                work_bytes <= MAX_UNAPPLIED_BYTES && !state.is_following()
             });
             for _ in 0..expired.count().max(1) {
                 let index = raft.propose_reserved(timestamp, Command::ExpireLeases.to_bytes());
@@ -119,7 +119,7 @@ impl LeaseKeeper {
     }
 
     /// Returns the cluster time at which the next `ExpireLeases` entry is due, either to expire a lease or
-    /// only to log a timestamp. Returns `None` if there are no leases or this node cannot propose one now.
+    /// only to log a timestamp. Returns `None` if none is needed or this node cannot propose one now.
     fn next_expiry_entry(
         &self,
         clock: &ClusterClock,
@@ -127,7 +127,10 @@ impl LeaseKeeper {
         state: &StateMachine,
         space: &Space,
     ) -> Option<ClusterTime> {
-        let (started, expiry) = (clock.started()?, state.leases().next_expiry()?);
+        // A following store expires nothing, but its timestamps show how long ago its owner has reported.
+        let expiry =
+            if state.is_following() { ClusterTime(u64::MAX) } else { state.leases().next_expiry()? };
+        let started = clock.started()?;
         let log = raft.log();
         let is_pending =
             self.last_expiry.is_some_and(|(index, term)| term == raft.term() && index > log.applied());

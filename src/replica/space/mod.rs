@@ -371,6 +371,7 @@ fn can_add_data(operation: &Operation, state: &StateMachine) -> bool {
     match operation {
         Operation::Put { .. } | Operation::CompareAndSet { .. } | Operation::GrantLease { .. } => true,
         Operation::Txn(txn) => txn.has_put(),
+        Operation::Follow { step, .. } => step.pairs().iter().any(|pair| pair.version > 0),
         Operation::SetHistoryLimit { max_bytes } => *max_bytes > state.history().max_bytes,
         Operation::Delete { .. }
         | Operation::RevokeLease { .. }

@@ -85,6 +85,7 @@ fn check_write(identity: &Identity, write: &Write) -> Result<(), RequestError> {
         Operation::CloseSession { .. }
         | Operation::SetHistoryLimit { .. }
         | Operation::SetHistoryAge { .. }
+        | Operation::Follow { .. }
         | Operation::SetLeaseLimit { .. } => Permission::Admin,
     };
     require(identity, &needed)?;
@@ -240,6 +241,13 @@ mod tests {
             (4, logged(Operation::SetLeaseLimit { max_leases: 1 })),
             (4, logged(Operation::SetHistoryLimit { max_bytes: 1 << 20 })),
             (4, logged(Operation::SetHistoryAge { max_age_ms: 1 })),
+            (
+                4,
+                logged(Operation::Follow {
+                    owner: 1,
+                    step: crate::wire::client::FollowStep::Copy(Vec::new()),
+                }),
+            ),
         ]
     }
 

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+use super::follow::FollowStep;
 use super::range::detach;
 use super::store_error::StoreError;
 use super::txn::{Op, Txn, TxnResult};
@@ -106,6 +107,13 @@ pub enum Operation {
     SetLeaseLimit {
         /// The new limit.
         max_leases: u64,
+    },
+    /// Changes a store that follows another, or makes an empty store do so.
+    Follow {
+        /// The sender's random number. See [`Following::owner`](super::Following::owner).
+        owner: u64,
+        /// The change.
+        step: FollowStep,
     },
 }
 
@@ -222,6 +230,7 @@ impl Operation {
                 key.len() + expected.as_ref().map_or(0, Bytes::len) + new.len()
             }
             Operation::Txn(txn) => txn.payload_bytes(),
+            Operation::Follow { step, .. } => step.payload_bytes(),
             Operation::CloseSession { .. }
             | Operation::GrantLease { .. }
             | Operation::RevokeLease { .. }
@@ -255,6 +264,7 @@ impl Operation {
                 [key, new].into_iter().chain(expected).for_each(detach);
             }
             Operation::Txn(txn) => txn.detach(),
+            Operation::Follow { step, .. } => step.detach(),
             Operation::CloseSession { .. }
             | Operation::GrantLease { .. }
             | Operation::RevokeLease { .. }
@@ -279,6 +289,7 @@ layout! {
         9 => SetHistoryLimit { max_bytes },
         10 => SetLeaseLimit { max_leases },
         11 => SetHistoryAge { max_age_ms },
+        12 => Follow { owner, step },
     }
 }
 formats! { part Operation }

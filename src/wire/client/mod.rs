@@ -11,6 +11,7 @@
 
 mod command;
 mod export;
+mod follow;
 mod limits;
 mod members;
 mod range;
@@ -25,6 +26,9 @@ pub use command::{
     StorageLimits, Write,
 };
 pub use export::{ExportId, ExportStep};
+pub use follow::{
+    FollowStage, FollowStep, Following, MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_SOURCE_ADDRESSES,
+};
 pub use limits::{DEFAULT_MAX_LEASES, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS};
 pub use members::{MemberChange, MemberInfo, MemberList, SeenMembers};
 #[cfg(feature = "server")]

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::command::Outcome;
 use super::export::ExportId;
+use super::follow::Following;
 use super::members::MemberList;
 use super::range::{Event, ITEM_BYTES, RangeResult};
 use super::status::{NodeStatus, QuotaStatus, SessionInfo};
@@ -92,8 +93,8 @@ pub enum ResponseBody {
     Txn(TxnResult),
     /// The result of a read-only transaction without its pairs. See [`Outcome::Outline`].
     Outline(TxnResult),
-    /// The state of the history, and of the quota that it shares with the live data.
-    History(HistoryInfo, QuotaStatus),
+    /// The state of the history, of the quota that it shares with the live data, and of the following of another store.
+    History(HistoryInfo, QuotaStatus, Option<Box<Following>>),
     /// The renewal is committed.
     LeaseRenewed {
         /// The lease's TTL. The lease lives at least this long after the request was sent.
@@ -239,7 +240,10 @@ impl ResponseBody {
             ResponseBody::BackupChunk { chunk, .. } | ResponseBody::ExportChunk { chunk, .. } => {
                 ITEM_BYTES + chunk.len()
             }
-            ResponseBody::History(_, quota) => 2 * ITEM_BYTES + quota.alarm.len(),
+            ResponseBody::History(_, quota, following) => {
+                let addresses = following.iter().flat_map(|following| &following.addresses);
+                3 * ITEM_BYTES + quota.alarm.len() + addresses.map(|address| 4 + address.len()).sum::<usize>()
+            }
             ResponseBody::Range(range) => range.payload_bytes(),
             ResponseBody::Txn(result)
             | ResponseBody::Outline(result)
@@ -272,7 +276,7 @@ layout! {
         12 => MembersChanged(message: Line),
         13 => Range(result),
         14 => Txn(result),
-        15 => History(info, quota),
+        15 => History(info, quota, following),
         16 => LeaseRenewed { ttl_ms },
         17 => Lease(info),
         18 => Leases(ids),

@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
+use super::follow::Following;
 use crate::types::{ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
 use crate::wire::hello::MemberAddress;
 use crate::wire::layout::{Line, layout};
@@ -48,6 +49,8 @@ pub struct NodeStatus {
     pub disk: DiskStatus,
     /// The size of the node's data, and the cluster's quota.
     pub quota: QuotaStatus,
+    /// The state of the move from another store, if there is or was one.
+    pub following: Option<Following>,
     /// Whether the node accepts plain-text connections from other machines, and when its certificates expire.
     pub security: SecurityStatus,
     /// The node's software version.
@@ -176,6 +179,7 @@ impl NodeStatus {
             "stored_bytes": self.quota.stored_bytes,
             "quota_bytes": self.quota.quota_bytes,
             "alarm": self.quota.alarm,
+            "following": self.following.as_ref().map(|following| following.json(self.cluster_time)),
             "insecure": self.security.insecure,
             "certificate_expires": self.security.certificate_expires,
             "expiring_ca": self.security.expiring_ca,
@@ -189,7 +193,7 @@ impl NodeStatus {
 layout! {
     struct NodeStatus {
         id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index, last_index,
-        cluster_time, disk, quota, security, version, members, resources,
+        cluster_time, disk, quota, following, security, version, members, resources,
     }
 }
 layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }

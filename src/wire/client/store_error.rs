@@ -83,6 +83,12 @@ pub enum StoreError {
         /// The cluster's quota, in bytes.
         quota_bytes: u64,
     },
+    /// The store follows another, so it rejects ordinary writes. Until its copy is complete, it also rejects reads.
+    #[error("this cluster follows another store, which is still in charge; see `kv_client status`")]
+    Following,
+    /// A [`FollowStep`](super::FollowStep) is from an earlier owner, or does not fit the store's stage or contents.
+    #[error("the step does not fit the cluster's following state; read that state again")]
+    OutOfStep,
 }
 
 layout! {
@@ -103,5 +109,7 @@ layout! {
         14 => TooManyWatches { limit },
         15 => ResultTooLarge,
         16 => QuotaExceeded { quota_bytes },
+        17 => Following,
+        18 => OutOfStep,
     }
 }

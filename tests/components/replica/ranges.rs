@@ -218,7 +218,9 @@ fn history_reports_compaction_and_its_limit_on_every_node() {
     world.call(0, write(3, Operation::Compact { revision }));
     world.call(0, write(4, Operation::SetHistoryLimit { max_bytes: 5 << 20 }));
     for node in 0..3 {
-        let ResponseBody::History(history, _) = world.call(node, RequestBody::History).body else { panic!() };
+        let ResponseBody::History(history, ..) = world.call(node, RequestBody::History).body else {
+            panic!()
+        };
         assert_eq!((history.oldest, history.max_bytes), (revision, 5 << 20));
     }
 }

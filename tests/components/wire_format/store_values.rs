@@ -1,14 +1,14 @@
-//! Proptest strategies for ranges, transactions, leases and watches.
+//! Proptest strategies for ranges, transactions, leases, watches and the following state.
 
 use kvstore::types::account::{Account, Caller};
-use kvstore::types::{LeaseId, Revision};
+use kvstore::types::{ClusterTime, LeaseId, Revision};
 use kvstore::wire::client::*;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::values::{bytes, key, value};
+use super::values::{bytes, key, text, value};
 
 pub(super) fn lease() -> impl Strategy<Value = LeaseId> {
     any::<i64>().prop_map(LeaseId)
@@ -123,8 +123,45 @@ pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
             StoreError::TooManyWatches { limit: revision.0 },
             StoreError::ResultTooLarge,
             StoreError::QuotaExceeded { quota_bytes: revision.0 },
+            StoreError::Following,
+            StoreError::OutOfStep,
         ])
     })
+}
+
+fn stage() -> impl Strategy<Value = FollowStage> {
+    use FollowStage::{Copying, Ended, Following, Sealed, Switching};
+    select(vec![Copying, Following, Switching, Sealed, Ended])
+}
+
+pub(super) fn following() -> BoxedStrategy<Following> {
+    (any::<[u64; 4]>(), vec(text(), 0..3), stage())
+        .prop_map(|([source, owner, lag, time], addresses, stage)| Following {
+            source,
+            addresses,
+            owner,
+            stage,
+            lag,
+            reported_at: ClusterTime(time),
+        })
+        .boxed()
+}
+
+fn follow_step() -> BoxedStrategy<FollowStep> {
+    prop_oneof![
+        (any::<u64>(), vec(text(), 0..3), stage()).prop_map(|(source, addresses, unless_after)| {
+            FollowStep::Claim { source, addresses, unless_after }
+        }),
+        revision().prop_map(|revision| FollowStep::Restart { revision }),
+        vec(pair(), 0..3).prop_map(FollowStep::Copy),
+        (any::<[u64; 3]>(), vec(pair(), 0..3), any::<bool>()).prop_map(|(revisions, changes, is_partial)| {
+            let [after, newest, oldest] = revisions.map(Revision);
+            FollowStep::Apply { after, changes, is_partial, newest, oldest }
+        }),
+        vec((lease(), any::<u64>()), 0..3).prop_map(FollowStep::SetLeases),
+        stage().prop_map(FollowStep::Enter),
+    ]
+    .boxed()
 }
 
 pub(super) fn store_operation() -> BoxedStrategy<Operation> {
@@ -139,6 +176,7 @@ pub(super) fn store_operation() -> BoxedStrategy<Operation> {
         1 => revision().prop_map(|revision| Operation::Compact { revision }),
         1 => any::<u64>().prop_map(|max_age_ms| Operation::SetHistoryAge { max_age_ms }),
         1 => any::<u64>().prop_map(|max_bytes| Operation::SetHistoryLimit { max_bytes }),
+        3 => (any::<u64>(), follow_step()).prop_map(|(owner, step)| Operation::Follow { owner, step }),
     ]
     .boxed()
 }
@@ -193,7 +231,9 @@ pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
         range_result().prop_map(ResponseBody::Range),
         txn_result(3).prop_map(ResponseBody::Txn),
         txn_result(3).prop_map(ResponseBody::Outline),
-        history.prop_map(|history| ResponseBody::History(history, QuotaStatus::default())),
+        (history, option::of(following())).prop_map(|(history, following)| {
+            ResponseBody::History(history, QuotaStatus::default(), following.map(Box::new))
+        }),
         any::<u64>().prop_map(|ttl_ms| ResponseBody::LeaseRenewed { ttl_ms }),
         option::of(info).prop_map(ResponseBody::Lease),
         vec(lease(), 0..3).prop_map(ResponseBody::Leases),

@@ -20,7 +20,7 @@ use proptest::option;
 use proptest::prelude::*;
 
 use super::store_values::{
-    lease, store_error, store_operation, store_outcome, store_request, store_response,
+    following, lease, store_error, store_operation, store_outcome, store_request, store_response,
 };
 
 pub(super) fn bytes(length: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
@@ -35,7 +35,7 @@ pub(super) fn value() -> impl Strategy<Value = Bytes> {
     bytes(0..30)
 }
 
-fn text() -> impl Strategy<Value = String> {
+pub(super) fn text() -> impl Strategy<Value = String> {
     "\\PC{0,12}"
 }
 
@@ -334,8 +334,9 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
     let numbers = any::<(u64, u64, Option<u64>, [u64; 4], bool, [u64; 2])>();
     let resource =
         (text(), any::<(u64, u64)>()).prop_map(|(name, (used, limit))| ResourceUsage { name, used, limit });
-    let lists = (vec(member_address(), 0..4), vec(resource, 0..3));
-    (numbers, role_name(), text(), lists).prop_map(|(numbers, role, version, (members, resources))| {
+    let lists = (vec(member_address(), 0..4), vec(resource, 0..3), option::of(following()));
+    (numbers, role_name(), text(), lists).prop_map(|(numbers, role, version, lists)| {
+        let (members, resources, following) = lists;
         let (id, term, leader, indexes, fsync, [free_bytes, reserve_bytes]) = numbers;
         let [commit, applied, first_index, last_index] = indexes.map(LogIndex);
         NodeStatus {
@@ -350,6 +351,7 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
             last_index,
             cluster_time: ClusterTime(!applied.0),
             disk: DiskStatus { fsync, free_bytes, reserve_bytes },
+            following,
             quota: QuotaStatus {
                 live_bytes: id,
                 stored_bytes: term,

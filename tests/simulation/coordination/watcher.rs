@@ -53,7 +53,13 @@ impl Watcher {
     }
 
     /// Takes and checks everything that has arrived. Returns `false` if the watch has ended.
-    pub(crate) fn consume(&mut self, session: &mut Session, model: &Model, counts: &mut Counts) -> bool {
+    pub(crate) fn consume(
+        &mut self,
+        session: &mut Session,
+        model: &Model,
+        may_be_copying: bool,
+        counts: &mut Counts,
+    ) -> bool {
         self.is_created = session.watch_status(self.id).is_created;
         loop {
             if let Some(complete) = session.watch_status(self.id).revision {
@@ -63,7 +69,7 @@ impl Watcher {
                 Ok(None) => return true,
                 Ok(Some(changes)) => self.check_changes(&changes, model, counts),
                 Err(error) => {
-                    self.check_end(&error, model, counts);
+                    self.check_end(&error, model, may_be_copying, counts);
                     return false;
                 }
             }
@@ -117,13 +123,15 @@ impl Watcher {
         }
     }
 
-    fn check_end(&self, error: &Error, model: &Model, counts: &mut Counts) {
+    fn check_end(&self, error: &Error, model: &Model, may_be_copying: bool, counts: &mut Counts) {
         match *error {
             Error::Store(StoreError::Compacted { oldest })
-                if self.next < Some(oldest) && oldest <= model.oldest() =>
+                if self.next < Some(oldest) && oldest <= model.watchable() =>
             {
                 counts.count(Counter::CompactedWatches);
             }
+            // No watch can begin or resume in an incomplete copy.
+            Error::Store(StoreError::Following) if may_be_copying => {}
             // Nodes with empty directories may bootstrap a second cluster.
             Error::DifferentClusters(_) | Error::ClusterReplaced(_) => {}
             _ => violated!("only compaction ends a watch", "{self:?} ended with {error:?}"),

@@ -8,7 +8,7 @@ use kvstore::raft::Raft;
 use kvstore::replica::{ClientConnection, Replica};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{LogIndex, NodeId, Term};
-use kvstore::wire::client::{Request, RequestBody, ResponseBody, RoleName};
+use kvstore::wire::client::{Request, RequestBody, ResponseBody, RoleName, StoreError};
 use testkit::sim_disk::{self, End, SimDisk};
 
 use super::{Phase, SimEvent, World};
@@ -246,7 +246,11 @@ impl World {
         let record = self.operations.record(number);
         let is_served = matches!(
             result,
-            Ok(_) | Err(Error::Busy(_) | Error::SessionExpired | Error::OutcomeForgotten)
+            Ok(_)
+                | Err(Error::Busy(_)
+                    | Error::SessionExpired
+                    | Error::OutcomeForgotten
+                    | Error::Store(StoreError::Following))
         ) || matches!(
             result,
             Err(Error::Unknown { reason, .. }) if !matches!(reason, kvstore::client::UnknownReason::Deadline)

@@ -173,6 +173,7 @@ impl Backup {
             "named_sessions": named.collect::<Vec<_>>(),
             "cluster": configuration.cluster.to_string(),
             "members": members,
+            "following": self.state.following().map(|following| following.json(self.state.cluster_time())),
         })
     }
 
@@ -192,7 +193,13 @@ impl Backup {
             ("cluster", snapshot.configuration.cluster.to_string()),
             ("members", members.collect::<Vec<_>>().join(", ")),
         ];
-        write_table(out, &[], facts.map(|(name, value)| vec![name.to_owned(), value]))?;
+        let following =
+            state.following().map(|following| ("following", following.describe(state.cluster_time())));
+        write_table(
+            out,
+            &[],
+            facts.into_iter().chain(following).map(|(name, value)| vec![name.to_owned(), value]),
+        )?;
         let sessions = state.sessions();
         if !sessions.is_empty() {
             let row =

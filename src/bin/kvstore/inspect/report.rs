@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::Path;
 
-use kvstore::kv::StateMachine;
+use kvstore::kv::{SessionLimits, StateMachine};
+use kvstore::replica::whole_state;
 use kvstore::storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport};
 use kvstore::terminal::write_table;
 use kvstore::types::{ClientId, ClusterId, Incarnation};
-use kvstore::wire::client::Command;
+use kvstore::wire::client::{Command, Operation};
 use kvstore::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
 use serde_json::{Value, json};
 
@@ -140,6 +141,25 @@ impl<'a> Report<'a> {
         peers.iter().map(high_water_mark).collect()
     }
 
+    /// Returns the following state after the whole log, including entries that are not known to be committed.
+    fn following_json(&self) -> Option<Value> {
+        let describe = |state: &StateMachine| Some(state.following()?.json(state.cluster_time()));
+        let recovered = self.recovered()?;
+        let is_step = |entry: &Entry| {
+            let Payload::Command(command) = &entry.payload else { return false };
+            let write = Command::decode(command.clone()).ok().and_then(|command| command.as_write().cloned());
+            write.is_some_and(|write| matches!(write.operation, Operation::Follow { .. }))
+        };
+        if !recovered.entries.iter().any(is_step) {
+            return describe(self.findings.state.as_ref()?.as_ref().ok()?);
+        }
+        // Only the state machine knows which steps succeed. It needs a log without gaps.
+        self.inspection().verdict.as_ref().ok()?;
+        let whole =
+            whole_state(recovered.snapshot.clone(), recovered.entries.clone(), SessionLimits::STANDARD);
+        describe(&whole.ok()??.1)
+    }
+
     fn snapshot_json(&self) -> Value {
         let Some(id) = self.inspection().snapshot else { return Value::Null };
         let state = self.findings.state.as_ref();
@@ -176,6 +196,7 @@ impl<'a> Report<'a> {
             "members": members,
             "peers_reached": self.peers_json(),
             "snapshot": self.snapshot_json(),
+            "following": self.following_json(),
             "log_entries": recovered.map(|recovered| recovered.entries.len()),
             "last_index": recovered.map(last_index),
             "would_start": self.findings.rejection.is_none(),
@@ -253,6 +274,7 @@ fn facts(reported: &Value) -> Vec<Vec<String>> {
         facts.push(("vote", cell(&reported["vote"])));
     }
     facts.push(("cluster", cell(&reported["cluster"])));
+    facts.extend(reported["following"].get("message").map(|message| ("following", cell(message))));
     let member = |member: &Value| format!("{} ({})", cell(&member["id"]), cell(&member["incarnation"]));
     let members: Vec<String> = each(&reported["members"]).map(member).collect();
     let high_water_mark =

@@ -44,7 +44,7 @@ fn reads_avoid_an_endpoint_without_a_leader_until_it_has_one_again() {
     }
     script.advance(5_000);
     script.get_from(B, false);
-    script.respond(A, 10, ResponseBody::History(HistoryInfo::default(), QuotaStatus::default()));
+    script.respond(A, 10, ResponseBody::History(HistoryInfo::default(), QuotaStatus::default(), None));
     assert_eq!(script.get_from(A, false), "ask a");
 }
 
@@ -77,7 +77,7 @@ fn no_read_waits_for_the_checks_of_an_unresponsive_endpoint() {
     assert!(script.get_from(B, false).starts_with("ask b, dial a"));
     script.server_hello(A);
     assert_eq!(script.get_from(B, false), "ask b, ask a", "a server hello does not show that reads work");
-    script.respond(A, 10, ResponseBody::History(HistoryInfo::default(), QuotaStatus::default()));
+    script.respond(A, 10, ResponseBody::History(HistoryInfo::default(), QuotaStatus::default(), None));
     assert_eq!(script.get_from(A, false), "ask a");
 }
 

@@ -1,0 +1,200 @@
+//! The following state, in which a cluster mirrors another store (its *source*) and accepts no other writes.
+//!
+//! One client at a time, the *owner*, reads the source and sends [`FollowStep`]s. Revisions, versions and lease ids stay
+//! as they are in the source, so that its clients can later continue here.
+
+use serde_json::{Value, json};
+
+use super::range::{KeyValue, detach};
+use crate::types::{ClusterTime, LeaseId, Revision};
+use crate::wire::layout::{UpTo, layout};
+use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+
+/// The most pairs or leases in one [`FollowStep`].
+pub const MAX_FOLLOW_ITEMS: usize = 4096;
+/// The most bytes of keys and values in one [`FollowStep`], which are those of the largest pair.
+pub const MAX_FOLLOW_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
+/// The most addresses that a source may have.
+pub const MAX_SOURCE_ADDRESSES: usize = 64;
+
+/// How far a move has come. The owner may go one stage forwards, or one back from `Switching` or `Sealed`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FollowStage {
+    /// The store has only some of the source's keys, and serves no reads of them.
+    Copying,
+    /// The store equals the source at the store's revision.
+    Following,
+    /// Like `Following`, but the owner may have stopped the source's writes.
+    Switching,
+    /// The owner has stopped the source's writes, and the store has all of them. The owner must go back to `Switching`
+    /// before it lets the source accept writes again.
+    Sealed,
+    /// The store has replaced the source. It accepts ordinary writes, and never follows again.
+    Ended,
+}
+
+impl FollowStage {
+    /// Returns the name in lowercase.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Copying => "copying",
+            Self::Following => "following",
+            Self::Switching => "switching",
+            Self::Sealed => "sealed",
+            Self::Ended => "ended",
+        }
+    }
+}
+
+/// The replicated state of a cluster that follows a source, or has done so.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Following {
+    /// The source's id. It never changes.
+    pub source: u64,
+    /// The `HOST:PORT` addresses at which the source serves its clients.
+    pub addresses: Vec<String>,
+    /// The random number of the last client that has claimed the state.
+    pub owner: u64,
+    /// How far the move has come.
+    pub stage: FollowStage,
+    /// How many revisions the source was ahead when the owner last reported the source's revision.
+    pub lag: u64,
+    /// The time of the last step that was not a claim. In [`FollowStage::Ended`], that is when the move ended.
+    pub reported_at: ClusterTime,
+}
+
+impl Following {
+    /// Returns whether the store rejects ordinary writes.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.stage != FollowStage::Ended
+    }
+
+    /// Returns one sentence about the state at the cluster time `now`.
+    #[must_use]
+    pub fn describe(&self, now: ClusterTime) -> String {
+        let Self { source, lag, .. } = self;
+        let seconds = now.since(self.reported_at).as_secs();
+        let activity = match self.stage {
+            // The owner reports the source's revision only once the copy is complete.
+            FollowStage::Copying => {
+                return format!(
+                    "the cluster is copying the source {source:x} and rejects reads and other writes (reported \
+                     {seconds} s ago)"
+                );
+            }
+            FollowStage::Following => "follows",
+            FollowStage::Switching | FollowStage::Sealed => "is switching over from",
+            FollowStage::Ended => return format!("the cluster has replaced the source {source:x}"),
+        };
+        format!(
+            "the cluster {activity} the source {source:x} and rejects other writes (lag: {lag} revisions, \
+             reported {seconds} s ago)"
+        )
+    }
+
+    /// Returns the state at the cluster time `now` as a JSON object. The id is a string, because many parsers round
+    /// large numbers.
+    #[must_use]
+    pub fn json(&self, now: ClusterTime) -> Value {
+        json!({
+            "source": format!("{:x}", self.source),
+            "addresses": self.addresses,
+            "stage": self.stage.as_str(),
+            "lag": self.lag,
+            "report_age_ms": now.0.saturating_sub(self.reported_at.0),
+            "message": self.describe(now),
+        })
+    }
+}
+
+/// A write of the owner. A step that does not fit the state fails with
+/// [`StoreError::OutOfStep`](super::StoreError::OutOfStep).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FollowStep {
+    /// Makes the sender the owner, so that the steps of all earlier owners fail. The first claim needs a store without
+    /// keys and leases, discards its history, and enters [`FollowStage::Copying`].
+    Claim {
+        /// The source's id, which must be that of earlier claims.
+        source: u64,
+        /// The new value of [`Following::addresses`].
+        addresses: Vec<String>,
+        /// The latest stage in which the claim succeeds.
+        unless_after: FollowStage,
+    },
+    /// Discards all keys, leases and history, and enters [`FollowStage::Copying`]. A switch must not have begun.
+    Restart {
+        /// The source's revision that will be copied. It becomes the store's, and must not be below that.
+        revision: Revision,
+    },
+    /// Adds pairs to the copy. All pairs of a copy must be in ascending key order.
+    Copy(Vec<KeyValue>),
+    /// Applies the source's next revisions. The changes of one revision take effect together and in key order, and only
+    /// the last change to each key counts.
+    Apply {
+        /// The store's current revision.
+        after: Revision,
+        /// The changes, ordered by `mod_revision` and without a gap. A pair with version 0 deletes its key.
+        changes: Vec<KeyValue>,
+        /// Whether the last revision continues in the next step. All its later parts must have steps of their own.
+        is_partial: bool,
+        /// The source's current revision.
+        newest: Revision,
+        /// The oldest revision that the source still has. The store compacts its history to it.
+        oldest: Revision,
+    },
+    /// Sets the TTL of each lease in milliseconds, and creates those that are missing. A TTL of 0 removes a lease,
+    /// unless it has keys.
+    SetLeases(Vec<(LeaseId, u64)>),
+    /// Goes to another stage. [`FollowStage::Ended`] restarts the TTL of every lease.
+    Enter(FollowStage),
+}
+
+impl FollowStep {
+    /// Returns the pairs that the step carries.
+    #[must_use]
+    pub fn pairs(&self) -> &[KeyValue] {
+        if let Self::Copy(pairs) | Self::Apply { changes: pairs, .. } = self { pairs } else { &[] }
+    }
+
+    /// Returns the total size of the keys and values, in bytes.
+    #[must_use]
+    pub fn payload_bytes(&self) -> usize {
+        self.pairs().iter().map(|pair| pair.key.len() + pair.value.len()).sum()
+    }
+
+    /// Returns whether the step exceeds [`MAX_FOLLOW_ITEMS`] or [`MAX_FOLLOW_BYTES`].
+    #[must_use]
+    pub fn is_too_large(&self) -> bool {
+        let items = if let Self::SetLeases(leases) = self { leases.len() } else { self.pairs().len() };
+        items > MAX_FOLLOW_ITEMS || self.payload_bytes() > MAX_FOLLOW_BYTES
+    }
+
+    pub(super) fn detach(&mut self) {
+        if let Self::Copy(pairs) | Self::Apply { changes: pairs, .. } = self {
+            pairs.iter_mut().flat_map(|pair| [&mut pair.key, &mut pair.value]).for_each(detach);
+        }
+    }
+}
+
+layout! {
+    enum FollowStage "stage" {
+        1 => Copying,
+        2 => Following,
+        3 => Switching,
+        4 => Sealed,
+        5 => Ended,
+    }
+}
+layout! { struct Following { source, addresses: UpTo<MAX_SOURCE_ADDRESSES>, owner, stage, lag, reported_at } }
+layout! {
+    enum FollowStep "step" {
+        1 => Claim { source, addresses: UpTo<MAX_SOURCE_ADDRESSES>, unless_after },
+        2 => Restart { revision },
+        3 => Copy(pairs),
+        4 => Apply { after, changes, is_partial, newest, oldest },
+        5 => SetLeases(leases),
+        6 => Enter(stage),
+    }
+}
