@@ -1,10 +1,11 @@
-//! A blocking gRPC client for etcd's API. The tests call both etcd and the gateway with it.
+//! A blocking gRPC client for etcd's API. `kv_gateway move` reads etcd with it, and the tests call both etcd
+//! and the gateway.
 //!
 //! It polls `h2` itself, on one non-blocking socket, so the connection makes progress only while a method runs.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::marker::PhantomData;
-use std::net::TcpStream;
+use std::net::{TcpStream, ToSocketAddrs};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::api::{Code, Rpc, Status};
 
-/// The longest time that the client waits for the server in any one step.
+/// How long the client waits for the server in any one step, by default.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The bytes before each message: a compression flag and a 32-bit length.
 const PREFIX_BYTES: usize = 5;
@@ -34,6 +35,48 @@ const PREFIX_BYTES: usize = 5;
 const STREAM_WINDOW: u32 = 1 << 20;
 /// The unread bytes that the server may send on all streams, so that a few unread streams do not block the rest.
 const CONNECTION_WINDOW: u32 = 128 << 20;
+
+/// The request of a method that the client can call. Every [`Rpc`] is one.
+pub trait Callable: Message {
+    /// The method's response.
+    type Response: Message + Default;
+
+    /// Returns the method's path, such as `/etcdserverpb.KV/Range`.
+    fn path() -> &'static str;
+
+    /// Returns whether a call can have more than one response.
+    #[must_use]
+    fn is_streaming() -> bool {
+        false
+    }
+}
+
+impl<R: Rpc> Callable for R {
+    type Response = <R as Rpc>::Response;
+
+    fn path() -> &'static str {
+        R::METHOD.grpc_path()
+    }
+
+    fn is_streaming() -> bool {
+        R::METHOD.is_streaming()
+    }
+}
+
+/// The limits of a [`GrpcClient`].
+#[derive(Clone, Copy, Debug)]
+pub struct ClientLimits {
+    /// How long the client waits for the server in any one step. The default is 60 s.
+    pub timeout: Duration,
+    /// A larger response fails its call with [`Code::RESOURCE_EXHAUSTED`]. By default, there is no limit.
+    pub response_bytes: usize,
+}
+
+impl Default for ClientLimits {
+    fn default() -> Self {
+        Self { timeout: TIMEOUT, response_bytes: usize::MAX }
+    }
+}
 
 /// The PEM files for a TLS connection, as in etcdctl's `--cacert`, `--cert` and `--key`.
 #[derive(Clone, Debug)]
@@ -47,7 +90,8 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    fn load(&self) -> anyhow::Result<ClientConfig> {
+    /// Reads the files.
+    pub(crate) fn load(&self) -> anyhow::Result<ClientConfig> {
         let read_certificates = |path: &PathBuf| {
             CertificateDer::pem_file_iter(path)
                 .and_then(Iterator::collect::<Result<Vec<_>, _>>)
@@ -84,6 +128,8 @@ pub struct GrpcClient {
     /// `None` once the connection has closed.
     connection: Option<Connection<Socket, Bytes>>,
     executor: Executor,
+    /// The limits for all later calls.
+    pub limits: ClientLimits,
 }
 
 /// An open call whose requests have the type `R`. Dropping it cancels the call.
@@ -109,16 +155,18 @@ impl GrpcClient {
     /// Fails if the URL or a file is invalid, or if the server is unreachable. A failed TLS handshake may instead
     /// fail the first call.
     pub fn connect(url: &str, tls: Option<&TlsFiles>) -> anyhow::Result<Self> {
-        let invalid = || format!("{url} is not a valid URL: expected http://HOST:PORT or https://HOST:PORT");
-        let uri: Uri = url.parse().with_context(invalid)?;
-        let (Some(scheme @ ("http" | "https")), Some(host), Some(port)) =
-            (uri.scheme_str(), uri.host(), uri.port_u16())
-        else {
-            bail!(invalid());
-        };
+        Self::connect_with(url, tls, ClientLimits::default())
+    }
+
+    /// Like [`connect`](Self::connect), but with other limits.
+    ///
+    /// # Errors
+    /// See [`connect`](Self::connect).
+    pub fn connect_with(url: &str, tls: Option<&TlsFiles>, limits: ClientLimits) -> anyhow::Result<Self> {
+        let (scheme, host, port) = split_url(url)?;
         let origin = format!("{scheme}://{host}:{port}");
         let host = host.trim_matches(['[', ']']);
-        let session = match (scheme, tls) {
+        let session = match (&*scheme, tls) {
             ("http", None) => None,
             ("http", Some(_)) => bail!("{url} does not use TLS, but certificates were given: use https://"),
             (_, None) => bail!("{url} uses TLS, but no CA certificate was given"),
@@ -128,7 +176,7 @@ impl GrpcClient {
         };
 
         let cannot_connect = || format!("cannot connect to {url}");
-        let tcp = TcpStream::connect((host, port)).with_context(cannot_connect)?;
+        let tcp = dial((host, port), limits.timeout).with_context(cannot_connect)?;
         tcp.set_nodelay(true)?;
         tcp.set_nonblocking(true)?;
         let mut tcp = mio::net::TcpStream::from_std(tcp);
@@ -141,17 +189,18 @@ impl GrpcClient {
         builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
         let mut handshake = Box::pin(builder.handshake(socket));
         let (requests, connection) = executor
-            .block_on(|context| handshake.as_mut().poll(context).map_err(unavailable))
+            .block_on(limits.timeout, |context| handshake.as_mut().poll(context).map_err(unavailable))
+            .unwrap_or_else(|| Err(timed_out(limits.timeout)))
             .map_err(|status| anyhow::Error::msg(status.message))
             .with_context(cannot_connect)?;
-        Ok(Self { origin, requests, connection: Some(connection), executor })
+        Ok(Self { origin, requests, connection: Some(connection), executor, limits })
     }
 
     /// Makes a call with one request, and returns its first response.
     ///
     /// # Errors
     /// Returns the server's status, or [`Code::UNAVAILABLE`] if the connection fails or times out.
-    pub fn call<R: Rpc>(&mut self, request: &R) -> Result<R::Response, Status> {
+    pub fn call<R: Callable>(&mut self, request: &R) -> Result<R::Response, Status> {
         self.call_with(request, &[])
     }
 
@@ -159,15 +208,36 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Also fails if `metadata` is not valid in a header.
-    pub fn call_with<R: Rpc>(
+    pub fn call_with<R: Callable>(
         &mut self,
         request: &R,
         metadata: &[(&str, &str)],
     ) -> Result<R::Response, Status> {
+        let stream = self.start(request, metadata)?;
+        self.finish(stream)
+    }
+
+    /// Starts a call with one request, without waiting for its response. Many calls can then share one round trip.
+    ///
+    /// # Errors
+    /// See [`open_with`](Self::open_with).
+    pub fn start<R: Callable>(
+        &mut self,
+        request: &R,
+        metadata: &[(&str, &str)],
+    ) -> Result<Stream<R>, Status> {
         let mut stream = self.open_with::<R>(metadata)?;
         stream.requests.send_data(frame(request)?, true).map_err(unavailable)?;
+        Ok(stream)
+    }
+
+    /// Returns the first response of a call from [`start`](Self::start).
+    ///
+    /// # Errors
+    /// See [`call`](Self::call).
+    pub fn finish<R: Callable>(&mut self, mut stream: Stream<R>) -> Result<R::Response, Status> {
         let response = self.receive(&mut stream)?;
-        if !R::METHOD.is_streaming() && self.receive(&mut stream)?.is_some() {
+        if !R::is_streaming() && self.receive(&mut stream)?.is_some() {
             return Err(Status::new(Code::INTERNAL, "a unary call had two responses"));
         }
         response.ok_or(Status::new(Code::INTERNAL, "the call ended without a response"))
@@ -177,7 +247,7 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Returns [`Code::UNAVAILABLE`] if the connection has failed.
-    pub fn open<R: Rpc>(&mut self) -> Result<Stream<R>, Status> {
+    pub fn open<R: Callable>(&mut self) -> Result<Stream<R>, Status> {
         self.open_with(&[])
     }
 
@@ -185,8 +255,8 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Also fails if `metadata` is not valid in a header.
-    pub fn open_with<R: Rpc>(&mut self, metadata: &[(&str, &str)]) -> Result<Stream<R>, Status> {
-        let mut head = http::Request::post(format!("{}{}", self.origin, R::METHOD.grpc_path()));
+    pub fn open_with<R: Callable>(&mut self, metadata: &[(&str, &str)]) -> Result<Stream<R>, Status> {
+        let mut head = http::Request::post(format!("{}{}", self.origin, R::path()));
         for (name, value) in [("content-type", "application/grpc"), ("te", "trailers")].iter().chain(metadata)
         {
             head = head.header(*name, *value);
@@ -202,7 +272,7 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Returns [`Code::UNAVAILABLE`] if the call or the connection has ended.
-    pub fn send<R: Rpc>(&mut self, stream: &mut Stream<R>, request: &R) -> Result<(), Status> {
+    pub fn send<R: Callable>(&mut self, stream: &mut Stream<R>, request: &R) -> Result<(), Status> {
         stream.requests.send_data(frame(request)?, false).map_err(unavailable)?;
         self.drive(|_, _| Poll::Ready(Ok(())))
     }
@@ -210,22 +280,42 @@ impl GrpcClient {
     /// Waits for the call's next response. Returns `None` if the call has ended successfully.
     ///
     /// # Errors
-    /// Returns the server's status, or [`Code::UNAVAILABLE`] if the connection fails or nothing arrives for 60 s.
-    pub fn receive<R: Rpc>(&mut self, stream: &mut Stream<R>) -> Result<Option<R::Response>, Status> {
-        loop {
-            if let Some(message) = take_message(&mut stream.received) {
-                let malformed = |error| Status::new(Code::INTERNAL, format!("malformed response: {error}"));
-                return R::Response::decode(message).map(Some).map_err(malformed);
-            }
-            if let Responses::Ended(result) = &stream.responses {
-                result.clone()?;
-                if !stream.received.is_empty() {
-                    return Err(Status::new(Code::INTERNAL, "the call ended inside a response"));
-                }
-                return Ok(None);
-            }
-            self.drive(|_, context| stream.poll_advance(context).map_err(unavailable))?;
+    /// Returns the server's status, or [`Code::UNAVAILABLE`] if the connection fails or times out.
+    pub fn receive<R: Callable>(&mut self, stream: &mut Stream<R>) -> Result<Option<R::Response>, Status> {
+        if !self.wait_for(stream, self.limits.timeout)? {
+            return Err(timed_out(self.limits.timeout));
         }
+        if let Some(length) = stream.complete_length() {
+            stream.received.advance(PREFIX_BYTES);
+            let malformed = |error| Status::new(Code::INTERNAL, format!("malformed response: {error}"));
+            return R::Response::decode(stream.received.split_to(length).freeze())
+                .map(Some)
+                .map_err(malformed);
+        }
+        if let Responses::Ended(Err(status)) = &stream.responses {
+            return Err(status.clone());
+        }
+        match stream.received.is_empty() {
+            true => Ok(None),
+            false => Err(Status::new(Code::INTERNAL, "the call ended inside a response")),
+        }
+    }
+
+    /// Waits until [`receive`](Self::receive) would not block. Returns `false` if nothing arrives for `timeout`.
+    ///
+    /// # Errors
+    /// Fails if the connection fails, or if the response is too large.
+    pub fn wait_for<R>(&mut self, stream: &mut Stream<R>, timeout: Duration) -> Result<bool, Status> {
+        while stream.complete_length().is_none() && !matches!(stream.responses, Responses::Ended(_)) {
+            if let Some(length) = stream.next_length().filter(|length| *length > self.limits.response_bytes) {
+                return Err(Status::new(Code::RESOURCE_EXHAUSTED, format!("a response has {length} bytes")));
+            }
+            match self.drive_for(timeout, |_, context| stream.poll_advance(context).map_err(unavailable)) {
+                Some(result) => result?,
+                None => return Ok(false),
+            }
+        }
+        Ok(true)
     }
 
     /// Returns `false` once a method has found the connection closed.
@@ -237,9 +327,19 @@ impl GrpcClient {
     /// Runs the connection until `poll` is ready.
     fn drive<T>(
         &mut self,
-        mut poll: impl FnMut(&mut SendRequest<Bytes>, &mut Context<'_>) -> Poll<Result<T, Status>>,
+        poll: impl FnMut(&mut SendRequest<Bytes>, &mut Context<'_>) -> Poll<Result<T, Status>>,
     ) -> Result<T, Status> {
-        self.executor.block_on(|context| {
+        let timeout = self.limits.timeout;
+        self.drive_for(timeout, poll).unwrap_or_else(|| Err(timed_out(timeout)))
+    }
+
+    /// Like [`drive`](Self::drive), but returns `None` after `timeout`.
+    fn drive_for<T>(
+        &mut self,
+        timeout: Duration,
+        mut poll: impl FnMut(&mut SendRequest<Bytes>, &mut Context<'_>) -> Poll<Result<T, Status>>,
+    ) -> Option<Result<T, Status>> {
+        self.executor.block_on(timeout, |context| {
             // A closed connection passes its error to every stream, so `poll` reports it.
             self.connection.take_if(|connection| Pin::new(connection).poll(context).is_ready());
             poll(&mut self.requests, context)
@@ -248,6 +348,16 @@ impl GrpcClient {
 }
 
 impl<R> Stream<R> {
+    /// Returns the length of the next message, once its prefix has arrived.
+    fn next_length(&self) -> Option<usize> {
+        Some(self.received.get(1..PREFIX_BYTES)?.get_u32() as usize)
+    }
+
+    /// Returns the length of the next message, once all of it has arrived.
+    fn complete_length(&self) -> Option<usize> {
+        self.next_length().filter(|length| self.received.len() - PREFIX_BYTES >= *length)
+    }
+
     /// Takes the next part of the response from `h2`: the head, some data, or the trailers.
     fn poll_advance(&mut self, context: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
         match &mut self.responses {
@@ -280,6 +390,29 @@ fn unavailable(error: impl ToString) -> Status {
     Status::new(Code::UNAVAILABLE, error.to_string())
 }
 
+fn timed_out(timeout: Duration) -> Status {
+    unavailable(format!("no response within {timeout:?}"))
+}
+
+/// Returns the scheme, host and port of `url`.
+fn split_url(url: &str) -> anyhow::Result<(String, String, u16)> {
+    let parts = |uri: Uri| Some((uri.scheme_str()?.to_owned(), uri.host()?.to_owned(), uri.port_u16()?));
+    let parts = url.parse().ok().and_then(parts).filter(|(scheme, ..)| scheme == "http" || scheme == "https");
+    parts.with_context(|| format!("{url} is not a valid URL: expected http://HOST:PORT or https://HOST:PORT"))
+}
+
+/// Returns the `HOST:PORT` of `url`.
+pub(crate) fn address_of(url: &str) -> anyhow::Result<String> {
+    split_url(url).map(|(_, host, port)| format!("{host}:{port}"))
+}
+
+/// Connects to the first address of `name` that accepts within `timeout`.
+pub(crate) fn dial(name: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
+    let none = Err(io::Error::other("the name has no address"));
+    name.to_socket_addrs()?
+        .fold(none, |result, address| result.or_else(|_| TcpStream::connect_timeout(&address, timeout)))
+}
+
 /// Encodes a message with its gRPC prefix.
 fn frame(message: &impl Message) -> Result<Bytes, Status> {
     let length = message.encoded_len();
@@ -288,15 +421,6 @@ fn frame(message: &impl Message) -> Result<Bytes, Status> {
     frame.put_u32(u32::try_from(length).map_err(|_| Status::REQUEST_TOO_LARGE)?);
     message.encode_raw(&mut frame);
     Ok(frame.into())
-}
-
-/// Removes the first message from `received` if it is complete, and returns it without its prefix.
-fn take_message(received: &mut BytesMut) -> Option<Bytes> {
-    let length = received.get(1..PREFIX_BYTES)?.get_u32() as usize;
-    (received.len() - PREFIX_BYTES >= length).then(|| {
-        received.advance(PREFIX_BYTES);
-        received.split_to(length).freeze()
-    })
 }
 
 /// Returns the result of a call, or `None` if `headers` do not contain it.
@@ -347,26 +471,25 @@ impl Executor {
         })
     }
 
-    /// Calls `poll` until it is ready, for at most [`TIMEOUT`].
+    /// Calls `poll` until it is ready, or returns `None` after `timeout`.
     fn block_on<T>(
         &mut self,
+        timeout: Duration,
         mut poll: impl FnMut(&mut Context<'_>) -> Poll<Result<T, Status>>,
-    ) -> Result<T, Status> {
-        let deadline = Instant::now() + TIMEOUT;
+    ) -> Option<Result<T, Status>> {
+        let deadline = Instant::now() + timeout;
         let waker = Waker::from(Arc::clone(&self.is_woken));
         loop {
             self.is_woken.0.store(false, Ordering::Relaxed);
             if let Poll::Ready(result) = poll(&mut Context::from_waker(&waker)) {
-                return result;
+                return Some(result);
             }
-            let Some(remaining) = deadline.checked_duration_since(Instant::now()) else {
-                return Err(unavailable(format!("no response within {TIMEOUT:?}")));
-            };
+            let remaining = deadline.checked_duration_since(Instant::now())?;
             if !self.is_woken.0.load(Ordering::Relaxed)
                 && let Err(error) = self.poll.poll(&mut self.events, Some(remaining))
                 && error.kind() != ErrorKind::Interrupted
             {
-                return Err(unavailable(error));
+                return Some(Err(unavailable(error)));
             }
         }
     }

@@ -23,6 +23,8 @@ enumeration! {
         None = 0 as "NONE",
         /// The data has reached the quota, or a voter is nearly out of memory.
         NoSpace = 1 as "NOSPACE",
+        /// etcd rejects all writes. A gateway never reports it.
+        Corrupt = 2 as "CORRUPT",
     }
 }
 
@@ -119,6 +121,13 @@ messages! {
         /// An [`AlarmAction`].
         #[prost(int32, tag = 1)]
         pub action: i32 as "json::Names::<AlarmAction>",
+        /// The id of the member whose alarm is raised or cleared. A gateway ignores it.
+        #[prost(uint64, tag = 2)]
+        #[serde(rename = "memberID")]
+        pub member_id: u64,
+        /// The [`AlarmType`] that is raised or cleared. A gateway ignores it.
+        #[prost(int32, tag = 3)]
+        pub alarm: i32 as "json::Names::<AlarmType>",
     }
 
     /// An active alarm.

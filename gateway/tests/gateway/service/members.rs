@@ -38,8 +38,8 @@ fn gateway_claims_to_be_the_leader_and_can_move_it() -> Result<()> {
 fn defragmentation_does_nothing_and_no_alarm_can_be_raised() -> Result<()> {
     let (_cluster, _gateway, mut client) = start(1)?;
     client.call(&DefragmentRequest {})?;
-    client.call(&AlarmRequest { action: AlarmAction::Get as i32 })?;
-    let raise = AlarmRequest { action: AlarmAction::Activate as i32 };
+    client.call(&AlarmRequest { action: AlarmAction::Get as i32, ..Default::default() })?;
+    let raise = AlarmRequest { action: AlarmAction::Activate as i32, ..Default::default() };
     assert_eq!(client.call(&raise).unwrap_err().code, Code::UNIMPLEMENTED);
     Ok(())
 }
@@ -49,11 +49,12 @@ fn full_store_raises_an_alarm_that_ends_once_keys_are_deleted() -> Result<()> {
     let cluster = bootstrapped_with(1, &[&CALM[..], &["--max-data-bytes", "1048576"]].concat())?;
     let gateway = Gateway::start(&cluster)?;
     let mut client = gateway.client()?;
-    let (list, value) = (AlarmRequest { action: AlarmAction::Get as i32 }, "x".repeat(1_000_000));
+    let (list, value) =
+        (AlarmRequest { action: AlarmAction::Get as i32, ..Default::default() }, "x".repeat(1_000_000));
     client.call(&put("a", &value))?;
     assert_eq!(client.call(&put("b", &value)), Err(Status::NO_SPACE));
     assert_eq!(client.call(&txn([put_op(put("b", &value))])), Err(Status::NO_SPACE));
-    client.call(&AlarmRequest { action: AlarmAction::Deactivate as i32 })?;
+    client.call(&AlarmRequest { action: AlarmAction::Deactivate as i32, ..Default::default() })?;
     assert_eq!(client.call(&list)?.alarms, [AlarmMember { member_id: 1, alarm: AlarmType::NoSpace as i32 }]);
     let status = client.call(&StatusRequest {})?;
     assert_eq!((status.db_size / 1_000, status.db_size_quota), (1_000, 1 << 20));
