@@ -22,9 +22,9 @@ use crate::shares::Limits;
 
 const LOCAL_HOST: &str = "127.0.0.1";
 
-/// The options of a gateway that serves.
+/// The options that say how to reach the cluster.
 #[derive(Debug, Args)]
-pub struct Flags {
+pub struct ClusterFlags {
     /// Ports of nodes on --host. One live node is enough; list more to tolerate failures
     #[arg(long, value_name = "P[,P...]")]
     port: Vec<String>,
@@ -37,9 +37,19 @@ pub struct Flags {
     /// The gateway's key and certificate, for a cluster that uses TLS [default: $KVSTORE_TLS]
     #[arg(long, value_name = "FILE|DIR")]
     tls: Option<PathBuf>,
+}
+
+/// The options of a gateway that serves.
+#[derive(Debug, Args)]
+pub struct Flags {
+    #[command(flatten)]
+    cluster: ClusterFlags,
     /// The address on which to serve etcd's clients
     #[arg(long, value_name = "[HOST:]PORT", default_value = "127.0.0.1:2379")]
     listen: String,
+    /// Wait until `kv_gateway move switch` has ended and the addresses are free, and only then listen
+    #[arg(long)]
+    standby: bool,
     /// Serve TLS with this file from `kvstore certs gateway`, and require a certificate from every caller
     #[arg(long, value_name = "FILE|DIR", conflicts_with = "insecure")]
     listen_tls: Option<PathBuf>,
@@ -83,6 +93,8 @@ pub struct Flags {
 pub struct Config {
     /// The address to listen on.
     pub listen: SocketAddr,
+    /// Whether to listen only after the cluster has replaced etcd.
+    pub standby: bool,
     /// The listener's certificate, or `None` to serve plain text.
     pub listen_tls: Option<Box<dyn ListenerTls>>,
     /// The users, or `None` if callers need not be users.
@@ -103,15 +115,37 @@ pub struct Config {
 #[error("{0}")]
 pub struct Unavailable(String);
 
+impl ClusterFlags {
+    /// Returns the `HOST:PORT` addresses of the nodes.
+    pub(crate) fn endpoints(&self) -> anyhow::Result<Vec<String>> {
+        find_nodes(&self.port, self.host.as_deref(), &self.endpoints, env::var_os(ENDPOINTS_VARIABLE))
+            .map_err(anyhow::Error::msg)
+    }
+
+    /// Reads the credential for the nodes, or returns `None` if they use plain text.
+    pub(crate) fn credential(&self) -> anyhow::Result<Option<Credential>> {
+        let (source, path) = match (&self.tls, env::var_os(TLS_VARIABLE)) {
+            (Some(path), _) => ("--tls", path.clone()),
+            (None, Some(path)) => {
+                ensure!(!path.is_empty(), VariableError::Empty(TLS_VARIABLE.to_owned()));
+                (TLS_VARIABLE, path.into())
+            }
+            (None, None) => return Ok(None),
+        };
+        match Credential::read(&path) {
+            Ok(credential) => Ok(Some(credential)),
+            Err(error) => Err(Unavailable(format!("{source} {}: {error}", path.display())).into()),
+        }
+    }
+}
+
 impl Flags {
     /// Checks the options, completes them from the environment, and reads the credential.
     ///
     /// # Errors
     /// Returns a one-line description of the first option that is wrong, or an [`Unavailable`].
     pub fn into_config(self) -> anyhow::Result<Config> {
-        let endpoints =
-            find_nodes(&self.port, self.host.as_deref(), &self.endpoints, env::var_os(ENDPOINTS_VARIABLE))
-                .map_err(anyhow::Error::msg)?;
+        let endpoints = self.cluster.endpoints()?;
         let listen = self.listen_address()?;
         let is_loopback = listen.ip().to_canonical().is_loopback();
         let serves_tls = self.etcd_tls.check()? || self.listen_tls.is_some();
@@ -130,12 +164,13 @@ impl Flags {
             max_txn_ops: self.max_txn_ops.map_or(default.max_txn_ops, usize::from),
             progress_interval: self.watch_progress_notify_interval.unwrap_or(default.progress_interval),
         };
-        let service = ServiceConfig { endpoints, tls: self.credential()?, advertise, limits, tuning };
+        let service = ServiceConfig { endpoints, tls: self.cluster.credential()?, advertise, limits, tuning };
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let token_ttl = Duration::from_secs(self.auth_token_ttl.into());
         Ok(Config {
             listen,
+            standby: self.standby,
             listen_tls: self.listener_tls()?,
             access: self.access.map(|path| AccessConfig { path, token_ttl }),
             http,
@@ -153,21 +188,6 @@ impl Flags {
         }
         let tls = self.etcd_tls.open().map_err(|error| Unavailable(format!("{error:#}")))?;
         Ok(tls.map(|tls| Box::new(tls) as _))
-    }
-
-    fn credential(&self) -> anyhow::Result<Option<Credential>> {
-        let (source, path) = match (&self.tls, env::var_os(TLS_VARIABLE)) {
-            (Some(path), _) => ("--tls", path.clone()),
-            (None, Some(path)) => {
-                ensure!(!path.is_empty(), VariableError::Empty(TLS_VARIABLE.to_owned()));
-                (TLS_VARIABLE, path.into())
-            }
-            (None, None) => return Ok(None),
-        };
-        match Credential::read(&path) {
-            Ok(credential) => Ok(Some(credential)),
-            Err(error) => Err(Unavailable(format!("{source} {}: {error}", path.display())).into()),
-        }
     }
 
     fn listen_address(&self) -> anyhow::Result<SocketAddr> {

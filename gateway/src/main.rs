@@ -11,6 +11,7 @@ use anyhow::Context;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_gateway::config::{Config, Flags, Unavailable};
+use kv_gateway::moving::Move;
 use kv_gateway::server::Server;
 use kvstore::terminal::allocator::{self, Allocator};
 use kvstore::terminal::log_writer::{self, write_with_timeout};
@@ -39,6 +40,9 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Replaces a running etcd with a cluster, without touching etcd's clients
+    #[command(subcommand)]
+    Move(Box<Move>),
     /// Writes the man pages and shell completions
     Generate(GenerateFlags),
 }
@@ -54,6 +58,11 @@ fn main() -> ExitCode {
     let matches = command.clone().try_get_matches_from(&invocation.words);
     let result = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(Cli { command: Some(Command::Generate(flags)), .. }) => flags.run(command),
+        Ok(Cli { command: Some(Command::Move(step)), .. }) => match step.prepare() {
+            Ok(stores) => step.run(stores),
+            Err(error) if error.is::<Unavailable>() => Err(error),
+            Err(error) => return wrong_usage(format!("{error:#}")),
+        },
         Ok(Cli { serve: flags, command: None }) => match flags.into_config() {
             Ok(config) => serve(config),
             Err(error) if error.is::<Unavailable>() => Err(error),

@@ -9,6 +9,7 @@ use kvstore::time::{Duration, Instant};
 use mio::Registry;
 
 use super::limits::MAX_PROBE_CONNECTIONS;
+use crate::moving::standby;
 
 /// The most connections of callers that are accepted in one turn.
 const ACCEPTS_PER_TURN: usize = 64;
@@ -28,17 +29,19 @@ pub(super) struct Listener {
 }
 
 impl Listener {
+    /// Listens on both addresses. With `waits`, an address that is in use is tried until it is free.
     pub(super) fn open(
         registry: Registry,
         main: SocketAddr,
         http: Option<SocketAddr>,
+        waits: bool,
     ) -> anyhow::Result<Self> {
-        let port = Port::take(main).with_context(|| format!("cannot listen on {main}"))?;
+        let take = if waits { standby::take_when_free } else { Port::take };
+        let port = take(main).with_context(|| format!("cannot listen on {main}"))?;
         let mut driver = TcpDriver::listen(registry, port)?;
         if let Some(http) = http {
-            driver.listen_for_http(
-                Port::take(http).with_context(|| format!("--http: cannot listen on {http}"))?,
-            )?;
+            driver
+                .listen_for_http(take(http).with_context(|| format!("--http: cannot listen on {http}"))?)?;
         }
         Ok(Self { driver, main_due: Instant::MAX, http_due: Instant::MAX, next_id: 0 })
     }

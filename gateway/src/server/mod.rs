@@ -50,6 +50,7 @@ pub use self::tls::{
 };
 use crate::call::CallKey;
 use crate::config::Config;
+use crate::moving::standby;
 use crate::service::Service;
 use crate::shares::Limit;
 
@@ -86,7 +87,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts to listen and to connect to the cluster. The cluster need not be running.
+    /// Starts to listen and to connect to the cluster. The cluster need not be running. A standby gateway first
+    /// waits for the switch.
     ///
     /// # Errors
     /// Fails if an address cannot be bound, or if the endpoints or the access file are not valid.
@@ -94,9 +96,6 @@ impl Server {
         let descriptors = net::raise_descriptor_limit();
         let for_callers = descriptors - RESERVED_DESCRIPTORS.min(descriptors / 2);
         let (poll, clock) = (Poll::new().context("cannot create the event loop")?, Clock::start());
-        let mut signals = Signals::new([SIGTERM, SIGINT]).context("cannot handle signals")?;
-        poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
-
         let waker = Waker::new(poll.registry(), WAKER)?;
         // If the wake-up fails, the next turn collects the result.
         let wake: Wake = Arc::new(move || _ = waker.wake());
@@ -104,7 +103,13 @@ impl Server {
         let gate = Gate::start(config.access, config.service.tls.as_ref(), &wake)?;
 
         let address = config.listen;
-        let listener = Listener::open(poll.registry().try_clone()?, address, config.http)?;
+        if config.standby {
+            standby::wait_for_switch(&config.service, address)?;
+        }
+        let listener = Listener::open(poll.registry().try_clone()?, address, config.http, config.standby)?;
+        // Until here, a signal ends the process immediately.
+        let mut signals = Signals::new([SIGTERM, SIGINT]).context("cannot handle signals")?;
+        poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
         if let Some(http) = config.http.filter(|http| !http.ip().to_canonical().is_loopback()) {
             log::warn!(
                 "--http: any client that can reach {http} may read this gateway's /metrics, in plain text"

@@ -13,8 +13,8 @@
 //! Nothing here deals with a failover. The driver retries every request until its deadline, and applies a write
 //! at most once.
 
-mod cluster;
-mod convert;
+pub(crate) mod cluster;
+pub(crate) mod convert;
 mod cost;
 mod handler;
 mod health;

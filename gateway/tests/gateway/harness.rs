@@ -2,11 +2,11 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::{Mutex, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use kv_gateway::api::RangeRequest;
+use kv_gateway::api::{RangeRequest, Status, StatusRequest};
 use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
 use kvstore::local_cluster::{Cluster, Port, TIMEOUT, free_ports, has_ended};
 use kvstore::wire::client::RoleName;
@@ -20,7 +20,7 @@ pub(crate) const GATEWAY: &str = env!("CARGO_BIN_EXE_kv_gateway");
 /// A `kv_gateway` process, which is killed on drop.
 pub(crate) struct Gateway {
     process: ChildGuard,
-    port: Port,
+    port: Arc<Port>,
     log: Mutex<mpsc::Receiver<String>>,
 }
 
@@ -41,12 +41,12 @@ impl Gateway {
         options: &[&str],
         open_files: Option<u32>,
     ) -> Result<Self> {
-        Self::start_on(free_ports(1)?.remove(0), &endpoints(cluster), options, open_files)
+        Self::start_on(free_ports(1)?.remove(0).into(), &endpoints(cluster), options, open_files)
     }
 
     /// Like [`start`](Self::start), for the nodes at these `HOST:PORT` addresses.
     pub(crate) fn start_for(endpoints: &[String]) -> Result<Self> {
-        Self::start_on(free_ports(1)?.remove(0), endpoints, &[], None)
+        Self::start_on(free_ports(1)?.remove(0).into(), endpoints, &[], None)
     }
 
     /// Stops the gateway with `signal`, and starts one without options on the same port.
@@ -56,7 +56,21 @@ impl Gateway {
         Self::start_on(self.port, &endpoints(cluster), &[], None)
     }
 
-    fn start_on(port: Port, endpoints: &[String], options: &[&str], open_files: Option<u32>) -> Result<Self> {
+    /// Starts a standby gateway for the client port of each member of `etcd`.
+    pub(crate) fn stand_by(cluster: &Cluster, etcd: &Etcd, options: &[&str]) -> Result<Vec<Self>> {
+        let (ports, options) = (&etcd.ports[..etcd.members.len()], [&["--standby"], options].concat());
+        ports
+            .iter()
+            .map(|port| Self::start_on(Arc::clone(port), &endpoints(cluster), &options, None))
+            .collect()
+    }
+
+    fn start_on(
+        port: Arc<Port>,
+        endpoints: &[String],
+        options: &[&str],
+        open_files: Option<u32>,
+    ) -> Result<Self> {
         let address = format!("127.0.0.1:{}", port.number());
         let mut command = Command::new(GATEWAY);
         if let Some(limit) = open_files {
@@ -80,7 +94,8 @@ impl Gateway {
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
         let line = lines.recv_timeout(TIMEOUT).context("the gateway did not print its ready line")?;
-        ensure!(line == format!("kv_gateway: listening on {address}"), "unexpected ready line: {line}");
+        let state = if options.contains(&"--standby") { "standing by for" } else { "listening on" };
+        ensure!(line == format!("kv_gateway: {state} {address}"), "unexpected ready line: {line}");
         Ok(Self { process, port, log: Mutex::new(log) })
     }
 
@@ -126,7 +141,7 @@ impl Gateway {
     }
 }
 
-fn endpoints(cluster: &Cluster) -> Vec<String> {
+pub(crate) fn endpoints(cluster: &Cluster) -> Vec<String> {
     nodes(cluster).map(|node| cluster.endpoint(node)).collect()
 }
 
@@ -139,7 +154,9 @@ fn nodes(cluster: &Cluster) -> impl Iterator<Item = usize> {
 pub(crate) struct Etcd {
     members: Vec<ChildGuard>,
     /// The client ports of all members, followed by their peer ports.
-    ports: Vec<Port>,
+    ports: Vec<Arc<Port>>,
+    /// The program, and the options that all members share.
+    command: Vec<String>,
     /// How to connect, if the members serve their clients over TLS.
     tls: Option<TlsFiles>,
     directory: TempDir,
@@ -154,30 +171,90 @@ impl Etcd {
     /// Like [`start`](Self::start), but with more command-line options. If they enable TLS, `tls` must have a
     /// client's files.
     pub(crate) fn start_with(members: usize, options: &[&str], tls: Option<TlsFiles>) -> Result<Self> {
+        Self::start_program("etcd", members, options, tls)
+    }
+
+    /// Like [`start_with`](Self::start_with), but runs `program`.
+    pub(crate) fn start_program(
+        program: &str,
+        members: usize,
+        options: &[&str],
+        tls: Option<TlsFiles>,
+    ) -> Result<Self> {
         // A sync costs nothing in memory.
         let prefix = "kvstore-etcd-";
         let directory =
             TempDir::with_prefix_in(prefix, "/dev/shm").or_else(|_| TempDir::with_prefix(prefix))?;
-        let mut etcd = Self { members: Vec::new(), ports: free_ports(2 * members)?, tls, directory };
-        let peer_url = |member: usize| format!("http://127.0.0.1:{}", etcd.ports[members + member].number());
+        let ports = free_ports(2 * members)?.into_iter().map(Arc::new).collect();
+        let command = [&[program], options].concat().into_iter().map(str::to_owned).collect();
+        let mut etcd = Self { members: Vec::new(), ports, command, tls, directory };
+        etcd.members = (0..members).map(|member| etcd.spawn(member)).collect::<Result<_>>()?;
+        (0..members).try_for_each(|member| etcd.wait_for(member))?;
+        Ok(etcd)
+    }
+
+    fn spawn(&self, member: usize) -> Result<ChildGuard> {
+        let members = self.ports.len() / 2;
+        let peer_url = |member: usize| format!("http://127.0.0.1:{}", self.ports[members + member].number());
         let peers: Vec<String> =
             (0..members).map(|member| format!("m{member}={}", peer_url(member))).collect();
-        for member in 0..members {
-            let (client, peer) = (etcd.url(member), peer_url(member));
-            let mut command = Command::new("etcd");
-            command.args(["--name", &format!("m{member}"), "--initial-cluster", &peers.join(",")]);
-            command.arg("--data-dir").arg(etcd.directory.path().join(member.to_string()));
-            command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-            command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-            command.args(options).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-            etcd.members.push(ChildGuard(command.spawn().context("cannot start etcd")?));
-        }
+        let (client, peer) = (self.url(member), peer_url(member));
+        let mut command = Command::new(&self.command[0]);
+        command.args(["--name", &format!("m{member}"), "--initial-cluster", &peers.join(",")]);
+        command.arg("--data-dir").arg(self.directory.path().join(member.to_string()));
+        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.args(&self.command[1..]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(ChildGuard(command.spawn().context("cannot start etcd")?))
+    }
+
+    /// Waits until a member serves linearizable reads, or rejects them for lack of a user.
+    fn wait_for(&self, member: usize) -> Result<()> {
         let read = RangeRequest { key: "ready".into(), ..RangeRequest::default() };
-        for member in 0..members {
-            let connect = || GrpcClient::connect(&etcd.url(member), etcd.tls.as_ref());
-            eventually("an etcd member that serves reads", || connect().ok()?.call(&read).ok())?;
+        eventually("an etcd member that serves reads", || {
+            let result = GrpcClient::connect(&self.url(member), self.tls.as_ref()).ok()?.call(&read);
+            (result.is_ok() || result == Err(Status::USER_EMPTY)).then_some(())
+        })
+    }
+
+    /// Kills these members unless they have exited, starts them again, and waits until they serve.
+    pub(crate) fn restart(&mut self, members: &[usize]) -> Result<()> {
+        for &member in members {
+            self.members[member].0.kill()?;
+            self.members[member].0.wait()?;
+            self.members[member] = self.spawn(member)?;
         }
-        Ok(etcd)
+        members.iter().try_for_each(|member| self.wait_for(*member))
+    }
+
+    /// Restarts a member with another client port.
+    pub(crate) fn move_to(&mut self, member: usize, port: Port) -> Result<()> {
+        self.ports[member] = Arc::new(port);
+        self.restart(&[member])
+    }
+
+    /// Returns the shell command that kills these members.
+    pub(crate) fn kill_command(&self, members: &[usize]) -> String {
+        members.iter().fold("kill -KILL".to_owned(), |command, member| {
+            format!("{command} {}", self.members[*member].0.id())
+        })
+    }
+
+    /// Waits until a member leads, and returns its index.
+    pub(crate) fn leader(&self) -> Result<usize> {
+        let leads = |member: &usize| {
+            let status = GrpcClient::connect(&self.url(*member), self.tls.as_ref())
+                .ok()?
+                .call(&StatusRequest {})
+                .ok()?;
+            Some(status.header?.member_id == status.leader)
+        };
+        eventually("etcd's leader", || (0..self.members.len()).find(|member| leads(member) == Some(true)))
+    }
+
+    /// Returns the client URLs of all members.
+    pub(crate) fn urls(&self) -> Vec<String> {
+        (0..self.members.len()).map(|member| self.url(member)).collect()
     }
 
     /// Returns the client port of the member with this index.

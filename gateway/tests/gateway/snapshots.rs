@@ -60,27 +60,27 @@ fn restore_etcd(file: &Path) -> Result<Etcd> {
     Etcd::start_with(1, &["--data-dir", &directory], None)
 }
 
-fn put(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> PutRequest {
+pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> PutRequest {
     PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() }
 }
 
-fn delete(key: &'static str, range_end: &'static str) -> DeleteRangeRequest {
+pub(crate) fn delete(key: &'static str, range_end: &'static str) -> DeleteRangeRequest {
     DeleteRangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() }
 }
 
-fn revision(header: Option<ResponseHeader>) -> i64 {
+pub(crate) fn revision(header: Option<ResponseHeader>) -> i64 {
     header.expect("every response has a header").revision
 }
 
 /// All pairs, and the id and TTL of all leases.
 #[derive(PartialEq)]
-struct Contents {
-    pairs: Vec<KeyValue>,
+pub(crate) struct Contents {
+    pub(crate) pairs: Vec<KeyValue>,
     leases: Vec<(i64, i64)>,
 }
 
 impl Contents {
-    fn read(client: &mut GrpcClient) -> Result<Self> {
+    pub(crate) fn read(client: &mut GrpcClient) -> Result<Self> {
         let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         let mut leases = Vec::new();
         for LeaseStatus { id } in client.call(&LeaseLeasesRequest {})?.leases {

@@ -51,7 +51,7 @@ impl Files {
     }
 
     /// Returns the files of a client that trusts the main CA, and has the certificate `name`.
-    fn of_client(&self, name: Option<&str>) -> TlsFiles {
+    pub(crate) fn of_client(&self, name: Option<&str>) -> TlsFiles {
         let file = |extension| name.map(|name| self.path(&format!("{name}.{extension}")));
         TlsFiles { ca: self.path("ca.crt"), certificate: file("crt"), key: file("key") }
     }

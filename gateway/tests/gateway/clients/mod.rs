@@ -11,7 +11,7 @@ mod python;
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ fn source(name: &str) -> PathBuf {
 }
 
 /// A running client, whose stdout and stderr are read as one sequence of lines. Dropping it kills it.
-struct Process {
+pub(crate) struct Process {
     name: String,
     child: ChildGuard,
     lines: Receiver<String>,
@@ -42,7 +42,7 @@ struct Process {
 }
 
 impl Process {
-    fn start(mut command: Command) -> Result<Self> {
+    pub(crate) fn start(mut command: Command) -> Result<Self> {
         let name = command.get_program().to_string_lossy().into_owned();
         let (output, writer) = io::pipe()?;
         command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
@@ -68,7 +68,7 @@ impl Process {
     }
 
     /// Consumes lines up to the first one that contains `text`, and returns that line.
-    fn wait_for(&mut self, text: &str) -> Result<String> {
+    pub(crate) fn wait_for(&mut self, text: &str) -> Result<String> {
         let deadline = Instant::now() + OUTPUT_TIMEOUT;
         while let Some(line) = self.next_line(deadline).with_context(|| format!("waiting for {text:?}"))? {
             if line.contains(text) {
@@ -90,21 +90,26 @@ impl Process {
         format!("The last output of {}:\n{}", self.name, self.log[start..].join("\n"))
     }
 
-    fn send_line(&mut self, line: &str) -> Result<()> {
+    pub(crate) fn send_line(&mut self, line: &str) -> Result<()> {
         Ok(writeln!(self.child.0.stdin.as_mut().context("stdin is closed")?, "{line}")?)
     }
 
-    fn signal(&self, signal: Signal) -> Result<()> {
+    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
         Ok(kill_process(Pid::from_child(&self.child.0), signal)?)
     }
 
     /// Waits for the process to exit, and fails unless it succeeded.
-    fn finish(&mut self) -> Result<()> {
-        let deadline = Instant::now() + OUTPUT_TIMEOUT;
-        while self.next_line(deadline)?.is_some() {}
-        let status = self.child.0.wait()?;
+    pub(crate) fn finish(&mut self) -> Result<()> {
+        let (status, _) = self.wait_for_exit()?;
         ensure!(status.success(), "{status}. {}", self.tail());
         Ok(())
+    }
+
+    /// Waits for the process to exit, and returns its status and all its output.
+    pub(crate) fn wait_for_exit(&mut self) -> Result<(ExitStatus, String)> {
+        let deadline = Instant::now() + OUTPUT_TIMEOUT;
+        while self.next_line(deadline)?.is_some() {}
+        Ok((self.child.0.wait()?, self.log.join("\n")))
     }
 }
 

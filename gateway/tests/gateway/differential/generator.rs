@@ -15,20 +15,20 @@ const LONG_TTL: i64 = 1_000_000;
 const MAX_TTL: i64 = 9_000_000_000;
 
 /// Returns whether a grant has a short TTL or lets the server choose the id.
-pub(super) fn is_temporary(grant: &LeaseGrantRequest) -> bool {
+pub(crate) fn is_temporary(grant: &LeaseGrantRequest) -> bool {
     grant.id == 0 || grant.ttl < LONG_TTL
 }
 
-pub(super) struct Generator {
+pub(crate) struct Generator {
     random: StdRng,
     /// The current revision of both servers.
-    pub(super) revision: i64,
+    pub(crate) revision: i64,
     /// The revision of the last compaction.
     pub(super) compacted: i64,
 }
 
 impl Generator {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self { random: StdRng::seed_from_u64(seed), revision: 1, compacted: 0 }
     }
 
@@ -51,7 +51,7 @@ impl Generator {
     }
 
     /// Returns a request to any unary method of the KV and Lease services, or a keep-alive.
-    pub(super) fn request(&mut self) -> Request {
+    pub(crate) fn request(&mut self) -> Request {
         match self.random.random_range(0..200) {
             0..50 => self.range().into(),
             50..100 => self.put().into(),

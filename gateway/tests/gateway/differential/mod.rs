@@ -4,7 +4,7 @@
 //! `rules` lists every other difference that is allowed, and the test prints how often each one occurred.
 //! `DIFFERENTIAL_REQUESTS` sets the number of requests, and `DIFFERENTIAL_SEED` selects them.
 
-mod generator;
+pub(crate) mod generator;
 mod large;
 mod locks;
 mod rules;
