@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
 
-.PHONY: all deb test planted demo soak fuzz figures compare capacity conformance growth ci clean
+.PHONY: all deb test planted demo soak fuzz figures compare capacity conformance moves growth ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/testing.md).
 SOAK_SECONDS ?= 600
@@ -63,6 +63,11 @@ capacity:
 conformance: $(if $(BINARIES),,all)
 	tests/conformance/run $(NAME)
 	$(if $(NAME),,SNAPSHOT_KEYS=100000 cargo test --test gateway move_from_etcd_and_back)
+
+# Moves Kubernetes, Patroni and a lock from a running etcd and back, follows 64 writers, and copies 1 GiB.
+# `make moves NAME=patroni` runs one part, and `make moves OPTIONS=--help` lists the others. BINARIES is as above.
+moves: $(if $(BINARIES),,all)
+	tests/moves/run $(if $(BINARIES),--binaries $(BINARIES)) $(OPTIONS) $(NAME)
 
 # Measures scaling with clients, value size, nodes, keys and idle connections. Takes about six minutes.
 growth:
