@@ -135,6 +135,9 @@ fn caller_without_a_valid_token_can_use_only_the_public_methods_and_pages() -> R
             assert!(http(&gateway, request, headers, "")?.starts_with("HTTP/1.1 200"), "{request}");
         }
     }
+    // Patroni retries a renewal only after `Unavailable`.
+    let renewal = http(&gateway, "POST /v3/lease/keepalive", "Authorization: from.etcd\r\n", "{}")?;
+    assert!(renewal.contains("code\":14") && !renewal.contains("etcdserver"), "{renewal}");
     assert!(http(&gateway, "POST /v3/auth/user/add", "", "{}")?.contains(&file.path()));
 
     let mut client = gateway.client()?;

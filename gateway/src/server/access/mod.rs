@@ -168,6 +168,17 @@ impl Gate {
             Err(status) if head.method == Method::Watch => {
                 self.served.insert(call, Served::RejectedWatch(status, head.encoding));
             }
+            // etcd does not check the token of a renewal, so Patroni does not log in again for one: it demotes its
+            // primary. After this code and another text, it retries until its watch has got a new token.
+            Err(status)
+                if status == Status::INVALID_AUTH_TOKEN
+                    && (head.method, head.encoding) == (Method::LeaseKeepAlive, Encoding::Json) =>
+            {
+                out.finish(
+                    call,
+                    Err(Status::new(Code::UNAVAILABLE, "kvstore: invalid auth token; log in again")),
+                );
+            }
             Err(status) => out.finish(call, Err(status)),
         }
     }
