@@ -168,8 +168,9 @@ impl Reference {
             Outcome::Failed(StoreError::QuotaExceeded { .. }) => {
                 self.state.live_bytes() + most_bytes > quota_bytes
             }
+            // A client that has a lease may not take the last free one.
             Outcome::Failed(StoreError::TooManyLeases { .. }) => {
-                ((self.state.leases().len() + 1) * OVERHEAD_BYTES) as u64 > quota_bytes / 2
+                ((self.state.leases().len() + 2) * OVERHEAD_BYTES) as u64 > quota_bytes / 2
             }
             _ => false,
         }
