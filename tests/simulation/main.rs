@@ -107,10 +107,12 @@ fn many_seeds_violate_no_rule() {
     }
 }
 
+/// `SIM_KEPT_THIRD=n` runs only every third seed, beginning with the one at position `n % 3`.
 #[test]
 fn seeds_that_failed_once_pass() {
     let lines = include_str!("kept_seeds.txt").lines().filter(|line| !line.starts_with('#'));
-    let kept: Vec<(Mode, u64)> = lines.map(kept_seed).collect();
+    let (first, step) = number("SIM_KEPT_THIRD").map_or((0, 1), |third| (third % 3, 3));
+    let kept: Vec<(Mode, u64)> = lines.skip(first as usize).step_by(step).map(kept_seed).collect();
     for mode in modes() {
         let seeds = kept.iter().filter(|(of, _)| *of == mode).map(|(_, seed)| *seed);
         let (_, failures) = runner::run_many(mode, seeds, Duration::MAX);
