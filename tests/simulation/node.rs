@@ -266,7 +266,7 @@ impl SimNode {
         if recovered.join_record.is_some_and(|join_record| join_record.removed.is_some()) {
             drop(storage);
             self.disk.end_process(End::Kill);
-            return Ok(recovered);
+            return Ok(with_omitted_entries(recovered, &self.disk));
         }
         let wake: Wake = Arc::new(|| {}); // the world schedules job completions itself
         storage.start_workers(&wake).expect("threads are not simulated");
@@ -291,6 +291,7 @@ impl SimNode {
         };
         let local = start.clock.at(now);
         let mut in_memory = recovered.clone();
+        let recovered = with_omitted_entries(recovered, &self.disk);
         if start.limits.raft.cached_bytes == 0 {
             omit_commands(&mut in_memory.entries);
         }
@@ -411,4 +412,15 @@ fn omit_commands(entries: &mut Vec<Entry>) {
     entries.dedup_by(|entry, kept| {
         matches!(entry.payload, Payload::Command(_)) && entry.term == kept.term && Some(entry.index) != last
     });
+}
+
+/// Adds the entries that recovery has left on `disk` to save memory, because the checks need the whole log.
+pub(crate) fn with_omitted_entries(mut recovered: Recovered, disk: &SimDisk) -> Recovered {
+    let base = recovered.snapshot.as_ref().map_or(0, |found| found.snapshot.index.0);
+    if recovered.entries.last().is_some_and(|last| last.index.0 - base > recovered.entries.len() as u64) {
+        let mut image = disk.fork(0);
+        image.end_process(End::Kill);
+        recovered.entries = storage::inspect(&mut image).recovered.expect("the disk has been opened").entries;
+    }
+    recovered
 }

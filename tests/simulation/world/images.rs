@@ -9,6 +9,7 @@ use testkit::sim_disk::End;
 use super::World;
 use super::releases::NEW;
 use crate::checker::violated;
+use crate::node::with_omitted_entries;
 use crate::reference;
 
 /// One in this number of new snapshots triggers a check of the disk.
@@ -38,8 +39,8 @@ impl World {
             versions: NEW,
         };
         let Member { id, incarnation } = self.nodes[node].member();
-        let recovered = match Storage::open(image, id, options, incarnation) {
-            Ok((_, recovered)) => recovered,
+        let recovered = match Storage::open(image.clone(), id, options, incarnation) {
+            Ok((_, recovered)) => with_omitted_entries(recovered, &image),
             Err(error) => violated!("an intact disk is accepted", "node {}: {error}", node + 1),
         };
         let found = recovered.snapshot.as_ref().map_or(LogIndex::ZERO, |found| found.snapshot.index);
@@ -84,12 +85,12 @@ impl World {
             versions: NEW,
         };
         let Member { id, incarnation } = self.nodes[node].member();
-        let opened = Storage::open(image, id, options, incarnation);
+        let opened = Storage::open(image.clone(), id, options, incarnation);
         self.trace.note(self.now, &[6, node as u64, u64::from(opened.is_ok())]);
         match opened {
             Ok((_, recovered)) => self.checker.check_whole(
                 self.nodes[node].member(),
-                &recovered,
+                &with_omitted_entries(recovered, &image),
                 &format!("bit {bit} of {name}"),
             ),
             Err(
