@@ -82,9 +82,9 @@ pub use crate::{
     wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES},
 };
 
-// These hidden exports are for `kv_client bench` and the simulator, which use sessions directly.
+// These hidden exports are for `kv_client bench` and the simulator, which use dispatchers directly.
 #[doc(hidden)]
 pub use self::{
-    core::session::{self, Session},
+    core::dispatcher::{self, Dispatcher},
     driver::connection,
 };

@@ -53,7 +53,7 @@
 pub use mio;
 
 pub use super::core::Pager;
-pub use super::core::session::{CallId, Completion, WatchId, WatchStatus};
+pub use super::core::dispatcher::{CallId, Completion, WatchId, WatchStatus};
 #[doc(hidden)]
 pub use super::driver::ClientSocket;
 pub use super::driver::{Driver, Forwarder, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER};

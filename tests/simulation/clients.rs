@@ -1,11 +1,11 @@
-//! Simulated clients. They use the real client `Session`, with a workload of a few hot keys and unique
+//! Simulated clients. They use the real client `Dispatcher`, with a workload of a few hot keys and unique
 //! values.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvstore::client::WriteId;
-use kvstore::client::session::{LinkId, Session};
+use kvstore::client::dispatcher::{Dispatcher, LinkId};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::{ClientId, ClientName, Sequence};
 use kvstore::wire::client::Operation;
@@ -40,7 +40,7 @@ pub(crate) struct Backup {
 pub(crate) struct SimClient {
     /// The number of times the client has restarted.
     pub(crate) life: u64,
-    pub(crate) session: Session,
+    pub(crate) dispatcher: Dispatcher,
     pub(crate) links: BTreeMap<LinkId, ClientLink>,
     /// The operation in flight.
     pub(crate) operation: Option<usize>,
@@ -76,7 +76,7 @@ impl SimClient {
         let name = is_named.then(|| format!("client {index}"));
         Self {
             life: 0,
-            session: workload.session(),
+            dispatcher: workload.dispatcher(),
             links: BTreeMap::new(),
             operation: None,
             doubtful: None,
@@ -91,10 +91,10 @@ impl SimClient {
         }
     }
 
-    /// Restarts the client with a new session. It keeps its name and sequence number.
-    pub(crate) fn begin_life(&mut self, session: Session) {
+    /// Restarts the client with a new dispatcher. It keeps its name and sequence number.
+    pub(crate) fn begin_life(&mut self, dispatcher: Dispatcher) {
         self.life += 1;
-        self.session = session;
+        self.dispatcher = dispatcher;
         self.links.clear();
         self.backup = None;
         self.coordinator = Coordinator::default();
@@ -121,11 +121,11 @@ impl Workload {
         Self { plan, nodes, known: (0..nodes).map(address).collect(), rng, uses, values: 0 }
     }
 
-    /// Returns a new session that knows a random, non-empty subset of the nodes.
-    pub(crate) fn session(&mut self) -> Session {
+    /// Returns a new dispatcher that knows a random, non-empty subset of the nodes.
+    pub(crate) fn dispatcher(&mut self) -> Dispatcher {
         let known = self.rng.between(1, self.known.len() as u64) as usize;
         let endpoints = self.rng.shuffled(&self.known);
-        Session::new(&endpoints[..known], self.rng.u64())
+        Dispatcher::new(&endpoints[..known], self.rng.u64())
     }
 
     /// Draws the pause before a client's next request.

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore::client::Error;
-use kvstore::client::session::Completion;
+use kvstore::client::dispatcher::Completion;
 use kvstore::kv::StateMachine;
 use kvstore::types::{LeaseId, Revision};
 use kvstore::wire::client::FollowStage::{self, Copying, Ended, Following, Sealed, Switching};

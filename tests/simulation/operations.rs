@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvstore::client::session::Completion;
+use kvstore::client::dispatcher::Completion;
 use kvstore::client::{Error, WriteId};
 use kvstore::time::Instant;
 use kvstore::types::{ClientId, NodeId, Revision, Sequence};
@@ -56,7 +56,7 @@ pub(crate) enum Ending {
     Unknown,
 }
 
-/// One operation, including all its retries in any session.
+/// One operation, including all its retries in any dispatcher.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub(crate) client: usize,
@@ -83,10 +83,10 @@ pub(crate) struct Operations {
 }
 
 impl Asked {
-    /// Returns the request body. Panics for a write, whose body the session builds.
+    /// Returns the request body. Panics for a write, whose body the dispatcher builds.
     pub(crate) fn body(&self) -> RequestBody {
         match self.clone() {
-            Asked::Write(_) => unreachable!("a write is named by its session"),
+            Asked::Write(_) => unreachable!("a write is named by its dispatcher"),
             Asked::Get { key, stale } => RequestBody::Get { key, stale },
             Asked::Scan { prefix, limit, stale } => RequestBody::Range {
                 range: Range { limit: limit.into(), ..Range::new(KeyRange::prefix(prefix)) },

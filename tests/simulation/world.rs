@@ -1,8 +1,8 @@
 //! The simulated world: one thread, one clock and one event queue.
 //!
-//! It runs the production code: replicas with their logs on simulated disks, and client sessions. The world
-//! delivers encoded messages, advances time and injects faults. After each turn of a node, the [`Checker`]
-//! checks the whole cluster.
+//! It runs the production code: replicas with their logs on simulated disks, and client dispatchers. The
+//! world delivers encoded messages, advances time and injects faults. After each turn of a node, the
+//! [`Checker`] checks the whole cluster.
 
 mod backups;
 pub(crate) mod behind;
@@ -28,7 +28,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use bytes::Bytes;
-use kvstore::client::session::LinkId;
+use kvstore::client::dispatcher::LinkId;
 use kvstore::storage::JobKind;
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::client::{Request, Response};

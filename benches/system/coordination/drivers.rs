@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use kvstore::client::nonblocking::{CallId, Completion, Driver, Registration, TOKENS_PER_DRIVER};
-use kvstore::client::{Error, Session};
+use kvstore::client::{Dispatcher, Error};
 use kvstore::time::{Clock, Instant};
 use mio::{Events, Poll, Registry, Token};
 
@@ -38,7 +38,7 @@ impl Drivers {
         let client = self.drivers.len();
         let registration =
             Registration { registry: self.registry.clone(), first_token: Token(client * TOKENS_PER_DRIVER) };
-        let driver = Driver::new(Session::new(&endpoints, rand::random()), None, registration);
+        let driver = Driver::new(Dispatcher::new(&endpoints, rand::random()), None, registration);
         self.drivers.push((driver, Instant::MAX));
         client
     }
@@ -47,11 +47,11 @@ impl Drivers {
         self.clock.now()
     }
 
-    /// Returns the session of `client`, and makes its next turn due.
-    pub(super) fn session(&mut self, client: usize) -> &mut Session {
+    /// Returns the dispatcher of `client`, and makes its next turn due.
+    pub(super) fn dispatcher(&mut self, client: usize) -> &mut Dispatcher {
         let (driver, due) = &mut self.drivers[client];
         *due = Instant::ZERO;
-        driver.session_mut()
+        driver.dispatcher_mut()
     }
 
     /// Returns the next call of `client` that has finished.
@@ -62,13 +62,13 @@ impl Drivers {
     /// Takes all changes that the watches of `client` have received, and returns the number of events.
     pub(super) fn take_events(&mut self, client: usize) -> Result<u64> {
         let (driver, due) = &mut self.drivers[client];
-        let (session, mut events) = (driver.session_mut(), 0);
-        while let Some(watch) = session.next_updated_watch() {
-            while let Some(changes) = session.take_changes(watch)? {
+        let (dispatcher, mut events) = (driver.dispatcher_mut(), 0);
+        while let Some(watch) = dispatcher.next_updated_watch() {
+            while let Some(changes) = dispatcher.take_changes(watch)? {
                 events += changes.events.len() as u64;
             }
         }
-        if session.has_watch_requests() {
+        if dispatcher.has_watch_requests() {
             *due = Instant::ZERO;
         }
         Ok(events)

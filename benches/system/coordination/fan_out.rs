@@ -42,8 +42,8 @@ fn on_kvstore(size: Size) -> Result<f64> {
     writer.put("connected", VALUE)?;
     for node in (0..3).cycle().take(size.watchers) {
         let (client, deadline) = (drivers.add(&deployment.ports_from(node)), drivers.now() + TIMEOUT);
-        let watch = drivers.session(client).watch(KeyRange::key(KEY), WatchOptions::default(), None);
-        while !drivers.session(client).watch_status(watch).is_created {
+        let watch = drivers.dispatcher(client).watch(KeyRange::key(KEY), WatchOptions::default(), None);
+        while !drivers.dispatcher(client).watch_status(watch).is_created {
             ensure!(drivers.now() < deadline, "no node created a watch within {TIMEOUT:?}");
             drivers.turn(deadline)?;
         }

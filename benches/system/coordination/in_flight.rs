@@ -68,7 +68,7 @@ fn kill_once(deployment: &mut Deployment, drivers: &mut Drivers, client: usize) 
         while begun < 2 * PUTS_PER_PHASE && in_flight.len() < IN_FLIGHT {
             let put =
                 Operation::Put { key: format!("bench/{begun:010}").into(), value: Bytes::from_static(VALUE) };
-            in_flight.insert(drivers.session(client).begin_write(now, now + TIMEOUT, put, None), now);
+            in_flight.insert(drivers.dispatcher(client).begin_write(now, now + TIMEOUT, put, None), now);
             begun += 1;
         }
         if !is_killed && begun >= PUTS_PER_PHASE {

@@ -142,12 +142,12 @@ impl Keeper {
         if self.waiting.first().is_some_and(|(due, _)| *due <= now) {
             let (_, id) = self.waiting.pop_first()?;
             let renewal = RequestBody::RenewLease { id };
-            return Some((self.drivers.session(self.client).begin(now, now + TIMEOUT, renewal), id));
+            return Some((self.drivers.dispatcher(self.client).begin(now, now + TIMEOUT, renewal), id));
         }
         let id = (self.to_grant > 0).then_some(LeaseId(self.to_grant))?;
         self.to_grant -= 1;
         let grant = Operation::grant_lease(id, TTL.as_millis() as u64);
-        Some((self.drivers.session(self.client).begin_write(now, now + TIMEOUT, grant, None), id))
+        Some((self.drivers.dispatcher(self.client).begin_write(now, now + TIMEOUT, grant, None), id))
     }
 }
 

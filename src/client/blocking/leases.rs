@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::shared::State;
 use super::{Client, copy};
-use crate::client::core::session::CallId;
+use crate::client::core::dispatcher::CallId;
 use crate::client::core::{Error, Pager, Reply};
 use crate::types::LeaseId;
 use crate::wire::client::{LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, Txn};
@@ -87,7 +87,7 @@ impl Client {
     pub fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let sent = self.now();
         let id = self.grant_lease(ttl)?.value;
-        let renewal = self.shared().update(|driver, _| driver.session_mut().keep_lease(id, ttl, sent));
+        let renewal = self.shared().update(|driver, _| driver.dispatcher_mut().keep_lease(id, ttl, sent));
         Ok(Lease { client: self.clone(), id, ttl, renewal, is_ended: false })
     }
 }
@@ -103,7 +103,7 @@ pub struct Lease {
     client: Client,
     id: LeaseId,
     ttl: Duration,
-    /// Identifies the lease to the session, until `is_ended`.
+    /// Identifies the lease to the dispatcher, until `is_ended`.
     renewal: CallId,
     is_ended: bool,
 }
@@ -120,7 +120,7 @@ impl Lease {
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let state = self.client.shared().lock();
-        state.to_system_clock(state.driver.session().lease_status(self.renewal).deadline)
+        state.to_system_clock(state.driver.dispatcher().lease_status(self.renewal).deadline)
     }
 
     /// Waits up to `timeout` for a renewal to find that the lease has expired or was revoked, or that its
@@ -129,7 +129,7 @@ impl Lease {
     #[must_use]
     pub fn wait_ended(&self, timeout: Duration) -> bool {
         let check =
-            |state: &mut State| state.driver.session().lease_status(self.renewal).is_stopped.then_some(());
+            |state: &mut State| state.driver.dispatcher().lease_status(self.renewal).is_stopped.then_some(());
         self.client.shared().wait(&[self.renewal], self.client.now() + timeout, check).is_some()
     }
 
@@ -145,7 +145,7 @@ impl Lease {
         Arc::ptr_eq(self.client.shared(), client.shared())
     }
 
-    /// Returns the id under which the session reports on this lease, and its TTL.
+    /// Returns the id under which the dispatcher reports on this lease, and its TTL.
     pub(super) fn renewal(&self) -> (CallId, Duration) {
         (self.renewal, self.ttl)
     }
@@ -154,7 +154,7 @@ impl Lease {
         if std::mem::replace(&mut self.is_ended, true) {
             return Ok(());
         }
-        self.client.shared().update(|driver, _| driver.session_mut().forget_lease(self.renewal));
+        self.client.shared().update(|driver, _| driver.dispatcher_mut().forget_lease(self.renewal));
         self.client.revoke_lease(self.id).map(drop)
     }
 }

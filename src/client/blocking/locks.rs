@@ -10,7 +10,7 @@ use super::leases::Lease;
 use super::shared::State;
 use super::watches::Watcher;
 use super::{Client, copy};
-use crate::client::core::session::{Contender, LockRequest, Standing};
+use crate::client::core::dispatcher::{Contender, LockRequest, Standing};
 use crate::client::core::{Changes, Error};
 use crate::types::{LeaseId, Revision};
 use crate::wire::client::{Compare, EventKind, KeyRange, KeyValue, Range, StoreError};
@@ -123,7 +123,7 @@ impl Queued {
         self.client.shared().wait(&ids, until, |state: &mut State| {
             let mut contender = self.contender();
             let (now, read) = (state.now(), state.take_result(contender.read_id()));
-            if contender.advance(state.driver.session_mut(), now, read) {
+            if contender.advance(state.driver.dispatcher_mut(), now, read) {
                 state.turn();
             }
             Some(contender.standing()).filter(|standing| is_wanted(standing)).cloned()
@@ -135,7 +135,7 @@ impl Drop for Queued {
     fn drop(&mut self) {
         let (shared, contender) = (self.client.shared(), self.contender.get_mut());
         if let (false, Ok(contender)) = (shared.is_poisoned(), contender) {
-            shared.update(|driver, _| contender.stop(driver.session_mut()));
+            shared.update(|driver, _| contender.stop(driver.dispatcher_mut()));
             shared.lock().take_result(contender.read_id());
         }
     }
@@ -168,7 +168,7 @@ impl Lock {
         let reply = client.txn(request.txn(copy(value)))?;
         let contender = client
             .shared()
-            .update(|driver, _| request.into_contender(driver.session_mut(), lease.renewal(), &reply))?;
+            .update(|driver, _| request.into_contender(driver.dispatcher_mut(), lease.renewal(), &reply))?;
         let key = contender.key().clone();
         Ok(Self { queued: Queued { client: client.clone(), contender: Mutex::new(contender) }, lease, key })
     }
@@ -229,7 +229,7 @@ impl Lock {
         let (client, (renewal, _)) = (&self.queued.client, self.lease.renewal());
         let until = client.now() + timeout;
         loop {
-            let deadline = client.shared().lock().driver.session().lease_status(renewal).deadline;
+            let deadline = client.shared().lock().driver.dispatcher().lease_status(renewal).deadline;
             if self.queued.wait(until.min(deadline), |standing| *standing != Standing::Holding).is_some() {
                 return true;
             }

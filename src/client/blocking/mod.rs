@@ -33,7 +33,7 @@ pub use self::ranges::Scan;
 use self::shared::{Handle, Shared};
 pub use self::statuses::NodeView;
 pub use self::watches::Watcher;
-use super::core::session::{CallId, Completion};
+use super::core::dispatcher::{CallId, Completion};
 use super::core::{Error, Pager, Reply, WriteId};
 use super::driver::Driver;
 use crate::time::{Duration, Instant};
@@ -155,7 +155,7 @@ impl Client {
     /// can include former members.
     #[must_use]
     pub fn known_nodes(&self) -> Vec<MemberAddress> {
-        self.shared().lock().driver.session().members()
+        self.shared().lock().driver.dispatcher().members()
     }
 
     /// Sets a callback that reports why a call is slow, so that a user can act before the timeout expires. It
@@ -207,7 +207,7 @@ impl Client {
         Ok(reply.map(|outcome| outcome == Outcome::Done))
     }
 
-    /// Applies `operation` under this client's session, and returns its outcome.
+    /// Applies `operation` under one of this client's sessions, and returns its outcome.
     ///
     /// # Errors
     /// After [`Error::Unknown`] the write may have been applied; retry it with [`Client::write_as`]. After
@@ -331,10 +331,10 @@ impl Comparison {
     }
 }
 
-/// Extracts the result from a response body. The session has already checked that the body matches the
+/// Extracts the result from a response body. The dispatcher has already checked that the body matches the
 /// request.
 fn reply<T>(response: Completion, take: impl FnOnce(ResponseBody) -> Option<T>) -> Reply<T> {
-    response.map(|body| take(body).expect("the session accepts only responses that match the request"))
+    response.map(|body| take(body).expect("the dispatcher accepts only responses that match the request"))
 }
 
 fn copy(bytes: impl AsRef<[u8]>) -> Bytes {

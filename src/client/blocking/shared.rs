@@ -2,9 +2,9 @@
 //!
 //! A dedicated I/O thread would add two context switches to every call. So each caller writes its own request,
 //! and one of the waiting threads polls the sockets for all of them. The others sleep until their result is
-//! ready, or until the polling thread leaves and one of them must take over. While the session has work that no
-//! caller waits for, a background thread joins the waiting threads. Between lease renewals and refreshes of the
-//! member list it rests, and leaves the poll to the callers.
+//! ready, or until the polling thread leaves and one of them must take over. While the dispatcher has work
+//! that no caller waits for, a background thread joins the waiting threads. Between lease renewals and
+//! refreshes of the member list it rests, and leaves the poll to the callers.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -13,7 +13,7 @@ use std::thread;
 
 use mio::{Events, Poll, Token, Waker};
 
-use crate::client::core::session::{CallId, Completion, WatchId};
+use crate::client::core::dispatcher::{CallId, Completion, WatchId};
 use crate::client::core::{Changes, Error};
 use crate::client::driver::{Driver, Registration};
 use crate::time::{Clock, Duration, Instant};
@@ -220,8 +220,11 @@ impl Shared {
         if let (Polling::Idle(..), Some(sleeper)) = (&state.polling, state.sleepers.values().next()) {
             sleeper.notify_one();
         }
-        let due =
-            if state.needs_polling() { Instant::ZERO } else { state.driver.session().next_background_call() };
+        let due = if state.needs_polling() {
+            Instant::ZERO
+        } else {
+            state.driver.dispatcher().next_background_call()
+        };
         match &state.background {
             Background::NotStarted if due < Instant::MAX => {
                 let shared = Arc::clone(self);
@@ -246,7 +249,8 @@ impl Shared {
             self.wait(&[BACKGROUND], Instant::MAX, |state| (!state.needs_polling()).then_some(()));
             let mut state = self.lock();
             if !state.is_closed && !state.needs_polling() {
-                let (until, wake) = (state.driver.session().next_background_call(), Arc::new(Condvar::new()));
+                let (until, wake) =
+                    (state.driver.dispatcher().next_background_call(), Arc::new(Condvar::new()));
                 let timeout = until.since(state.now()).min(LONGEST_WAIT);
                 state.background = Background::Resting { until, wake: Arc::clone(&wake) };
                 state = wake.wait_timeout(state, timeout).expect(POISONED).0;
@@ -294,7 +298,7 @@ impl State {
 
     /// Returns whether a thread must poll even if no caller is waiting.
     fn needs_polling(&self) -> bool {
-        !self.is_closed && self.driver.session().has_background_work()
+        !self.is_closed && self.driver.dispatcher().has_background_work()
     }
 
     /// Handles the events that arrived while no thread was polling, so that a request is not sent on a
@@ -322,7 +326,7 @@ impl State {
         while let Some(watch) = self.driver.next_updated_watch() {
             self.notify(watch.into());
         }
-        while let Some(lease) = self.driver.session_mut().next_updated_lease() {
+        while let Some(lease) = self.driver.dispatcher_mut().next_updated_lease() {
             self.notify(lease);
         }
         if matches!(self.polling, Polling::Busy { until } if self.next_turn < until) {

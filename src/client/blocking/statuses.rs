@@ -47,7 +47,7 @@ impl Client {
     pub fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
         let deadline = self.now() + self.timeout;
         let mut responses = StatusResults::new();
-        let mut unasked = self.shared().lock().driver.session().endpoints();
+        let mut unasked = self.shared().lock().driver.dispatcher().endpoints();
         while !unasked.is_empty() && self.now() < deadline {
             responses.extend(self.ask_for_statuses(unasked, deadline));
             // Next, query the members that the responses list and that have not been queried yet.
@@ -85,7 +85,7 @@ fn status_at(address: String, timeout: Duration, tls: Option<Credential>) -> Res
     client
         .status()
         .map(|reply| reply.value)
-        .map_err(|_| client.shared().lock().driver.session().first_error())
+        .map_err(|_| client.shared().lock().driver.dispatcher().first_error())
 }
 
 /// Merges the status responses into one `NodeView` per node, sorted by id. A second process with the same

@@ -1,8 +1,8 @@
-//! The blocking side of a watch. The session resumes it, and buffers its changes.
+//! The blocking side of a watch. The dispatcher resumes it, and buffers its changes.
 
 use super::Client;
 use super::shared::State;
-use crate::client::core::session::{WatchId, WatchStatus};
+use crate::client::core::dispatcher::{WatchId, WatchStatus};
 use crate::client::core::{Changes, Error, WatchOptions};
 use crate::time::Duration;
 use crate::types::Revision;
@@ -41,7 +41,7 @@ impl Client {
     /// Starts watching the changes to `keys` after `revision`, without waiting for a node.
     pub(super) fn watch_after(&self, keys: KeyRange, revision: Revision) -> Watcher {
         let options = WatchOptions { from: revision.next(), previous: false };
-        let id = self.shared().update(|driver, _| driver.session_mut().watch(keys, options, None));
+        let id = self.shared().update(|driver, _| driver.dispatcher_mut().watch(keys, options, None));
         Watcher { client: self.clone(), id, has_failed: false }
     }
 }

@@ -15,8 +15,8 @@
 //! not arrive. So the same rules hold for relayed attempts.
 //!
 //! The second table shows what the response to one attempt means for a write, depending on the *other*
-//! attempts. A write's id is "generated" if the session assigned it. It is "given" if the caller supplied it,
-//! in which case another process may have sent the write before.
+//! attempts. A write's id is "generated" if the dispatcher assigned it. It is "given" if the caller supplied
+//! it, in which case another process may have sent the write before.
 //!
 //! | response | no other attempt may be in a log | another attempt may be |
 //! |---|---|---|
@@ -53,15 +53,15 @@ use crate::wire::client::{RequestError, UnresponsiveLeader};
 /// The source of a write's client id and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NamedBy {
-    /// The session generated them.
-    Session,
+    /// The dispatcher generated them.
+    Dispatcher,
     /// The caller supplied them.
     Caller,
     /// The request is not a write, so it has neither.
     Unnamed,
 }
 
-/// What the session does after a node rejects one attempt.
+/// What the dispatcher does after a node rejects one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RetryDecision {
     /// Retry on another node, or on the same node once all nodes have been tried.
@@ -215,7 +215,7 @@ pub(super) fn meaning_of(
         true => unknown(UnknownReason::LaterRejection(error.to_string())),
         false => RetryDecision::Fail(error),
     };
-    let may_renew = named_by == NamedBy::Session && !renewed;
+    let may_renew = named_by == NamedBy::Dispatcher && !renewed;
     let doubt_of_session = doubt || named_by == NamedBy::Caller;
     match rejection {
         RequestError::NotLeader { .. }
@@ -264,10 +264,10 @@ mod tests {
 
     #[test]
     fn retry_decisions_match_the_documented_table() {
-        use NamedBy::{Caller, Session};
+        use NamedBy::{Caller, Dispatcher};
         let message = String::new;
-        // The four expected decisions are for: a session-generated write id, the same while another attempt
-        // may be in a log, a caller-supplied id, and the same while another attempt may be in a log.
+        // The four expected decisions are for: a dispatcher-generated write id, the same while another
+        // attempt may be in a log, a caller-supplied id, and the same while another attempt may be in a log.
         let expired = |unused| RequestError::SessionExpired { cluster_time: ClusterTime(1), unused };
         let rows: [(RequestError, [&str; 4]); 14] = [
             (RequestError::NotLeader { term: Term(1), leader: None }, ["ask on"; 4]),
@@ -286,12 +286,12 @@ mod tests {
             (RequestError::OutcomeForgotten, ["definite", "unknown", "unknown", "unknown"]),
         ];
         for (error, expected) in rows {
-            let cases = [(Session, false), (Session, true), (Caller, false), (Caller, true)];
+            let cases = [(Dispatcher, false), (Dispatcher, true), (Caller, false), (Caller, true)];
             let said = cases.map(|(named_by, doubt)| row(&error, named_by, doubt, false));
             assert_eq!(said, expected, "{error:?}");
         }
-        assert_eq!(row(&expired(false), Session, false, true), "definite");
-        assert_eq!(row(&expired(true), Session, true, true), "definite");
+        assert_eq!(row(&expired(false), Dispatcher, false, true), "definite");
+        assert_eq!(row(&expired(true), Dispatcher, true, true), "definite");
     }
 
     #[test]

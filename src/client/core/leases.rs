@@ -1,12 +1,12 @@
-//! Decides when to renew the leases that a session keeps alive, without any I/O.
+//! Decides when to renew the leases that a dispatcher keeps alive, without any I/O.
 //!
 //! Each renewal is an ordinary call. A lease makes one call at a time, and all of them have the same id, which
 //! therefore also identifies the lease here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::dispatcher::CallId;
 use super::error::Error;
-use super::session::CallId;
 use crate::time::{Duration, Instant};
 use crate::types::LeaseId;
 use crate::wire::client::{ResponseBody, StoreError};
@@ -40,7 +40,7 @@ struct KeptLease {
     status: LeaseStatus,
 }
 
-/// The leases that a session keeps alive.
+/// The leases that a dispatcher keeps alive.
 ///
 /// Invariant: a lease that is not stopped is in either `due` or `renewing`. A stopped lease is in neither.
 #[derive(Debug, Default)]
@@ -116,7 +116,7 @@ impl Leases {
                 (lease.status.deadline, lease.status.error) = (deadline(began, ttl), None);
                 ttl / RENEWALS_PER_TTL
             }
-            Ok(_) => unreachable!("the session accepts only responses that match the request"),
+            Ok(_) => unreachable!("the dispatcher accepts only responses that match the request"),
             Err(Error::Store(StoreError::LeaseNotFound(_))) => return self.stop(call),
             Err(error @ Error::ClusterReplaced(_)) => {
                 lease.status.error = Some(error);

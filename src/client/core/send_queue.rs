@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::session::CallId;
+use super::dispatcher::CallId;
 use crate::time::{Duration, Instant};
 use crate::wire::client::Request;
 

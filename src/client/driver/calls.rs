@@ -1,11 +1,11 @@
 //! The driver's calls and watches.
 //!
-//! Arguments are checked here, before they reach the session. A node closes the connection if a frame is too
-//! large, which would disturb every other call on it.
+//! Arguments are checked here, before they reach the dispatcher. A node closes the connection if a frame is
+//! too large, which would disturb every other call on it.
 
 use super::Driver;
 use super::check::{check_keys, check_operation, check_request};
-use crate::client::core::session::{CallId, Completion, WatchId, WatchStatus};
+use crate::client::core::dispatcher::{CallId, Completion, WatchId, WatchStatus};
 use crate::client::core::{Changes, Error, WatchOptions, WriteId};
 use crate::time::Instant;
 use crate::types::Revision;
@@ -27,7 +27,7 @@ impl Driver {
         identity: Option<WriteId>,
     ) -> Result<CallId, Error> {
         check_operation(&operation)?;
-        Ok(self.session.begin_write(now, deadline, operation, identity))
+        Ok(self.dispatcher.begin_write(now, deadline, operation, identity))
     }
 
     /// Starts any request other than a write or a watch. Its response has the variant that belongs to `body`.
@@ -37,14 +37,14 @@ impl Driver {
     /// then.
     pub fn request(&mut self, now: Instant, deadline: Instant, body: RequestBody) -> Result<CallId, Error> {
         check_request(&body)?;
-        Ok(self.session.begin(now, deadline, body))
+        Ok(self.dispatcher.begin(now, deadline, body))
     }
 
     /// Abandons a call, so that it is not retried and reports no result. Attempts that have not been sent are
     /// discarded, but a write may still be applied. Does nothing if the call has finished, in which case
     /// [`next_finished`](Self::next_finished) still reports it.
     pub fn cancel(&mut self, call: CallId) {
-        self.session.cancel(call);
+        self.dispatcher.cancel(call);
     }
 
     /// Returns whether a node may still be receiving or serving an attempt of `call`, which has failed or was
@@ -52,20 +52,20 @@ impl Driver {
     /// false when the responses arrive or their connections time out.
     #[must_use]
     pub fn has_abandoned_attempts(&self, call: CallId) -> bool {
-        self.session.has_abandoned_attempts(call)
+        self.dispatcher.has_abandoned_attempts(call)
     }
 
     /// Returns whether `call` has an attempt in flight. A call that pauses before a retry may have none.
     #[must_use]
     pub fn awaits_response(&self, call: CallId) -> bool {
-        self.session.awaits_response(call)
+        self.dispatcher.awaits_response(call)
     }
 
     /// Lets the cluster discard the results of writes that fail with [`Error::Unknown`]. Call this if such
     /// writes are never retried under their ids. By default, each one leaves its session behind for ten minutes
     /// to keep the result, and later writes open a new one.
     pub fn discard_unknown_writes(&mut self) {
-        self.session.discard_unknown_writes();
+        self.dispatcher.discard_unknown_writes();
     }
 
     /// Returns the next call that has finished, with its result. A write that the store rejected is reported
@@ -78,7 +78,7 @@ impl Driver {
     /// unknown or the call has finished.
     #[must_use]
     pub fn blocking_error(&self, call: CallId) -> Option<Error> {
-        self.session.blocking_error(call)
+        self.dispatcher.blocking_error(call)
     }
 }
 
@@ -96,19 +96,19 @@ impl Driver {
         create_by: Option<Instant>,
     ) -> Result<WatchId, Error> {
         check_keys(&keys)?;
-        Ok(self.session.watch(keys, options, create_by))
+        Ok(self.dispatcher.watch(keys, options, create_by))
     }
 
     /// Declares that a watch that has just been opened continues a cancelled one. If a node has too many watches, it
     /// then keeps trying, as after a failover, and does not fail.
     pub fn mark_watch_reopened(&mut self, watch: WatchId) {
-        self.session.mark_watch_reopened(watch);
+        self.dispatcher.mark_watch_reopened(watch);
     }
 
     /// Returns a watch that has been created, has failed, has had its progress request answered, or has
     /// changes after having none. Changes that are left in the watch are not reported again.
     pub fn next_updated_watch(&mut self) -> Option<WatchId> {
-        self.session.next_updated_watch()
+        self.dispatcher.next_updated_watch()
     }
 
     /// Takes the watch's next revision, if one has arrived whole. A watch whose changes are not taken buffers
@@ -117,27 +117,27 @@ impl Driver {
     /// # Errors
     /// Returns the error that ended the watch, once all earlier revisions have been taken.
     pub fn take_changes(&mut self, watch: WatchId) -> Result<Option<Changes>, Error> {
-        self.session.take_changes(watch)
+        self.dispatcher.take_changes(watch)
     }
 
     /// Returns each watch that has received only a part of a revision, with that revision and the bytes of all events
     /// that the watch buffers. A consumer with many watches can use it to avoid receiving a large revision many times.
     pub fn partial_revisions(&self) -> impl Iterator<Item = (WatchId, Revision, u64)> {
-        self.session.partial_revisions()
+        self.dispatcher.partial_revisions()
     }
 
     /// Returns whether a watch has a request to send, so that a [`turn`](Self::turn) is due immediately.
     /// Taking changes can cause this, because it lets the node send more.
     #[must_use]
     pub fn has_watch_requests(&self) -> bool {
-        self.session.has_watch_requests()
+        self.dispatcher.has_watch_requests()
     }
 
     /// Returns the position and state of a watch. The position of an idle watch rises about every 100 ms,
     /// without the watch being reported as updated.
     #[must_use]
     pub fn watch_status(&self, watch: WatchId) -> WatchStatus {
-        self.session.watch_status(watch)
+        self.dispatcher.watch_status(watch)
     }
 
     /// Returns the revision before which the history has been dropped or lies in the older half of its size limit, or
@@ -145,18 +145,18 @@ impl Driver {
     /// position outside this process should store it again once it is below this revision.
     #[must_use]
     pub fn watch_horizon(&self) -> Revision {
-        self.session.watch_horizon()
+        self.dispatcher.watch_horizon()
     }
 
     /// Asks the watch's node up to which revision it has sent all events. The watch is reported as updated
     /// when the response arrives.
     pub fn request_watch_progress(&mut self, watch: WatchId) {
-        self.session.request_watch_progress(watch);
+        self.dispatcher.request_watch_progress(watch);
     }
 
     /// Ends a watch, and discards the changes that have not been taken.
     pub fn cancel_watch(&mut self, watch: WatchId) {
-        self.session.cancel_watch(watch);
+        self.dispatcher.cancel_watch(watch);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Driver;
-use crate::client::core::session::{CallId, WatchId};
+use crate::client::core::dispatcher::{CallId, WatchId};
 use crate::client::core::{Error, WatchOptions, WriteId};
 use crate::time::Instant;
 use crate::types::identity::Identity;
@@ -43,7 +43,7 @@ impl Forwarder<'_> {
         identity: Option<WriteId>,
     ) -> Result<CallId, Error> {
         let call = self.driver.write(now, deadline, operation, identity)?;
-        self.driver.session.forward(call, self.caller);
+        self.driver.dispatcher.forward(call, self.caller);
         Ok(call)
     }
 
@@ -53,7 +53,7 @@ impl Forwarder<'_> {
     /// See [`Driver::request`].
     pub fn request(self, now: Instant, deadline: Instant, body: RequestBody) -> Result<CallId, Error> {
         let call = self.driver.request(now, deadline, body)?;
-        self.driver.session.forward(call, self.caller);
+        self.driver.dispatcher.forward(call, self.caller);
         Ok(call)
     }
 
@@ -68,7 +68,7 @@ impl Forwarder<'_> {
         create_by: Option<Instant>,
     ) -> Result<WatchId, Error> {
         let watch = self.driver.watch(keys, options, create_by)?;
-        self.driver.session.forward_watch(watch, self.caller);
+        self.driver.dispatcher.forward_watch(watch, self.caller);
         Ok(watch)
     }
 }

@@ -1,7 +1,7 @@
 //! The client's socket I/O.
 //!
-//! A [`Driver`] runs a [`Session`] over TCP, inside a mio poll loop that its owner provides. `link` dials one
-//! node, `lookups` resolves host names, and [`connection`] encodes requests and decodes responses.
+//! A [`Driver`] runs a [`Dispatcher`] over TCP, inside a mio poll loop that its owner provides. `link` dials
+//! one node, `lookups` resolves host names, and [`connection`] encodes requests and decodes responses.
 
 mod calls;
 pub(super) mod check;
@@ -22,7 +22,7 @@ use self::connection::ServerFrame;
 pub use self::forwarding::Forwarder;
 use self::link::{Dialler, Link, LinkEvent};
 pub use self::network::{ClientSocket, Network};
-use super::core::session::{Action, CallId, Completion, Session};
+use super::core::dispatcher::{Action, CallId, Completion, Dispatcher};
 use super::core::{Error, LinkId};
 use crate::net::{Readiness, readiness};
 use crate::time::{Duration, Instant};
@@ -58,9 +58,9 @@ pub struct Registration {
 /// and [`next_updated_watch`](Self::next_updated_watch).
 #[derive(Debug)]
 pub struct Driver {
-    session: Session,
+    dispatcher: Dispatcher,
     dialler: Dialler,
-    /// Invariant: holds exactly the links that the session has dialled and that are not closed or lost.
+    /// Invariant: holds exactly the links that the dispatcher has dialled and that are not closed or lost.
     links: BTreeMap<LinkId, Link>,
     finished: VecDeque<(CallId, Result<Completion, Error>)>,
     /// When to check the certificates next. No turn is due for that, because a connection is used only in turns.
@@ -73,7 +73,7 @@ impl Driver {
     ///
     /// # Errors
     /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`.
-    #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic session")]
+    #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic dispatcher")]
     pub fn connect(
         endpoints: &[String],
         tls: Option<Credential>,
@@ -95,7 +95,7 @@ impl Driver {
         seed: u64,
     ) -> Result<Self, Error> {
         check::check_endpoints(endpoints)?;
-        let mut driver = Self::new(Session::new(endpoints, seed), tls, registration);
+        let mut driver = Self::new(Dispatcher::new(endpoints, seed), tls, registration);
         driver.set_member_refresh(MEMBER_REFRESH);
         Ok(driver)
     }
@@ -104,16 +104,16 @@ impl Driver {
     /// members are all replaced. The default is [`MEMBER_REFRESH`], and the minimum 10 ms. `Duration::MAX`
     /// turns this off.
     pub fn set_member_refresh(&mut self, interval: Duration) {
-        self.session.set_member_refresh(interval.max(MIN_MEMBER_REFRESH));
+        self.dispatcher.set_member_refresh(interval.max(MIN_MEMBER_REFRESH));
     }
 
-    /// Creates a driver for `session`. It uses plain TCP if `tls` is `None`.
+    /// Creates a driver for `dispatcher`. It uses plain TCP if `tls` is `None`.
     #[doc(hidden)]
     #[must_use]
-    pub fn new(session: Session, tls: Option<Credential>, registration: Registration) -> Self {
+    pub fn new(dispatcher: Dispatcher, tls: Option<Credential>, registration: Registration) -> Self {
         let dialler = Dialler::new(registration, tls);
         Self {
-            session,
+            dispatcher,
             dialler,
             links: BTreeMap::new(),
             finished: VecDeque::new(),
@@ -121,17 +121,17 @@ impl Driver {
         }
     }
 
-    /// Returns the session that this driver runs.
+    /// Returns the dispatcher that this driver runs.
     #[doc(hidden)]
     #[must_use]
-    pub fn session(&self) -> &Session {
-        &self.session
+    pub fn dispatcher(&self) -> &Dispatcher {
+        &self.dispatcher
     }
 
-    /// Returns the session, to start or cancel calls. Nothing is sent until the next turn.
+    /// Returns the dispatcher, to start or cancel calls. Nothing is sent until the next turn.
     #[doc(hidden)]
-    pub fn session_mut(&mut self) -> &mut Session {
-        &mut self.session
+    pub fn dispatcher_mut(&mut self) -> &mut Dispatcher {
+        &mut self.dispatcher
     }
 
     /// Returns the key and certificate for new connections.
@@ -188,7 +188,7 @@ impl Driver {
     /// Asks the leader to close every ephemeral session that is safe to close. Otherwise the cluster keeps
     /// them for ten minutes. The requests are not retried.
     pub fn close_sessions(&mut self, now: Instant) {
-        while let Some((link, request)) = self.session.close_request() {
+        while let Some((link, request)) = self.dispatcher.close_request() {
             self.send(link, &request);
         }
         self.flush(now);
@@ -203,37 +203,39 @@ impl Driver {
             let Some(tls) = link.tls() else { return true };
             if let Err(error) = tls.recheck_node(&credential) {
                 log::warn!("closing a connection to a node: {error}");
-                self.session.on_lost(now, id, &io::Error::new(ErrorKind::InvalidData, error));
+                self.dispatcher.on_lost(now, id, &io::Error::new(ErrorKind::InvalidData, error));
                 return false;
             }
             if tls.presents_other_than(&credential) {
-                self.session.replace_connection(id, "the client's certificate was replaced");
+                self.dispatcher.replace_connection(id, "the client's certificate was replaced");
             }
             true
         });
     }
 
-    /// Passes the events of all links to the session, and removes the links that are lost.
+    /// Passes the events of all links to the dispatcher, and removes the links that are lost.
     fn receive(&mut self, now: Instant) {
-        let session = &mut self.session;
+        let dispatcher = &mut self.dispatcher;
         self.links.retain(|&id, link| {
             let result = link.advance(&mut self.dialler, now, |event| match event {
-                LinkEvent::Frame(ServerFrame::ServerHello(hello)) => session.on_connected(now, id, &hello),
-                LinkEvent::Frame(ServerFrame::Response(response)) => session.on_response(now, id, response),
-                LinkEvent::Progress => session.on_progress(now, id),
-                LinkEvent::NotSent(request) => session.on_not_sent(now, id, request),
+                LinkEvent::Frame(ServerFrame::ServerHello(hello)) => dispatcher.on_connected(now, id, &hello),
+                LinkEvent::Frame(ServerFrame::Response(response)) => {
+                    dispatcher.on_response(now, id, response)
+                }
+                LinkEvent::Progress => dispatcher.on_progress(now, id),
+                LinkEvent::NotSent(request) => dispatcher.on_not_sent(now, id, request),
             });
-            result.inspect_err(|error| session.on_lost(now, id, error)).is_ok()
+            result.inspect_err(|error| dispatcher.on_lost(now, id, error)).is_ok()
         });
     }
 
-    /// Performs the session's actions, and returns the time until which it waits.
+    /// Performs the dispatcher's actions, and returns the time until which it waits.
     fn perform_actions(&mut self, now: Instant) -> Instant {
         loop {
-            match self.session.pull(now) {
+            match self.dispatcher.pull(now) {
                 Action::Dial { link, address } => match self.dialler.dial(address, now) {
                     Ok(dialled) => _ = self.links.insert(link, dialled),
-                    Err(error) => self.session.on_lost(now, link, &error),
+                    Err(error) => self.dispatcher.on_lost(now, link, &error),
                 },
                 Action::Send { link, request } => self.send(link, &request),
                 Action::Close { link } => _ = self.links.remove(&link),
@@ -254,7 +256,7 @@ impl Driver {
         let mut is_sent = true;
         for (id, link) in &mut self.links {
             for request in link.flush() {
-                self.session.on_not_sent(now, *id, request);
+                self.dispatcher.on_not_sent(now, *id, request);
                 is_sent = false;
             }
         }

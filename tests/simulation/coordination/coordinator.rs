@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kvstore::client::Error;
-use kvstore::client::session::{CallId, Completion, LinkId};
+use kvstore::client::dispatcher::{CallId, Completion, LinkId};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::LeaseId;
 use kvstore::wire::client::{Operation, Outcome, RequestBody, ResponseBody, StoreError};

@@ -1,6 +1,6 @@
 //! One client's use of the library's lock, and of the lease that the library renews for it.
 
-use kvstore::client::session::{CallId, Completion, Contender, LockRequest, Session, Standing};
+use kvstore::client::dispatcher::{CallId, Completion, Contender, Dispatcher, LockRequest, Standing};
 use kvstore::client::{Bytes, Error};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::LeaseId;
@@ -39,7 +39,7 @@ impl Locker {
     /// Sometimes starts an attempt, or ends one by revoking or abandoning its lease. Returns the write to send.
     pub(crate) fn draw(
         &mut self,
-        session: &mut Session,
+        dispatcher: &mut Dispatcher,
         requests: &mut Requests,
         is_calm: bool,
         guarantees: &mut Guarantees,
@@ -53,7 +53,7 @@ impl Locker {
             Standing::Holding => is_calm || requests.rng.chance(200_000),
             Standing::Lost(_) => true,
         };
-        let id = ends.then(|| self.abandon(session))??;
+        let id = ends.then(|| self.abandon(dispatcher))??;
         // An abandoned lock counts as held for as long as its lease is valid.
         (is_calm || requests.rng.chance(800_000)).then(|| {
             guarantees.on_released(id);
@@ -64,7 +64,7 @@ impl Locker {
     /// Handles the result of the awaited write, which began at `began`. Returns the next write to send.
     pub(crate) fn on_written(
         &mut self,
-        session: &mut Session,
+        dispatcher: &mut Dispatcher,
         began: Instant,
         result: &Result<Completion, Error>,
         counts: &mut Counts,
@@ -74,18 +74,19 @@ impl Locker {
         match (result.as_ref().map(|reply| (reply, &reply.value)), self.lease) {
             (Ok((_, &ResponseBody::Written { outcome: Outcome::LeaseGranted { id, ttl_ms }, .. })), None) => {
                 let ttl = Duration::from_millis(ttl_ms);
-                self.lease = Some(KeptLease { id, renewal: session.keep_lease(id, ttl, began), ttl });
+                self.lease = Some(KeptLease { id, renewal: dispatcher.keep_lease(id, ttl, began), ttl });
                 self.write = Some(Operation::Txn(request(id).txn(Bytes::new())));
             }
             (Ok((reply, ResponseBody::Written { outcome: Outcome::Txn(result), .. })), Some(lease)) => {
                 let reply = reply.clone().map(|_| result.clone());
-                let contender = request(lease.id).into_contender(session, (lease.renewal, lease.ttl), &reply);
+                let contender =
+                    request(lease.id).into_contender(dispatcher, (lease.renewal, lease.ttl), &reply);
                 let contender = self.contender.insert(contender.expect("the lease is new"));
                 if *contender.standing() == Standing::Queued {
                     counts.count(Counter::LockWaits);
                 }
             }
-            _ => _ = self.abandon(session),
+            _ => _ = self.abandon(dispatcher),
         }
         self.write.clone()
     }
@@ -99,18 +100,19 @@ impl Locker {
         is_read
     }
 
-    /// Advances the contender, and checks what the library claims. Returns whether the session may have new actions.
+    /// Advances the contender, and checks what the library claims. Returns whether the dispatcher may have
+    /// new actions.
     pub(crate) fn advance(
         &mut self,
-        session: &mut Session,
+        dispatcher: &mut Dispatcher,
         now: Instant,
         guarantees: &mut Guarantees,
         counts: &mut Counts,
     ) -> bool {
         let (Some(contender), Some(lease)) = (&mut self.contender, self.lease) else { return false };
-        let has_acted = contender.advance(session, now, self.read.take());
+        let has_acted = contender.advance(dispatcher, now, self.read.take());
         // The library promises 95% of the TTL from when it sent the last successful renewal.
-        let deadline = session.lease_status(lease.renewal).deadline;
+        let deadline = dispatcher.lease_status(lease.renewal).deadline;
         let sent = Instant::ZERO + (deadline.since(Instant::ZERO) - (lease.ttl - lease.ttl / 20));
         guarantees.on_promise(lease.id, sent, lease.ttl);
         // A node's clock may jump or drift by more than the library's margin.
@@ -126,10 +128,10 @@ impl Locker {
     }
 
     /// Stops the attempt and its renewals, and returns its lease.
-    fn abandon(&mut self, session: &mut Session) -> Option<LeaseId> {
+    fn abandon(&mut self, dispatcher: &mut Dispatcher) -> Option<LeaseId> {
         let Self { contender, lease, .. } = std::mem::take(self);
-        contender.inspect(|contender| contender.stop(session));
-        session.forget_lease(lease?.renewal);
+        contender.inspect(|contender| contender.stop(dispatcher));
+        dispatcher.forget_lease(lease?.renewal);
         Some(lease?.id)
     }
 }

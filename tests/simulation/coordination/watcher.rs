@@ -1,6 +1,6 @@
 //! Compares what a watch delivers with the model's list of changes.
 
-use kvstore::client::session::{Session, WatchId};
+use kvstore::client::dispatcher::{Dispatcher, WatchId};
 use kvstore::client::{Changes, Error, WatchOptions};
 use kvstore::types::Revision;
 use kvstore::wire::client::{Event, KeyRange, RequestBody, StoreError};
@@ -28,12 +28,12 @@ pub(crate) struct Watcher {
 
 impl Watcher {
     pub(crate) fn open(
-        session: &mut Session,
+        dispatcher: &mut Dispatcher,
         keys: KeyRange,
         options: WatchOptions,
         known: Revision,
     ) -> Self {
-        let (id, next) = (session.watch(keys.clone(), options, None), Some(options.from));
+        let (id, next) = (dispatcher.watch(keys.clone(), options, None), Some(options.from));
         let (previous, next) = (options.previous, next.filter(|from| from.0 > 0));
         Self { id, keys, previous, next, known, delivered: Revision(0), is_created: false }
     }
@@ -43,8 +43,8 @@ impl Watcher {
         self.delivered
     }
 
-    pub(crate) fn cancel(self, session: &mut Session) {
-        session.cancel_watch(self.id);
+    pub(crate) fn cancel(self, dispatcher: &mut Dispatcher) {
+        dispatcher.cancel_watch(self.id);
     }
 
     /// Returns whether `request` moves this watch to a new stream.
@@ -55,17 +55,17 @@ impl Watcher {
     /// Takes and checks everything that has arrived. Returns `false` if the watch has ended.
     pub(crate) fn consume(
         &mut self,
-        session: &mut Session,
+        dispatcher: &mut Dispatcher,
         model: &Model,
         may_be_copying: bool,
         counts: &mut Counts,
     ) -> bool {
-        self.is_created = session.watch_status(self.id).is_created;
+        self.is_created = dispatcher.watch_status(self.id).is_created;
         loop {
-            if let Some(complete) = session.watch_status(self.id).revision {
+            if let Some(complete) = dispatcher.watch_status(self.id).revision {
                 self.check_progress(complete, model);
             }
-            match session.take_changes(self.id) {
+            match dispatcher.take_changes(self.id) {
                 Ok(None) => return true,
                 Ok(Some(changes)) => self.check_changes(&changes, model, counts),
                 Err(error) => {

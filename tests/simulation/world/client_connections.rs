@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use kvstore::client::connection::{NodeConnection as Talk, ServerFrame};
-use kvstore::client::session::LinkId;
+use kvstore::client::dispatcher::LinkId;
 use kvstore::net::{Readiness, Stream};
 use kvstore::time::Duration;
 use kvstore::wire::client::{Request, Response, ResponseBody};
@@ -31,7 +31,7 @@ pub(super) struct ClientStream {
 
 #[derive(Clone, Debug)]
 enum Owner {
-    /// A client, and its session's id for the connection.
+    /// A client, and its dispatcher's id for the connection.
     Client(usize, LinkId),
     /// An operator that sends one request and disconnects after the response.
     Operator(Request),
@@ -94,11 +94,11 @@ fn is_nonsense(error: &io::Error) -> bool {
 }
 
 impl World {
-    /// Opens a connection that a client's session requested.
+    /// Opens a connection that a client's dispatcher requested.
     pub(super) fn dial_line(&mut self, client: usize, link: LinkId, name: &str) {
         let Some(address) = self.network.pipes.book().resolve(name) else {
             let error = io::Error::from(io::ErrorKind::NotFound);
-            return self.clients.all[client].session.on_lost(self.now, link, &error);
+            return self.clients.all[client].dispatcher.on_lost(self.now, link, &error);
         };
         let node = self.network.pipes.book().holder(address);
         let socket = SimSocket::dial_from(&self.network.pipes, self.site_of(client), address);
@@ -110,7 +110,7 @@ impl World {
         self.launch(&[self.now]);
     }
 
-    /// Sends a request of a client's session.
+    /// Sends a request of a client's dispatcher.
     pub(super) fn send_on_line(&mut self, client: usize, link: LinkId, request: &Request) {
         let pipe = self.clients.all[client].links.get(&link).and_then(|end| end.connection);
         match pipe.and_then(|pipe| Some((pipe, self.clients.lines.get_mut(&pipe)?))) {
@@ -118,7 +118,7 @@ impl World {
                 line.queue(request);
                 self.flush_line(pipe);
             }
-            None => self.clients.all[client].session.on_not_sent(self.now, link, request.id),
+            None => self.clients.all[client].dispatcher.on_not_sent(self.now, link, request.id),
         }
     }
 
@@ -127,12 +127,12 @@ impl World {
         let Some(ClientStream { owner, talk, .. }) = self.clients.lines.get_mut(&pipe) else { return };
         let result = talk.flush();
         if let Owner::Client(client, link) = *owner {
-            let session = &mut self.clients.all[client].session;
+            let dispatcher = &mut self.clients.all[client].dispatcher;
             match result {
-                Ok(true) => session.on_progress(self.now, link),
+                Ok(true) => dispatcher.on_progress(self.now, link),
                 Ok(false) => {}
                 Err(not_sent) => {
-                    not_sent.into_iter().for_each(|request| session.on_not_sent(self.now, link, request));
+                    not_sent.into_iter().for_each(|request| dispatcher.on_not_sent(self.now, link, request));
                 }
             }
         }
@@ -158,7 +158,7 @@ impl World {
             self.clients.lines.remove(&pipe);
             if let Owner::Client(client, link) = owner {
                 self.clients.all[client].links.remove(&link);
-                self.clients.all[client].session.on_lost(self.now, link, &error);
+                self.clients.all[client].dispatcher.on_lost(self.now, link, &error);
             }
         }
         self.launch(&[self.now]);
@@ -178,7 +178,7 @@ impl World {
                 if let Owner::Client(client, link) = *owner
                     && line.talk.stream.arriving() > 0
                 {
-                    self.clients.all[client].session.on_progress(self.now, link);
+                    self.clients.all[client].dispatcher.on_progress(self.now, link);
                 }
                 return result;
             };
@@ -191,10 +191,10 @@ impl World {
     }
 
     fn on_said(&mut self, client: usize, link: LinkId, said: ServerFrame) {
-        let session = &mut self.clients.all[client].session;
+        let dispatcher = &mut self.clients.all[client].dispatcher;
         match said {
-            ServerFrame::ServerHello(server_hello) => session.on_connected(self.now, link, &server_hello),
-            ServerFrame::Response(response) => session.on_response(self.now, link, response),
+            ServerFrame::ServerHello(server_hello) => dispatcher.on_connected(self.now, link, &server_hello),
+            ServerFrame::Response(response) => dispatcher.on_response(self.now, link, response),
         }
     }
 

@@ -1,6 +1,6 @@
-//! Drives the clients' sessions over simulated connections.
+//! Drives the clients' dispatchers over simulated connections.
 
-use kvstore::client::session::{Action, Completion, LinkId};
+use kvstore::client::dispatcher::{Action, Completion, LinkId};
 use kvstore::client::{Error, WriteId};
 use kvstore::time::{Duration, Instant};
 use kvstore::types::ClientId;
@@ -63,16 +63,16 @@ impl World {
         let asked = self.operations.record(number).asked.clone();
         self.trace.line(self.now, || format!("client {client} asks {number}: {asked:?} as {identity:?}"));
         match asked {
-            Asked::Write(operation) => this.session.begin_write(self.now, deadline, operation, identity),
-            other => this.session.begin(self.now, deadline, other.body()),
+            Asked::Write(operation) => this.dispatcher.begin_write(self.now, deadline, operation, identity),
+            other => this.dispatcher.begin(self.now, deadline, other.body()),
         };
     }
 
-    /// Carries out the session's actions until it has to wait.
+    /// Carries out the dispatcher's actions until it has to wait.
     pub(super) fn pull(&mut self, client: usize) {
         self.consume_watches(client);
         loop {
-            match self.clients.all[client].session.pull(self.now) {
+            match self.clients.all[client].dispatcher.pull(self.now) {
                 Action::Dial { link, address } => self.dial_node(client, link, &address),
                 Action::Send { link, mut request } => {
                     self.withhold_credit(client, link, &mut request);
@@ -139,7 +139,7 @@ impl World {
             self.operations.on_named(number, write);
         }
         let ClientLink { node, connection } = this.links[&link];
-        let connection = connection.expect("a session sends over links that are up");
+        let connection = connection.expect("a dispatcher sends over links that are up");
         self.trace.line(self.now, || format!("client {client} -> node {}: {request:?}", node + 1));
         let bytes = encoded(|out| request.encode(out));
         self.trace.note_bytes(&bytes);
@@ -153,7 +153,7 @@ impl World {
             }
             return;
         };
-        // A connection never duplicates a request. Only the session retries.
+        // A connection never duplicates a request. Only the dispatcher retries.
         if let [Some(at), _] = self.network.send(site, node, self.now) {
             let input = Input::ClientRequest { connection, bytes: bytes.clone() };
             self.queue.add(at, SimEvent::Arrive { node, process: end.process, input, other: 0 });
@@ -224,19 +224,19 @@ impl World {
             ToClient::ServerHello(connection, server_hello) => match this.links.get_mut(&link) {
                 Some(end) if end.connection.is_none() => {
                     end.connection = Some(connection);
-                    this.session.on_connected(self.now, link, &server_hello);
+                    this.dispatcher.on_connected(self.now, link, &server_hello);
                 }
                 Some(_) => {}
                 None => self.drop_connection(connection),
             },
             ToClient::Response(bytes) if this.links.contains_key(&link) => {
                 let response = Response::decode(bytes).expect("a node's response decodes");
-                this.session.on_response(self.now, link, response);
+                this.dispatcher.on_response(self.now, link, response);
             }
             ToClient::Response(_) => {}
             ToClient::Lost(why) => {
                 if this.links.remove(&link).is_some() {
-                    this.session.on_lost(self.now, link, why);
+                    this.dispatcher.on_lost(self.now, link, why);
                 }
             }
         }
@@ -293,7 +293,7 @@ impl World {
     pub(super) fn end_client(&mut self, client: usize) {
         let says_farewell = self.clients.workload.rng.chance(500_000);
         if let Some((link, request)) =
-            self.clients.all[client].session.close_request().filter(|_| says_farewell)
+            self.clients.all[client].dispatcher.close_request().filter(|_| says_farewell)
         {
             let RequestBody::Write(write) = &request.body else { unreachable!("it closes a session") };
             let number = self.operations.begin(self.now, client, Asked::Write(write.operation.clone()));
@@ -303,14 +303,14 @@ impl World {
         }
         let links: Vec<LinkId> = self.clients.all[client].links.keys().copied().collect();
         links.into_iter().for_each(|link| self.close_link(client, link));
-        let session = self.clients.workload.session();
+        let dispatcher = self.clients.workload.dispatcher();
         let this = &mut self.clients.all[client];
         if let Some(number) = this.operation {
             self.operations.abandon(number);
             this.doubtful = self.operations.identity(number).filter(is_named).map(|_| number);
         }
         this.coordinator.calls.values().for_each(|(number, _)| self.operations.abandon(*number));
-        this.begin_life(session);
+        this.begin_life(dispatcher);
         self.trace.line(self.now, || format!("client {client} ends, and another takes its place"));
         let pause = self.clients.workload.pause();
         self.wake_client(client, self.now + pause);

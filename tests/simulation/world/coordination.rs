@@ -1,8 +1,8 @@
-//! Runs the [coordination workload](crate::coordination) on the clients' sessions.
+//! Runs the [coordination workload](crate::coordination) on the clients' dispatchers.
 
 use bytes::Bytes;
 use kvstore::client::Error;
-use kvstore::client::session::{CallId, Completion, LinkId};
+use kvstore::client::dispatcher::{CallId, Completion, LinkId};
 use kvstore::time::Duration;
 use kvstore::types::Revision;
 use kvstore::wire::client::{Operation, Request, RequestBody, Response, ResponseBody};
@@ -48,11 +48,11 @@ impl World {
         let (this, requests) = (&mut self.clients.all[client], &mut self.clients.requests);
         if requests.rng.chance(100_000) {
             if this.coordinator.watchers.len() == MAX_WATCHES {
-                this.coordinator.watchers.remove(0).cancel(&mut this.session);
+                this.coordinator.watchers.remove(0).cancel(&mut this.dispatcher);
             } else {
                 let (keys, options) = requests.watch(self.checker.reference.model());
                 let known = self.checker.reference.revision_at(self.operations.highest_heard());
-                this.coordinator.watchers.push(Watcher::open(&mut this.session, keys, options, known));
+                this.coordinator.watchers.push(Watcher::open(&mut this.dispatcher, keys, options, known));
             }
         }
         self.pull(client);
@@ -64,16 +64,17 @@ impl World {
         let (this, requests) = (&mut self.clients.all[client], &mut self.clients.requests);
         let is_calm = self.phase == Phase::Calm;
         if let Some(operation) =
-            this.coordinator.locker.draw(&mut this.session, requests, is_calm, &mut self.guarantees)
+            this.coordinator.locker.draw(&mut this.dispatcher, requests, is_calm, &mut self.guarantees)
         {
             self.begin_call(client, Asked::Write(operation));
         }
     }
 
-    /// Passes the news of the client's session to its locker. Returns whether the session may have new actions.
+    /// Passes the news of the client's dispatcher to its locker. Returns whether the dispatcher may have new
+    /// actions.
     pub(super) fn advance_locker(&mut self, client: usize) -> bool {
         let (this, counts) = (&mut self.clients.all[client], &mut self.stats.coordination);
-        this.coordinator.locker.advance(&mut this.session, self.now, &mut self.guarantees, counts)
+        this.coordinator.locker.advance(&mut this.dispatcher, self.now, &mut self.guarantees, counts)
     }
 
     fn draw_call(&mut self, client: usize) {
@@ -95,8 +96,8 @@ impl World {
         self.trace.line(self.now, || format!("client {client} asks {number}: {asked:?}"));
         let (this, deadline) = (&mut self.clients.all[client], self.now + self.clients.workload.timeout());
         let call = match asked {
-            Asked::Write(operation) => this.session.begin_write(self.now, deadline, operation, None),
-            other => this.session.begin(self.now, deadline, other.body()),
+            Asked::Write(operation) => this.dispatcher.begin_write(self.now, deadline, operation, None),
+            other => this.dispatcher.begin(self.now, deadline, other.body()),
         };
         if !this.coordinator.calls.is_empty() {
             self.stats.coordination.count(Counter::ConcurrentCalls);
@@ -130,7 +131,7 @@ impl World {
         let (asked, counts) = (&self.operations.record(number).asked, &mut self.stats.coordination);
         coordinator.on_result(began, asked, result, &mut self.guarantees, counts);
         if matches!(asked, Asked::Write(operation) if coordinator.locker.awaits(operation))
-            && let Some(next) = coordinator.locker.on_written(&mut this.session, began, result, counts)
+            && let Some(next) = coordinator.locker.on_written(&mut this.dispatcher, began, result, counts)
         {
             self.begin_call(client, Asked::Write(next));
         }
@@ -141,12 +142,17 @@ impl World {
     pub(super) fn consume_watches(&mut self, client: usize) {
         let (this, model) = (&mut self.clients.all[client], self.checker.reference.model());
         for mut watcher in std::mem::take(&mut this.coordinator.watchers) {
-            match watcher.consume(&mut this.session, model, self.plan.follows, &mut self.stats.coordination) {
+            match watcher.consume(
+                &mut this.dispatcher,
+                model,
+                self.plan.follows,
+                &mut self.stats.coordination,
+            ) {
                 true => {
                     self.operations.on_revision_seen(watcher.delivered(), &self.checker.reference);
                     this.coordinator.watchers.push(watcher);
                 }
-                false => watcher.cancel(&mut this.session),
+                false => watcher.cancel(&mut this.dispatcher),
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvstore::client::Error;
-use kvstore::client::session::Completion;
+use kvstore::client::dispatcher::Completion;
 use kvstore::raft::Raft;
 use kvstore::replica::{ClientConnection, Replica};
 use kvstore::time::{Duration, Instant};
@@ -237,7 +237,7 @@ impl World {
 
     /// Whether a client has the present address of one of these nodes.
     pub(super) fn knows_any(&self, client: usize, nodes: &[usize]) -> bool {
-        let members = self.clients.all[client].session.members();
+        let members = self.clients.all[client].dispatcher.members();
         members.iter().any(|member| nodes.iter().any(|node| self.advertise(*node) == member.address))
     }
 

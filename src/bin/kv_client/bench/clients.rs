@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvstore::client::nonblocking::{CallId, Completion, Driver, Registration, TOKENS_PER_DRIVER};
-use kvstore::client::{Error, Options, Session};
+use kvstore::client::{Dispatcher, Error, Options};
 use kvstore::time::{Clock, Duration, Instant};
 use kvstore::types::NodeId;
 use mio::{Registry, Token};
@@ -119,7 +119,7 @@ impl Clients {
         let first_token = Token(index * TOKENS_PER_DRIVER);
         let registration = Registration { registry: self.registry.clone(), first_token };
         let driver =
-            Driver::new(Session::new(endpoints, rand::random()), self.options.tls.clone(), registration);
+            Driver::new(Dispatcher::new(endpoints, rand::random()), self.options.tls.clone(), registration);
         self.clients.push(BenchClient {
             driver,
             requests: BTreeMap::new(),
@@ -133,7 +133,9 @@ impl Clients {
     /// nodes, and could otherwise measure different clusters.
     pub(super) fn use_one_cluster(&mut self) {
         let (first, others) = self.clients.split_first_mut().expect("there is at least one client");
-        others.iter_mut().for_each(|other| other.driver.session_mut().use_cluster_of(first.driver.session()));
+        others
+            .iter_mut()
+            .for_each(|other| other.driver.dispatcher_mut().use_cluster_of(first.driver.dispatcher()));
     }
 
     pub(super) fn now(&mut self) -> Instant {
@@ -174,11 +176,12 @@ impl Clients {
             let (begun, now) = (self.clients.len(), self.clock.now());
             for number in first..count.min(first + MAX_CONCURRENT_DIALS) {
                 let index = self.add(std::slice::from_ref(&endpoints[number % endpoints.len()]));
-                self.clients[index].driver.session_mut().connect(now);
+                self.clients[index].driver.dispatcher_mut().connect(now);
                 self.clients[index].mark_ready(index, &mut self.ready);
             }
             self.drive_ready(now);
-            while self.clock.now() < deadline && self.sessions(begun).any(Session::has_background_work) {
+            while self.clock.now() < deadline && self.dispatchers(begun).any(Dispatcher::has_background_work)
+            {
                 self.turn(deadline, None)?;
             }
         }
@@ -187,12 +190,12 @@ impl Clients {
 
     /// Returns the number of open idle connections.
     pub(super) fn idle(&self) -> usize {
-        self.sessions(self.size.clients).filter(|session| session.is_connected()).count()
+        self.dispatchers(self.size.clients).filter(|dispatcher| dispatcher.is_connected()).count()
     }
 
-    /// Returns the sessions of the clients from index `first` on.
-    fn sessions(&self, first: usize) -> impl Iterator<Item = &Session> {
-        self.clients[first..].iter().map(|client| client.driver.session())
+    /// Returns the dispatchers of the clients from index `first` on.
+    fn dispatchers(&self, first: usize) -> impl Iterator<Item = &Dispatcher> {
+        self.clients[first..].iter().map(|client| client.driver.dispatcher())
     }
 
     /// Closes every session that is safe to close, and waits up to one second for the responses.
@@ -200,7 +203,7 @@ impl Clients {
         let now = self.clock.now();
         self.clients.iter_mut().for_each(|client| client.driver.close_sessions(now));
         let until = now + CLOSE_TIMEOUT;
-        while self.clock.now() < until && self.sessions(0).any(Session::has_unanswered_requests) {
+        while self.clock.now() < until && self.dispatchers(0).any(Dispatcher::has_unanswered_requests) {
             self.turn(until, None)?;
         }
         Ok(())
@@ -245,10 +248,10 @@ impl Clients {
             load.pace.take();
             let task = (load.next)(load.workload);
             let client = &mut self.clients[index];
-            let (session, deadline) = (client.driver.session_mut(), now + self.options.timeout);
+            let (dispatcher, deadline) = (client.driver.dispatcher_mut(), now + self.options.timeout);
             let call = match &task.call {
-                TaskKind::Write(operation) => session.begin_write(now, deadline, operation.clone(), None),
-                TaskKind::Read(body) => session.begin(now, deadline, body.clone()),
+                TaskKind::Write(operation) => dispatcher.begin_write(now, deadline, operation.clone(), None),
+                TaskKind::Read(body) => dispatcher.begin(now, deadline, body.clone()),
             };
             client.requests.insert(call, InFlightRequest { task, intended: due });
             client.mark_ready(index, &mut self.ready);
@@ -276,7 +279,7 @@ impl Clients {
             self.next_due = self.next_due.min(client.due);
             while let Some((call, result)) = client.driver.next_finished() {
                 let request = client.requests.remove(&call).expect("every call belongs to a request");
-                self.leader = client.driver.session().leader().or(self.leader);
+                self.leader = client.driver.dispatcher().leader().or(self.leader);
                 self.finished.push((request, result));
                 self.free.push_back(index);
             }

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Instant;
 
 use clap::CommandFactory;
-use kvstore::client::session::ENDPOINT_CHECK_TIMEOUT;
+use kvstore::client::dispatcher::ENDPOINT_CHECK_TIMEOUT;
 use kvstore::client::{Client, Comparison, Error, MemberChange, Options, Reply};
 use kvstore::storage::BackupError;
 use kvstore::terminal::{ProgressReporter, ignore_broken_pipe, print_error, stdin};

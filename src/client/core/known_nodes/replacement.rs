@@ -7,8 +7,9 @@ use crate::client::core::error::Error;
 use crate::time::{Duration, Instant};
 use crate::types::ClusterId;
 
-/// How long another cluster must hold the addresses of the session's cluster before the session fails with
-/// [`Error::ClusterReplaced`]. It lets the session outlast a restart of its cluster next to a stray node.
+/// How long another cluster must hold the addresses of the dispatcher's cluster before the dispatcher fails
+/// with [`Error::ClusterReplaced`]. It lets the dispatcher outlast a restart of its cluster next to a stray
+/// node.
 pub const REPLACEMENT_DELAY: Duration = Duration::from_secs(5);
 
 impl KnownNodes {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 pub(in crate::client) use self::range::RangePager;
 use self::range::successor;
 use self::txn::TxnPager;
-use super::session::Completion;
+use super::dispatcher::Completion;
 use super::{Error, Reply};
 use crate::types::LeaseId;
 use crate::wire::client::{

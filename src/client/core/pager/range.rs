@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::client::core::session::Completion;
+use crate::client::core::dispatcher::Completion;
 use crate::client::core::{Error, Reply};
 use crate::types::Revision;
 use crate::wire::client::{

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::range::{Part, RangePager, successor};
 use crate::client::core::Error;
-use crate::client::core::session::Completion;
+use crate::client::core::dispatcher::Completion;
 use crate::types::Revision;
 use crate::wire::client::{KeyRange, Op, OpResult, Range, RangeEnd, RangeResult, Txn, TxnResult};
 

@@ -1,7 +1,7 @@
 //! Watches that survive the failure of their node, without any I/O.
 //!
 //! A *watch* is what the caller sees: one sequence of whole revisions. A *stream* is one node's part of it,
-//! started by a `Watch` request. That request is an ordinary call, so the session chooses the node and
+//! started by a `Watch` request. That request is an ordinary call, so the dispatcher chooses the node and
 //! retries. When a stream ends, the next one starts after the last revision that was received whole, which
 //! leaves no gap and no duplicate.
 //!
@@ -11,7 +11,7 @@
 //! | the node sends nothing for [`SILENCE_LIMIT`] | cancel its streams, and resume on another node |
 //! | the node ends the stream because it is cut off or removed | resume on another node |
 //! | no node creates the stream | keep trying, however long the outage lasts |
-//! | another cluster has replaced the session's cluster | fail |
+//! | another cluster has replaced the dispatcher's cluster | fail |
 //! | the new node no longer has the next revision | fail, after the consumer has taken the earlier ones |
 
 mod cursor;
@@ -38,7 +38,7 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum time between two calls of one watch, so that nodes that end every stream cause no busy loop.
 const RESUME_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Identifies a watch within its session.
+/// Identifies a watch within its dispatcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatchId(pub u64);
 
@@ -89,7 +89,7 @@ struct LinkStreams {
     partial: BTreeSet<WatchId>,
 }
 
-/// All watches of a session.
+/// All watches of a dispatcher.
 ///
 /// Invariant: `links` lists exactly the watches whose source is a stream, and has no empty entry.
 #[derive(Debug, Default)]
@@ -100,7 +100,7 @@ pub(super) struct Watches {
     due: BTreeSet<(Instant, WatchId)>,
     /// The unanswered progress requests, by the connection and the request's id.
     progress_requests: BTreeMap<(LinkId, u64), WatchId>,
-    /// Credit, cancellations and progress requests that the session must send.
+    /// Credit, cancellations and progress requests that the dispatcher must send.
     outbox: VecDeque<(WatchId, LinkId, RequestBody)>,
     /// The watches that have something new for their consumer.
     updated: BTreeSet<WatchId>,
@@ -223,7 +223,7 @@ pub struct WatchStatus {
     pub error: Option<Error>,
 }
 
-/// The session's side.
+/// The dispatcher's side.
 impl Watches {
     /// Returns a watch that needs a new stream, with the request and the deadline for the call.
     pub(super) fn next_call(&mut self, now: Instant) -> Option<(WatchId, RequestBody, Instant)> {
@@ -330,7 +330,7 @@ impl Watches {
     }
 
     /// Handles a frame that belongs to no call. Returns `true` if a stream has ended because its node cannot
-    /// serve it, so that the session should prefer other nodes.
+    /// serve it, so that the dispatcher should prefer other nodes.
     pub(super) fn on_frame(&mut self, stream: StreamId, body: ResponseBody) -> bool {
         if let ResponseBody::WatchProgress { complete, horizon } = body {
             self.horizon = horizon;

@@ -1,4 +1,4 @@
-//! Scripted tests of one watch, which play the part of the session and the nodes.
+//! Scripted tests of one watch, which play the part of the dispatcher and the nodes.
 
 use super::cursor::WINDOW_BYTES;
 use super::*;

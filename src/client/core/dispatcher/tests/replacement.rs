@@ -1,14 +1,15 @@
-//! Tests of the rule that decides when another cluster has replaced the session's cluster.
+//! Tests of the rule that decides when another cluster has replaced the dispatcher's cluster.
 
 use super::*;
 use crate::wire::client::KeyRange;
 
 const DELAY_MS: u64 = 5_000;
 
-/// Returns a session that was connected to node `a` of cluster 1, and then lost that node with a put in flight.
+/// Returns a dispatcher that was connected to node `a` of cluster 1, and then lost that node with a put in
+/// flight.
 fn after_losing_a(endpoints: &[usize]) -> Script {
     let mut script = Script::new(endpoints);
-    script.session.begin_write(script.now, Instant::MAX, Script::operation(), None);
+    script.dispatcher.begin_write(script.now, Instant::MAX, Script::operation(), None);
     script.pull();
     script.server_hello(A);
     assert!(script.pull().starts_with("put a"));
@@ -17,12 +18,12 @@ fn after_losing_a(endpoints: &[usize]) -> Script {
     script
 }
 
-/// Runs the session for `millis`, and returns the errors of the calls that ended. The nodes in `foreign` are in
-/// cluster 2, and the others are down.
+/// Runs the dispatcher for `millis`, and returns the errors of the calls that ended. The nodes in `foreign`
+/// are in cluster 2, and the others are down.
 fn run(script: &mut Script, foreign: &[usize], millis: u64) -> Vec<Error> {
     let (end, mut errors) = (script.now + Duration::from_millis(millis), Vec::new());
     while script.now < end {
-        match script.session.pull(script.now) {
+        match script.dispatcher.pull(script.now) {
             Action::Dial { link, address } => {
                 let node = NAMES.iter().position(|name| *name == address).unwrap();
                 script.links[node] = link;
@@ -49,10 +50,10 @@ fn watch_ends_only_if_another_cluster_has_all_endpoints_or_a_majority() {
     ];
     for (endpoints, foreign, is_replaced) in cases {
         let mut script = after_losing_a(endpoints);
-        let watch = script.session.watch(KeyRange::prefix(""), WatchOptions::default(), None);
+        let watch = script.dispatcher.watch(KeyRange::prefix(""), WatchOptions::default(), None);
         assert!(run(&mut script, foreign, DELAY_MS - 1).is_empty());
         run(&mut script, foreign, 4 * DELAY_MS);
-        match script.session.take_changes(watch) {
+        match script.dispatcher.take_changes(watch) {
             Err(Error::ClusterReplaced(_)) if is_replaced => {}
             Ok(None) if !is_replaced => {}
             other => panic!("{endpoints:?}, {foreign:?}: {other:?}"),
@@ -63,7 +64,7 @@ fn watch_ends_only_if_another_cluster_has_all_endpoints_or_a_majority() {
 #[test]
 fn only_a_write_that_was_never_sent_fails_definitely() {
     let mut script = after_losing_a(&[A]);
-    script.session.begin_write(script.now, Instant::MAX, Script::operation(), None);
+    script.dispatcher.begin_write(script.now, Instant::MAX, Script::operation(), None);
     let errors = run(&mut script, &[A], 2 * DELAY_MS);
     assert!(matches!(errors[..], [Error::Unknown { .. }, Error::ClusterReplaced(_)]), "{errors:?}");
     assert!(errors.iter().all(|error| !error.is_transient()));

@@ -1,7 +1,8 @@
-//! The calls that a session makes by itself: lease renewals, refreshes of the member list, and leader probes.
+//! The calls that a dispatcher makes by itself: lease renewals, refreshes of the member list, and leader
+//! probes.
 
 use super::call::{Call, CallId, Pending};
-use super::{LEADER_HEDGE_DELAY, Session};
+use super::{Dispatcher, LEADER_HEDGE_DELAY};
 use crate::client::core::leases::LeaseStatus;
 use crate::time::{Duration, Instant};
 use crate::types::LeaseId;
@@ -34,16 +35,16 @@ impl MemberRefresh {
     }
 }
 
-impl Session {
-    /// Makes the session ask for the current members once per `interval`, from its first connection on. By
+impl Dispatcher {
+    /// Makes the dispatcher ask for the current members once per `interval`, from its first connection on. By
     /// default it never does.
     pub fn set_member_refresh(&mut self, interval: Duration) {
         self.member_refresh.interval = interval;
     }
 
-    /// Returns whether the session must be driven even while no caller is waiting for a result. A node does
-    /// not wait long for the client hello, so a dial that outlasts its call must still be completed. A watch
-    /// must notice that its node has failed.
+    /// Returns whether the dispatcher must be driven even while no caller is waiting for a result. A node
+    /// does not wait long for the client hello, so a dial that outlasts its call must still be completed. A
+    /// watch must notice that its node has failed.
     #[must_use]
     pub fn has_background_work(&self) -> bool {
         self.known.is_dialling()

@@ -1,5 +1,5 @@
-//! Scripted session tests: each feeds events to a session and checks its actions. Nodes `a`, `b` and `c` have
-//! ids 1, 2 and 3.
+//! Scripted dispatcher tests: each feeds events to a dispatcher and checks its actions. Nodes `a`, `b` and
+//! `c` have ids 1, 2 and 3.
 
 use bytes::Bytes;
 
@@ -20,9 +20,10 @@ mod outcomes;
 mod replacement;
 mod slow_link;
 
-/// Drives a session step by step and renders its actions as text. Times are in milliseconds since the start.
+/// Drives a dispatcher step by step and renders its actions as text. Times are in milliseconds since the
+/// start.
 struct Script {
-    session: Session,
+    dispatcher: Dispatcher,
     now: Instant,
     revision: u64,
     leader: Option<u64>,
@@ -44,7 +45,7 @@ impl Script {
     fn new(endpoints: &[usize]) -> Self {
         let endpoints: Vec<String> = endpoints.iter().map(|node| NAMES[*node].to_owned()).collect();
         Self {
-            session: Session::new(&endpoints, 7),
+            dispatcher: Dispatcher::new(&endpoints, 7),
             now: Instant::ZERO,
             revision: 10,
             leader: Some(1),
@@ -57,7 +58,7 @@ impl Script {
         }
     }
 
-    /// Returns a session that has sent a put to the leader, node `a`.
+    /// Returns a dispatcher that has sent a put to the leader, node `a`.
     fn with_put_at_leader() -> Self {
         let mut script = Self::new(&[A, B, C]);
         script.put();
@@ -67,7 +68,7 @@ impl Script {
         script
     }
 
-    /// Returns a session whose only endpoint is node `a`, after one successful read.
+    /// Returns a dispatcher whose only endpoint is node `a`, after one successful read.
     fn with_get_served_by_the_only_endpoint() -> Self {
         let mut script = Self::new(&[A]);
         script.get(false);
@@ -79,8 +80,8 @@ impl Script {
         script
     }
 
-    /// Returns a session whose put succeeded on node `a`, but so late that a second attempt was sent to `b`.
-    /// That attempt is still in flight.
+    /// Returns a dispatcher whose put succeeded on node `a`, but so late that a second attempt was sent to
+    /// `b`. That attempt is still in flight.
     fn with_put_done_and_an_attempt_in_flight() -> Self {
         let mut script = Self::with_put_at_leader();
         script.advance(100);
@@ -98,31 +99,31 @@ impl Script {
 
     fn put(&mut self) {
         let deadline = self.now + Duration::from_secs(5);
-        self.session.begin_write(self.now, deadline, Self::operation(), None);
+        self.dispatcher.begin_write(self.now, deadline, Self::operation(), None);
     }
 
     fn put_as(&mut self, name: &str, sequence: u64) {
         let client = ClientId::Named(ClientName::new(name.as_bytes()).unwrap());
         let identity = WriteId { client, sequence: Sequence(sequence) };
         let deadline = self.now + Duration::from_secs(5);
-        self.session.begin_write(self.now, deadline, Self::operation(), Some(identity));
+        self.dispatcher.begin_write(self.now, deadline, Self::operation(), Some(identity));
     }
 
     fn get(&mut self, stale: bool) {
         let body = RequestBody::Get { key: Bytes::from_static(b"k"), stale };
-        self.session.begin(self.now, self.now + Duration::from_secs(5), body);
+        self.dispatcher.begin(self.now, self.now + Duration::from_secs(5), body);
     }
 
     fn advance(&mut self, millis: u64) {
         self.now += Duration::from_millis(millis);
     }
 
-    /// Pulls actions until the session waits or the request finishes, and returns them as text.
+    /// Pulls actions until the dispatcher waits or the request finishes, and returns them as text.
     fn pull(&mut self) -> String {
         let mut words = Vec::new();
         loop {
-            assert!(words.len() < 20, "the session is stuck in a loop: {words:?}");
-            match self.session.pull(self.now) {
+            assert!(words.len() < 20, "the dispatcher is stuck in a loop: {words:?}");
+            match self.dispatcher.pull(self.now) {
                 Action::Dial { link, address } => {
                     let node = NAMES.iter().position(|name| *name == address).unwrap();
                     self.links[node] = link;
@@ -189,35 +190,35 @@ impl Script {
             members: [A, B, C].map(member).to_vec(),
             cluster_version: 1,
         };
-        self.session.on_connected(self.now, self.links[node], &server_hello);
+        self.dispatcher.on_connected(self.now, self.links[node], &server_hello);
     }
 
     fn lost(&mut self, node: usize) {
-        self.session.on_lost(self.now, self.links[node], "connection refused");
+        self.dispatcher.on_lost(self.now, self.links[node], "connection refused");
     }
 
     /// Fails the connection to `node` with a certificate error.
     fn unauthenticated(&mut self, node: usize) {
         let error = std::io::Error::other(Reject::new(RejectReason::Certificate, "revoked: ask for another"));
-        self.session.on_lost(self.now, self.links[node], &error);
+        self.dispatcher.on_lost(self.now, self.links[node], &error);
     }
 
     /// Reports that the latest request to `node` was not completely written.
     fn not_sent(&mut self, node: usize) {
         let request = self.sent[node].as_ref().expect("a request was sent to the node").id;
-        self.session.on_not_sent(self.now, self.links[node], request);
+        self.dispatcher.on_not_sent(self.now, self.links[node], request);
     }
 
     fn transfer(&mut self, to: usize) {
         let body = RequestBody::Transfer { to: id(to) };
-        self.session.begin(self.now, self.now + Duration::from_secs(5), body);
+        self.dispatcher.begin(self.now, self.now + Duration::from_secs(5), body);
     }
 
     fn respond(&mut self, node: usize, revision: u64, body: ResponseBody) {
         let id = self.sent[node].as_ref().expect("a request was sent to the node").id;
         let response =
             Response { id, revision: Revision(revision), index: LogIndex(50), term: Term(3), body };
-        self.session.on_response(self.now, self.links[node], response);
+        self.dispatcher.on_response(self.now, self.links[node], response);
     }
 
     fn written(&mut self, node: usize, revision: u64, cached: bool) {

@@ -6,8 +6,8 @@ use crate::wire::client::{MemberList, SeenMembers};
 
 const MIB: usize = 1 << 20;
 
-/// A session behind a link that buffers without limit. Node `a` leads, and responds as soon as it has received
-/// a request, unless it is frozen. The other nodes never respond, unless a test gives them a role.
+/// A dispatcher behind a link that buffers without limit. Node `a` leads, and responds as soon as it has
+/// received a request, unless it is frozen. The other nodes never respond, unless a test gives them a role.
 struct SlowLink {
     script: Script,
     bytes_per_ms: usize,
@@ -39,7 +39,7 @@ impl SlowLink {
         }
     }
 
-    /// Returns a fast link whose rate the session has not measured. Node `a` has just frozen.
+    /// Returns a fast link whose rate the dispatcher has not measured. Node `a` has just frozen.
     fn frozen(leader_of_others: usize) -> Self {
         let mut link = Self::new(1_000);
         link.put(100, 5_000);
@@ -55,14 +55,14 @@ impl SlowLink {
     }
 
     fn put(&mut self, bytes: usize, timeout_ms: u64) -> CallId {
-        let Script { session, now, .. } = &mut self.script;
+        let Script { dispatcher, now, .. } = &mut self.script;
         let put = Operation::Put { key: "k".into(), value: vec![0; bytes].into() };
-        session.begin_write(*now, *now + Duration::from_millis(timeout_ms), put, None)
+        dispatcher.begin_write(*now, *now + Duration::from_millis(timeout_ms), put, None)
     }
 
     fn renew(&mut self, timeout_ms: u64) -> CallId {
-        let Script { session, now, .. } = &mut self.script;
-        session.begin(
+        let Script { dispatcher, now, .. } = &mut self.script;
+        dispatcher.begin(
             *now,
             *now + Duration::from_millis(timeout_ms),
             RequestBody::RenewLease { id: LeaseId(7) },
@@ -80,7 +80,7 @@ impl SlowLink {
 
     fn perform_actions(&mut self) {
         loop {
-            match self.script.session.pull(self.script.now) {
+            match self.script.dispatcher.pull(self.script.now) {
                 Action::Dial { link, address } => {
                     let node = NAMES.iter().position(|name| *name == address).unwrap();
                     self.script.links[node] = link;
@@ -140,13 +140,13 @@ impl SlowLink {
 fn flood_of_ended_calls_fills_no_buffer_and_delays_no_small_request() {
     for (is_cancelled, timeout_ms) in [(true, 5_000), (false, 20), (false, 300)] {
         let (mut link, mut small) = (SlowLink::new(100), Vec::new());
-        link.script.session.discard_unknown_writes();
+        link.script.dispatcher.discard_unknown_writes();
         for _ in 0..200 {
             let call = link.put(MIB, timeout_ms);
             small.extend([link.renew(300), link.put(100, 300)]);
             link.run(25);
             if is_cancelled {
-                link.script.session.cancel(call);
+                link.script.dispatcher.cancel(call);
             }
         }
         link.run(300);
@@ -207,7 +207,7 @@ fn calls_with_short_deadlines_notice_a_frozen_leader() {
         link.run(25);
     }
     assert!(link.writes.iter().any(|(node, _)| *node == B));
-    assert!(!link.script.session.has_abandoned_attempts(CallId(first.0 + 1)));
+    assert!(!link.script.dispatcher.has_abandoned_attempts(CallId(first.0 + 1)));
 }
 
 #[test]
@@ -266,10 +266,10 @@ fn one_stall_of_the_leader_does_not_make_the_link_seem_slow() {
 #[test]
 fn connection_is_not_replaced_while_that_would_block_other_calls() {
     let mut script = Script::with_get_served_by_the_only_endpoint();
-    script.session.begin(script.now, script.now + Duration::from_secs(600), RequestBody::Snapshot);
+    script.dispatcher.begin(script.now, script.now + Duration::from_secs(600), RequestBody::Snapshot);
     script.pull();
     let snapshot = script.sent[A].clone();
-    script.session.replace_connection(script.links[A], "renewed");
+    script.dispatcher.replace_connection(script.links[A], "renewed");
     script.put();
     assert_eq!(script.pull(), "put a seq 1 ack 1, wait 100");
     script.written(A, 11, false);
@@ -278,6 +278,6 @@ fn connection_is_not_replaced_while_that_would_block_other_calls() {
     script.sent[A] = snapshot;
     script.rejected(A, RequestError::NoSpace(String::new()));
     assert_eq!(script.pull(), "failed");
-    script.session.replace_connection(script.links[A], "renewed");
+    script.dispatcher.replace_connection(script.links[A], "renewed");
     assert!(script.pull().starts_with("close a"));
 }

@@ -1,5 +1,5 @@
-//! Runs sessions against nodes that randomly do anything the protocol allows, and checks that every reported
-//! outcome is true.
+//! Runs dispatchers against nodes that randomly do anything the protocol allows, and checks that every
+//! reported outcome is true.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,7 +66,7 @@ impl Cluster {
             }
             Action::Send { link, request } => {
                 assert!(self.links.contains_key(&link), "sent over a link that is not up");
-                // The session checks whether an unresponsive leader is only busy. This one never says so.
+                // The dispatcher checks whether an unresponsive leader is only busy. This one never says so.
                 if request.body == RequestBody::Status {
                     return;
                 }
@@ -94,14 +94,14 @@ impl Cluster {
     }
 
     /// Performs one random event.
-    fn step(&mut self, session: &mut Session, now: Instant) {
+    fn step(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
         match self.rng.random_range(0..10) {
-            0..3 => self.end_dial(session, now),
+            0..3 => self.end_dial(dispatcher, now),
             3 if !self.links.is_empty() => {
                 let nth = self.rng.random_range(0..self.links.len());
                 let link = *self.links.keys().nth(nth).unwrap();
                 self.drop_link(link);
-                session.on_lost(now, link, "reset");
+                dispatcher.on_lost(now, link, "reset");
             }
             4 if !self.loose.is_empty() => {
                 let write = self.loose.swap_remove(self.rng.random_range(0..self.loose.len()));
@@ -112,7 +112,7 @@ impl Cluster {
                 let (link, id, write) = self.held.swap_remove(self.rng.random_range(0..self.held.len()));
                 let body = self.respond(&write);
                 let revision = Revision(self.applied.get(&name(&write)).copied().unwrap_or(self.revision));
-                session.on_response(
+                dispatcher.on_response(
                     now,
                     link,
                     Response { id, revision, index: LogIndex(50), term: Term(self.term), body },
@@ -122,10 +122,10 @@ impl Cluster {
         }
     }
 
-    fn end_dial(&mut self, session: &mut Session, now: Instant) {
+    fn end_dial(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
         let Some((link, node)) = self.dials.pop() else { return };
         if self.rng.random_bool(0.4) {
-            return session.on_lost(now, link, "refused");
+            return dispatcher.on_lost(now, link, "refused");
         }
         self.links.insert(link, node);
         let member = |id| MemberAddress { id: NodeId(id), address: Self::address(id) };
@@ -140,7 +140,7 @@ impl Cluster {
             members: (1..=NODES).map(member).collect(),
             cluster_version: 1,
         };
-        session.on_connected(now, link, &server_hello);
+        dispatcher.on_connected(now, link, &server_hello);
     }
 
     /// Applies a write unless it is a duplicate or its session has expired. Returns whether it was applied.
@@ -209,7 +209,7 @@ struct Counts {
 
 /// Runs `writes` writes under random events, with up to `in_flight` of them at a time, and checks each result.
 fn run_writes(
-    session: &mut Session,
+    dispatcher: &mut Dispatcher,
     cluster: &mut Cluster,
     writes: u64,
     in_flight: usize,
@@ -220,11 +220,11 @@ fn run_writes(
         for number in unbegun.by_ref().take(in_flight - running.len()) {
             let (key, deadline) = (Bytes::from(number.to_string()), now + Duration::from_secs(2));
             let operation = Operation::Put { key: key.clone(), value: Bytes::new() };
-            running.insert(session.begin_write(now, deadline, operation, None), (key, deadline));
+            running.insert(dispatcher.begin_write(now, deadline, operation, None), (key, deadline));
         }
         for actions in 0.. {
-            assert!(actions < 50 * in_flight, "the session is stuck in a loop");
-            match session.pull(now) {
+            assert!(actions < 50 * in_flight, "the dispatcher is stuck in a loop");
+            match dispatcher.pull(now) {
                 Action::Finished { call, result } => {
                     let (key, _) = running.remove(&call).expect("a call finishes once");
                     check_result(cluster, &key, result, counts);
@@ -237,7 +237,7 @@ fn run_writes(
                 action => cluster.on_action(action),
             }
         }
-        cluster.step(session, now);
+        cluster.step(dispatcher, now);
         now += Duration::from_micros(cluster.rng.random_range(0..40_000 / in_flight as u64));
     }
 }
@@ -280,9 +280,9 @@ fn run_seeds(seeds: u64, writes: u64, in_flight: usize) {
     let mut counts = Counts::default();
     for seed in 0..seeds {
         let endpoints: Vec<String> = (1..=2).map(Cluster::address).collect();
-        let (mut session, mut cluster) = (Session::new(&endpoints, seed), Cluster::new(seed));
-        run_writes(&mut session, &mut cluster, writes, in_flight, &mut counts);
-        while let Some((_, request)) = session.close_request() {
+        let (mut dispatcher, mut cluster) = (Dispatcher::new(&endpoints, seed), Cluster::new(seed));
+        run_writes(&mut dispatcher, &mut cluster, writes, in_flight, &mut counts);
+        while let Some((_, request)) = dispatcher.close_request() {
             let RequestBody::Write(write) = request.body else { panic!("the final request is not a write") };
             let Operation::CloseSession { client } = write.operation else {
                 panic!("the final write does not close the session")

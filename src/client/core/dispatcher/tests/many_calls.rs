@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::wire::client::SESSION_WINDOW;
 
-/// The actions of a session until it waits.
+/// The actions of a dispatcher until it waits.
 #[derive(Default)]
 struct Batch {
     dials: Vec<usize>,
@@ -15,7 +15,7 @@ struct Batch {
 }
 
 impl Script {
-    /// Returns a session that has sent `count` puts to the leader, node `a`, and those requests.
+    /// Returns a dispatcher that has sent `count` puts to the leader, node `a`, and those requests.
     fn with_puts_at_leader(count: usize) -> (Self, Vec<(usize, Request)>) {
         let mut script = Self::new(&[A, B, C]);
         (0..count).for_each(|_| script.put());
@@ -29,7 +29,7 @@ impl Script {
     fn batch(&mut self) -> Batch {
         let mut batch = Batch::default();
         loop {
-            match self.session.pull(self.now) {
+            match self.dispatcher.pull(self.now) {
                 Action::Dial { link, address } => {
                     let node = NAMES.iter().position(|name| *name == address).unwrap();
                     self.links[node] = link;
@@ -93,13 +93,14 @@ fn full_window_opens_another_session_and_all_are_closed() {
     let next = script.next_put();
     assert_eq!(write_id(&next), (first, Sequence(SESSION_WINDOW as u64 + 1)));
     script.apply(&next);
-    assert_eq!(std::iter::from_fn(|| script.session.close_request()).count(), 2);
+    assert_eq!(std::iter::from_fn(|| script.dispatcher.close_request()).count(), 2);
 }
 
 #[test]
 fn unknown_outcome_is_never_acknowledged_and_disturbs_no_other_write() {
     let mut script = Script::new(&[A, B, C]);
-    let hasty = script.session.begin_write(script.now, Instant::from_millis(50), Script::operation(), None);
+    let hasty =
+        script.dispatcher.begin_write(script.now, Instant::from_millis(50), Script::operation(), None);
     script.put();
     script.batch();
     script.server_hello(A);
@@ -117,7 +118,7 @@ fn unknown_outcome_is_never_acknowledged_and_disturbs_no_other_write() {
     assert_eq!((write_id(&retry), write(&retry).acknowledged), (write_id(&sent[1]), Sequence(1)));
     script.apply(&retry);
     assert!(script.batch().results.values().map(Result::is_ok).eq([true]));
-    assert!(script.session.close_request().is_none(), "the first write must remain retryable");
+    assert!(script.dispatcher.close_request().is_none(), "the first write must remain retryable");
     assert_ne!(write(&script.next_put()).client, write(&retry).client);
 }
 
@@ -238,16 +239,18 @@ fn pauses_of_many_calls_are_extended_until_one_succeeds() {
 fn response_leaves_the_other_calls_asleep() {
     let (mut script, sent) = Script::with_puts_at_leader(1_000);
     script.apply(&sent[500]);
-    assert_eq!(script.session.calls.next_due(), Instant::from_millis(100));
+    assert_eq!(script.dispatcher.calls.next_due(), Instant::from_millis(100));
 }
 
 #[test]
 fn cancelled_write_reports_nothing_and_its_session_is_reused() {
     let (mut script, sent) = Script::with_puts_at_leader(1);
-    script.session.cancel(CallId(1));
-    assert!(script.session.has_abandoned_attempts(CallId(1)) && script.session.close_request().is_none());
+    script.dispatcher.cancel(CallId(1));
+    assert!(
+        script.dispatcher.has_abandoned_attempts(CallId(1)) && script.dispatcher.close_request().is_none()
+    );
     script.apply(&sent[0]);
-    assert!(script.batch().results.is_empty() && !script.session.has_abandoned_attempts(CallId(1)));
+    assert!(script.batch().results.is_empty() && !script.dispatcher.has_abandoned_attempts(CallId(1)));
     let next = script.next_put();
     assert_eq!((&write(&next).client, write(&next).acknowledged), (&write(&sent[0]).client, Sequence(2)));
 }

@@ -1,12 +1,12 @@
-//! Connects the session's attempts to the send queues of their connections.
+//! Connects the dispatcher's attempts to the send queues of their connections.
 
 use super::call::{CallId, Pending};
-use super::{Action, GIVE_UP, LinkId, Session};
+use super::{Action, Dispatcher, GIVE_UP, LinkId};
 use crate::client::core::error::Error;
 use crate::client::core::send_queue::SendQueue;
 use crate::time::Instant;
 
-impl Session {
+impl Dispatcher {
     /// Returns whether a node may still be receiving or serving an attempt of `call`, which has failed or was
     /// cancelled.
     #[must_use]

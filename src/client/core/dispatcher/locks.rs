@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use super::{CallId, Completion, Session, WatchId, WatchOptions};
+use super::{CallId, Completion, Dispatcher, WatchId, WatchOptions};
 use crate::client::core::{Error, Reply};
 use crate::time::{Duration, Instant};
 use crate::types::{LeaseId, Revision};
@@ -41,13 +41,13 @@ impl LockRequest {
     }
 
     /// Returns the contender that `reply` to [`txn`](Self::txn) has created. `renewal` is the id that
-    /// [`Session::keep_lease`] returned for the lease, whose TTL is `ttl`.
+    /// [`Dispatcher::keep_lease`] returned for the lease, whose TTL is `ttl`.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the lease was already in the queue.
     pub fn into_contender(
         self,
-        session: &mut Session,
+        dispatcher: &mut Dispatcher,
         (renewal, ttl): (CallId, Duration),
         reply: &Reply<TxnResult>,
     ) -> Result<Contender, Error> {
@@ -55,7 +55,7 @@ impl LockRequest {
             let key = self.key.escape_ascii();
             return Err(Error::Invalid(format!("the key {key} already exists: use a new lease")));
         }
-        let [read, key_watch, predecessor_watch] = [(); 3].map(|()| session.calls.take_id());
+        let [read, key_watch, predecessor_watch] = [(); 3].map(|()| dispatcher.calls.take_id());
         let mut contender = Contender {
             request: self,
             token: reply.revision,
@@ -67,7 +67,7 @@ impl LockRequest {
             predecessor_watch: WatchId(predecessor_watch.0),
             standing: Standing::Queued,
         };
-        contender.on_position(session, &reply.value, reply.revision)?;
+        contender.on_position(dispatcher, &reply.value, reply.revision)?;
         Ok(contender)
     }
 
@@ -151,80 +151,80 @@ impl Contender {
         [self.read, self.renewal, self.key_watch.into(), self.predecessor_watch.into()]
     }
 
-    /// Updates the standing, given the result of the read if it has finished. Returns whether the session may have
-    /// new actions.
+    /// Updates the standing, given the result of the read if it has finished. Returns whether the dispatcher
+    /// may have new actions.
     pub fn advance(
         &mut self,
-        session: &mut Session,
+        dispatcher: &mut Dispatcher,
         now: Instant,
         read: Option<Result<Completion, Error>>,
     ) -> bool {
         if matches!(self.standing, Standing::Lost(_)) {
             return false;
         }
-        self.try_advance(session, now, read).unwrap_or_else(|error| {
+        self.try_advance(dispatcher, now, read).unwrap_or_else(|error| {
             self.standing = Standing::Lost(error);
-            self.stop(session);
-            session.stop_renewing(self.renewal);
+            self.stop(dispatcher);
+            dispatcher.stop_renewing(self.renewal);
             true
         })
     }
 
     /// Cancels the watches and the read. The key stays in the queue until the lease ends.
-    pub fn stop(&self, session: &mut Session) {
-        session.cancel(self.read);
-        session.cancel_watch(self.key_watch);
-        session.cancel_watch(self.predecessor_watch);
+    pub fn stop(&self, dispatcher: &mut Dispatcher) {
+        dispatcher.cancel(self.read);
+        dispatcher.cancel_watch(self.key_watch);
+        dispatcher.cancel_watch(self.predecessor_watch);
     }
 
     fn try_advance(
         &mut self,
-        session: &mut Session,
+        dispatcher: &mut Dispatcher,
         now: Instant,
         read: Option<Result<Completion, Error>>,
     ) -> Result<bool, Error> {
         let mut has_acted = read.is_some();
         if let Some(reply) = read.transpose()? {
             let ResponseBody::Txn(result) = &reply.value else { return Err(Error::unexpected_result()) };
-            self.on_position(session, result, reply.revision)?;
+            self.on_position(dispatcher, result, reply.revision)?;
         }
         for watch in [self.key_watch, self.predecessor_watch] {
-            while session.watches.contains(watch) {
-                match session.take_changes(watch) {
+            while dispatcher.watches.contains(watch) {
+                match dispatcher.take_changes(watch) {
                     Ok(None) => break,
                     Ok(Some(changes)) if changes.events.iter().all(|event| event.kind == EventKind::Put) => {}
                     Ok(Some(_)) if watch == self.key_watch => return Err(Error::LockLost),
                     Ok(Some(_)) | Err(Error::Store(StoreError::Compacted { .. })) => {
-                        session.cancel_watch(watch);
+                        dispatcher.cancel_watch(watch);
                     }
                     Err(error) => return Err(error),
                 }
                 has_acted = true;
             }
         }
-        let is_watching = session.watches.contains(self.key_watch)
-            && (self.standing != Standing::Queued || session.watches.contains(self.predecessor_watch));
+        let is_watching = dispatcher.watches.contains(self.key_watch)
+            && (self.standing != Standing::Queued || dispatcher.watches.contains(self.predecessor_watch));
         if !is_watching && !self.is_reading {
-            self.read_position(session, now);
+            self.read_position(dispatcher, now);
         }
-        self.check_lease(session, now)?;
+        self.check_lease(dispatcher, now)?;
         Ok(has_acted)
     }
 
     /// Starts reading the contender's position. Having no predecessor is not enough to hold the lock: the
     /// contender's lease may have expired while it waited, and a later contender would then have none either.
-    fn read_position(&mut self, session: &mut Session, now: Instant) {
+    fn read_position(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
         let older =
             RevisionBounds { max: Revision(self.token.0.saturating_sub(1)), ..RevisionBounds::default() };
         let txn = Txn::default().when(self.exists()).then(self.request.newest(older));
-        session.begin_as(self.read, now, Instant::MAX, RequestBody::Read { txn, stale: false });
+        dispatcher.begin_as(self.read, now, Instant::MAX, RequestBody::Read { txn, stale: false });
         self.is_reading = true;
     }
 
     /// Handles the position at `revision`, from a transaction whose first result is the predecessor.
     fn on_position(
         &mut self,
-        session: &mut Session,
+        dispatcher: &mut Dispatcher,
         result: &TxnResult,
         revision: Revision,
     ) -> Result<(), Error> {
@@ -238,9 +238,9 @@ impl Contender {
             let Some(OpResult::Range(newest)) = result.results.first() else {
                 return Err(Error::unexpected_result());
             };
-            session.cancel_watch(self.predecessor_watch);
+            dispatcher.cancel_watch(self.predecessor_watch);
             match newest.pairs.first() {
-                Some(pair) => session.watches.open(
+                Some(pair) => dispatcher.watches.open(
                     self.predecessor_watch,
                     KeyRange::key(pair.key.clone()),
                     options,
@@ -249,14 +249,14 @@ impl Contender {
                 None => self.standing = Standing::AwaitingRenewal,
             }
         }
-        if !session.watches.contains(self.key_watch) {
-            session.watches.open(self.key_watch, KeyRange::key(self.key().clone()), options, None);
+        if !dispatcher.watches.contains(self.key_watch) {
+            dispatcher.watches.open(self.key_watch, KeyRange::key(self.key().clone()), options, None);
         }
         Ok(())
     }
 
-    fn check_lease(&mut self, session: &Session, now: Instant) -> Result<(), Error> {
-        let lease = session.lease_status(self.renewal);
+    fn check_lease(&mut self, dispatcher: &Dispatcher, now: Instant) -> Result<(), Error> {
+        let lease = dispatcher.lease_status(self.renewal);
         match (&self.standing, &lease.error) {
             (_, Some(error @ Error::ClusterReplaced(_))) => return Err(error.clone()),
             _ if lease.is_stopped => return Err(Error::LockLost),

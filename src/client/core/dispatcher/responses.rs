@@ -1,8 +1,8 @@
-//! The receiving half of a session: interprets responses, and finishes calls.
+//! The receiving half of a dispatcher: interprets responses, and finishes calls.
 
 use super::call::{Call, Pending};
 use super::calls::Wake;
-use super::{Action, BUSY_FACTOR, Completion, Session};
+use super::{Action, BUSY_FACTOR, Completion, Dispatcher};
 use crate::client::core::attempts::{Attempt, RetryDecision, meaning_of};
 use crate::client::core::error::Error;
 use crate::client::core::known_nodes::{NO_CLUSTER, Route, WRONG_NODE};
@@ -11,7 +11,7 @@ use crate::time::Instant;
 use crate::types::NodeId;
 use crate::wire::client::{RequestBody, RequestError, Response, ResponseBody};
 
-impl Session {
+impl Dispatcher {
     /// Handles the response of node `index` to an attempt of a call in progress. `settles` is whether the
     /// response is a definite error or matches the request.
     pub(super) fn handle_response(

@@ -1,12 +1,12 @@
-//! The sending half of a session: chooses the node for each attempt of a call, and when to send it.
+//! The sending half of a dispatcher: chooses the node for each attempt of a call, and when to send it.
 
 use rand::RngExt;
 
 use super::call::{Call, Pending};
 use super::calls::Wake;
 use super::{
-    Action, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LinkId, PAUSE_MAX, PAUSE_MIN, PROBING_CALLS,
-    SPARE_PAUSE_MAX, Session,
+    Action, Dispatcher, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LinkId, PAUSE_MAX, PAUSE_MIN,
+    PROBING_CALLS, SPARE_PAUSE_MAX,
 };
 use crate::client::core::attempts::Attempt;
 use crate::client::core::error::{Error, UnknownReason, WriteId};
@@ -24,7 +24,7 @@ enum Step {
     Fail(Error),
 }
 
-impl Session {
+impl Dispatcher {
     /// Advances a call that is due by one step, and returns the resulting action if there is one.
     pub(super) fn advance(&mut self, mut pending: Box<Pending>, now: Instant) -> Option<Action> {
         if let Some(stalled) = self.note_unresponsive(&mut pending, now) {

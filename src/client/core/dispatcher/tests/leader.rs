@@ -189,7 +189,7 @@ fn leader_that_closed_the_connection_is_retried_in_the_same_round() {
     assert!(!script.pull().contains("dial a"), "a is redialled only once per round");
 }
 
-/// Returns a session that has failed over from `a` to `b`. Later server hellos report `b` as the leader in
+/// Returns a dispatcher that has failed over from `a` to `b`. Later server hellos report `b` as the leader in
 /// `term`.
 fn after_a_failover_to_b(term: u64) -> Script {
     let mut script = Script::with_put_at_leader();
@@ -283,7 +283,7 @@ fn partly_written_attempt_triggers_fan_out() {
     assert_eq!(script.pull(), "put c seq 1 ack 1 silent 1@5, wait 100");
 }
 
-/// Returns a session with a pending put, in which dialling the address of leader `a` reached node `b`
+/// Returns a dispatcher with a pending put, in which dialling the address of leader `a` reached node `b`
 /// instead.
 fn with_put_at_wrong_node() -> Script {
     let mut script = Script::new(&[A]);
@@ -316,8 +316,8 @@ fn leader_address_that_always_reaches_a_follower_is_reported() {
     );
 }
 
-/// Returns a session with a pending put whose only endpoint, `c`, is a load balancer that picked node 2. Node
-/// 1 is the leader and cannot be dialled.
+/// Returns a dispatcher with a pending put whose only endpoint, `c`, is a load balancer that picked node 2.
+/// Node 1 is the leader and cannot be dialled.
 fn with_put_behind_a_balancer() -> Script {
     let mut script = Script::new(&[C]);
     script.put();

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Returns a session whose put the leader has not responded to, and both followers have held and redirected.
+/// Returns a dispatcher whose put the leader has not responded to, and both followers have held and
+/// redirected.
 fn with_put_redirected_to_unresponsive_leader() -> Script {
     let mut script = Script::with_put_at_leader();
     script.advance(100);
@@ -17,7 +18,7 @@ fn with_put_redirected_to_unresponsive_leader() -> Script {
     script
 }
 
-/// Returns a session that cannot dial the leader, and has had one put relayed by `b`.
+/// Returns a dispatcher that cannot dial the leader, and has had one put relayed by `b`.
 fn with_put_relayed() -> Script {
     let mut script = Script::new(&[B]);
     script.put();
@@ -73,7 +74,7 @@ fn detour_lasts_until_the_leader_responds() {
     assert!(script.pull().starts_with("dial a, put b seq 2 ack 2 relay 1@5, wait "));
     script.written(B, 12, false);
     script.done();
-    let (link, close) = (script.links[B], script.session.known.path_to_leader());
+    let (link, close) = (script.links[B], script.dispatcher.known.path_to_leader());
     assert!(matches!(close, Some((via, Some(leader))) if via == link && leader.relay), "{close:?}");
 
     script.server_hello(A);
@@ -89,7 +90,7 @@ fn follower_that_is_elected_during_a_detour_becomes_the_leader() {
     let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
     let request = script.sent[B].as_ref().unwrap().id;
     let response = Response { id: request, revision: Revision(12), index: LogIndex(51), term: Term(6), body };
-    script.session.on_response(script.now, script.links[B], response);
+    script.dispatcher.on_response(script.now, script.links[B], response);
     assert_eq!(script.done().node, id(B));
     script.put();
     assert!(script.pull().starts_with("put b seq 3 ack 3, wait "));

@@ -213,7 +213,7 @@ fn unused_expired_id_is_replaced_even_with_an_attempt_in_flight() {
         term: Term(3),
         body: ResponseBody::Error(reply),
     };
-    script.session.on_response(script.now, script.links[A], response);
+    script.dispatcher.on_response(script.now, script.links[A], response);
     script.written(B, 11, false);
     script.done();
 }
@@ -333,7 +333,7 @@ fn later_attempt_carries_the_remaining_time() {
 fn lease_renewal_goes_to_the_leader_and_never_has_an_unknown_outcome() {
     let mut script = Script::new(&[B]);
     let renew = RequestBody::RenewLease { id: crate::types::LeaseId(7) };
-    script.session.begin(script.now, script.now + Duration::from_secs(5), renew);
+    script.dispatcher.begin(script.now, script.now + Duration::from_secs(5), renew);
     script.pull();
     script.server_hello(B);
     assert_eq!(script.pull(), "dial a, wait 100");

@@ -1,9 +1,9 @@
-//! Connects the session's watches to its calls and connections.
+//! Connects the dispatcher's watches to its calls and connections.
 
 use std::sync::Arc;
 
 use super::call::CallId;
-use super::{Action, Changes, LinkId, Session, WatchId, WatchOptions, WatchStatus};
+use super::{Action, Changes, Dispatcher, LinkId, WatchId, WatchOptions, WatchStatus};
 use crate::client::core::error::Error;
 use crate::client::core::watches::StreamId;
 use crate::time::Instant;
@@ -19,7 +19,7 @@ impl From<WatchId> for CallId {
 }
 
 /// Watches. The methods that take a [`WatchId`] panic if that watch has been cancelled.
-impl Session {
+impl Dispatcher {
     /// Opens a watch, which lasts until [`cancel_watch`](Self::cancel_watch). It fails if no node has created
     /// it by `create_by`. After that, or without that limit, it resumes through any outage, unless the
     /// cluster is [replaced](Error::ClusterReplaced).

@@ -4,7 +4,7 @@ use super::*;
 use crate::wire::client::SESSION_GRACE;
 
 impl Script {
-    /// Returns a session whose put has succeeded, and the client id of that put.
+    /// Returns a dispatcher whose put has succeeded, and the client id of that put.
     fn with_open_session() -> (Self, ClientId) {
         let mut script = Self::with_put_at_leader();
         script.written(A, 11, false);
@@ -13,7 +13,7 @@ impl Script {
         (script, client)
     }
 
-    /// Returns a session whose second put is overdue at node `a`, and was rejected as expired by `b`.
+    /// Returns a dispatcher whose second put is overdue at node `a`, and was rejected as expired by `b`.
     fn with_hedged_put_that_expired() -> (Self, ClientId) {
         let (mut script, client) = Self::with_open_session();
         script.put();

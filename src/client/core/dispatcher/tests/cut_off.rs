@@ -4,7 +4,7 @@ use super::*;
 use crate::wire::client::{HistoryInfo, QuotaStatus};
 
 impl Script {
-    /// Returns a session with connections to `a` and `b`, whose read `a` has rejected and `b` has served.
+    /// Returns a dispatcher with connections to `a` and `b`, whose read `a` has rejected and `b` has served.
     fn with_first_endpoint_cut_off() -> Self {
         let mut script = Self::with_get_served_by_the_only_endpoint();
         script.get(false);
@@ -16,7 +16,7 @@ impl Script {
         script.respond(B, 10, ResponseBody::Value(None));
         script.done();
         // Spare connections would only clutter the actions.
-        script.session.next_spare.0 = Instant::ZERO + Duration::from_secs(3_600);
+        script.dispatcher.next_spare.0 = Instant::ZERO + Duration::from_secs(3_600);
         script
     }
 
@@ -51,7 +51,7 @@ fn reads_avoid_an_endpoint_without_a_leader_until_it_has_one_again() {
 #[test]
 fn new_watch_avoids_an_endpoint_without_a_leader() {
     let mut script = Script::with_first_endpoint_cut_off();
-    script.session.watch(crate::wire::client::KeyRange::prefix("k"), WatchOptions::default(), None);
+    script.dispatcher.watch(crate::wire::client::KeyRange::prefix("k"), WatchOptions::default(), None);
     assert!(script.pull().starts_with("ask b, wait"));
 }
 

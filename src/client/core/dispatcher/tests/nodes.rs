@@ -1,4 +1,5 @@
-//! Tests of which node a session tries, when it drops a connection, and when it closes its ephemeral session.
+//! Tests of which node a dispatcher tries, when it drops a connection, and when it closes its ephemeral
+//! dispatcher.
 
 use super::*;
 use crate::wire::client::ExportStep;
@@ -87,7 +88,7 @@ fn backup_tries_other_nodes_when_one_disk_is_full() {
     let no_space = || RequestError::NoSpace("the node's disk has no room for a snapshot".into());
     let mut script = Script::new(&[A]);
     let body = RequestBody::Backup { snapshot: None, offset: 0 };
-    script.session.begin(script.now, script.now + Duration::from_secs(5), body);
+    script.dispatcher.begin(script.now, script.now + Duration::from_secs(5), body);
     script.pull();
     script.server_hello(A);
     script.pull();
@@ -108,7 +109,7 @@ fn backup_tries_other_nodes_when_one_disk_is_full() {
 fn backup_continues_only_on_its_node_and_fails_early_if_that_is_dead() {
     let mut script = Script::new(&[A, B, C]);
     let deadline = script.now + Duration::from_secs(600);
-    script.session.begin(script.now, deadline, RequestBody::Backup { snapshot: None, offset: 0 });
+    script.dispatcher.begin(script.now, deadline, RequestBody::Backup { snapshot: None, offset: 0 });
     script.pull();
     script.server_hello(A);
     script.pull();
@@ -116,7 +117,11 @@ fn backup_continues_only_on_its_node_and_fails_early_if_that_is_dead() {
         crate::wire::entry::SnapshotId { index: LogIndex(7), term: Term(1), bytes: 99, checksum: 7 };
     script.respond(A, 7, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() });
     script.done();
-    script.session.begin(script.now, deadline, RequestBody::Backup { snapshot: Some(snapshot), offset: 9 });
+    script.dispatcher.begin(
+        script.now,
+        deadline,
+        RequestBody::Backup { snapshot: Some(snapshot), offset: 9 },
+    );
     assert!(script.pull().starts_with("ask a, "));
     script.lost(A);
     let words = script.pull();
@@ -128,7 +133,7 @@ fn backup_continues_only_on_its_node_and_fails_early_if_that_is_dead() {
 #[test]
 fn snapshot_that_no_node_accepts_fails_before_its_deadline() {
     let mut script = Script::new(&[A]);
-    script.session.begin(script.now, script.now + Duration::from_secs(60), RequestBody::Snapshot);
+    script.dispatcher.begin(script.now, script.now + Duration::from_secs(60), RequestBody::Snapshot);
     script.pull();
     script.lost(A);
     script.pull();
@@ -140,7 +145,7 @@ fn snapshot_that_no_node_accepts_fails_before_its_deadline() {
 #[test]
 fn snapshot_in_progress_is_awaited_until_the_deadline() {
     let mut script = Script::new(&[A]);
-    script.session.begin(script.now, script.now + Duration::from_secs(60), RequestBody::Snapshot);
+    script.dispatcher.begin(script.now, script.now + Duration::from_secs(60), RequestBody::Snapshot);
     script.pull();
     script.server_hello(A);
     assert_eq!(script.pull(), "ask a, wait 5000");
@@ -152,11 +157,11 @@ fn snapshot_in_progress_is_awaited_until_the_deadline() {
     assert!(script.pull().starts_with("ask a, "), "the node may have capacity by now");
 }
 
-/// Returns a session that has asked node `a` to begin an export.
+/// Returns a dispatcher that has asked node `a` to begin an export.
 fn with_export_begun() -> Script {
     let mut script = Script::new(&[A, B, C]);
     let body = RequestBody::Export(ExportStep::Begin);
-    script.session.begin(script.now, script.now + Duration::from_secs(120), body);
+    script.dispatcher.begin(script.now, script.now + Duration::from_secs(120), body);
     script.pull();
     script.server_hello(A);
     assert!(script.pull().starts_with("ask a, "));
@@ -255,7 +260,7 @@ fn stalled_connection_is_closed_and_redialled() {
     script.advance(250);
     assert_eq!(script.pull(), "wait 1250");
     script.advance(750);
-    script.session.on_progress(script.now, script.links[A]);
+    script.dispatcher.on_progress(script.now, script.links[A]);
     script.advance(250);
     assert_eq!(script.pull(), "wait 2000", "slow progress postpones the timeout");
     script.advance(750);
@@ -328,7 +333,7 @@ fn node_outside_the_cluster_is_disconnected() {
     }
 }
 
-/// Returns a session that has sent a put to node `a`, whose server hello named no cluster.
+/// Returns a dispatcher that has sent a put to node `a`, whose server hello named no cluster.
 fn with_put_at_an_empty_node() -> Script {
     let mut script = Script::new(&[A, B]);
     script.put();
@@ -395,12 +400,12 @@ fn events_from_an_old_connection_are_ignored() {
     script.pull();
     let id = script.sent[A].as_ref().unwrap().id;
     let body = ResponseBody::Error(RequestError::NoLeader);
-    script.session.on_response(
+    script.dispatcher.on_response(
         script.now,
         old,
         Response { id, revision: Revision(99), index: LogIndex(50), term: Term(3), body },
     );
-    script.session.on_lost(script.now, old, "again");
+    script.dispatcher.on_lost(script.now, old, "again");
     assert!(script.pull().starts_with("wait 100"), "the new dial is unaffected");
 }
 
@@ -415,23 +420,23 @@ fn mismatched_response_makes_the_outcome_unknown() {
 #[test]
 fn session_is_closed_once_all_attempts_have_responses() {
     let mut script = Script::with_put_at_leader();
-    assert!(script.session.close_request().is_none(), "a request is in progress");
+    assert!(script.dispatcher.close_request().is_none(), "a request is in progress");
     script.written(A, 11, false);
     script.done();
     let client = script.identity(A).0;
-    let (link, request) = script.session.close_request().expect("a session is open");
+    let (link, request) = script.dispatcher.close_request().expect("a dispatcher is open");
     let operation = Operation::CloseSession { client: client.clone() };
     let close_request = Write { client, sequence: Sequence(2), acknowledged: Sequence(2), operation };
     assert_eq!((link, request.body), (script.links[A], RequestBody::Write(close_request)));
-    assert!(script.session.close_request().is_none(), "the session is closed only once");
+    assert!(script.dispatcher.close_request().is_none(), "the dispatcher is closed only once");
 }
 
 #[test]
 fn session_is_not_closed_while_an_attempt_is_in_flight() {
     let mut script = Script::with_put_done_and_an_attempt_in_flight();
-    assert!(script.session.close_request().is_none(), "the attempt at b could reopen the session");
+    assert!(script.dispatcher.close_request().is_none(), "the attempt at b could reopen the dispatcher");
     script.rejected(B, RequestError::NoLeader);
-    assert!(script.session.close_request().is_some(), "the attempt at b can no longer be applied");
+    assert!(script.dispatcher.close_request().is_some(), "the attempt at b can no longer be applied");
 }
 
 #[test]
@@ -442,7 +447,7 @@ fn session_is_closed_after_a_late_response_during_another_request() {
     script.written(B, 11, true);
     script.respond(A, 11, ResponseBody::Value(None));
     script.done();
-    assert!(script.session.close_request().is_some());
+    assert!(script.dispatcher.close_request().is_some());
 }
 
 #[test]
@@ -453,7 +458,7 @@ fn response_on_the_wrong_connection_is_ignored() {
     script.server_hello(B);
     let id = script.sent[A].as_ref().unwrap().id;
     let body = ResponseBody::Written { outcome: Outcome::Done, cached: false };
-    script.session.on_response(
+    script.dispatcher.on_response(
         script.now,
         script.links[B],
         Response { id, revision: Revision(11), index: LogIndex(50), term: Term(3), body },
@@ -467,14 +472,14 @@ fn response_on_the_wrong_connection_is_ignored() {
 fn session_is_closed_once_a_late_attempt_succeeds() {
     let mut script = Script::with_put_done_and_an_attempt_in_flight();
     script.written(B, 11, true);
-    assert!(script.session.close_request().is_some(), "no attempt needs the cached results any more");
+    assert!(script.dispatcher.close_request().is_some(), "no attempt needs the cached results any more");
 }
 
 #[test]
 fn session_is_closed_once_an_attempt_is_known_to_be_unsent() {
     let mut script = Script::with_put_done_and_an_attempt_in_flight();
     script.not_sent(B);
-    assert!(script.session.close_request().is_some());
+    assert!(script.dispatcher.close_request().is_some());
 }
 
 #[test]
@@ -486,7 +491,7 @@ fn session_is_not_closed_after_an_attempt_was_lost() {
     script.pull();
     script.written(B, 11, false);
     script.done();
-    assert!(script.session.close_request().is_none());
+    assert!(script.dispatcher.close_request().is_none());
 }
 
 #[test]
@@ -498,7 +503,7 @@ fn named_session_is_not_closed_automatically() {
     script.pull();
     script.written(A, 11, false);
     script.done();
-    assert!(script.session.close_request().is_none(), "named sessions stay open");
+    assert!(script.dispatcher.close_request().is_none(), "named sessions stay open");
 }
 
 #[test]
@@ -541,7 +546,12 @@ fn rejected_write_is_not_retried_near_its_deadline() {
 #[test]
 fn write_with_a_short_timeout_is_still_retried() {
     let mut script = Script::new(&[A]);
-    script.session.begin_write(script.now, script.now + Duration::from_millis(90), Script::operation(), None);
+    script.dispatcher.begin_write(
+        script.now,
+        script.now + Duration::from_millis(90),
+        Script::operation(),
+        None,
+    );
     script.pull();
     script.server_hello(A);
     script.pull();

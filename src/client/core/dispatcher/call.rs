@@ -24,7 +24,7 @@ pub struct CallId(pub u64);
 pub(super) enum Call {
     Write(Operation),
     Other(RequestBody),
-    /// A status request that the session makes to learn the current members. Any node may serve it.
+    /// A status request that the dispatcher makes to learn the current members. Any node may serve it.
     MemberRefresh,
 }
 
@@ -190,7 +190,7 @@ impl Pending {
         let named_by = match &asked {
             Call::Other(_) | Call::MemberRefresh => NamedBy::Unnamed,
             Call::Write(_) if identity.is_some() => NamedBy::Caller,
-            Call::Write(_) => NamedBy::Session,
+            Call::Write(_) => NamedBy::Dispatcher,
         };
         Self {
             id,

@@ -1,6 +1,6 @@
 //! The client's state machine: request routing, retries and failover, without any I/O.
 //!
-//! A [`Session`] decides which node gets a request, which sequence number a write has, when to try another
+//! A [`Dispatcher`] decides which node gets a request, which sequence number a write has, when to try another
 //! node, and what to report in the end. It has no socket, thread or clock. Events and the time are passed in,
 //! [`Action`]s are pulled out, and the same inputs always give the same outputs. The blocking
 //! [`Client`](crate::client::Client) and `kv_client bench` drive it over TCP, and the simulator drives it over
@@ -20,8 +20,8 @@
 //! caller's endpoints that responds. Every attempt of a write has the same client id and sequence number, so
 //! the write is applied once however many attempts arrive.
 //!
-//! If a node does not respond within the *hedge delay*, the session also sends the request to all other nodes
-//! ("fans out").
+//! If a node does not respond within the *hedge delay*, the dispatcher also sends the request to all other
+//! nodes ("fans out").
 //!
 //! | event | reaction |
 //! |---|---|
@@ -32,7 +32,7 @@
 //! | a follower does not respond within [`PARKED_HEDGE_DELAY`], or [`READ_HEDGE_DELAY`] for a read | fan out |
 //! | a node knows no leader, lets a read become overdue, or has failed | send reads elsewhere, and check every 5 s whether it can serve them again |
 //! | a node reached through an alias names a leader that cannot be dialled | redial the alias, which may be a load balancer |
-//! | the session has been in use for [`SPARE_PAUSE_MIN`] or longer | connect to the other nodes, one at a time |
+//! | the dispatcher has been in use for [`SPARE_PAUSE_MIN`] or longer | connect to the other nodes, one at a time |
 //! | no node is usable, and a certificate was rejected | fail, because redialling would not help |
 //! | no node is listening for a status request | the same |
 //! | every node has been tried | pause for [`PAUSE_MIN`] to [`PAUSE_MAX`], then start a new round |
@@ -51,10 +51,10 @@
 //! # Slow connections
 //!
 //! Only about 100 ms' worth of requests, and at most 4 MiB per size class, is written to a connection ahead of
-//! the node's responses. Further attempts wait in the session, where small ones overtake large ones, and are
-//! discarded if their call ends. The hedge delay and [`GIVE_UP`] are extended by the time that the connection
-//! needs for the bytes ahead. A request of more than 32 KiB never fans out: it goes to one more node each time
-//! that an attempt is overdue.
+//! the node's responses. Further attempts wait in the dispatcher, where small ones overtake large ones, and
+//! are discarded if their call ends. The hedge delay and [`GIVE_UP`] are extended by the time that the
+//! connection needs for the bytes ahead. A request of more than 32 KiB never fans out: it goes to one more
+//! node each time that an attempt is overdue.
 //!
 //! A frozen node looks like a slow connection, so the hedge delay grows by at most half of the call's remaining
 //! time (or [`GIVE_UP`], if that is longer), and not at all for a small read. While a write waits out that
@@ -63,19 +63,19 @@
 //! # Endpoints of different clusters
 //!
 //! A node that restarts without its data may bootstrap a cluster that lists none of the other members. So
-//! before the session sends anything to the first cluster that responds, it dials every endpoint that this
+//! before the dispatcher sends anything to the first cluster that responds, it dials every endpoint that this
 //! cluster does not list, and waits up to [`ENDPOINT_CHECK_TIMEOUT`] for them. If one names another cluster,
 //! every request fails with [`Error::DifferentClusters`]. The same happens if the first responder leads alone
 //! and an endpoint has another leader, in the same or a later term. Each endpoint is checked once in the life
-//! of a session.
+//! of a dispatcher.
 //!
 //! # A replaced cluster
 //!
-//! A session stays with the first cluster that it reached, and `kvstore restore` creates a new one. Every watch
-//! and call fails with [`Error::ClusterReplaced`], permanently, once both of these have held for
+//! A dispatcher stays with the first cluster that it reached, and `kvstore restore` creates a new one. Every
+//! watch and call fails with [`Error::ClusterReplaced`], permanently, once both of these have held for
 //! [`REPLACEMENT_DELAY`]:
 //!
-//! - No node of the session's cluster responds at any known address.
+//! - No node of the dispatcher's cluster responds at any known address.
 //! - Another cluster responds at all of the caller's endpoints, or at the addresses of a majority of the
 //!   members.
 //!
@@ -154,7 +154,7 @@ pub const EXPORT_HEDGE_DELAY: Duration = Duration::from_secs(10);
 /// cluster. The wait is also limited to a quarter of the request's timeout.
 pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a connection with an overdue response may go without sending or receiving any bytes before the
-/// session closes it.
+/// dispatcher closes it.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
 /// The minimum pause after every node has been tried without success, before the nodes are tried again.
 pub const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -165,7 +165,7 @@ pub const PROBING_CALLS: usize = 64;
 /// A write whose attempts were all rejected is not retried this close to its deadline. The response might
 /// come too late, which would turn a definite failure into an unknown outcome.
 const LAST_ATTEMPT_MARGIN: Duration = Duration::from_millis(100);
-/// The initial delay before a session opens a spare (not yet needed) connection to one more node. Jitter
+/// The initial delay before a dispatcher opens a spare (not yet needed) connection to one more node. Jitter
 /// makes the delay up to twice as long. If the leader dies, that node can then be used without a dial and a
 /// handshake.
 pub const SPARE_PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -178,11 +178,11 @@ pub const TAKEN_WITHIN: Duration = Duration::from_secs(5);
 /// needs time to drain, not more requests.
 pub const BUSY_FACTOR: u32 = 5;
 
-/// The next thing that the code driving a [`Session`] must do.
+/// The next thing that the code driving a [`Dispatcher`] must do.
 #[derive(Debug)]
 pub enum Action {
-    /// Open a connection and send the client hello, then call [`Session::on_connected`] or
-    /// [`Session::on_lost`].
+    /// Open a connection and send the client hello, then call [`Dispatcher::on_connected`] or
+    /// [`Dispatcher::on_lost`].
     Dial {
         /// The id of the new connection in all later actions and events.
         link: LinkId,
@@ -196,14 +196,14 @@ pub enum Action {
         /// The request to encode and send.
         request: Request,
     },
-    /// Close a connection, or cancel its dial. The session ignores any further events from it.
+    /// Close a connection, or cancel its dial. The dispatcher ignores any further events from it.
     Close {
         /// The connection to close.
         link: LinkId,
     },
     /// Wait for an event or until the given time, whichever comes first.
     Wait {
-        /// The latest time at which to call [`Session::pull`] again.
+        /// The latest time at which to call [`Dispatcher::pull`] again.
         until: Instant,
     },
     /// A call has finished. This is returned once per call.
@@ -230,7 +230,7 @@ struct InFlight {
 ///
 /// Start calls with [`begin_write`](Self::begin_write) or [`begin`](Self::begin), and report events with the
 /// `on_…` methods. After one or more of these, call [`pull`](Self::pull) until it returns [`Action::Wait`].
-/// Send every [`close_request`](Self::close_request) before dropping the session.
+/// Send every [`close_request`](Self::close_request) before dropping the dispatcher.
 ///
 /// Invariants:
 ///
@@ -240,7 +240,7 @@ struct InFlight {
 /// - `queues` has an entry for exactly the open connections. An attempt that waits in one is awaited by its call.
 /// - Once a server hello has named a cluster, only connections to nodes of that cluster are kept.
 #[derive(Debug)]
-pub struct Session {
+pub struct Dispatcher {
     known: KnownNodes,
     ephemeral: EphemeralSessions,
     calls: Calls,
@@ -275,8 +275,8 @@ pub struct Session {
     rng: StdRng,
 }
 
-impl Session {
-    /// Creates a session for these `HOST:PORT` endpoints, in order of preference. `seed` determines the
+impl Dispatcher {
+    /// Creates a dispatcher for these `HOST:PORT` endpoints, in order of preference. `seed` determines the
     /// jitter and the random half of the client id, so every client of a cluster needs a different seed.
     #[must_use]
     pub fn new(endpoints: &[String], seed: u64) -> Self {
@@ -517,7 +517,9 @@ impl Session {
             (body, Some(asked)) => asked.is_answered_by(body),
             (body, None) => matches!(body, ResponseBody::Written { .. }),
         };
-        sent.session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, settles));
+        sent.dispatcher
+            .into_iter()
+            .for_each(|dispatcher| self.ephemeral.on_attempt_ended(dispatcher, settles));
         if asked.is_none() {
             return self.on_stream_frame(now, index, link, response);
         }
@@ -579,7 +581,7 @@ impl Session {
         self.calls.get(call)?.blocking_error(&self.known)
     }
 
-    /// Returns whether the session has a connection to any node.
+    /// Returns whether the dispatcher has a connection to any node.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.known.nodes().iter().any(|node| matches!(node.link, LinkState::Up { .. }))
@@ -591,8 +593,8 @@ impl Session {
         self.known.leaders().find_map(|node| node.id)
     }
 
-    /// Makes a session that has not connected yet use only nodes of the cluster that `other` uses.
-    pub fn use_cluster_of(&mut self, other: &Session) {
+    /// Makes a dispatcher that has not connected yet use only nodes of the cluster that `other` uses.
+    pub fn use_cluster_of(&mut self, other: &Dispatcher) {
         self.known.use_cluster_of(&other.known);
     }
 

@@ -3,7 +3,8 @@
 
 use super::*;
 
-/// Returns a session for all three nodes with a put pending. Node `a` has responded, and lists only itself.
+/// Returns a dispatcher for all three nodes with a put pending. Node `a` has responded, and lists only
+/// itself.
 fn checking_b_and_c() -> Script {
     let mut script = Script::new(&[A, B, C]);
     script.put();
@@ -51,7 +52,7 @@ fn unresponsive_endpoints_delay_only_the_first_request_and_only_briefly() {
 #[test]
 fn check_takes_at_most_a_quarter_of_a_short_timeout() {
     let mut script = Script::new(&[A, B]);
-    script.session.begin(script.now, script.now + Duration::from_millis(200), RequestBody::Status);
+    script.dispatcher.begin(script.now, script.now + Duration::from_millis(200), RequestBody::Status);
     script.pull();
     script.server_hello_of(A, &[A]);
     assert_eq!(script.pull(), "dial b, wait 50");
