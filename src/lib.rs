@@ -77,12 +77,12 @@ pub mod client;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod server;
 
-// Terminal helpers shared by the `kvstore` and `kv_client` binaries.
+// Layer 5: terminal helpers shared by the binaries.
 #[cfg(feature = "server")]
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod terminal;
 
-// Layer 5: a cluster of child processes on this machine, for `kvstore demo` and the tests.
+// Also layer 5: a cluster of child processes on this machine, for `kvstore demo` and the tests.
 #[cfg(feature = "server")]
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 #[expect(clippy::disallowed_methods, reason = "this module waits for real processes in real time")]

@@ -16,8 +16,8 @@ use kv_gateway::server::Server;
 use kvstore::terminal::allocator::{self, Allocator};
 use kvstore::terminal::log_writer::{self, write_with_timeout};
 use kvstore::terminal::{
-    GenerateFlags, Variables, announce_ready, ignore_file_size_signal, one_line, pid_one, print_error,
-    print_help, stderr,
+    GenerateFlags, Variables, announce_ready, chain_with_hint, ignore_file_size_signal, one_line, pid_one,
+    print_error, print_help, stderr,
 };
 
 #[global_allocator]
@@ -76,7 +76,8 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            write_with_timeout(stderr, &invocation.explain(&format!("kv_gateway: {error:#}")));
+            let message = format!("kv_gateway: {}", chain_with_hint(&error));
+            write_with_timeout(stderr, &invocation.explain(&message));
             ExitCode::FAILURE
         }
     }

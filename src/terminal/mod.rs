@@ -3,6 +3,7 @@
 pub mod allocator;
 mod endpoints;
 mod environment;
+mod errors;
 mod generate;
 pub mod log_writer;
 pub mod pid_one;
@@ -22,6 +23,7 @@ use signal_hook::flag;
 
 pub use endpoints::{ENDPOINTS_VARIABLE, TLS_VARIABLE, find_nodes};
 pub use environment::{Invocation, VariableError, Variables};
+pub use errors::{chain_with_hint, error_word, with_hint};
 pub use generate::GenerateFlags;
 pub use progress::ProgressReporter;
 pub use streams::{stderr, stdin, stdout};

@@ -203,7 +203,7 @@ fn backup_over_the_limit_is_busy_until_another_disconnects() -> Result<()> {
     }
     let mut late = connect()?;
     late.set_timeout(Duration::from_millis(500));
-    ensure!(late.backup(None, 0).is_err_and(|error| error.word() == "busy"));
+    ensure!(late.backup(None, 0).is_err_and(|error| matches!(error, kvstore::client::Error::Busy(_))));
     // A backup that has already started can continue, even after a newer snapshot is taken.
     kv(&cluster, 0, "put newer yes")?;
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);

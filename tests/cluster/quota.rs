@@ -127,7 +127,7 @@ fn fill_and_recover(cluster: &mut Cluster, writers: &[Writer], memory_bytes: u64
     cluster.wait_for_line(0, since, |line| line.contains("the data has reached the quota"))?;
     ensure!(kv(cluster, 0, "status")?.text().contains("WARNING: the data has reached the quota"));
     let rejected = client.put("key", vec![1; LARGE_BYTES * 3 / 2]);
-    ensure!(matches!(rejected, Err(ref error) if error.exit_status() == 4), "{rejected:?}");
+    ensure!(matches!(rejected, Err(ref error) if error.is_definite()), "{rejected:?}");
 
     let since = Instant::now();
     let deleted = kv_client(cluster, 0, &["--timeout-ms", "60000", "delete", "--prefix", ""])?;

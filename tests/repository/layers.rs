@@ -19,7 +19,6 @@ const LAYERS: &[(&str, &str)] = &[
     ("timer_wheel", "time types"),
     ("tls", "types"),
     ("wire", "time types"),
-    ("terminal", "wire"),
     ("kv", "wire timer_wheel time types"),
     ("net", "wire timer_wheel tls time types worker"),
     ("raft", "wire timer_wheel time types"),
@@ -27,6 +26,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("replica", "kv raft storage wire timer_wheel histogram time types"),
     ("client", "net wire tls time types"),
     ("server", "replica kv net raft storage wire timer_wheel tls histogram time types worker"),
+    ("terminal", "client wire"),
     ("local_cluster", "client wire tls time types"),
 ];
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use kvstore::client::{Client, FollowStage, KeyRange, RangeEnd};
 use kvstore::kv::quota_bytes_of;
-use kvstore::terminal::{ignore_broken_pipe, stdout, write_table};
+use kvstore::terminal::{chain_with_hint, ignore_broken_pipe, stdout, write_table};
 use kvstore::wire::client::DEFAULT_MAX_LEASES;
 
 use super::follower::check_destination;
@@ -59,7 +59,7 @@ pub(super) fn run(Stores { cluster, mut source }: Stores) -> Result<()> {
     let obstacles = rows.iter().filter(|(_, result)| result.is_err()).count();
     let rows = rows.map(|(name, result)| match result {
         Ok(text) => vec![name.to_owned(), "ok".to_owned(), text],
-        Err(error) => vec![name.to_owned(), "OBSTACLE".to_owned(), format!("{error:#}")],
+        Err(error) => vec![name.to_owned(), "OBSTACLE".to_owned(), chain_with_hint(&error)],
     });
     ignore_broken_pipe(write_table(&mut stdout(), &["CHECK", "RESULT", "DETAILS"], rows))?;
     if has_users {

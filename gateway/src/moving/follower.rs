@@ -12,7 +12,7 @@ use kvstore::client::{
     Client, Error, FollowStage, FollowStep, Following, KeyRange, KeyValue, LeaseId, Operation, Range,
     Revision, StoreError,
 };
-use kvstore::terminal::print_error;
+use kvstore::terminal::{chain_with_hint, print_error, with_hint};
 use kvstore::wire::client::{MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_SOURCE_ADDRESSES};
 
 use super::source::{Pages, Source, check_size, pair_of, quoted};
@@ -116,7 +116,7 @@ pub(super) fn run(stores: Stores, flags: &FollowFlags) -> Result<()> {
 }
 
 fn pause_after(error: &anyhow::Error) {
-    print_error(format_args!("kv_gateway: {error:#}; trying again"));
+    print_error(format_args!("kv_gateway: {}; trying again", chain_with_hint(error)));
     thread::sleep(REPORT_PERIOD);
 }
 
@@ -236,8 +236,9 @@ impl Follower {
             Ok(reply) => self.revision = reply.revision,
             Err(error @ Error::Store(StoreError::QuotaExceeded { .. })) => {
                 bail!(
-                    "{error}. Raise --max-data-bytes on the nodes and run `move follow` again, or delete keys in \
-                     etcd and add `--copy-again --history 0`"
+                    "{}. Raise --max-data-bytes on the nodes and run `move follow` again, or delete keys in \
+                     etcd and add `--copy-again --history 0`",
+                    with_hint(&error)
                 )
             }
             Err(error @ Error::Store(StoreError::OutOfStep)) => {

@@ -25,7 +25,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
 use kvstore::client::{Client, FollowStage, Options};
-use kvstore::terminal::{ProgressReporter, stdout};
+use kvstore::terminal::{ProgressReporter, chain_with_hint, stdout};
 
 use self::source::Source;
 use crate::config::ClusterFlags;
@@ -118,7 +118,7 @@ impl Move {
             Self::Follow { options, .. } => follower::run(stores, options),
             Self::Switch { options, .. } => switch::run(stores, options),
         };
-        result.map_err(|error| anyhow!("{error:#}\n{}", store_in_charge(&cluster)))
+        result.map_err(|error| anyhow!("{}\n{}", chain_with_hint(&error), store_in_charge(&cluster)))
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kvstore::client::{Client, Options};
 use kvstore::net::Port;
-use kvstore::terminal::announce_ready;
+use kvstore::terminal::{announce_ready, with_hint};
 
 use crate::service::ServiceConfig;
 
@@ -29,7 +29,7 @@ pub(crate) fn wait_for_switch(config: &ServiceConfig, address: SocketAddr) -> an
             Ok(None) => {
                 "the cluster has never followed etcd; remove --standby to serve it as it is".to_owned()
             }
-            Err(error) => format!("cannot read the cluster's state: {error}"),
+            Err(error) => format!("cannot read the cluster's state: {}", with_hint(&error)),
         };
         if reason != logged {
             log::info!("standing by: {reason}");

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, value_parser};
 use kvstore::client::{Client, Error, FollowStage, FollowStep, Revision, StoreError};
-use kvstore::terminal::print_error;
+use kvstore::terminal::{chain_with_hint, print_error};
 use rustix::process::{Pid, Signal, kill_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
@@ -180,16 +180,19 @@ fn fence_mark(cluster: &Client) -> Result<u64> {
 impl Switch<'_> {
     fn run(&mut self) -> Result<()> {
         if let Err(error) = self.replace_etcd() {
+            let message = chain_with_hint(&error);
             if self.stage == FollowStage::Following {
                 ensure!(
                     error.downcast_ref() == Some(&Error::Store(StoreError::OutOfStep)),
-                    "{error:#}\nStart `move follow` again."
+                    "{message}\nStart `move follow` again."
                 );
                 return Err(error);
             }
             return Err(match self.undo() {
-                Ok(()) => anyhow!("{error:#}\n{UNDONE}"),
-                Err(cause) => anyhow!("{error:#}\nThe switch could not be undone: {cause:#}"),
+                Ok(()) => anyhow!("{message}\n{UNDONE}"),
+                Err(cause) => {
+                    anyhow!("{message}\nThe switch could not be undone: {}", chain_with_hint(&cause))
+                }
             });
         }
         // This step may take effect even if it fails, so nothing is undone after it.

@@ -9,6 +9,7 @@ use kvstore::client::nonblocking::{
 };
 use kvstore::client::{ClusterId, Error, NodeId, Operation, QuotaStatus, Revision, Term};
 use kvstore::net::Readiness;
+use kvstore::terminal::with_hint;
 use mio::Token;
 
 use super::convert;
@@ -367,7 +368,7 @@ impl Cluster {
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
         if self.failing_since.is_none() {
-            log::warn!("the cluster is unavailable: {error}");
+            log::warn!("the cluster is unavailable: {}", with_hint(error));
             self.failing_since = Some(now);
         }
     }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kvstore::client::{self, Error, KeyRange, RangeEnd, StoreError, UnknownReason};
+use kvstore::terminal::with_hint;
 
 use crate::api::{Code, KeyValue, Status};
 
@@ -48,7 +49,7 @@ pub(super) fn key_value(pair: client::KeyValue) -> KeyValue {
 ///
 /// The code is never `Unknown`, after which Patroni may demote its primary.
 pub(super) fn status(error: &Error) -> Status {
-    let with_code = |code| Status::new(code, format!("kvstore: {error}"));
+    let with_code = |code| with_text(code, error);
     match error {
         Error::Store(error) => store_status(*error),
         Error::NoLeader | Error::Unreachable(_) | Error::LeaderUnreachable { .. } | Error::NoCluster(_) => {
@@ -78,15 +79,14 @@ pub(super) fn status(error: &Error) -> Status {
         | Error::SessionExpired
         | Error::OutcomeForgotten
         | Error::TransferFailed(_) => with_code(Code::UNAVAILABLE),
-        Error::SequenceReused | Error::Members(_) | Error::MembersMoved | Error::LockLost => {
-            with_code(Code::INTERNAL)
-        }
+        // The gateway makes no call that can fail in any other way.
+        _ => with_code(Code::INTERNAL),
     }
 }
 
 /// Returns the status for a response of a node that does not have the shape of its request.
 pub(super) fn unexpected_response() -> Status {
-    status(&Error::Unknown { identity: None, reason: UnknownReason::UnexpectedResult })
+    status(&Error::unexpected_result())
 }
 
 /// The status with which all calls end when another cluster has taken the place of the gateway's.
@@ -94,6 +94,10 @@ pub(super) const CLUSTER_REPLACED: Status = Status {
     code: Code::UNAVAILABLE,
     message: std::borrow::Cow::Borrowed("kvstore: the cluster was replaced, for example by a restore"),
 };
+
+fn with_text(code: Code, error: &Error) -> Status {
+    Status::new(code, format!("kvstore: {}", with_hint(error)))
+}
 
 fn store_status(error: StoreError) -> Status {
     match error {
@@ -108,12 +112,11 @@ fn store_status(error: StoreError) -> Status {
         StoreError::TtlOutOfRange => Status::LEASE_TTL_TOO_LARGE,
         StoreError::LeaseForbidden(_) => Status::PERMISSION_DENIED,
         StoreError::QuotaExceeded { .. } => Status::NO_SPACE,
-        StoreError::Following | StoreError::OutOfStep => {
-            Status::new(Code::FAILED_PRECONDITION, format!("kvstore: {error}"))
-        }
         StoreError::TooExpensive
         | StoreError::TooManyLeases { .. }
         | StoreError::TooManyWatches { .. }
-        | StoreError::ResultTooLarge => Status::new(Code::RESOURCE_EXHAUSTED, format!("kvstore: {error}")),
+        | StoreError::ResultTooLarge => with_text(Code::RESOURCE_EXHAUSTED, &Error::Store(error)),
+        // Any other rejection, such as `Following`, has no equivalent in etcd, and changed nothing.
+        _ => with_text(Code::FAILED_PRECONDITION, &Error::Store(error)),
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use kvstore::client::Error;
 use kvstore::client::nonblocking::{Completion, ExportId, ExportStep, Instant, RequestBody, ResponseBody};
 use kvstore::kv::ETCD_CHECKSUM_BYTES;
+use kvstore::terminal::with_hint;
 
 use super::cluster::{Cluster, NodeRequest, RequestId};
 use super::{DEFAULT_TIMEOUT, convert, timeout_status};
@@ -265,8 +266,9 @@ impl Download {
             return convert::status(error);
         };
         let message = format!(
-            "kvstore: node {node} stopped sending the snapshot after {} bytes ({error}). Save it again",
-            self.sent_bytes
+            "kvstore: node {node} stopped sending the snapshot after {} bytes ({}). Save it again",
+            self.sent_bytes,
+            with_hint(error)
         );
         log::warn!("{message}");
         Status::new(Code::UNAVAILABLE, message)

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 use std::{slice, thread};
 
 use kvstore::client::{Client, MemberChange, MemberList, Reply};
-use kvstore::terminal::{ProgressReporter, print_error};
+use kvstore::terminal::{ProgressReporter, print_error, with_hint};
 use kvstore::types::{Incarnation, LogIndex, NodeId};
 use kvstore::wire::entry::{Goal, MemberRole};
 
@@ -36,7 +36,7 @@ pub(crate) fn wait_for(
                 GoalStatus::GivenUp => return Err(Failure::GoalGivenUp(reply.value.summary)),
                 GoalStatus::InProgress => reply.value.summary,
             },
-            Err(error) => error.to_string(),
+            Err(error) => with_hint(&error),
         };
         if deadline.is_some_and(|deadline| Instant::now() + LOOK >= deadline) {
             return Err(Failure::GoalNotReached(now));

@@ -28,7 +28,9 @@ use arguments::{Arguments, asks_for_json};
 use clap::error::ErrorKind;
 use kvstore::client;
 use kvstore::storage::{BackupError, SnapshotFileError};
-use kvstore::terminal::{ignore_broken_pipe, ignore_file_size_signal, one_line, pid_one, print_help};
+use kvstore::terminal::{
+    ignore_broken_pipe, ignore_file_size_signal, one_line, pid_one, print_help, with_hint,
+};
 use kvstore::types::{LeaseId, NodeId};
 use output::Output;
 
@@ -39,10 +41,10 @@ enum Failure {
     #[error("{0}; see kv_client --help")]
     Usage(String),
     /// The client library returned an error.
-    #[error(transparent)]
+    #[error("{}", with_hint(.0))]
     Client(#[from] client::Error),
     /// The client library returned an error for one of several nodes that were contacted.
-    #[error("{endpoint}: {error}")]
+    #[error("{endpoint}: {}", with_hint(.error))]
     Node {
         /// The `HOST:PORT` of the node.
         endpoint: String,
@@ -51,10 +53,10 @@ enum Failure {
     },
     /// A request that prepares the actual work failed, such as the grant of a lease. Whatever it left behind
     /// expires, so even an unknown outcome means that the command had no effect.
-    #[error("{consequence}: {}", match .error {
+    #[error("{consequence}: {}", with_hint(match .error {
         client::Error::Unknown { .. } => &client::Error::TimedOut,
         error => error,
-    })]
+    }))]
     Preparation {
         /// What was not done.
         consequence: &'static str,

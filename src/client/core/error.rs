@@ -19,7 +19,11 @@ pub struct WriteId {
 /// Every variant except [`Error::Unknown`] and [`Error::ResultsLost`] is *definite*: the request had no
 /// effect and never will. If the caller supplied the write's id, this covers only the attempts made by this
 /// call, not those of earlier calls with the same id.
+///
+/// Later versions may add variants, so handle the rest with [`is_definite`](Self::is_definite) and
+/// [`is_transient`](Self::is_transient). The texts are for people, and may change.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The arguments are invalid. Nothing was sent.
     #[error("{0}")]
@@ -35,16 +39,14 @@ pub enum Error {
     #[error("refused: {0}")]
     Unauthenticated(String),
     /// Nodes responded, but none of them knew a leader before the deadline.
-    #[error(
-        "no leader found: a majority of the nodes must be running with their data (see `kv_client \
-         status`). If their addresses have changed, restart them with the new addresses in --peers"
-    )]
+    #[error("no leader found: a majority of the nodes must be running with their data")]
     NoLeader,
     /// The cluster has a leader, but this client cannot reach it at its advertised address.
     #[error(
         "node {leader} is the leader, but cannot be reached at its advertised address {address} \
-         ({cause}): add a reachable address for it to the endpoints, or correct its --advertise"
+         ({cause}): add a reachable address for it to the endpoints"
     )]
+    #[non_exhaustive]
     LeaderUnreachable {
         /// The leader's node id.
         leader: NodeId,
@@ -60,7 +62,7 @@ pub enum Error {
     /// in the same way, since it cannot know which cluster is meant.
     #[error(
         "the endpoints belong to different clusters: {0}. Correct the endpoints, or stop the node that started \
-         without its data or from an old copy (see `kv_client status`)"
+         without its data or from an old copy"
     )]
     DifferentClusters(String),
     /// The cluster that this client reached first no longer responds, and another one has taken over its
@@ -107,16 +109,16 @@ pub enum Error {
     OutcomeForgotten,
     /// The leadership transfer was rejected or aborted. The text says why.
     #[error("leadership transfer failed: {0}")]
+    #[doc(hidden)]
     TransferFailed(String),
     /// The membership change was rejected. The text says why.
     #[error("{0}")]
+    #[doc(hidden)]
     Members(String),
     /// Other membership changes kept conflicting with this one until the deadline. Check the members and
     /// retry.
-    #[error(
-        "the members are changing: check `member list`, and repeat the command if you still want this \
-         change"
-    )]
+    #[error("the members are changing")]
+    #[doc(hidden)]
     MembersMoved,
     /// The client's certificate lacks the permission for this request. Ask the cluster's operator for one
     /// that has it.
@@ -132,6 +134,7 @@ pub enum Error {
          of repeating the transaction",
         if *.succeeded { "then" } else { "else" }
     )]
+    #[non_exhaustive]
     ResultsLost {
         /// Whether all compares held, so that the `then` operations ran.
         succeeded: bool,
@@ -143,6 +146,7 @@ pub enum Error {
     LockLost,
     /// The outcome is unknown: the request may have been applied, or may still be applied later.
     #[error("outcome unknown: {reason}{}", ask_again(.identity.as_ref()))]
+    #[non_exhaustive]
     Unknown {
         /// The id of the write, or `None` for other requests. Retrying the write under this id returns its
         /// original result, or applies it if it was never applied. If the result is no longer cached, the
@@ -156,6 +160,7 @@ pub enum Error {
 
 /// The reason for an [`Error::Unknown`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum UnknownReason {
     /// The deadline passed after a node may have received the request.
     #[error("no response before the deadline, and the request may still be applied")]
@@ -199,69 +204,10 @@ impl Error {
     }
 
     /// Returns the error for a successful response whose result does not have the shape of its request.
-    pub(in crate::client) fn unexpected_result() -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unexpected_result() -> Self {
         Error::Unknown { identity: None, reason: UnknownReason::UnexpectedResult }
-    }
-
-    /// Returns the exit status of `kv_client` for this error: 2 for invalid arguments, 3 for an unknown
-    /// outcome or lost results, and 4 for a request that was certainly not applied.
-    #[must_use]
-    pub fn exit_status(&self) -> u8 {
-        match self {
-            Error::Invalid(_) | Error::Store(StoreError::EmptyKey) => 2,
-            Error::Unknown { .. } | Error::ResultsLost { .. } => 3,
-            _ => 4,
-        }
-    }
-
-    /// Returns a stable, machine-readable name for this error, such as `no_leader`.
-    #[must_use]
-    pub fn word(&self) -> &'static str {
-        match self {
-            Error::Invalid(_) => "invalid",
-            Error::TooLarge(_) => "too_large",
-            Error::Unreachable(_) => "unreachable",
-            Error::Unauthenticated(_) => "barred",
-            Error::NoLeader => "no_leader",
-            Error::LeaderUnreachable { .. } => "leader_unreachable",
-            Error::NoCluster(_) => "no_cluster",
-            Error::DifferentClusters(_) => "different_clusters",
-            Error::ClusterReplaced(_) => "cluster_replaced",
-            Error::TimedOut => "timed_out",
-            Error::Busy(_) => "busy",
-            Error::NoSpace(_) => "no_space",
-            Error::Malformed(_) => "malformed",
-            Error::SequenceReused => "seq_reused",
-            Error::SessionExpired => "session_expired",
-            Error::OutcomeForgotten => "outcome_forgotten",
-            Error::TransferFailed(_) => "transfer_failed",
-            Error::Members(_) => "members",
-            Error::MembersMoved => "members_moved",
-            Error::Forbidden(_) => "forbidden",
-            Error::Store(error) => match error {
-                StoreError::Compacted { .. } => "compacted",
-                StoreError::FutureRevision { .. } => "future_revision",
-                StoreError::LeaseNotFound(_) => "lease_not_found",
-                StoreError::LeaseExists(_) => "lease_exists",
-                StoreError::KeyNotFound => "key_not_found",
-                StoreError::EmptyKey => "empty_key",
-                StoreError::DuplicateKey => "duplicate_key",
-                StoreError::TooManyOperations => "too_many_operations",
-                StoreError::TooExpensive => "too_expensive",
-                StoreError::TooManyLeases { .. } => "too_many_leases",
-                StoreError::TooManyWatches { .. } => "too_many_watches",
-                StoreError::ResultTooLarge => "too_large",
-                StoreError::QuotaExceeded { .. } => "quota_exceeded",
-                StoreError::Following => "following",
-                StoreError::OutOfStep => "out_of_step",
-                StoreError::TooDeep => "too_deep",
-                StoreError::TtlOutOfRange => "ttl_out_of_range",
-                StoreError::LeaseForbidden(_) => "forbidden",
-            },
-            Error::ResultsLost { .. } => "results_lost",
-            Error::LockLost => "lock_lost",
-            Error::Unknown { .. } => "outcome_unknown",
-        }
     }
 }
 
@@ -283,11 +229,6 @@ mod tests {
         };
         let unknown = Error::Unknown { identity: Some(identity), reason: UnknownReason::Deadline };
         assert!(unknown.to_string().ends_with("as client billing, sequence 7"), "{unknown}");
-        assert_eq!((unknown.is_definite(), unknown.exit_status()), (false, 3));
-        for (error, status) in
-            [(Error::Invalid("x".into()), 2), (Error::NoLeader, 4), (Error::SequenceReused, 4)]
-        {
-            assert_eq!((error.is_definite(), error.exit_status()), (true, status));
-        }
+        assert!(!unknown.is_definite() && Error::NoLeader.is_definite());
     }
 }

@@ -8,6 +8,7 @@ use crate::wire::layout::layout;
 
 /// The reason why the store rejected a request. The request changed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum StoreError {
     /// The requested revision is no longer in the history.
     #[error("the revision has been compacted; the oldest available revision is {oldest}")]
@@ -55,8 +56,7 @@ pub enum StoreError {
     TooExpensive,
     /// The lease table is full, or the client has used its share of it.
     #[error(
-        "this client has used its share of the cluster's {limit} leases; revoke some, or raise the limit with \
-         `kv_client lease limit N` (leases may fill at most half of the quota)"
+        "this client has used its share of the cluster's {limit} leases; revoke some, or raise the limit"
     )]
     TooManyLeases {
         /// The cluster's maximum number of leases.
@@ -65,7 +65,7 @@ pub enum StoreError {
     /// The node has too many watches or watched keys, or the client has used its share of them.
     #[error(
         "this client has used its share of the node's {limit} watches or of their keys; cancel some, or raise \
-         the limit with the node's option --max-watches"
+         the limit"
     )]
     TooManyWatches {
         /// The node's maximum number of watches.
@@ -73,21 +73,20 @@ pub enum StoreError {
     },
     /// The result of a [`Limited`](super::RequestBody::Limited) read exceeds its `max_bytes`.
     #[error("the result exceeds the size that the request allows; repeat the read without that limit")]
+    #[doc(hidden)]
     ResultTooLarge,
     /// The write would grow the keys, values and leases beyond the cluster's quota.
-    #[error(
-        "the write would exceed the cluster's quota of {quota_bytes} bytes; delete keys, or raise the option \
-         --max-data-bytes on every voter"
-    )]
+    #[error("the write would exceed the cluster's quota of {quota_bytes} bytes; delete keys")]
     QuotaExceeded {
         /// The cluster's quota, in bytes.
         quota_bytes: u64,
     },
     /// The store follows another, so it rejects ordinary writes. Until its copy is complete, it also rejects reads.
-    #[error("this cluster follows another store, which is still in charge; see `kv_client status`")]
+    #[error("this cluster follows another store, which is still in charge")]
     Following,
     /// A [`FollowStep`](super::FollowStep) is from an earlier owner, or does not fit the store's stage or contents.
     #[error("the step does not fit the cluster's following state; read that state again")]
+    #[doc(hidden)]
     OutOfStep,
 }
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use kvstore::client::{BackupChunk, Bytes, Client, Reply};
 use kvstore::storage::{BackupError, BackupWriter, FileDisk, SnapshotCheck};
-use kvstore::terminal::{ProgressReporter, print_error, stdout};
+use kvstore::terminal::{ProgressReporter, print_error, stdout, with_hint};
 use kvstore::types::{NodeId, Revision};
 use kvstore::wire::entry::{Snapshot, SnapshotId, revision_of_state};
 
@@ -98,7 +98,8 @@ pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary
 pub(crate) fn record(client: &Client) {
     if let Err(error) = client.with_timeout(RECORD_TIMEOUT).record_backup() {
         print_error(format_args!(
-            "kv_client: note: the backup is complete, but the metrics will not show it: {error}"
+            "kv_client: note: the backup is complete, but the metrics will not show it: {}",
+            with_hint(&error)
         ));
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
 use kvstore::client::Error;
+use kvstore::terminal::error_word;
 use kvstore::time::{Duration, Instant};
 use kvstore::wire::client::Outcome;
 
@@ -134,7 +135,7 @@ impl Measurements {
     pub(super) fn on_error(&mut self, error: Error) {
         match error {
             Error::Unknown { .. } => self.unknown += 1,
-            _ => *self.errors.entry(error.word()).or_default() += 1,
+            _ => *self.errors.entry(error_word(&error)).or_default() += 1,
         }
         self.first_error.get_or_insert(error);
     }
@@ -189,8 +190,6 @@ impl Interval {
 
 #[cfg(test)]
 mod tests {
-    use kvstore::client::UnknownReason;
-
     use super::*;
 
     fn at(millis: u64) -> Instant {
@@ -222,9 +221,8 @@ mod tests {
         let first = measurements.end_interval(at(1_000));
         assert_eq!((first.responses, first.failures), (1, 1));
         assert!((first.p50_us - 100.0).abs() < 0.1, "{first:?}");
-        let unknown = Error::Unknown { identity: None, reason: UnknownReason::Deadline };
         measurements.on_response(at(1_500), Duration::from_micros(300), Outcome::Done, 1);
-        measurements.on_error(unknown);
+        measurements.on_error(Error::unexpected_result());
         let second = measurements.end_interval(at(2_000));
         assert_eq!((second.responses, second.failures, second.length), (1, 1, Duration::from_secs(1)));
         assert!((second.p50_us - 300.0).abs() < 0.3, "{second:?}");

@@ -13,7 +13,7 @@ use clap::CommandFactory;
 use kvstore::client::dispatcher::ENDPOINT_CHECK_TIMEOUT;
 use kvstore::client::{Client, Comparison, Error, MemberChange, Options, Reply};
 use kvstore::storage::BackupError;
-use kvstore::terminal::{ProgressReporter, ignore_broken_pipe, print_error, stdin};
+use kvstore::terminal::{ProgressReporter, ignore_broken_pipe, print_error, stdin, with_hint};
 use kvstore::types::{NodeId, Revision};
 use kvstore::wire::MAX_VALUE_BYTES;
 use kvstore::wire::client::{DeleteRange, KeyRange, OpResult, Operation, Outcome, Put, Range, Txn};
@@ -59,7 +59,9 @@ pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Fail
     }
     let mut client = Client::connect(arguments.options())?;
     if io::stderr().is_terminal() {
-        client.on_retryable_error(|error| print_error(format_args!("kv_client: {error}; still trying")));
+        client.on_retryable_error(|error| {
+            print_error(format_args!("kv_client: {}; still trying", with_hint(error)));
+        });
     }
     Runner { arguments, client, output }.run()
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 use std::{env, fs, io, thread};
 
 use kvstore::client::{Client, Error, Lock};
-use kvstore::terminal::{pid_one, print_error, shell_word};
+use kvstore::terminal::{pid_one, print_error, shell_word, with_hint};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::iterator::Signals;
 
@@ -102,7 +102,10 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
     match supervisor::run(&lock, claim.ttl, program, &events).map_err(Failure::Supervision)? {
         Ending::Exited(status) => {
             if let Err(error) = lock.release() {
-                print_error(format_args!("kv_client: note: the lock was left to expire: {error}"));
+                print_error(format_args!(
+                    "kv_client: note: the lock was left to expire: {}",
+                    with_hint(&error)
+                ));
             }
             Ok(status)
         }

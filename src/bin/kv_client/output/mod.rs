@@ -12,7 +12,7 @@ use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
 use kvstore::client::{Error, MemberList, Reply, WriteId};
-use kvstore::terminal::{print_error, shell_word, stderr, stdout, write_table};
+use kvstore::terminal::{error_word, print_error, shell_word, stderr, stdout, write_table};
 use kvstore::types::{ClientId, LeaseId};
 use kvstore::wire::client::{KeyValue, Outcome, RangeResult, SessionInfo, StoreError};
 use kvstore::wire::entry::SnapshotId;
@@ -219,11 +219,11 @@ impl Output {
     pub(crate) fn failure(&mut self, failure: &Failure) -> u8 {
         let (status, word) = match failure {
             Failure::Client(error) | Failure::Node { error, .. } | Failure::ChangeUnknown(error) => {
-                (error.exit_status(), error.word())
+                (exit_status(error), error_word(error))
             }
-            Failure::LeasedPutUnknown { error, .. } => (error.exit_status(), error.word()),
+            Failure::LeasedPutUnknown { error, .. } => (exit_status(error), error_word(error)),
             Failure::Preparation { error, .. } => {
-                (4, if error.is_definite() { error.word() } else { "timed_out" })
+                (4, if error.is_definite() { error_word(error) } else { "timed_out" })
             }
             Failure::LockHeld(_) => (1, "lock_held"),
             Failure::LockLost(_) => (3, "lock_lost"),
@@ -293,6 +293,16 @@ fn session_row(session: &SessionInfo) -> Vec<String> {
         session.kept_results.to_string(),
         session.last_write.to_string(),
     ]
+}
+
+/// Returns 2 for invalid arguments, 3 for an unknown outcome or lost results, and 4 for a request that was
+/// certainly not applied.
+fn exit_status(error: &Error) -> u8 {
+    match error {
+        Error::Invalid(_) | Error::Store(StoreError::EmptyKey) => 2,
+        _ if error.is_definite() => 4,
+        _ => 3,
+    }
 }
 
 /// Returns the error message for stderr. For an unknown outcome, it includes the options that retry the

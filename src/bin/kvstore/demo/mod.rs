@@ -21,7 +21,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::Args;
 use kvstore::local_cluster::{cleanup, stall_detector};
-use kvstore::terminal::{print_error, stdout};
+use kvstore::terminal::{chain_with_hint, print_error, stdout};
 use thiserror::Error;
 
 /// The arguments of `kvstore demo`.
@@ -58,7 +58,7 @@ pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
             // If standard output is a closed pipe, print no error. Still exit with a failure, because not all
             // of the demo's checks have run.
             if output.is_none_or(|OutputError(cause)| cause.kind() != ErrorKind::BrokenPipe) {
-                print_error(format_args!("kvstore demo: {error:#}"));
+                print_error(format_args!("kvstore demo: {}", chain_with_hint(&error)));
             }
             ExitCode::FAILURE
         }

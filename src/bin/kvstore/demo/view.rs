@@ -10,7 +10,7 @@ use kvstore::local_cluster::Cluster;
 use kvstore::local_cluster::cleanup::prepare_with_links;
 use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
 use kvstore::server::config::DEFAULT_HEARTBEAT_MS;
-use kvstore::terminal::stdin;
+use kvstore::terminal::{chain_with_hint, stdin};
 use rustix::process::Signal;
 
 use super::current_program;
@@ -57,7 +57,7 @@ pub(super) fn play(slow: u32) -> Result<()> {
             ["quit"] => break,
             [act, node] => match stage.act(act, node) {
                 Ok(()) => say!("done: {act} {node}")?,
-                Err(error) => say!("{error:#}")?,
+                Err(error) => say!("{}", chain_with_hint(&error))?,
             },
             _ => say!("{HELP}")?,
         }

@@ -222,10 +222,7 @@ impl Dispatcher {
         let node = self.known.node(index);
         let is_only_given = node.given && self.endpoints().len() == 1;
         let link = node.link.id().expect("the server hello arrived over this link");
-        let why = format!(
-            "the node at {} has no data; run `kv_client status` to see what it is waiting for",
-            node.address
-        );
+        let why = format!("the node at {} has no data", node.address);
         for call in self.calls.wake_link_waiters() {
             let is_local = self.calls.get(call).is_some_and(|pending| pending.asked.route() == Route::Given);
             if is_only_given

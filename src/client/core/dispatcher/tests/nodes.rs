@@ -102,7 +102,7 @@ fn backup_tries_other_nodes_when_one_disk_is_full() {
     script.pull();
     script.rejected(C, no_space());
     assert_eq!(script.pull(), "failed", "every node has been tried");
-    assert_eq!(script.error().word(), "no_space");
+    assert!(matches!(script.error(), Error::NoSpace(_)));
 }
 
 #[test]

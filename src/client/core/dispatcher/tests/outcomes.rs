@@ -48,7 +48,7 @@ fn sequence_reused_is_definite_even_after_a_lost_attempt() {
     script.rejected(B, RequestError::SequenceReused);
     assert!(script.pull().ends_with("failed"));
     let error = script.error();
-    assert_eq!((&error, error.exit_status()), (&Error::SequenceReused, 4));
+    assert_eq!(error, Error::SequenceReused);
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn no_space_fails_a_write_immediately_and_definitely() {
     script.rejected(A, RequestError::NoSpace("node 2 has 1 MiB of disk left".into()));
     assert!(script.pull().ends_with("failed"), "a retry would not free any space");
     let error = script.error();
-    assert_eq!((error.is_definite(), error.word(), error.exit_status()), (true, "no_space", 4));
+    assert!(matches!(error, Error::NoSpace(_)) && error.is_definite(), "{error}");
 }
 
 #[test]
