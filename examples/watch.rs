@@ -18,7 +18,7 @@ pub(crate) fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn E
     settings.value.pairs.iter().try_for_each(|pair| print(out, pair))?;
 
     // Starting right after the revision that was read means that no change is missed or seen twice.
-    let options = WatchOptions { from: settings.revision.next(), ..WatchOptions::default() };
+    let options = WatchOptions::default().with_from(settings.revision.next());
     for changes in client.watch(keys, options)? {
         for event in changes?.events {
             match event.kind {

@@ -88,7 +88,7 @@ fn read(criterion: &mut Criterion) {
     group.bench_function("100 of 100,000 keys", |bencher| {
         bencher.iter(|| {
             let start = key(random.random_range(0..KEYS - u64::from(PAIRS)));
-            fed.state.range(&Range { limit: PAIRS.into(), ..Range::new(KeyRange::between(start, "kez")) })
+            fed.state.range(&Range::new(KeyRange::between(start, "kez")).with_limit(PAIRS.into()))
         });
     });
 }

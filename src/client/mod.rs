@@ -43,19 +43,23 @@
 //! | let one process at a time do something | [`Client::lock`] |
 //! | elect a primary, and find it | [`Client::campaign`], [`Client::observe`] |
 //!
-//! A program with its own event loop can use the [`nonblocking`] client instead.
-//!
 //! The repository's `examples` directory has complete programs: `lock`, `watch` and `transfer`.
+//!
+//! # Stability
+//!
+//! The stable API is what this module documents. Its types can gain fields and variants, so build them with
+//! their constructors and `with_` methods, and give each `match` a wildcard arm. Hidden items serve this
+//! project's own programs, and can change in any release. To administer a cluster, run `kv_client --json`.
 
 // The modules are layered: `blocking` imports `driver` and `core`, and `driver` imports only `core`.
 mod blocking;
 mod core;
 mod driver;
+// Its calls take and return the wire format, so it is not part of the stable API.
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod nonblocking;
 
-pub use self::blocking::{
-    BackupChunk, Client, Comparison, Lease, Lock, NodeView, Observer, Options, Scan, Watcher,
-};
+pub use self::blocking::{Client, Comparison, Lease, Lock, Observer, Options, Scan, Watcher};
 pub use self::core::{Changes, Error, Reply, UnknownReason, WatchOptions, WriteId};
 
 // Re-export every type that appears in the client's signatures, so that users need not import internal
@@ -67,24 +71,21 @@ pub use bytes::Bytes;
 pub use crate::{
     tls::{CertificateError, Credential, CredentialError, PemError, Revoked},
     types::{
-        ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId, Revision,
-        Sequence, Term,
+        ClientId, ClientName, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError, Revision, Sequence,
+        Term,
     },
     wire::client::{
-        Compare, CompareTarget, DeleteRange, DiskStatus, Event, EventKind, FollowStage, FollowStep,
-        Following, HistoryInfo, KeyRange, KeyValue, LeaseInfo, MemberChange, MemberInfo, MemberList,
-        NodeStatus, Op, OpResult, Operation, Outcome, Put, QuotaStatus, Range, RangeEnd, RangeResult,
-        Relation, ResourceUsage, RevisionBounds, RoleName, SecurityStatus, SeenMembers, SessionInfo,
-        SortTarget, StoreError, Txn, TxnResult,
+        Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue, LeaseInfo,
+        MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Operation, Outcome,
+        Put, Range, RangeEnd, RangeResult, Relation, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
     },
-    wire::entry::{Goal, Member, MemberRecord, MemberRole, SnapshotId},
-    wire::hello::MemberAddress,
-    wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES},
+    wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES},
 };
 
-// These hidden exports are for `kv_client bench` and the simulator, which use dispatchers directly.
+// These hidden exports are for `kv_client` and the simulator.
 #[doc(hidden)]
 pub use self::{
+    blocking::{BackupChunk, NodeView},
     core::dispatcher::{self, Dispatcher},
     driver::connection,
 };

@@ -1,4 +1,4 @@
-//! A client for programs that have their own [`mio`] event loop.
+//! The client for the gateway and the benchmarks, which have their own [`mio`] event loops.
 //!
 //! A [`Driver`] is the client that runs inside every blocking [`Client`](super::Client), so it retries, fails
 //! over and resumes watches in the same way. It never blocks, and carries any number of calls and watches on

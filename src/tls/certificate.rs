@@ -30,6 +30,7 @@ pub struct Certificate {
 
 /// Why a certificate or its chain does not provide a usable identity.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum CertificateError {
     /// The data is not a valid X.509 certificate.
     #[error("the certificate cannot be read")]

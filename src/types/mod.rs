@@ -27,6 +27,20 @@ macro_rules! numbers {
     )*};
 }
 
+/// Declares methods that each replace one field. Other crates need them to build a `#[non_exhaustive]` struct in
+/// one expression.
+macro_rules! setters {
+    ($($method:ident($field:ident: $type:ty),)*) => {$(
+        #[doc = concat!("Sets [`", stringify!($field), "`](field@Self::", stringify!($field), ").")]
+        #[must_use]
+        pub fn $method(self, $field: $type) -> Self {
+            Self { $field, ..self }
+        }
+    )*};
+}
+
+pub(crate) use setters;
+
 numbers! {
     /// A node's id within its cluster. The operator chooses it with `--id`, and it is at least 1.
     NodeId,
@@ -231,6 +245,7 @@ pub struct ParseLeaseIdError;
 ///
 /// The two variants are separate namespaces: a name never equals a generated id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
 pub enum ClientId {
     /// An id that the client library generates. Its session is ephemeral and expires when idle.
     Ephemeral {
@@ -240,7 +255,7 @@ pub enum ClientId {
         /// Random bits that make the id unique among clients.
         nonce: u64,
     },
-    /// A name that the user chose with `--client-id`. Its session does not expire.
+    /// A name that the user chose. Its session does not expire.
     Named(ClientName),
 }
 

@@ -97,6 +97,7 @@ macro_rules! formats {
     ($($kind:ident $type:ident),* $(,)?) => {$(
         impl $type {
             /// Appends the encoding of this value to `out`.
+            #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
             pub fn encode(&self, out: &mut $crate::wire::Writer) {
                 $crate::wire::layout::put(self, out);
             }
@@ -106,12 +107,14 @@ macro_rules! formats {
     )*};
     (@whole) => {
         /// Decodes a value that must fill all of `payload`.
+        #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
         pub fn decode(payload: bytes::Bytes) -> Result<Self, $crate::wire::DecodeError> {
             $crate::wire::layout::take_whole(payload)
         }
     };
     (@part) => {
         /// Decodes a value from the front of `bytes`.
+        #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
         pub fn decode(bytes: &mut $crate::wire::Reader) -> Result<Self, $crate::wire::DecodeError> {
             $crate::wire::layout::take(bytes, "value")
         }

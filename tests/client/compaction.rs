@@ -22,16 +22,15 @@ fn compacted() -> Reaction {
 }
 
 fn range_of(pairs: Vec<KeyValue>) -> RangeResult {
-    RangeResult { count: pairs.len() as u64, pairs, more: false }
+    let count = pairs.len() as u64;
+    RangeResult::new(pairs, false, count)
 }
 
 /// Grants the lease and the lock at revision 11.
 fn grant(operation: &Operation) -> Reaction {
     let outcome = match operation {
         Operation::GrantLease { ttl_ms, .. } => Outcome::LeaseGranted { id: LeaseId(7), ttl_ms: *ttl_ms },
-        Operation::Txn(_) => {
-            Outcome::Txn(TxnResult { succeeded: true, results: vec![OpResult::Range(range_of(Vec::new()))] })
-        }
+        Operation::Txn(_) => Outcome::Txn(TxnResult::new(true, vec![OpResult::Range(range_of(Vec::new()))])),
         _ => return written(50),
     };
     Reaction::Respond(11, ResponseBody::Written { outcome, cached: false })
@@ -62,7 +61,7 @@ fn holder_reads_its_key_after_each_compaction_even_from_a_slow_node() {
             reads += 1;
             let succeeded = watched_from != Revision(21);
             assert!(reads < 100, "the watch does not continue after the read");
-            Reaction::Respond(20, ResponseBody::Txn(TxnResult { succeeded, results: Vec::new() }))
+            Reaction::Respond(20, ResponseBody::Txn(TxnResult::new(succeeded, Vec::new())))
         }
         _ => Reaction::Ignore,
     }));
@@ -79,13 +78,12 @@ fn holder_reads_its_key_after_each_compaction_even_from_a_slow_node() {
 
 #[test]
 fn observer_reads_the_candidates_after_a_compaction_and_repeats_no_leader() {
-    let leader = |created: u64| KeyValue {
-        key: format!("job/{created}").into(),
-        value: "".into(),
-        create_revision: Revision(created),
-        mod_revision: Revision(created),
-        version: 1,
-        lease: LeaseId(7),
+    let leader = |created: u64| {
+        KeyValue::new(format!("job/{created}").into(), "".into())
+            .with_create_revision(Revision(created))
+            .with_mod_revision(Revision(created))
+            .with_version(1)
+            .with_lease(LeaseId(7))
     };
     // Each failed watch moves the store ten revisions on. The leader changes only with the second.
     let mut revision = 10;

@@ -343,13 +343,9 @@ impl Store {
         self.revision += u64::from(range.keys.end != RangeEnd::Single);
         let mut pairs = self.pairs.iter().filter(|(key, _)| range.keys.contains(key));
         let count = pairs.clone().count() as u64;
-        let pair = |(key, value): (&Bytes, &Bytes)| KeyValue {
-            key: key.clone(),
-            value: value.clone(),
-            ..KeyValue::default()
-        };
+        let pair = |(key, value): (&Bytes, &Bytes)| KeyValue::new(key.clone(), value.clone());
         let page = pairs.by_ref().take(if range.limit == 1 { 1 } else { 2 }).map(pair).collect();
-        ResponseBody::Range(RangeResult { pairs: page, more: pairs.next().is_some(), count })
+        ResponseBody::Range(RangeResult::new(page, pairs.next().is_some(), count))
     }
 
     fn sessions(&self) -> Vec<SessionInfo> {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use kvstore::client::{Client, Error, MemberChange, Options, UnknownReason};
+use kvstore::client::{Client, Error, Options, UnknownReason};
 use kvstore::types::{Incarnation, LogIndex, NodeId, Term};
 use kvstore::wire::client::{
-    MemberInfo, MemberList, Request, RequestBody, RequestError, ResponseBody, SeenMembers,
+    MemberChange, MemberInfo, MemberList, Request, RequestBody, RequestError, ResponseBody, SeenMembers,
 };
 use kvstore::wire::entry::{MemberRecord, MemberRole};
 
@@ -56,8 +56,8 @@ fn after_a_lost_response(change: &MemberChange, left: (u64, u64)) -> Result<Stri
 fn membership_change_that_may_have_applied_is_reported_as_unknown() {
     let remove = MemberChange::Remove { ids: vec![NodeId(3)], force: false };
     let result = after_a_lost_response(&remove, (3, 1));
-    let reason = UnknownReason::LaterRejection("node 3 answers".to_owned());
-    assert_eq!(result, Err(Error::Unknown { identity: None, reason }));
+    let Err(Error::Unknown { identity: None, reason, .. }) = result else { panic!("{result:?}") };
+    assert_eq!(reason, UnknownReason::LaterRejection("node 3 answers".to_owned()));
 }
 
 #[test]

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{
-    Changes, Client, ClientId, ClientName, Compare, Error, EventKind, KeyRange, KeyValue, MemberChange,
-    NodeId, Put, Range, Relation, Revision, RoleName, Sequence, SortTarget, StoreError, Txn, WatchOptions,
-    Watcher, WriteId,
+    Changes, Client, ClientId, ClientName, Compare, Error, EventKind, KeyRange, KeyValue, NodeId, Put, Range,
+    Relation, Revision, Sequence, SortTarget, StoreError, Txn, WatchOptions, Watcher, WriteId,
 };
 use kvstore::local_cluster::{Cluster, TIMEOUT};
+use kvstore::wire::client::{MemberChange, RoleName};
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, client_of, eventually, running, stop};
 
@@ -42,7 +42,7 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
 
 /// Waits until `count` keys are queued for the lock `job`, and returns them in queue order.
 fn queue_of(client: &Client, count: usize) -> Result<Vec<KeyValue>> {
-    let read = || Some(client.range(Range { sort: SortTarget::Create, ..all("job/") }).ok()?.value.pairs);
+    let read = || Some(client.range(all("job/").with_sort(SortTarget::Create)).ok()?.value.pairs);
     eventually(&format!("{count} contenders"), || read().filter(|pairs| pairs.len() == count))
 }
 
@@ -98,9 +98,9 @@ fn pages_of_a_range_come_from_one_revision_in_any_order() -> Result<()> {
         client.put(key, vec![b'x'; 700 << 10])?;
     }
     let read = |range| client.range(range).map(|reply| reply.value);
-    let newest = read(Range { sort: SortTarget::Create, descending: true, limit: 4, ..all("k/") })?;
+    let newest = read(all("k/").with_sort(SortTarget::Create).with_descending(true).with_limit(4))?;
     assert_eq!((keys(&newest.pairs), newest.more, newest.count), (vec!["k/d", "k/b", "k/e", "k/a"], true, 5));
-    let last = read(Range { descending: true, limit: 4, ..all("k/") })?;
+    let last = read(all("k/").with_descending(true).with_limit(4))?;
     assert_eq!((keys(&last.pairs), last.more), (vec!["k/e", "k/d", "k/c", "k/b"], true));
 
     let mut scan = client.scan(all("k/"));
@@ -116,12 +116,12 @@ fn pages_of_a_range_come_from_one_revision_in_any_order() -> Result<()> {
     }
     assert_eq!(keys(&pairs), ["k/a", "k/b", "k/c", "k/d", "k/e"]);
 
-    let past = Range { revision: first.revision, ..all("k/") };
+    let past = all("k/").with_revision(first.revision);
     assert_eq!(read(past.clone())?.pairs, pairs);
     client.compact(deleted.revision)?;
     assert_eq!(client.history()?.value.oldest, deleted.revision);
     assert_eq!(read(past), Err(Error::Store(StoreError::Compacted { oldest: deleted.revision })));
-    let future = read(Range { revision: Revision(100), ..all("k/") });
+    let future = read(all("k/").with_revision(Revision(100)));
     assert_eq!(future, Err(Error::Store(StoreError::FutureRevision { current: deleted.revision })));
     Ok(())
 }
@@ -135,7 +135,7 @@ fn transaction_returns_results_that_exceed_a_response() -> Result<()> {
     }
     let before = client.range(all(""))?.value.pairs;
     ensure!(client.txn(Txn::default().then(all("")))?.value.results[0].pairs() == before);
-    let delete = kvstore::client::DeleteRange { keys: KeyRange::prefix(""), previous: true };
+    let delete = kvstore::client::DeleteRange::new(KeyRange::prefix("")).with_previous(true);
     let results = client.txn(Txn::default().then(delete).then(all("")))?.value.results;
     ensure!(results[0].pairs() == before && results[1].pairs().is_empty());
     Ok(())
@@ -174,9 +174,9 @@ fn transaction_retried_at_a_new_leader_returns_its_original_results_until_they_a
     assert_eq!((retry.cached, retry.revision, retry.value), (true, first.revision, first.value));
     client.compact(client.put("later", "")?.revision)?;
     wait_until_compacted_changes_are_freed(&cluster, &[1, 2])?;
-    assert_eq!(
-        client.txn_as(id, sell),
-        Err(Error::ResultsLost { succeeded: true, revision: first.revision })
+    let lost = client.txn_as(id, sell);
+    assert!(
+        matches!(lost, Err(Error::ResultsLost { succeeded: true, revision, .. }) if revision == first.revision)
     );
 
     let twice = Txn::default().then(Put::new("failed", "1")).then(Put::new("failed", "2"));
@@ -232,7 +232,7 @@ fn watch_delivers_every_revision_once_through_kills_and_freezes() -> Result<()> 
     let client = cluster.client()?;
     // One watch starts on each node, so that every failure hits one.
     let watch = |node| -> Result<_> {
-        let options = WatchOptions { previous: true, ..WatchOptions::default() };
+        let options = WatchOptions::default().with_previous(true);
         let client = client_of(&cluster, &[(leader + node) % 3], TIMEOUT)?;
         Ok(std::sync::Mutex::new(client.watch(KeyRange::prefix("pair/"), options)?))
     };
@@ -277,7 +277,7 @@ fn watch_survives_a_restart_of_all_nodes_and_the_removal_of_its_node() -> Result
 fn slow_watcher_delays_no_other_and_fails_only_once_it_is_behind_the_history() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
-    let watch = |key, from| client.watch(KeyRange::key(key), WatchOptions { from, previous: false });
+    let watch = |key, from| client.watch(KeyRange::key(key), WatchOptions::default().with_from(from));
     let (mut slow, mut fast) = (watch("big", Revision(0))?, watch("big", Revision(0))?);
     let mut idle = watch("idle", Revision(0))?;
     let mut revisions = Vec::new();

@@ -1,8 +1,9 @@
 //! Tests that every view of a cluster shows that it follows another store.
 
 use anyhow::{Result, ensure};
-use kvstore::client::{Error, FollowStage, FollowStep, Operation, Revision, StoreError};
+use kvstore::client::{Error, Operation, Revision, StoreError};
 use kvstore::local_cluster::TIMEOUT;
+use kvstore::wire::client::{FollowStage, FollowStep};
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, client_of, kv};
 

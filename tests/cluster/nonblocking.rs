@@ -39,7 +39,7 @@ fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_wat
     let mut driver = Driver::connect(&[cluster.endpoint(0)], None, registration)?;
     let (now, deadline) = (clock.now(), clock.now() + TIMEOUT);
     let put = |key: &str, bytes| Operation::Put { key: key.to_owned().into(), value: vec![0; bytes].into() };
-    let options = WatchOptions { from: cluster.client()?.put("first", "")?.revision, previous: false };
+    let options = WatchOptions::default().with_from(cluster.client()?.put("first", "")?.revision);
     let mut watch_of_call = BTreeMap::new();
     for key in (0..KEYS).map(|number| number.to_string()) {
         let watch = driver.watch(KeyRange::key(key.clone()), options, None)?;

@@ -17,14 +17,10 @@ const SORTS: [SortTarget; 5] =
 
 /// Returns pair `number` of `count`. Each field has its own order, and all but the mod revision have ties.
 fn pair(number: u64, count: u64) -> KeyValue {
-    KeyValue {
-        key: format!("k/{number:06}").into(),
-        value: Bytes::from(vec![(number * 5 % 7) as u8]),
-        create_revision: Revision(1 + number % 3),
-        mod_revision: Revision(10 + number * 11 % count),
-        version: 1 + number % 4,
-        lease: LeaseId::NONE,
-    }
+    KeyValue::new(format!("k/{number:06}").into(), Bytes::from(vec![(number * 5 % 7) as u8]))
+        .with_create_revision(Revision(1 + number % 3))
+        .with_mod_revision(Revision(10 + number * 11 % count))
+        .with_version(1 + number % 4)
 }
 
 fn filled(count: u64) -> StateMachine {
@@ -38,7 +34,7 @@ fn everything() -> Range {
 }
 
 fn reply(revision: Revision, value: ResponseBody) -> Completion {
-    Reply { value, revision, index: LogIndex(1), term: Term(1), node: NodeId(1), attempts: 1, cached: false }
+    Reply::new(value, revision, LogIndex(1), Term(1), NodeId(1))
 }
 
 /// Runs `pager` against `node`, which is at `revision`. Returns its response and the most bytes that it held.
@@ -81,7 +77,7 @@ fn small_page(
 
 /// Returns a range of all keys for each combination of options.
 fn ranges() -> Vec<Range> {
-    let mut ranges = vec![Range { count_only: true, ..everything() }];
+    let mut ranges = vec![everything().with_count_only(true)];
     for (sort, limit) in
         SORTS.into_iter().flat_map(|sort| [0, 1, 3, 6, 13, 20, 21].map(|limit| (sort, limit)))
     {
@@ -89,7 +85,15 @@ fn ranges() -> Vec<Range> {
             let create = RevisionBounds { min: Revision(0), max: Revision(if has_filter { 2 } else { 0 }) };
             let modified =
                 RevisionBounds { min: Revision(if has_filter { 15 } else { 0 }), max: Revision(0) };
-            ranges.push(Range { sort, limit, descending, keys_only, create, modified, ..everything() });
+            ranges.push(
+                everything()
+                    .with_sort(sort)
+                    .with_limit(limit)
+                    .with_descending(descending)
+                    .with_keys_only(keys_only)
+                    .with_create(create)
+                    .with_modified(modified),
+            );
         }
     }
     ranges
@@ -115,16 +119,13 @@ fn range_that_is_too_large_for_a_node_to_sort_or_filter_needs_little_memory() {
     let newest = (0..COUNT).map(|number| pair(number, COUNT)).max_by_key(|pair| pair.mod_revision).unwrap();
     let modified = RevisionBounds { min: newest.mod_revision, max: Revision(0) };
     for (range, more) in [
-        (Range { sort: SortTarget::Mod, descending: true, limit: 1, ..everything() }, true),
-        (Range { modified, ..everything() }, false),
+        (everything().with_sort(SortTarget::Mod).with_descending(true).with_limit(1), true),
+        (everything().with_modified(modified), false),
     ] {
         assert_eq!(state.range(&range), Err(StoreError::TooExpensive));
         let (whole, held_bytes) =
             run(Pager::range(range), state.revision(), |page| state.range(page)).unwrap();
-        assert_eq!(
-            whole,
-            ResponseBody::Range(RangeResult { pairs: vec![newest.clone()], more, count: COUNT })
-        );
+        assert_eq!(whole, ResponseBody::Range(RangeResult::new(vec![newest.clone()], more, COUNT)));
         assert!(held_bytes <= 2 * newest.payload_bytes(), "{held_bytes}");
     }
 }
@@ -163,8 +164,9 @@ fn outline(result: &TxnResult) -> TxnResult {
         OpResult::Put { .. } => OpResult::Put { previous: None },
         &OpResult::Delete { deleted, .. } => OpResult::Delete { deleted, previous: Vec::new() },
         OpResult::Txn(nested) => OpResult::Txn(outline(nested)),
+        other => panic!("{other:?}"),
     });
-    TxnResult { succeeded: result.succeeded, results: results.collect() }
+    TxnResult::new(result.succeeded, results.collect())
 }
 
 fn after_write(txn: &Txn, result: &TxnResult, revision: Revision) -> ControlFlow<Completion, Pager> {
@@ -176,8 +178,8 @@ fn after_write(txn: &Txn, result: &TxnResult, revision: Revision) -> ControlFlow
 fn each_operation_of_an_outline_sees_earlier_writes_but_not_later_ones() {
     let state = filled(8);
     let key = |number: u64| pair(number, 8).key;
-    let put = |key| Op::Put(Put { previous: true, ..Put::new(key, "new") });
-    let delete = |keys| Op::Delete(DeleteRange { keys, previous: true });
+    let put = |key| Op::Put(Put::new(key, "new").with_previous(true));
+    let delete = |keys| Op::Delete(DeleteRange::new(keys).with_previous(true));
     let writes = [
         put(key(0)),
         put(key(3)),
@@ -190,20 +192,16 @@ fn each_operation_of_an_outline_sees_earlier_writes_but_not_later_ones() {
     ];
     let reads = [
         everything(),
-        Range { revision: state.revision(), limit: 3, ..everything() },
-        Range { count_only: true, ..everything() },
-        Range { limit: 3, ..everything() },
-        Range { limit: 2, descending: true, ..Range::new(KeyRange::between(key(2), key(5))) },
-        Range { limit: 3, sort: SortTarget::Value, descending: true, keys_only: true, ..everything() },
-        Range {
-            limit: 1,
-            modified: RevisionBounds { min: state.revision(), max: Revision(0) },
-            ..everything()
-        },
+        everything().with_revision(state.revision()).with_limit(3),
+        everything().with_count_only(true),
+        everything().with_limit(3),
+        Range::new(KeyRange::between(key(2), key(5))).with_limit(2).with_descending(true),
+        everything().with_limit(3).with_sort(SortTarget::Value).with_descending(true).with_keys_only(true),
+        everything().with_limit(1).with_modified(RevisionBounds { min: state.revision(), max: Revision(0) }),
         Range::new(KeyRange::key(key(3))),
         Range::new(KeyRange::between(key(5), key(2))),
     ];
-    let reads = || Txn { then: reads.iter().cloned().map(Op::Range).collect(), ..Txn::default() };
+    let reads = || Txn::new(Vec::new(), reads.iter().cloned().map(Op::Range).collect(), Vec::new());
     let mut compared = 0;
     for [first, second, third] in
         (0..512).map(|number| [1, 8, 64].map(|digit| writes[number / digit % 8].clone()))
@@ -227,11 +225,14 @@ fn each_operation_of_an_outline_sees_earlier_writes_but_not_later_ones() {
 
 #[test]
 fn any_failure_after_a_write_says_that_it_was_applied() {
-    let txn = Txn::default().then(DeleteRange { keys: KeyRange::prefix("k/"), previous: true });
+    let txn = Txn::default().then(DeleteRange::new(KeyRange::prefix("k/")).with_previous(true));
     let (after, result) = apply(&filled(8), txn.clone()).unwrap();
     let revision = after.revision();
     for error in [Error::NoLeader, Error::Store(StoreError::Compacted { oldest: revision })] {
         let ControlFlow::Continue(mut pager) = after_write(&txn, &result, revision) else { panic!() };
-        assert_eq!(pager.on_result(Err(error)), Err(Error::ResultsLost { succeeded: true, revision }));
+        let lost = pager.on_result(Err(error));
+        assert!(
+            matches!(lost, Err(Error::ResultsLost { succeeded: true, revision: at, .. }) if at == revision)
+        );
     }
 }

@@ -87,8 +87,8 @@ impl Load {
             let number = self.shared.clients.fetch_add(1, Ordering::Relaxed);
             let mut endpoints = self.endpoints.clone();
             endpoints.rotate_left(number as usize % self.endpoints.len());
-            let options = Options::new(endpoints).with_timeout(deadline_of(number));
-            let options = Options { tls: self.tls.clone(), ..options };
+            let options =
+                Options::new(endpoints).with_timeout(deadline_of(number)).with_tls(self.tls.clone());
             let client = Client::connect(options).expect("endpoints");
             let (shared, stop, seed) = (Arc::clone(&self.shared), Arc::clone(&self.stop), self.seed);
             self.clients.push(thread::spawn(move || {
@@ -248,9 +248,8 @@ impl Caller {
     }
 }
 
-fn reply_of<T>(output: Output, reply: &Reply<T>) -> Reply<Output> {
-    let Reply { revision, index, term, node, attempts, cached, .. } = *reply;
-    Reply { value: output, revision, index, term, node, attempts, cached }
+fn reply_of<T: Clone>(output: Output, reply: &Reply<T>) -> Reply<Output> {
+    reply.clone().map(|_| output)
 }
 
 fn text(bytes: &[u8]) -> Rc<str> {

@@ -196,7 +196,7 @@ fn cycles(imports: &[Import]) -> BTreeSet<String> {
 }
 
 /// Returns the path and text of each Rust file below `src/{folder}`, except unit tests.
-fn sources(folder: &Path) -> Vec<(String, String)> {
+pub(crate) fn sources(folder: &Path) -> Vec<(String, String)> {
     let mut files = Vec::new();
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(folder);
     for entry in fs::read_dir(directory).expect("a readable directory") {

@@ -1,5 +1,6 @@
-//! Checks on the repository itself: the imports in `src`, and whether the docs match the code.
+//! Checks on the repository itself: the imports in `src`, the public API, and whether the docs match the code.
 
 mod docs;
 mod layers;
 mod protocol_doc;
+mod public_api;

@@ -185,21 +185,18 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn store_messages() -> Vec<(&'static str, Vec<u8>)> {
-    let pair = |value, mod_revision, version| KeyValue {
-        key: bytes("colour"),
-        value: bytes(value),
-        create_revision: Revision(43),
-        mod_revision: Revision(mod_revision),
-        version,
-        lease: LeaseId::NONE,
+    let pair = |value, mod_revision, version| {
+        KeyValue::new(bytes("colour"), bytes(value))
+            .with_create_revision(Revision(43))
+            .with_mod_revision(Revision(mod_revision))
+            .with_version(version)
     };
-    let range = Range { limit: 100, ..Range::new(KeyRange::prefix("co")) };
-    let page = RangeResult { pairs: vec![pair("blue", 43, 1)], more: false, count: 1 };
+    let range = Range::new(KeyRange::prefix("co")).with_limit(100);
+    let page = RangeResult::new(vec![pair("blue", 43, 1)], false, 1);
     let txn = Txn::default()
         .when(Compare::modified("colour", Relation::Equal, Revision(43)))
         .then(Put::new("colour", "red"));
-    let outcome =
-        Outcome::Txn(TxnResult { succeeded: true, results: vec![OpResult::Put { previous: None }] });
+    let outcome = Outcome::Txn(TxnResult::new(true, vec![OpResult::Put { previous: None }]));
     let grant = Operation::grant_lease(LeaseId::NONE, 10_000);
     let watch = RequestBody::Watch {
         keys: KeyRange::prefix("co"),
@@ -208,7 +205,7 @@ fn store_messages() -> Vec<(&'static str, Vec<u8>)> {
         credit: 65_536,
         resumed: false,
     };
-    let events = vec![Event { kind: EventKind::Put, pair: pair("red", 46, 2), previous: None }];
+    let events = vec![Event::new(EventKind::Put, pair("red", 46, 2), None)];
     let compacted = RequestError::Store(StoreError::Compacted { oldest: Revision(30) });
     let forwarded = RequestBody::Forwarded {
         caller: Arc::new("kvstore://prod/user/bob?can=read".parse().expect("a valid identity")),

@@ -89,7 +89,7 @@ impl Asked {
             Asked::Write(_) => unreachable!("a write is named by its dispatcher"),
             Asked::Get { key, stale } => RequestBody::Get { key, stale },
             Asked::Scan { prefix, limit, stale } => RequestBody::Range {
-                range: Range { limit: limit.into(), ..Range::new(KeyRange::prefix(prefix)) },
+                range: Range::new(KeyRange::prefix(prefix)).with_limit(limit.into()),
                 stale,
             },
             Asked::Transfer { to } => RequestBody::Transfer { to },

@@ -65,7 +65,7 @@ fn expire(plan: &Plan, deployment: &mut Deployment, client: &Client) -> Result<R
         result => result?,
     };
     let began = Instant::now();
-    let options = WatchOptions { from: attached.next(), ..WatchOptions::default() };
+    let options = WatchOptions::default().with_from(attached.next());
     let mut watcher = client.watch(KeyRange::key(leased_key(0)), options)?;
     watcher.next_timeout(TIMEOUT)?.context("the lease did not expire")?;
     let left = count_prefix(client, "leased/")?;
@@ -94,7 +94,7 @@ fn elections_since(plan: &Plan, deployment: &mut Deployment, since: Instant) -> 
 }
 
 fn count_prefix(client: &Client, prefix: &'static str) -> Result<u64> {
-    Ok(client.range(Range { count_only: true, ..Range::new(KeyRange::prefix(prefix)) })?.value.count)
+    Ok(client.range(Range::new(KeyRange::prefix(prefix)).with_count_only(true))?.value.count)
 }
 
 fn leased_key(number: u64) -> String {

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
-use kvstore::client::{Client, FollowStage, KeyRange, RangeEnd};
+use kvstore::client::{Client, KeyRange, RangeEnd};
 use kvstore::kv::quota_bytes_of;
 use kvstore::terminal::{chain_with_hint, ignore_broken_pipe, stdout, write_table};
-use kvstore::wire::client::DEFAULT_MAX_LEASES;
+use kvstore::wire::client::{DEFAULT_MAX_LEASES, FollowStage};
 
 use super::follower::check_destination;
 use super::source::{Pages, Source, check_size, quoted};

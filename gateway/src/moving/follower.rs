@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
-use kvstore::client::{
-    Client, Error, FollowStage, FollowStep, Following, KeyRange, KeyValue, LeaseId, Operation, Range,
-    Revision, StoreError,
-};
+use kvstore::client::{Client, Error, KeyRange, KeyValue, LeaseId, Operation, Range, Revision, StoreError};
 use kvstore::terminal::{chain_with_hint, print_error, with_hint};
-use kvstore::wire::client::{MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_SOURCE_ADDRESSES};
+use kvstore::wire::client::{
+    FollowStage, FollowStep, Following, MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_SOURCE_ADDRESSES,
+};
 
 use super::source::{Pages, Source, check_size, pair_of, quoted};
 use super::{ProgressBar, Stores, say};
@@ -134,7 +133,7 @@ fn is_transient(error: &anyhow::Error) -> bool {
 pub(super) fn check_destination(cluster: &Client, source: &Source) -> Result<()> {
     let id = cluster.status()?.value.cluster.ok().map(short_id);
     ensure!(id != source.id, "--from names a gateway of this cluster. Give the URL of etcd");
-    let keys = cluster.range(Range { count_only: true, ..Range::new(KeyRange::prefix("")) })?.value.count;
+    let keys = cluster.range(Range::new(KeyRange::prefix("")).with_count_only(true))?.value.count;
     let leases = cluster.leases()?.value.len();
     ensure!(
         keys == 0 && leases == 0,
@@ -283,7 +282,7 @@ impl Follower {
         mut on_page: impl FnMut(&mut Self, &Pages) -> Result<()>,
     ) -> Result<u64> {
         let (cluster, revision) = (self.cluster.clone(), self.revision);
-        let mut scan = cluster.scan(Range { revision, ..Range::new(KeyRange::prefix("")) });
+        let mut scan = cluster.scan(Range::new(KeyRange::prefix("")).with_revision(revision));
         let (mut pages, mut ours) = (Pages::new(revision), Vec::new().into_iter());
         let mut expect = |theirs: Option<KeyValue>| {
             while ours.len() == 0

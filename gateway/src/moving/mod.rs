@@ -24,8 +24,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
-use kvstore::client::{Client, FollowStage, Options};
+use kvstore::client::{Client, Options};
 use kvstore::terminal::{ProgressReporter, chain_with_hint, stdout};
+use kvstore::wire::client::FollowStage;
 
 use self::source::Source;
 use crate::config::ClusterFlags;
@@ -104,7 +105,8 @@ impl Move {
         let tls = flags.cacert.clone().map(|ca| TlsFiles { ca, certificate, key });
         let source = Source::new([&flags.from[..], private].concat(), tls, user)?;
         let (endpoints, tls) = (flags.cluster.endpoints()?, flags.cluster.credential()?);
-        Ok(Stores { cluster: Client::connect(Options { endpoints, timeout: CLUSTER_TIMEOUT, tls })?, source })
+        let options = Options::new(endpoints).with_timeout(CLUSTER_TIMEOUT).with_tls(tls);
+        Ok(Stores { cluster: Client::connect(options)?, source })
     }
 
     /// Runs the step, and prints its progress.

@@ -296,14 +296,11 @@ fn revision_in(header: Option<ResponseHeader>) -> Revision {
 
 /// Converts a pair from etcd's form.
 pub(super) fn pair_of(pair: api::KeyValue) -> KeyValue {
-    KeyValue {
-        key: pair.key,
-        value: pair.value,
-        create_revision: Revision(unsigned(pair.create_revision)),
-        mod_revision: Revision(unsigned(pair.mod_revision)),
-        version: unsigned(pair.version),
-        lease: LeaseId(pair.lease),
-    }
+    KeyValue::new(pair.key, pair.value)
+        .with_create_revision(Revision(unsigned(pair.create_revision)))
+        .with_mod_revision(Revision(unsigned(pair.mod_revision)))
+        .with_version(unsigned(pair.version))
+        .with_lease(LeaseId(pair.lease))
 }
 
 /// Returns the beginning of `key`, for a message.

@@ -19,7 +19,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 /// A cluster that has never followed does not count. The gateway would otherwise serve an empty store as soon as a
 /// member of etcd restarted.
 pub(crate) fn wait_for_switch(config: &ServiceConfig, address: SocketAddr) -> anyhow::Result<()> {
-    let cluster = Client::connect(Options { tls: config.tls.clone(), ..Options::new(&config.endpoints) })?;
+    let cluster = Client::connect(Options::new(&config.endpoints).with_tls(config.tls.clone()))?;
     announce_ready(&format!("kv_gateway: standing by for {address}"));
     let mut logged = String::new();
     loop {

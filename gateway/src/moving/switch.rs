@@ -22,8 +22,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, value_parser};
-use kvstore::client::{Client, Error, FollowStage, FollowStep, Revision, StoreError};
+use kvstore::client::{Client, Error, Revision, StoreError};
 use kvstore::terminal::{chain_with_hint, print_error};
+use kvstore::wire::client::{FollowStage, FollowStep};
 use rustix::process::{Pid, Signal, kill_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 

@@ -7,9 +7,11 @@ use std::time::Duration;
 use kvstore::client::nonblocking::{
     CallId, Completion, Driver, Identity, Instant, RequestBody, ResponseBody,
 };
-use kvstore::client::{ClusterId, Error, NodeId, Operation, QuotaStatus, Revision, Term};
+use kvstore::client::{Error, NodeId, Operation, Revision, Term};
 use kvstore::net::Readiness;
 use kvstore::terminal::with_hint;
+use kvstore::types::ClusterId;
+use kvstore::wire::client::QuotaStatus;
 use mio::Token;
 
 use super::convert;

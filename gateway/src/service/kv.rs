@@ -25,17 +25,15 @@ pub(super) fn range(request: RangeRequest) -> Result<Range, Status> {
         api::SortTarget::Mod => SortTarget::Mod,
         api::SortTarget::Value => SortTarget::Value,
     };
-    Ok(Range {
-        keys,
-        revision: Revision(unsigned(request.revision)),
-        limit: unsigned(request.limit),
-        keys_only: request.keys_only,
-        count_only: request.count_only,
-        sort,
-        descending: order == SortOrder::Descend,
-        create: bounds(request.min_create_revision, request.max_create_revision),
-        modified: bounds(request.min_mod_revision, request.max_mod_revision),
-    })
+    Ok(Range::new(keys)
+        .with_revision(Revision(unsigned(request.revision)))
+        .with_limit(unsigned(request.limit))
+        .with_keys_only(request.keys_only)
+        .with_count_only(request.count_only)
+        .with_sort(sort)
+        .with_descending(order == SortOrder::Descend)
+        .with_create(bounds(request.min_create_revision, request.max_create_revision))
+        .with_modified(bounds(request.min_mod_revision, request.max_mod_revision)))
 }
 
 /// Checks and translates a range that is to be streamed. etcd 3.7 accepts a sort target without an order, but then
@@ -65,18 +63,16 @@ pub(super) fn put(request: &PutRequest) -> Result<Put, Status> {
     if request.ignore_lease && request.lease != 0 {
         return Err(Status::LEASE_PROVIDED);
     }
-    Ok(Put {
-        key: detached(&request.key),
-        value: (!request.ignore_value).then(|| detached(&request.value)),
-        lease: (!request.ignore_lease).then_some(LeaseId(request.lease)),
-        previous: request.prev_kv,
-    })
+    let mut put = Put::new(detached(&request.key), detached(&request.value)).with_previous(request.prev_kv);
+    put.value = put.value.filter(|_| !request.ignore_value);
+    put.lease = (!request.ignore_lease).then_some(LeaseId(request.lease));
+    Ok(put)
 }
 
 /// Returns the cheapest operation that performs `put`.
 pub(super) fn put_operation(put: Put) -> Operation {
     match put {
-        Put { key, value: Some(value), lease: Some(LeaseId::NONE), previous: false } => {
+        Put { key, value: Some(value), lease: Some(LeaseId::NONE), previous: false, .. } => {
             Operation::Put { key, value }
         }
         put => Operation::Txn(Txn::default().then(put)),
@@ -85,7 +81,7 @@ pub(super) fn put_operation(put: Put) -> Operation {
 
 /// Checks and translates a delete.
 pub(super) fn delete_range(request: DeleteRangeRequest) -> Result<DeleteRange, Status> {
-    Ok(DeleteRange { keys: keys(request.key, request.range_end)?, previous: request.prev_kv })
+    Ok(DeleteRange::new(keys(request.key, request.range_end)?).with_previous(request.prev_kv))
 }
 
 /// Returns whether a transaction consists of serializable ranges. Unlike in etcd, one without any operation does
@@ -101,6 +97,7 @@ pub(super) fn returns_pairs(txn: &Txn) -> bool {
         Op::Range(range) => !range.count_only,
         Op::Put(Put { previous, .. }) | Op::Delete(DeleteRange { previous, .. }) => *previous,
         Op::Txn(nested) => returns_pairs(nested),
+        _ => true,
     })
 }
 
@@ -121,11 +118,11 @@ pub(super) fn txn(request: TxnRequest, max_ops: usize) -> Result<Txn, Status> {
     let ops_left = max_ops.checked_sub(longest).ok_or(Status::TOO_MANY_OPERATIONS)?;
     let branch =
         |ops: Vec<RequestOp>| ops.into_iter().map(|each| op(each, ops_left)).collect::<Result<_, _>>();
-    Ok(Txn {
-        compares: request.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
-        then: branch(request.success)?,
-        otherwise: branch(request.failure)?,
-    })
+    Ok(Txn::new(
+        request.compare.into_iter().map(compare).collect::<Result<_, _>>()?,
+        branch(request.success)?,
+        branch(request.failure)?,
+    ))
 }
 
 fn op(request: RequestOp, max_ops: usize) -> Result<Op, Status> {
@@ -166,7 +163,7 @@ fn compare(request: api::Compare) -> Result<Compare, Status> {
         }
         api::CompareTarget::Lease => (relation, CompareTarget::Lease(LeaseId(request.lease.unwrap_or(0)))),
     };
-    Ok(Compare { keys, relation, target })
+    Ok(Compare::new(keys, relation, target))
 }
 
 /// Translates a compare of a field that is never negative. With a negative operand, it becomes a compare that
@@ -179,7 +176,7 @@ fn unsigned_compare(
     match (u64::try_from(operand.unwrap_or(0)), relation) {
         (Ok(operand), _) => (relation, target(operand)),
         (Err(_), Relation::Greater | Relation::NotEqual) => (Relation::Less, target(u64::MAX)),
-        (Err(_), Relation::Less | Relation::Equal) => (Relation::Less, target(0)),
+        (Err(_), _) => (Relation::Less, target(0)),
     }
 }
 
@@ -247,6 +244,8 @@ impl InnerRevisions {
                 response.response_txn =
                     Some(self.txn_response(Some(ResponseHeader::default()), nested).into());
             }
+            // The gateway sends no other operation, and etcd's API has no form for its result.
+            _ => {}
         }
         response
     }

@@ -1,6 +1,8 @@
 //! Translates the results of the Cluster and Maintenance services.
 
-use kvstore::client::{LogIndex, MemberList, MemberRole, NodeId, NodeStatus, QuotaStatus, Revision};
+use kvstore::client::{LogIndex, NodeId, Revision};
+use kvstore::wire::client::{MemberList, NodeStatus, QuotaStatus};
+use kvstore::wire::entry::MemberRole;
 
 use super::cluster::Cluster;
 use super::convert::signed;

@@ -353,7 +353,7 @@ fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -
     }
     let stalled = open(whole(false))?;
     let before = store.gateway.peak_mib()?;
-    let delete = DeleteRange { keys: KeyRange::prefix("k"), previous: false };
+    let delete = DeleteRange::new(KeyRange::prefix("k"));
     let start_revision = store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed();
 
     let check = |(stream, fragment, indexes, has_previous): &mut (WatchStream, bool, Range<usize>, bool)| {
@@ -412,7 +412,7 @@ fn large_revisions_take_turns_at_their_limit_without_delaying_small_ones() -> Re
     for (start, end) in [("a", "b"), ("b", "c")] {
         large.create(WatchCreateRequest { range_end: end.into(), prev_kv: true, ..key(start) })?;
     }
-    let delete = DeleteRange { keys: KeyRange::between("a", "c"), previous: false };
+    let delete = DeleteRange::new(KeyRange::between("a", "c"));
     let deleted = store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed();
     let put = store.put("small", "")?;
     assert_eq!(revisions(&small.events()?), [put]);
@@ -428,7 +428,7 @@ fn caller_that_holds_its_share_of_large_revisions_does_not_delay_those_of_others
     store.gateway = Gateway::start_with(&store.cluster, &["--limit", "event-bytes=9200000"])?;
     let delete_large = |prefix: &'static str| -> Result<i64> {
         (0..8).try_for_each(|index| store.put(&format!("{prefix}{index}"), vec![0; 1 << 20]).map(drop))?;
-        let delete = DeleteRange { keys: KeyRange::prefix(prefix), previous: false };
+        let delete = DeleteRange::new(KeyRange::prefix(prefix));
         Ok(store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed())
     };
     let (first, second) = (delete_large("a")?, delete_large("b")?);

@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 use std::{slice, thread};
 
-use kvstore::client::{Client, MemberChange, MemberList, Reply};
+use kvstore::client::{Client, Reply};
 use kvstore::terminal::{ProgressReporter, print_error, with_hint};
 use kvstore::types::{Incarnation, LogIndex, NodeId};
+use kvstore::wire::client::{MemberChange, MemberList};
 use kvstore::wire::entry::{Goal, MemberRole};
 
 use crate::Failure;
@@ -128,8 +129,8 @@ impl TrackedChange<'_> {
 
 #[cfg(test)]
 mod tests {
-    use kvstore::client::MemberInfo;
     use kvstore::types::{Revision, Term};
+    use kvstore::wire::client::MemberInfo;
     use kvstore::wire::client::SeenMembers;
     use kvstore::wire::entry::MemberRecord;
 
@@ -150,7 +151,7 @@ mod tests {
         let (summary, upgrade) = (String::new(), String::new());
         let value = MemberList { seen, members: members.to_vec(), summary, cluster_version: 1, upgrade };
         let (revision, index, term, node) = (Revision::FIRST, LogIndex(applied), Term(1), NodeId(1));
-        watched.look(&Reply { value, revision, index, term, node, attempts: 1, cached: false })
+        watched.look(&Reply::new(value, revision, index, term, node))
     }
 
     fn watched(change: &MemberChange) -> TrackedChange<'_> {

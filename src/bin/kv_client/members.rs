@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use kvstore::client::{Client, Error, MemberChange, MemberInfo, MemberList, NodeView, Reply};
+use kvstore::client::{Client, Error, NodeView, Reply};
 use kvstore::terminal::write_table;
 use kvstore::types::NodeId;
 use kvstore::wire::address;
+use kvstore::wire::client::{MemberChange, MemberInfo, MemberList};
 use kvstore::wire::cluster_version::Release;
 use kvstore::wire::entry::{Goal, MemberRole};
 use serde_json::{Value, json};

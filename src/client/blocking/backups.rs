@@ -23,6 +23,7 @@ impl Client {
     ///
     /// Use a long timeout, because a snapshot of a large store takes a while. If the call times out, the node
     /// continues, and the next call waits for the same snapshot.
+    #[doc(hidden)]
     pub fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error> {
         self.call(RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(snapshot) => snapshot))
     }
@@ -34,6 +35,7 @@ impl Client {
     ///
     /// Only the node that sent the previous chunk can continue a backup. The call fails with [`Error::Malformed`] if
     /// that node has cancelled it, and after about five seconds if the node is unreachable. Start again with `None` then.
+    #[doc(hidden)]
     pub fn backup(&self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error> {
         let chunk = part!(ResponseBody::BackupChunk { snapshot, offset, chunk } => BackupChunk { snapshot, offset, chunk });
         self.call(RequestBody::Backup { snapshot, offset }, chunk)
@@ -41,6 +43,7 @@ impl Client {
 
     /// Reports that a whole backup has been stored safely. The node that responds exports the time as
     /// `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup as failed.
+    #[doc(hidden)]
     pub fn record_backup(&self) -> Result<Reply<()>, Error> {
         self.call(RequestBody::RecordBackup, |body| {
             matches!(body, ResponseBody::BackupRecorded).then_some(())

@@ -22,6 +22,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`].
+    #[doc(hidden)]
     pub fn members(&self) -> Result<Reply<MemberList>, Error> {
         self.call(RequestBody::Members, part!(ResponseBody::Members(list) => list))
     }
@@ -36,6 +37,7 @@ impl Client {
     /// # Errors
     /// [`Error::Members`] if the change was rejected and had no effect. For other errors, see
     /// [`Error::is_definite`].
+    #[doc(hidden)]
     pub fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
         check_change(change)?;
         self.look_and_change(change, self.now() + self.timeout)

@@ -44,6 +44,7 @@ use crate::wire::hello::MemberAddress;
 
 /// The settings for [`Client::connect`].
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Options {
     /// The `HOST:PORT` of at least one node, in order of preference for reads. One live node is enough,
     /// because the client learns the other members from it. If the endpoints belong to different clusters,
@@ -68,10 +69,10 @@ impl Options {
         Self { timeout, ..self }
     }
 
-    /// Enables TLS, and authenticates the client with `credential`.
+    /// Enables TLS, and authenticates the client with `credential`. `None` means plain TCP.
     #[must_use]
-    pub fn with_tls(self, credential: Credential) -> Self {
-        Self { tls: Some(credential), ..self }
+    pub fn with_tls(self, credential: impl Into<Option<Credential>>) -> Self {
+        Self { tls: credential.into(), ..self }
     }
 }
 
@@ -81,6 +82,7 @@ pub enum Comparison {
     /// The key had the expected value and was set to the new one.
     Set,
     /// The key did not have the expected value and was left unchanged.
+    #[non_exhaustive]
     Mismatch {
         /// The key's actual value, truncated to 1 KiB, or `None` if the key does not exist.
         current: Option<Bytes>,
@@ -154,6 +156,7 @@ impl Client {
     /// Returns the id and address of each node that the client knows of, without sending a request. The list
     /// can include former members.
     #[must_use]
+    #[doc(hidden)]
     pub fn known_nodes(&self) -> Vec<MemberAddress> {
         self.shared().lock().driver.dispatcher().members()
     }
@@ -244,6 +247,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::TransferFailed`] if the leader rejected or aborted the transfer.
+    #[doc(hidden)]
     pub fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error> {
         self.call(RequestBody::Transfer { to }, |body| {
             matches!(body, ResponseBody::Transferred).then_some(())
@@ -251,6 +255,7 @@ impl Client {
     }
 
     /// Lists the named sessions, which are those opened by writes under a caller-chosen client name.
+    #[doc(hidden)]
     pub fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error> {
         self.call(RequestBody::ListSessions, part!(ResponseBody::Sessions(sessions) => sessions))
     }
@@ -322,6 +327,7 @@ impl Comparison {
     /// Converts the outcome of an [`Operation::CompareAndSet`]. Any other outcome becomes a mismatch with no
     /// current value.
     #[must_use]
+    #[doc(hidden)]
     pub fn of(outcome: Outcome) -> Self {
         match outcome {
             Outcome::Done => Comparison::Set,

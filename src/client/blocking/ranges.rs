@@ -35,7 +35,7 @@ impl Client {
     /// # let client = Client::connect(Options::new(["127.0.0.1:9001"]))?;
     /// let now = client.range(Range::new(KeyRange::prefix("config/")))?;
     /// client.delete_range(KeyRange::prefix("config/"))?;
-    /// let before = client.range(Range { revision: now.revision, ..Range::new(KeyRange::prefix("config/")) })?;
+    /// let before = client.range(Range::new(KeyRange::prefix("config/")).with_revision(now.revision))?;
     /// assert_eq!(before.value, now.value);
     /// # Ok::<(), kvstore::client::Error>(())
     /// ```
@@ -81,6 +81,7 @@ impl Client {
 
     /// Returns the state of the move from another store, or `None` if the cluster has never followed one. The read is
     /// linearizable.
+    #[doc(hidden)]
     pub fn following(&self) -> Result<Reply<Option<Following>>, Error> {
         self.call(
             RequestBody::History,

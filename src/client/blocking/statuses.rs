@@ -33,6 +33,7 @@ type StatusResults = BTreeMap<String, Result<NodeStatus, LastError>>;
 
 impl Client {
     /// Returns the status of the first endpoint that responds.
+    #[doc(hidden)]
     pub fn status(&self) -> Result<Reply<NodeStatus>, Error> {
         self.call(RequestBody::Status, part!(ResponseBody::Status(status) => *status))
     }
@@ -44,6 +45,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if no node responds.
+    #[doc(hidden)]
     pub fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
         let deadline = self.now() + self.timeout;
         let mut responses = StatusResults::new();

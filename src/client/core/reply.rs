@@ -5,6 +5,7 @@ use crate::types::{LogIndex, NodeId, Revision, Term};
 
 /// The result of a successful call, with details of how it was served.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Reply<T> {
     /// The call's result, such as the value read or the outcome of a write.
     pub value: T,
@@ -25,6 +26,11 @@ pub struct Reply<T> {
 }
 
 impl<T> Reply<T> {
+    /// Creates the reply to a call that took one attempt, and whose result was not cached.
+    pub fn new(value: T, revision: Revision, index: LogIndex, term: Term, node: NodeId) -> Self {
+        Self { value, revision, index, term, node, attempts: 1, cached: false }
+    }
+
     /// Transforms `value` with `to`, and keeps the other fields.
     pub fn map<U>(self, to: impl FnOnce(T) -> U) -> Reply<U> {
         let Self { value, revision, index, term, node, attempts, cached } = self;

@@ -44,6 +44,7 @@ pub struct Write {
 
 /// A change to the replicated state. `Put`, `Delete` and `CompareAndSet` are short forms of transactions.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Operation {
     /// Sets a key's value, creating the key if needed.
     Put {
@@ -67,6 +68,7 @@ pub enum Operation {
         new: Bytes,
     },
     /// Closes a session, either another client's or the writer's own.
+    #[doc(hidden)]
     CloseSession {
         /// The id of the session to close.
         client: ClientId,
@@ -74,6 +76,7 @@ pub enum Operation {
     /// Runs a transaction.
     Txn(Txn),
     /// Creates a lease.
+    #[doc(hidden)]
     GrantLease {
         /// The id of the new lease, or [`LeaseId::NONE`] to let the cluster pick one.
         id: LeaseId,
@@ -94,21 +97,25 @@ pub enum Operation {
         revision: Revision,
     },
     /// Sets how long a revision stays in the history after the next one, unless its space is needed earlier.
+    #[doc(hidden)]
     SetHistoryAge {
         /// The new limit, in milliseconds of cluster time.
         max_age_ms: u64,
     },
     /// Sets a size above which the oldest revisions are dropped from the history, even below the quota.
+    #[doc(hidden)]
     SetHistoryLimit {
         /// The new limit, in bytes.
         max_bytes: u64,
     },
     /// Sets the maximum number of leases. Existing leases stay, even if there are more.
+    #[doc(hidden)]
     SetLeaseLimit {
         /// The new limit.
         max_leases: u64,
     },
     /// Changes a store that follows another, or makes an empty store do so.
+    #[doc(hidden)]
     Follow {
         /// The sender's random number. See [`Following::owner`](super::Following::owner).
         owner: u64,
@@ -119,6 +126,7 @@ pub enum Operation {
 
 /// The result of applying a write. Negative results are also cached and returned again for retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Outcome {
     /// The operation took effect.
     Done,
@@ -126,7 +134,7 @@ pub enum Outcome {
     NotFound,
     /// A compare-and-set found a different value than expected, and changed nothing.
     Mismatch {
-        /// The current value, truncated to [`MAX_MISMATCH_BYTES`], or `None` if the key is absent.
+        /// The current value, truncated to 1 KiB, or `None` if the key is absent.
         current: Option<Bytes>,
         /// Whether `current` is only a prefix of the value.
         truncated: bool,
@@ -136,6 +144,7 @@ pub enum Outcome {
     /// The transaction was applied, but its pairs exceed a response, take too long to compute, or are no longer
     /// in the history. This outline has its branches and its numbers of deleted keys, but no pairs and no counts
     /// of ranges. The client reads those with [`RequestBody::ResultPage`](super::RequestBody::ResultPage).
+    #[doc(hidden)]
     Outline(TxnResult),
     /// The lease was created.
     LeaseGranted {
@@ -145,6 +154,7 @@ pub enum Outcome {
         ttl_ms: u64,
     },
     /// The write failed when it was applied, and changed nothing.
+    #[doc(hidden)]
     Failed(StoreError),
 }
 
@@ -193,7 +203,8 @@ layout! { struct Write { client, sequence, acknowledged, operation } }
 layout! { struct Caller { client, connection } }
 
 impl Operation {
-    /// Returns the [`GrantLease`](Self::GrantLease) of a client that is not a proxy.
+    /// Returns the operation that creates a lease which lives for `ttl_ms` milliseconds after each renewal. If
+    /// `id` is [`LeaseId::NONE`], the cluster picks the id.
     #[must_use]
     pub fn grant_lease(id: LeaseId, ttl_ms: u64) -> Self {
         Self::GrantLease { id, ttl_ms, caller: Caller::NONE }
@@ -212,6 +223,7 @@ impl Operation {
 
     /// Returns whether `outcome` shows that this operation changed a key, and so created a revision.
     #[must_use]
+    #[doc(hidden)]
     pub fn changed_key(&self, outcome: &Outcome) -> bool {
         match outcome {
             Outcome::Done => self.key().is_some(),
@@ -222,6 +234,7 @@ impl Operation {
 
     /// Returns the total size of the key and values, in bytes.
     #[must_use]
+    #[doc(hidden)]
     pub fn payload_bytes(&self) -> usize {
         match self {
             Operation::Put { key, value } => key.len() + value.len(),

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::types::{LeaseId, Revision};
+use crate::types::{LeaseId, Revision, setters};
 use crate::wire::MAX_KEY_BYTES;
 use crate::wire::layout::{Key, UpTo, Value, layout};
 
@@ -18,6 +18,7 @@ pub(crate) const ITEM_BYTES: usize = 64;
 
 /// A key with its value and metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct KeyValue {
     /// The key, 1 byte to 4 KiB.
     pub key: Bytes,
@@ -34,8 +35,22 @@ pub struct KeyValue {
 }
 
 impl KeyValue {
+    /// Creates a pair whose revisions and version are zero, and which has no lease.
+    #[must_use]
+    pub fn new(key: Bytes, value: Bytes) -> Self {
+        Self { key, value, ..Self::default() }
+    }
+
+    setters! {
+        with_create_revision(create_revision: Revision),
+        with_mod_revision(mod_revision: Revision),
+        with_version(version: u64),
+        with_lease(lease: LeaseId),
+    }
+
     /// Returns the size of the key and value plus a fixed overhead, which is at least the encoded size.
     #[must_use]
+    #[doc(hidden)]
     pub fn payload_bytes(&self) -> usize {
         ITEM_BYTES + self.key.len() + self.value.len()
     }
@@ -46,7 +61,7 @@ layout! { struct KeyValue { key: Key, value: Value, create_revision, mod_revisio
 /// A set of keys that are adjacent in byte order.
 ///
 /// ```
-/// use kvstore::wire::client::KeyRange;
+/// use kvstore::client::KeyRange;
 ///
 /// assert!(KeyRange::prefix("jobs/").contains(b"jobs/7"));
 /// assert!(!KeyRange::between("a", "c").contains(b"c"));
@@ -118,6 +133,7 @@ impl KeyRange {
 
     /// Returns whether the start of the range, and every key that it can contain, starts with `prefix`.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_within_prefix(&self, prefix: &[u8]) -> bool {
         self.start.starts_with(prefix)
             && match &self.end {
@@ -129,6 +145,7 @@ impl KeyRange {
 
     /// Returns the total size of the start and end, in bytes.
     #[must_use]
+    #[doc(hidden)]
     pub fn payload_bytes(&self) -> usize {
         self.start.len() + if let RangeEnd::Before(end) = &self.end { end.len() } else { 0 }
     }
@@ -166,6 +183,7 @@ layout! {
 /// A read of the pairs in a key range. The node filters them by revision, sorts them, and then applies the
 /// limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Range {
     /// The keys to read.
     pub keys: KeyRange,
@@ -203,12 +221,24 @@ impl Range {
             modified: RevisionBounds::default(),
         }
     }
+
+    setters! {
+        with_revision(revision: Revision),
+        with_limit(limit: u64),
+        with_keys_only(keys_only: bool),
+        with_count_only(count_only: bool),
+        with_sort(sort: SortTarget),
+        with_descending(descending: bool),
+        with_create(create: RevisionBounds),
+        with_modified(modified: RevisionBounds),
+    }
 }
 
 layout! { struct Range { keys, revision, limit, keys_only, count_only, sort, descending, create, modified } }
 
 /// The field of a [`KeyValue`] by which a [`Range`] is sorted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SortTarget {
     /// The key, in byte order.
     #[default]
@@ -254,6 +284,7 @@ layout! { struct RevisionBounds { min, max } }
 
 /// The result of a [`Range`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RangeResult {
     /// The pairs, in the requested order.
     pub pairs: Vec<KeyValue>,
@@ -265,8 +296,15 @@ pub struct RangeResult {
 }
 
 impl RangeResult {
+    /// Creates a result from its fields.
+    #[must_use]
+    pub fn new(pairs: Vec<KeyValue>, more: bool, count: u64) -> Self {
+        Self { pairs, more, count }
+    }
+
     /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded size.
     #[must_use]
+    #[doc(hidden)]
     pub fn payload_bytes(&self) -> usize {
         ITEM_BYTES + self.pairs.iter().map(KeyValue::payload_bytes).sum::<usize>()
     }
@@ -276,6 +314,7 @@ layout! { struct RangeResult { pairs, more, count } }
 
 /// A change to one key, as a watch reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Event {
     /// Whether the key was put or deleted.
     pub kind: EventKind,
@@ -287,9 +326,16 @@ pub struct Event {
 }
 
 impl Event {
+    /// Creates an event from its fields.
+    #[must_use]
+    pub fn new(kind: EventKind, pair: KeyValue, previous: Option<KeyValue>) -> Self {
+        Self { kind, pair, previous }
+    }
+
     /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded size. A
     /// watch's credit is counted in this unit.
     #[must_use]
+    #[doc(hidden)]
     pub fn payload_bytes(&self) -> usize {
         self.pair.payload_bytes() + self.previous.as_ref().map_or(0, KeyValue::payload_bytes)
     }

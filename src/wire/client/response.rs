@@ -10,7 +10,7 @@ use super::range::{Event, ITEM_BYTES, RangeResult};
 use super::status::{NodeStatus, QuotaStatus, SessionInfo};
 use super::store_error::StoreError;
 use super::txn::TxnResult;
-use crate::types::{ClusterTime, LeaseId, LogIndex, Revision, Term};
+use crate::types::{ClusterTime, LeaseId, LogIndex, Revision, Term, setters};
 use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use crate::wire::entry::SnapshotId;
 use crate::wire::hello::MemberAddress;
@@ -129,6 +129,7 @@ pub enum ResponseBody {
 
 /// The state of the history of changes, which serves watches and reads of the past.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct HistoryInfo {
     /// The oldest revision that can be read or watched.
     pub oldest: Revision,
@@ -147,6 +148,7 @@ layout! { struct HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms } }
 
 /// The state of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct LeaseInfo {
     /// The lease's id.
     pub id: LeaseId,
@@ -158,6 +160,19 @@ pub struct LeaseInfo {
     pub keys: Vec<Bytes>,
     /// Whether further keys follow, because the response was full.
     pub more: bool,
+}
+
+impl LeaseInfo {
+    /// Creates the state of a lease without keys.
+    #[must_use]
+    pub fn new(id: LeaseId, ttl_ms: u64, remaining_ms: u64) -> Self {
+        Self { id, ttl_ms, remaining_ms, keys: Vec::new(), more: false }
+    }
+
+    setters! {
+        with_keys(keys: Vec<Bytes>),
+        with_more(more: bool),
+    }
 }
 
 layout! { struct LeaseInfo { id, ttl_ms, remaining_ms, keys: Vec<Key>, more } }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::limits::{MAX_TXN_DEPTH, MAX_TXN_ITEMS};
 use super::range::{ITEM_BYTES, KeyRange, KeyValue, Range, RangeResult, detach};
 use super::store_error::StoreError;
-use crate::types::{LeaseId, Revision};
+use crate::types::{LeaseId, Revision, setters};
 use crate::wire::codec::{DecodeError, Reader, Writer};
 use crate::wire::layout::{Field, UpTo, Value, layout, put, take};
 use crate::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
@@ -19,7 +19,7 @@ use crate::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
 /// each sees the writes before it. All changes share one revision.
 ///
 /// ```
-/// use kvstore::wire::client::{Compare, KeyRange, Put, Range, Relation, Txn};
+/// use kvstore::client::{Compare, KeyRange, Put, Range, Relation, Txn};
 ///
 /// let create_or_read = Txn::default()
 ///     .when(Compare::version("owner", Relation::Equal, 0))
@@ -28,6 +28,7 @@ use crate::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
 /// assert!(!create_or_read.is_read_only());
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Txn {
     /// The conditions. An empty list holds.
     pub compares: Vec<Compare>,
@@ -38,6 +39,12 @@ pub struct Txn {
 }
 
 impl Txn {
+    /// Creates a transaction from its conditions and its two branches.
+    #[must_use]
+    pub fn new(compares: Vec<Compare>, then: Vec<Op>, otherwise: Vec<Op>) -> Self {
+        Self { compares, then, otherwise }
+    }
+
     /// Adds a condition.
     #[must_use]
     pub fn when(mut self, compare: Compare) -> Self {
@@ -82,6 +89,7 @@ impl Txn {
 
     /// Returns whether any branch, at any level, contains a put.
     #[must_use]
+    #[doc(hidden)]
     pub fn has_put(&self) -> bool {
         self.ops().any(|op| match op {
             Op::Put(_) => true,
@@ -92,6 +100,7 @@ impl Txn {
 
     /// Returns the total size of the keys and values, in bytes. [`MAX_REQUEST_BYTES`] limits it.
     #[must_use]
+    #[doc(hidden)]
     pub fn payload_bytes(&self) -> usize {
         let compares = self.compares.iter().map(Compare::payload_bytes);
         compares.chain(self.ops().map(Op::payload_bytes)).sum()
@@ -99,6 +108,7 @@ impl Txn {
 
     /// Returns the total number of compares and operations, at all levels.
     #[must_use]
+    #[doc(hidden)]
     pub fn item_count(&self) -> usize {
         let nested = |op: &Op| if let Op::Txn(nested) = op { nested.item_count() } else { 0 };
         self.compares.len() + self.ops().map(|op| 1 + nested(op)).sum::<usize>()
@@ -108,6 +118,7 @@ impl Txn {
     ///
     /// # Errors
     /// Fails with [`StoreError::TooDeep`] or [`StoreError::TooManyOperations`].
+    #[doc(hidden)]
     pub fn check_limits(&self) -> Result<(), StoreError> {
         self.check_depth(MAX_TXN_DEPTH)?;
         if self.item_count() > MAX_TXN_ITEMS { Err(StoreError::TooManyOperations) } else { Ok(()) }
@@ -139,6 +150,7 @@ impl Txn {
 /// A condition on every key in a range. An absent key, or a range without keys, has version, revisions and
 /// lease zero, and no condition on its value holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Compare {
     /// The keys for which the condition must hold.
     pub keys: KeyRange,
@@ -149,6 +161,12 @@ pub struct Compare {
 }
 
 impl Compare {
+    /// Creates a condition on every key in `keys`.
+    #[must_use]
+    pub fn new(keys: KeyRange, relation: Relation, target: CompareTarget) -> Self {
+        Self { keys, relation, target }
+    }
+
     /// Creates a condition on the value of `key`. It never holds if the key is absent.
     #[must_use]
     pub fn value(key: impl Into<Bytes>, relation: Relation, value: impl Into<Bytes>) -> Self {
@@ -189,6 +207,7 @@ layout! { struct Compare { keys, relation, target } }
 
 /// The relation that a [`Compare`] requires between a stored field and its operand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Relation {
     /// The field equals the operand.
     Equal,
@@ -211,6 +230,7 @@ layout! {
 
 /// The field of a [`KeyValue`] that a [`Compare`] examines, with the operand.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum CompareTarget {
     /// The value, in byte order.
     Value(Bytes),
@@ -236,6 +256,7 @@ layout! {
 
 /// One operation in a branch of a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Op {
     /// Reads a range.
     Range(Range),
@@ -283,6 +304,7 @@ impl From<Txn> for Op {
 
 /// An operation that sets a key. Keeping the value or the lease requires that the key exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Put {
     /// The key to set, 1 byte to 4 KiB.
     pub key: Bytes,
@@ -306,6 +328,10 @@ impl Put {
     pub fn with_lease(self, lease: LeaseId) -> Self {
         Self { lease: Some(lease), ..self }
     }
+
+    setters! {
+        with_previous(previous: bool),
+    }
 }
 
 // An empty key decodes, so that the store can reject it with `StoreError::EmptyKey`.
@@ -313,6 +339,7 @@ layout! { struct Put { key: UpTo<MAX_KEY_BYTES>, value: Option<Value>, lease, pr
 
 /// An operation that deletes every key in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct DeleteRange {
     /// The keys to delete.
     pub keys: KeyRange,
@@ -326,12 +353,17 @@ impl DeleteRange {
     pub fn new(keys: KeyRange) -> Self {
         Self { keys, previous: false }
     }
+
+    setters! {
+        with_previous(previous: bool),
+    }
 }
 
 layout! { struct DeleteRange { keys, previous } }
 
 /// The result of a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TxnResult {
     /// Whether all compares held, so that `then` ran.
     pub succeeded: bool,
@@ -340,6 +372,12 @@ pub struct TxnResult {
 }
 
 impl TxnResult {
+    /// Creates a result from its fields.
+    #[must_use]
+    pub fn new(succeeded: bool, results: Vec<OpResult>) -> Self {
+        Self { succeeded, results }
+    }
+
     /// Returns whether the transaction changed a key, and so created a revision.
     #[must_use]
     pub fn changed_key(&self) -> bool {
@@ -353,6 +391,7 @@ impl TxnResult {
 
     /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded size.
     #[must_use]
+    #[doc(hidden)]
     pub fn payload_bytes(&self) -> usize {
         ITEM_BYTES + self.results.iter().map(OpResult::payload_bytes).sum::<usize>()
     }
@@ -360,6 +399,7 @@ impl TxnResult {
 
 /// The result of an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum OpResult {
     /// The pairs that a range read.
     Range(RangeResult),
@@ -394,6 +434,7 @@ impl OpResult {
 
     /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded size.
     #[must_use]
+    #[doc(hidden)]
     pub fn payload_bytes(&self) -> usize {
         let with = |pairs: &[KeyValue]| ITEM_BYTES + pairs.iter().map(KeyValue::payload_bytes).sum::<usize>();
         match self {

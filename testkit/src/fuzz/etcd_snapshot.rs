@@ -40,14 +40,11 @@ fn database() -> Vec<u8> {
         builder.add_lease(LeaseId(id), 5000).expect("a valid lease");
     }
     for number in 0..9_u8 {
-        let pair = KeyValue {
-            key: vec![number].into(),
-            value: vec![7; if number == 4 { 5000 } else { 3 }].into(),
-            create_revision: Revision(2),
-            mod_revision: Revision(2 + u64::from(number / 2)),
-            version: 1,
-            lease: LeaseId(i64::from(number % 3) - 1),
-        };
+        let pair = KeyValue::new(vec![number].into(), vec![7; if number == 4 { 5000 } else { 3 }].into())
+            .with_create_revision(Revision(2))
+            .with_mod_revision(Revision(2 + u64::from(number / 2)))
+            .with_version(1)
+            .with_lease(LeaseId(i64::from(number % 3) - 1));
         builder.add_pair(&pair).expect("a valid pair");
     }
     let mut file = write(builder.finish());

@@ -346,7 +346,7 @@ fn renewals_outlast_deletes_on_a_full_disk_and_leases_outlast_renewals() {
 fn lease_info_has_the_remaining_time_and_keys() {
     let mut world = World::leased(3, 900);
     world.pass(250);
-    let info = |keys| LeaseInfo { id: LEASE, ttl_ms: 900, remaining_ms: 650, keys, more: false };
+    let info = |keys| LeaseInfo::new(LEASE, 900, 650).with_keys(keys);
     for keys in [vec![], vec![Bytes::from("app/key")]] {
         let request = RequestBody::LeaseInfo { id: LEASE, keys_from: keys.first().cloned() };
         assert_eq!(world.exchange(0, request), ResponseBody::Lease(Some(info(keys))));

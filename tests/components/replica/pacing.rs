@@ -2,7 +2,7 @@
 //! count work and log entries, and never measure time.
 
 use kvstore::types::{LeaseId, Revision};
-use kvstore::wire::client::{Compare, KeyRange, Put, Range, Relation, SortTarget, Txn};
+use kvstore::wire::client::{Compare, CompareTarget, KeyRange, Put, Range, Relation, SortTarget, Txn};
 
 use super::ranges::{delete_prefix, write};
 use super::*;
@@ -11,6 +11,12 @@ use super::*;
 const LONG_KEYS: usize = 32;
 /// The id of a request that competes with a flood, whose ids count from 0.
 const OTHER: u64 = 10_000;
+
+fn keeping_the_value(key: &'static str) -> Put {
+    let mut put = Put::new(key, "");
+    put.value = None;
+    put
+}
 
 fn long_keys() -> KeyRange {
     KeyRange::prefix("long/")
@@ -22,8 +28,8 @@ fn put_long_keys() -> Txn {
 
 /// Returns 128 compares of all long keys, which take 16 MiB of work.
 fn compares() -> Txn {
-    let compare = Compare { keys: long_keys(), ..Compare::version("", Relation::Greater, 0) };
-    Txn { compares: vec![compare; 128], ..Txn::default() }
+    let compare = Compare::new(long_keys(), Relation::Greater, CompareTarget::Version(0));
+    Txn::new(vec![compare; 128], Vec::new(), Vec::new())
 }
 
 fn expensive() -> Operation {
@@ -96,7 +102,7 @@ impl World {
 fn cheaper_requests_on_the_same_connection_overtake_a_flood_of_expensive_writes() {
     let mut world = World::with_long_keys(3, SnapshotOptions::default());
     world.run(Operation::grant_lease(LeaseId(1), 60_000));
-    let few_compares = Txn { compares: compares().compares[..2].to_vec(), ..Txn::default() };
+    let few_compares = Txn::new(compares().compares[..2].to_vec(), Vec::new(), Vec::new());
     let others = [
         ephemeral_put(1, "key", "value"),
         RequestBody::RenewLease { id: LeaseId(1) },
@@ -129,14 +135,10 @@ fn log_takes_little_unapplied_work_of_any_kind() {
     let large = Range::new(KeyRange::prefix("large"));
     let kinds = [
         ("range compares", expensive(), 1),
-        ("ranges", repeated(Range { keys_only: true, ..Range::new(long_keys()) }), 1),
-        ("sorted ranges", repeated(Range { sort: SortTarget::Mod, limit: 1, ..Range::new(long_keys()) }), 1),
-        ("ranges sorted by value", repeated(Range { sort: SortTarget::Value, keys_only: true, ..large }), 1),
-        (
-            "puts that keep a value",
-            Operation::Txn(Txn::default().then(Put { value: None, ..Put::new("large", "") })),
-            8,
-        ),
+        ("ranges", repeated(Range::new(long_keys()).with_keys_only(true)), 1),
+        ("sorted ranges", repeated(Range::new(long_keys()).with_sort(SortTarget::Mod).with_limit(1)), 1),
+        ("ranges sorted by value", repeated(large.with_sort(SortTarget::Value).with_keys_only(true)), 1),
+        ("puts that keep a value", Operation::Txn(Txn::default().then(keeping_the_value("large"))), 8),
         ("revocations", Operation::RevokeLease { id: LeaseId(1) }, 8),
     ];
     for (kind, operation, proposed) in kinds {
@@ -161,7 +163,7 @@ fn long_queue_for_a_lock_is_not_mistaken_for_the_large_values_beside_it() {
         let keys = (0..100).map(|key| Put::new(format!("lock/{batch}/{key}"), ""));
         world.run(Operation::Txn(keys.fold(Txn::default(), Txn::then)));
     }
-    let holder = Range { sort: SortTarget::Create, limit: 1, ..Range::new(KeyRange::prefix("lock/")) };
+    let holder = Range::new(KeyRange::prefix("lock/")).with_sort(SortTarget::Create).with_limit(1);
     world.flood(10, &Operation::Txn(Txn::default().then(Put::new("lock/new", "")).then(holder)));
     assert_eq!(world.unapplied(0), 10);
 }
@@ -280,7 +282,7 @@ fn leases_with_many_keys_expire_a_few_at_a_time() {
 #[test]
 fn cheaper_scan_on_the_same_connection_overtakes_a_flood_of_expensive_reads() {
     let mut world = World::with_long_keys(1, SnapshotOptions::default());
-    let sorted = write_by(8, repeated(Range { sort: SortTarget::Mod, limit: 1, ..Range::new(long_keys()) }));
+    let sorted = write_by(8, repeated(Range::new(long_keys()).with_sort(SortTarget::Mod).with_limit(1)));
     world.ask(0, OTHER, sorted.clone());
     world.responses_before_other();
     for flood in [RequestBody::Read { txn: compares(), stale: true }, sorted] {

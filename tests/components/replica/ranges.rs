@@ -8,8 +8,8 @@ use kvstore::client::nonblocking::{Completion, Pager};
 use kvstore::types::Revision;
 
 use kvstore::wire::client::{
-    Compare, DeleteRange, KeyRange, OpResult, Put, Range, RangeResult, Relation, SortTarget, StoreError, Txn,
-    TxnResult,
+    Compare, CompareTarget, DeleteRange, KeyRange, OpResult, Put, Range, RangeResult, Relation, SortTarget,
+    StoreError, Txn, TxnResult,
 };
 
 use super::taking_snapshots::IMPATIENT;
@@ -37,7 +37,7 @@ fn linearizable(range: Range) -> RequestBody {
 }
 
 fn count(stale: bool) -> RequestBody {
-    RequestBody::Range { range: Range { count_only: true, ..everything() }, stale }
+    RequestBody::Range { range: everything().with_count_only(true), stale }
 }
 
 fn page_of(response: Response) -> RangeResult {
@@ -49,7 +49,7 @@ fn page_of(response: Response) -> RangeResult {
 
 /// Returns the request for the page that follows `page` in an ascending scan of all keys.
 fn page_after(page: &RangeResult, revision: Revision) -> RequestBody {
-    let mut range = Range { revision, ..everything() };
+    let mut range = everything().with_revision(revision);
     range.keys.start = [&page.pairs.last().unwrap().key[..], &[0]].concat().into();
     RequestBody::ResultPage { range, stale: false }
 }
@@ -59,7 +59,7 @@ fn is_compacted(response: &Response) -> bool {
 }
 
 fn completion(Response { revision, index, term, body, .. }: Response) -> Completion {
-    Reply { value: body, revision, index, term, node: NodeId(1), attempts: 1, cached: false }
+    Reply::new(body, revision, index, term, NodeId(1))
 }
 
 impl World {
@@ -139,7 +139,7 @@ fn read_only_transaction_is_served_by_any_node_without_a_log_entry() {
     for (node, stale) in [(0, false), (1, false), (2, true)] {
         let response = world.call(node, RequestBody::Read { txn: txn.clone(), stale });
         assert_eq!(response.revision, revision);
-        let ResponseBody::Txn(TxnResult { succeeded: true, results }) = response.body else { panic!() };
+        let ResponseBody::Txn(TxnResult { succeeded: true, results, .. }) = response.body else { panic!() };
         assert!(matches!(&results[..], [OpResult::Range(page)] if page.pairs[0].value == "value"));
     }
     assert_eq!(world.node(0).raft().log().last_index(), last_index);
@@ -171,11 +171,11 @@ fn read_of_the_past_carries_the_current_revision() {
     let mut world = World::bootstrapped(1);
     let past = world.call(0, put(1, "key", "old")).revision;
     let current = world.call(0, put(2, "key", "new")).revision;
-    let response = world.call(0, linearizable(Range { revision: past, ..everything() }));
+    let response = world.call(0, linearizable(everything().with_revision(past)));
     assert_eq!(response.revision, current);
     assert_eq!(page_of(response).pairs[0].value, "old");
 
-    let future = Range { revision: Revision(current.0 + 1), ..everything() };
+    let future = everything().with_revision(Revision(current.0 + 1));
     let expected = RequestError::Store(StoreError::FutureRevision { current });
     assert_eq!(world.call(0, linearizable(future)).body, ResponseBody::Error(expected));
 }
@@ -233,7 +233,7 @@ fn scan_finishes_at_its_revision_after_the_history_has_dropped_it() {
     let (revision, mut page) = (first.revision, page_of(first));
     world.overwrite_and_compact();
     world.now += Duration::from_secs(20);
-    let restarted = world.call(0, linearizable(Range { revision, ..everything() }));
+    let restarted = world.call(0, linearizable(everything().with_revision(revision)));
     assert!(is_compacted(&restarted), "a new scan cannot start in retained changes");
 
     let mut pairs = page.pairs.clone();
@@ -252,8 +252,8 @@ fn large_results_survive_a_compaction_and_a_failover() {
     world.put_pages(1, "o");
     let revision = world.node(0).state().revision();
     world.put_pages(5, "p");
-    let delete = DeleteRange { keys: KeyRange::prefix(""), previous: true };
-    let operation = Operation::Txn(Txn::default().then(Range { revision, ..everything() }).then(delete));
+    let delete = DeleteRange::new(KeyRange::prefix("")).with_previous(true);
+    let operation = Operation::Txn(Txn::default().then(everything().with_revision(revision)).then(delete));
     world.call(0, write(9, operation.clone()));
     world.turn_off_history();
     world.call(0, put(10, "a", "later"));
@@ -261,7 +261,7 @@ fn large_results_survive_a_compaction_and_a_failover() {
     world.pass(30);
     let leader = world.leader().expect("a survivor leads");
     let retry = completion(world.call(leader, write(9, operation.clone())));
-    assert!(is_compacted(&world.call(leader, linearizable(Range { revision, ..everything() }))));
+    assert!(is_compacted(&world.call(leader, linearizable(everything().with_revision(revision)))));
 
     let Ok(ControlFlow::Continue(pager)) = Pager::after_write(&operation, retry) else {
         panic!("no outline")
@@ -328,7 +328,7 @@ fn deleting_very_many_keys_takes_several_turns_and_no_read_sees_a_part_of_it() {
     world.settle();
     let [deleted, later, counted] = [1, 2, 3].map(|id| world.response(id).unwrap().1);
     let results = vec![OpResult::Delete { deleted: MANY, previous: Vec::new() }];
-    let outcome = Outcome::Txn(TxnResult { succeeded: true, results });
+    let outcome = Outcome::Txn(TxnResult::new(true, results));
     assert_eq!(deleted.body, ResponseBody::Written { outcome: outcome.clone(), cached: false });
     assert_eq!(world.response(5).unwrap().1.body, ResponseBody::Written { outcome, cached: true });
     assert_eq!(later.revision.0, deleted.revision.0 + 1);
@@ -355,7 +355,7 @@ fn snapshot_requested_during_a_large_delete_has_all_of_it() {
 fn small_responses_that_examine_many_keys_are_spread_over_turns() {
     let mut world = World::bootstrapped(1);
     let sequence = world.put_many();
-    let newest = Range { sort: SortTarget::Mod, descending: true, limit: 1, ..everything() };
+    let newest = everything().with_sort(SortTarget::Mod).with_descending(true).with_limit(1);
     let txn = Txn::default().then(newest.clone());
     let ephemeral = ClientId::Ephemeral { born: ClusterTime(0), nonce: 7 };
     let RequestBody::Write(retry) = write(sequence, Operation::Txn(txn.clone())) else { unreachable!() };
@@ -372,8 +372,8 @@ fn small_responses_that_examine_many_keys_are_spread_over_turns() {
 
 /// Returns a transaction whose compares examine all `MANY` keys ten times.
 fn expensive() -> Txn {
-    let compare = Compare { keys: KeyRange::prefix(""), ..Compare::version("", Relation::Greater, 0) };
-    Txn { compares: vec![compare; 10], ..Txn::default() }
+    let compare = Compare::new(KeyRange::prefix(""), Relation::Greater, CompareTarget::Version(0));
+    Txn::new(vec![compare; 10], Vec::new(), Vec::new())
 }
 
 #[test]

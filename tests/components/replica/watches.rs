@@ -36,8 +36,8 @@ fn put_of(key: &str, value: &str) -> Operation {
 }
 
 fn delete_prefix(prefix: &str) -> Operation {
-    let delete = DeleteRange { keys: KeyRange::prefix(bytes(prefix)), previous: false };
-    Operation::Txn(Txn { then: vec![Op::Delete(delete)], ..Txn::default() })
+    let delete = DeleteRange::new(KeyRange::prefix(bytes(prefix)));
+    Operation::Txn(Txn::new(Vec::new(), vec![Op::Delete(delete)], Vec::new()))
 }
 
 fn compact(revision: u64) -> Operation {
@@ -500,7 +500,7 @@ fn large_revision_is_finished_without_credit_and_is_complete_only_in_its_last_fr
     let mut world = World::bootstrapped(1);
     for batch in 0..40 {
         let put = |key| Op::Put(Put::new(bytes(&format!("k{batch:02}/{key}")), bytes(&"v".repeat(100))));
-        world.change(Operation::Txn(Txn { then: (0..100).map(put).collect(), ..Txn::default() }));
+        world.change(Operation::Txn(Txn::new(Vec::new(), (0..100).map(put).collect(), Vec::new())));
     }
     world.open_watch(0, WATCH, watch_with("k", 0, 1));
     world.open_watch(0, OTHER_WATCH, watch("k00/", 0));
@@ -522,7 +522,7 @@ fn expiry_of_a_lease_with_1000_keys_is_one_revision_in_key_order() {
     world.change(Operation::grant_lease(lease, 500));
     for batch in (0..10).rev() {
         let put = |key| Op::Put(Put::new(format!("k{batch}{key:02}"), "").with_lease(lease));
-        world.change(Operation::Txn(Txn { then: (0..100).map(put).collect(), ..Txn::default() }));
+        world.change(Operation::Txn(Txn::new(Vec::new(), (0..100).map(put).collect(), Vec::new())));
     }
     let revision = world.open_watch(0, WATCH, watch("k", 0)) + 1;
     world.pass(600);

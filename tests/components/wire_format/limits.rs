@@ -187,8 +187,8 @@ fn largest_values_fit_into_their_frames() {
     let pair_bytes = MAX_SCAN_BYTES / MAX_SCAN_PAIRS as usize;
     let small = (Bytes::from_static(b"k"), Bytes::from(vec![b'v'; pair_bytes]));
     for pairs in [vec![small; MAX_SCAN_PAIRS as usize], vec![(key, value())]] {
-        let pairs = pairs.into_iter().map(|(key, value)| KeyValue { key, value, ..KeyValue::default() });
-        let body = ResponseBody::Range(RangeResult { pairs: pairs.collect(), more: true, count: 0 });
+        let pairs = pairs.into_iter().map(|(key, value)| KeyValue::new(key, value));
+        let body = ResponseBody::Range(RangeResult::new(pairs.collect(), true, 0));
         let page = Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body };
         assert!(page.encoded().len() <= wire::MAX_CLIENT_FRAME_BYTES as usize);
     }

@@ -34,7 +34,15 @@ fn range() -> BoxedStrategy<Range> {
     (keys(), revision(), any::<(u64, [bool; 3])>(), sort, bounds(), bounds())
         .prop_map(|(keys, revision, (limit, flags), sort, create, modified)| {
             let [keys_only, count_only, descending] = flags;
-            Range { keys, revision, limit, keys_only, count_only, sort, descending, create, modified }
+            Range::new(keys)
+                .with_revision(revision)
+                .with_limit(limit)
+                .with_keys_only(keys_only)
+                .with_count_only(count_only)
+                .with_sort(sort)
+                .with_descending(descending)
+                .with_create(create)
+                .with_modified(modified)
         })
         .boxed()
 }
@@ -48,43 +56,46 @@ fn compare() -> impl Strategy<Value = Compare> {
         revision().prop_map(CompareTarget::Mod),
         lease().prop_map(CompareTarget::Lease),
     ];
-    (keys(), relation, target).prop_map(|(keys, relation, target)| Compare { keys, relation, target })
+    (keys(), relation, target).prop_map(|(keys, relation, target)| Compare::new(keys, relation, target))
 }
 
 /// Returns transactions with at most `levels` levels.
 fn txn(levels: usize) -> BoxedStrategy<Txn> {
-    let put = (bytes(0..4), option::of(value()), option::of(lease()), any::<bool>())
-        .prop_map(|(key, value, lease, previous)| Op::Put(Put { key, value, lease, previous }));
-    let delete =
-        (keys(), any::<bool>()).prop_map(|(keys, previous)| Op::Delete(DeleteRange { keys, previous }));
+    let put = (bytes(0..4), option::of(value()), option::of(lease()), any::<bool>()).prop_map(
+        |(key, value, lease, previous)| {
+            Op::Put({
+                let mut put = Put::new(key, "").with_previous(previous);
+                (put.value, put.lease) = (value, lease);
+                put
+            })
+        },
+    );
+    let delete = (keys(), any::<bool>())
+        .prop_map(|(keys, previous)| Op::Delete(DeleteRange::new(keys).with_previous(previous)));
     let mut op = prop_oneof![range().prop_map(Op::Range), put, delete].boxed();
     if levels > 1 {
         op = prop_oneof![3 => op, 1 => txn(levels - 1).prop_map(Op::Txn)].boxed();
     }
     (vec(compare(), 0..2), vec(op.clone(), 0..3), vec(op, 0..2))
-        .prop_map(|(compares, then, otherwise)| Txn { compares, then, otherwise })
+        .prop_map(|(compares, then, otherwise)| Txn::new(compares, then, otherwise))
         .boxed()
 }
 
 fn pair() -> impl Strategy<Value = KeyValue> {
     (key(), value(), revision(), revision(), any::<u64>(), lease()).prop_map(
-        |(key, value, create_revision, mod_revision, version, lease)| KeyValue {
-            key,
-            value,
-            create_revision,
-            mod_revision,
-            version,
-            lease,
+        |(key, value, create_revision, mod_revision, version, lease)| {
+            KeyValue::new(key, value)
+                .with_create_revision(create_revision)
+                .with_mod_revision(mod_revision)
+                .with_version(version)
+                .with_lease(lease)
         },
     )
 }
 
 fn range_result() -> impl Strategy<Value = RangeResult> {
-    (vec(pair(), 0..3), any::<(bool, u64)>()).prop_map(|(pairs, (more, count))| RangeResult {
-        pairs,
-        more,
-        count,
-    })
+    (vec(pair(), 0..3), any::<(bool, u64)>())
+        .prop_map(|(pairs, (more, count))| RangeResult::new(pairs, more, count))
 }
 
 /// Returns results with at most `levels` levels.
@@ -100,7 +111,7 @@ fn txn_result(levels: usize) -> BoxedStrategy<TxnResult> {
         result = prop_oneof![3 => result, 1 => txn_result(levels - 1).prop_map(OpResult::Txn)].boxed();
     }
     (any::<bool>(), vec(result, 0..3))
-        .prop_map(|(succeeded, results)| TxnResult { succeeded, results })
+        .prop_map(|(succeeded, results)| TxnResult::new(succeeded, results))
         .boxed()
 }
 
@@ -219,13 +230,18 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
 
 pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
     let event = (select(vec![EventKind::Put, EventKind::Delete]), pair(), option::of(pair()))
-        .prop_map(|(kind, pair, previous)| Event { kind, pair, previous });
+        .prop_map(|(kind, pair, previous)| Event::new(kind, pair, previous));
     let info = (lease(), any::<[u64; 2]>(), vec(key(), 0..3), any::<bool>()).prop_map(
-        |(id, [ttl_ms, remaining_ms], keys, more)| LeaseInfo { id, ttl_ms, remaining_ms, keys, more },
+        |(id, [ttl_ms, remaining_ms], keys, more)| {
+            LeaseInfo::new(id, ttl_ms, remaining_ms).with_keys(keys).with_more(more)
+        },
     );
     let history =
         (revision(), any::<[u64; 4]>()).prop_map(|(oldest, [bytes, max_bytes, age_ms, max_age_ms])| {
-            HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms }
+            let mut history = HistoryInfo::default();
+            (history.oldest, history.bytes, history.max_bytes) = (oldest, bytes, max_bytes);
+            (history.age_ms, history.max_age_ms) = (age_ms, max_age_ms);
+            history
         });
     prop_oneof![
         range_result().prop_map(ResponseBody::Range),

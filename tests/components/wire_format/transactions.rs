@@ -27,7 +27,7 @@ fn nested(levels: usize) -> Txn {
 
 /// Returns a transaction with `count` of the operation that has the longest encoding for its payload.
 fn reads(count: usize) -> Txn {
-    Txn { then: vec![Range::new(KeyRange::between("", "")).into(); count], ..Txn::default() }
+    Txn::new(Vec::new(), vec![Range::new(KeyRange::between("", "")).into(); count], Vec::new())
 }
 
 #[test]
@@ -48,13 +48,13 @@ fn frame_full_of_nesting_does_not_overflow_the_stack() {
     let bytes = nest(request(Txn::default()).encoded(), 12, &[0, 0, 0, 0, 1, 0, 0, 0, 4]);
     assert_eq!(Request::read(bytes), Err(DecodeError::TooDeep));
     // Succeeded, with one result that is a transaction's.
-    let empty = response(ResponseBody::Txn(TxnResult { succeeded: true, results: Vec::new() }));
+    let empty = response(ResponseBody::Txn(TxnResult::new(true, Vec::new())));
     assert_eq!(Response::read(nest(empty.encoded(), 5, &[1, 1, 0, 0, 0, 4])), Err(DecodeError::TooDeep));
 }
 
 #[test]
 fn transaction_with_too_many_items_in_total_is_rejected() {
-    let full = Txn { then: vec![reads(63).into(); MAX_TXN_ITEMS / 64], ..Txn::default() };
+    let full = Txn::new(Vec::new(), vec![reads(63).into(); MAX_TXN_ITEMS / 64], Vec::new());
     assert_eq!((full.item_count(), full.check_limits()), (MAX_TXN_ITEMS, Ok(())));
     assert_decodes_to_itself(&request(full.clone()));
     let over = full.when(Compare::version("key", Relation::Equal, 0));
@@ -81,8 +81,8 @@ const _: () = {
 #[test]
 fn largest_event_fits_a_frame() {
     let (key, value) = (vec![b'k'; MAX_KEY_BYTES].into(), vec![b'v'; MAX_VALUE_BYTES].into());
-    let pair = KeyValue { key, value, ..KeyValue::default() };
-    let events = vec![Event { kind: EventKind::Put, previous: Some(pair.clone()), pair }];
+    let pair = KeyValue::new(key, value);
+    let events = vec![Event::new(EventKind::Put, pair.clone(), Some(pair))];
     let largest = response(ResponseBody::Events { events, complete: Revision(1) });
     assert!(largest.body.payload_bytes() <= MAX_RESPONSE_BYTES);
     assert!(largest.encoded().len() <= MAX_CLIENT_FRAME_BYTES as usize);

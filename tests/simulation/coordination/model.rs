@@ -93,7 +93,7 @@ impl Model {
             0 => (EventKind::Delete, self.pairs.remove(&pair.key)),
             _ => (EventKind::Put, self.pairs.insert(pair.key.clone(), pair.clone())),
         };
-        self.events.push(Event { kind, pair, previous });
+        self.events.push(Event::new(kind, pair, previous));
     }
 
     /// Replaces the leases with those of a followed store.
@@ -210,7 +210,7 @@ impl Model {
         let results = if succeeded { &txn.then } else { &txn.otherwise }.iter().map(|op| match op {
             Op::Range(range) => Ok(OpResult::Range(read(range, &self.pairs))),
             Op::Put(put) => self.put(revision, put),
-            Op::Delete(DeleteRange { keys, previous }) => {
+            Op::Delete(DeleteRange { keys, previous, .. }) => {
                 let deleted = self.delete(revision, |pair| keys.contains(&pair.key));
                 let count = deleted.len() as u64;
                 Ok(OpResult::Delete {
@@ -219,8 +219,9 @@ impl Model {
                 })
             }
             Op::Txn(nested) => self.run(nested, before, revision).map(OpResult::Txn),
+            _ => unreachable!("the workload does not send {op:?}"),
         });
-        Ok(TxnResult { succeeded, results: results.collect::<Result<_, _>>()? })
+        Ok(TxnResult::new(succeeded, results.collect::<Result<_, _>>()?))
     }
 
     fn put(&mut self, revision: Revision, put: &Put) -> Result<OpResult, StoreError> {
@@ -231,17 +232,21 @@ impl Model {
         let (key, previous) = (put.key.clone(), self.pairs.get(&put.key).cloned());
         let (create_revision, version) =
             previous.as_ref().map_or((revision, 1), |old| (old.create_revision, old.version + 1));
-        let pair = KeyValue { key, value, create_revision, mod_revision: revision, version, lease };
+        let pair = KeyValue::new(key, value)
+            .with_create_revision(create_revision)
+            .with_mod_revision(revision)
+            .with_version(version)
+            .with_lease(lease);
         self.pairs.insert(put.key.clone(), pair.clone());
-        self.events.push(Event { kind: EventKind::Put, pair, previous: previous.clone() });
+        self.events.push(Event::new(EventKind::Put, pair, previous.clone()));
         Ok(OpResult::Put { previous: previous.filter(|_| put.previous) })
     }
 
     fn delete(&mut self, revision: Revision, is_deleted: impl Fn(&KeyValue) -> bool) -> Vec<KeyValue> {
         let deleted: Vec<KeyValue> = self.pairs.values().filter(|pair| is_deleted(pair)).cloned().collect();
         for KeyValue { key, .. } in &deleted {
-            let pair = KeyValue { key: key.clone(), mod_revision: revision, ..KeyValue::default() };
-            self.events.push(Event { kind: EventKind::Delete, pair, previous: self.pairs.remove(key) });
+            let pair = KeyValue::new(key.clone(), Bytes::new()).with_mod_revision(revision);
+            self.events.push(Event::new(EventKind::Delete, pair, self.pairs.remove(key)));
         }
         deleted
     }
@@ -265,7 +270,7 @@ fn read(range: &Range, pairs: &Pairs) -> RangeResult {
     }
     let more = range.limit > 0 && count > range.limit;
     pairs.truncate(if more { range.limit as usize } else { usize::MAX });
-    RangeResult { pairs, more, count }
+    RangeResult::new(pairs, more, count)
 }
 
 /// Returns whether `compare` holds for every pair in its range, or for an empty pair if there is none.
@@ -284,6 +289,7 @@ fn holds_for(compare: &Compare, pair: &KeyValue) -> bool {
         CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
         CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
         CompareTarget::Lease(lease) => pair.lease.cmp(lease),
+        _ => unreachable!("the workload does not send {compare:?}"),
     };
     matches!(
         (compare.relation, order),

@@ -40,7 +40,7 @@ impl Requests {
             }
             2 => {
                 let revision = if self.rng.chance(500_000) { self.recent(model) } else { Revision(0) };
-                Asked::Other(RequestBody::Range { range: Range { revision, ..self.range() }, stale })
+                Asked::Other(RequestBody::Range { range: self.range().with_revision(revision), stale })
             }
             _ => Asked::Write(Operation::Compact { revision: self.recent(model).max(Revision(2)) }),
         }
@@ -62,13 +62,14 @@ impl Requests {
     /// Draws a watch that starts now, in the past or in the future.
     pub(crate) fn watch(&mut self, model: &Model) -> (KeyRange, WatchOptions) {
         let from = [Revision(0), self.recent(model), Revision(model.revision().0 + 3)];
-        let options = WatchOptions { from: self.rng.pick(&from), previous: self.rng.chance(700_000) };
+        let options =
+            WatchOptions::default().with_from(self.rng.pick(&from)).with_previous(self.rng.chance(700_000));
         (self.keys(), options)
     }
 
     fn txn(&mut self, model: &Model) -> Txn {
         let compares = (0..self.rng.below(3)).map(|_| self.compare(model)).collect();
-        Txn { compares, then: self.branch(model), otherwise: self.branch(model) }
+        Txn::new(compares, self.branch(model), self.branch(model))
     }
 
     /// Draws up to three writes of different keys, and a read.
@@ -78,7 +79,7 @@ impl Requests {
         let mut ops = vec![self.range().into()];
         if self.rng.chance(100_000) {
             keys.retain(|key| !key.starts_with("t/b"));
-            ops.push(Op::Delete(DeleteRange { keys: KeyRange::prefix("t/b"), previous: true }));
+            ops.push(Op::Delete(DeleteRange::new(KeyRange::prefix("t/b")).with_previous(true)));
         }
         ops.extend(keys.into_iter().map(|key| self.write(model, key)));
         self.rng.shuffled(&ops)
@@ -86,11 +87,11 @@ impl Requests {
 
     fn write(&mut self, model: &Model, key: &'static str) -> Op {
         let previous = self.rng.chance(500_000);
-        let put = Put { previous, ..Put::new(key, format!("value {}", self.number())) };
+        let put = Put::new(key, format!("value {}", self.number())).with_previous(previous);
         match self.rng.weighted(&[4, 3, 1, 1]) {
             0 => put.into(),
             1 => put.with_lease(self.lease(model)).into(),
-            2 => Op::Delete(DeleteRange { keys: KeyRange::key(key), previous }),
+            2 => Op::Delete(DeleteRange::new(KeyRange::key(key)).with_previous(previous)),
             _ => Op::Txn(Txn::default().when(self.compare(model)).then(put)),
         }
     }
@@ -109,7 +110,7 @@ impl Requests {
     }
 
     fn range(&mut self) -> Range {
-        Range { limit: self.rng.below(5), ..Range::new(self.keys()) }
+        Range::new(self.keys()).with_limit(self.rng.below(5))
     }
 
     fn keys(&mut self) -> KeyRange {

@@ -108,9 +108,8 @@ impl Watcher {
         let expected: Vec<Event> = self
             .pending(model)
             .take_while(|event| event.pair.mod_revision <= changes.revision)
-            .map(|event| Event {
-                previous: event.previous.clone().filter(|_| self.previous),
-                ..event.clone()
+            .map(|event| {
+                Event::new(event.kind, event.pair.clone(), event.previous.clone().filter(|_| self.previous))
             })
             .collect();
         if expected.is_empty() || changes.events != expected {

@@ -106,7 +106,7 @@ impl LargeRevisions {
             return Some(fetched.events.clone());
         }
         if self.fetch.is_none() && self.holdings.allowance(head.caller, self.max_bytes) > 0 {
-            let options = WatchOptions { from: revision, previous: scope.with_previous };
+            let options = WatchOptions::default().with_from(revision).with_previous(scope.with_previous);
             let source = driver.on_behalf_of(head.identity.clone()).watch(scope.keys.clone(), options, None);
             let source = source.expect("`Selection` limits the keys");
             // The history may have dropped the revision, which the nodes then retain only for resumed watches.

@@ -407,7 +407,7 @@ impl Stream {
     }
 
     fn open_watch(&self, id: i64, selection: &Selection, from: Revision, context: &mut Context) -> WatchId {
-        let options = WatchOptions { from, previous: selection.filter.with_previous };
+        let options = WatchOptions::default().with_from(from).with_previous(selection.filter.with_previous);
         self.open_source(Some(id), selection.filter.keys.clone(), options, context)
     }
 

@@ -422,8 +422,9 @@ impl Arguments {
     /// Returns the client options: endpoints, timeout and credential.
     pub(crate) fn options(&self) -> Options {
         let timeout = self.timeout_ms.unwrap_or(self.command.default_timeout_ms());
-        let (endpoints, tls) = (self.nodes.clone(), self.credential.clone());
-        Options { endpoints, timeout: Duration::from_millis(timeout), tls }
+        Options::new(&self.nodes)
+            .with_timeout(Duration::from_millis(timeout))
+            .with_tls(self.credential.clone())
     }
 
     /// Returns the value of `--timeout-ms`, or `None` if it was not given.

@@ -22,11 +22,11 @@ type DecodeKey<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
 
 /// Builds the transaction. An error names the option and the text that could not be parsed.
 pub(super) fn parse(arguments: &TxnArguments, decode: DecodeKey<'_>) -> Result<Txn, String> {
-    Ok(Txn {
-        compares: parse_each("--if", &arguments.conditions, |text| condition(text, decode))?,
-        then: parse_each("--then", &arguments.then, |text| operation(text, decode))?,
-        otherwise: parse_each("--else", &arguments.otherwise, |text| operation(text, decode))?,
-    })
+    Ok(Txn::new(
+        parse_each("--if", &arguments.conditions, |text| condition(text, decode))?,
+        parse_each("--then", &arguments.then, |text| operation(text, decode))?,
+        parse_each("--else", &arguments.otherwise, |text| operation(text, decode))?,
+    ))
 }
 
 fn parse_each<T>(

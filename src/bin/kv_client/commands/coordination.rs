@@ -98,7 +98,9 @@ impl Runner<'_> {
         let keys = if arguments.prefix { KeyRange::prefix(key) } else { KeyRange::key(key) };
         let from = Revision(arguments.from.unwrap_or(0));
         let mut remaining = arguments.count.unwrap_or(u64::MAX);
-        let mut watcher = self.client.watch(keys, WatchOptions { from, previous: self.arguments.json })?;
+        let mut watcher = self
+            .client
+            .watch(keys, WatchOptions::default().with_from(from).with_previous(self.arguments.json))?;
         let mut contact = Contact::default();
         loop {
             let changes = watcher.next_timeout(CONTACT_CHECK_INTERVAL)?;

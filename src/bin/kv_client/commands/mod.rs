@@ -11,12 +11,14 @@ use std::time::Instant;
 
 use clap::CommandFactory;
 use kvstore::client::dispatcher::ENDPOINT_CHECK_TIMEOUT;
-use kvstore::client::{Client, Comparison, Error, MemberChange, Options, Reply};
+use kvstore::client::{Client, Comparison, Error, Options, Reply};
 use kvstore::storage::BackupError;
 use kvstore::terminal::{ProgressReporter, ignore_broken_pipe, print_error, stdin, with_hint};
 use kvstore::types::{NodeId, Revision};
 use kvstore::wire::MAX_VALUE_BYTES;
-use kvstore::wire::client::{DeleteRange, KeyRange, OpResult, Operation, Outcome, Put, Range, Txn};
+use kvstore::wire::client::{
+    DeleteRange, KeyRange, MemberChange, OpResult, Operation, Outcome, Put, Range, Txn,
+};
 
 use crate::Failure;
 use crate::arguments::coordination::PutLease;
@@ -240,7 +242,7 @@ impl Runner<'_> {
             None if stale => self.client.get_pair_stale(key)?,
             None => self.client.get_pair(key)?,
             Some(revision) => {
-                let range = Range { revision: Revision(revision), ..Range::new(KeyRange::key(key)) };
+                let range = Range::new(KeyRange::key(key)).with_revision(Revision(revision));
                 self.client.range(range)?.map(|mut result| result.pairs.pop())
             }
         };
@@ -277,7 +279,7 @@ impl Runner<'_> {
         })?;
         match Comparison::of(reply.value.clone()) {
             Comparison::Set => done(self.output.done(&reply)),
-            Comparison::Mismatch { current, truncated } => {
+            Comparison::Mismatch { current, truncated, .. } => {
                 no(self.output.mismatch(current.as_deref(), truncated, &reply))
             }
         }
@@ -290,7 +292,8 @@ impl Runner<'_> {
         let options = self.arguments.options();
         let _progress = ProgressReporter::begin("kv_client", || "waiting for a snapshot".to_owned());
         let take = |endpoint: &String| {
-            let options = Options { endpoints: vec![endpoint.clone()], ..options.clone() };
+            let options =
+                Options::new([endpoint]).with_timeout(options.timeout).with_tls(options.tls.clone());
             Client::connect(options)?.take_snapshot()
         };
         thread::scope(|scope| {
@@ -323,13 +326,11 @@ impl Runner<'_> {
 
     /// Prints a scan page by page. All pages come from one revision, and the timeout applies to each.
     fn scan(&mut self, scan: &Scan) -> Result<u8, Failure> {
-        let range = Range {
-            revision: Revision(scan.revision.unwrap_or(0)),
-            limit: scan.limit.unwrap_or(0),
-            keys_only: scan.keys_only,
-            count_only: scan.count,
-            ..Range::new(KeyRange::prefix(self.arguments.name(&scan.prefix)?))
-        };
+        let range = Range::new(KeyRange::prefix(self.arguments.name(&scan.prefix)?))
+            .with_revision(Revision(scan.revision.unwrap_or(0)))
+            .with_limit(scan.limit.unwrap_or(0))
+            .with_keys_only(scan.keys_only)
+            .with_count_only(scan.count);
         if scan.count {
             return done(self.output.count(&self.client.range(range)?));
         }

@@ -15,7 +15,7 @@ use super::{Object, Output, fields, no_fields, object, put_bytes, put_pair, scan
 impl Output {
     /// Prints which branch of a transaction ran, and then one line for each of its operations.
     pub(crate) fn txn(&mut self, reply: &Reply<TxnResult>) -> io::Result<()> {
-        let TxnResult { succeeded, results } = &reply.value;
+        let TxnResult { succeeded, results, .. } = &reply.value;
         let summary = if *succeeded { "OK" } else { "mismatch: a condition does not hold" };
         if self.json {
             let mut object = fields(reply);
@@ -35,7 +35,7 @@ impl Output {
 
     /// Prints one event of a watch, and flushes it.
     pub(crate) fn event(&mut self, event: &Event) -> io::Result<()> {
-        let Event { kind, pair, previous } = event;
+        let Event { kind, pair, previous, .. } = event;
         let (revision, is_put) = (pair.mod_revision.0, *kind == EventKind::Put);
         let name = if is_put { "put" } else { "delete" };
         if self.json {
@@ -97,7 +97,7 @@ impl Output {
 
     /// Prints the range of revisions in the history, and its size and age.
     pub(crate) fn history(&mut self, reply: &Reply<HistoryInfo>) -> io::Result<()> {
-        let HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms } = reply.value;
+        let HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms, .. } = reply.value;
         let more = json!({ "oldest_revision": oldest.0, "bytes": bytes, "max_bytes": max_bytes, "age_ms": age_ms,
  "max_age_ms": max_age_ms });
         let revision = reply.revision;
@@ -115,6 +115,7 @@ fn operation_name(result: &OpResult) -> &'static str {
         OpResult::Put { .. } => "put",
         OpResult::Delete { .. } => "delete",
         OpResult::Txn(_) => "txn",
+        _ => "other",
     }
 }
 
@@ -126,7 +127,7 @@ fn result_object(result: &OpResult) -> Object {
             range.pairs.iter().for_each(|pair| put_pair(&mut object, pair, true));
         }
         OpResult::Delete { deleted, .. } => _ = object.insert("deleted".into(), json!(deleted)),
-        OpResult::Put { .. } | OpResult::Txn(_) => {}
+        _ => {}
     }
     object
 }

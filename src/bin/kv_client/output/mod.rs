@@ -11,10 +11,10 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
-use kvstore::client::{Error, MemberList, Reply, WriteId};
+use kvstore::client::{Error, Reply, WriteId};
 use kvstore::terminal::{error_word, print_error, shell_word, stderr, stdout, write_table};
 use kvstore::types::{ClientId, LeaseId};
-use kvstore::wire::client::{KeyValue, Outcome, RangeResult, SessionInfo, StoreError};
+use kvstore::wire::client::{KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError};
 use kvstore::wire::entry::SnapshotId;
 use serde_json::{Map, Value, json};
 
@@ -334,7 +334,7 @@ fn details(failure: &Failure) -> Object {
         Failure::Client(Error::Store(StoreError::FutureRevision { current })) => {
             json!({ "revision": current.0 })
         }
-        Failure::Client(Error::ResultsLost { succeeded, revision }) => {
+        Failure::Client(Error::ResultsLost { succeeded, revision, .. }) => {
             json!({ "succeeded": succeeded, "revision": revision.0 })
         }
         Failure::LeasedPutUnknown { lease, .. } => json!({ "lease": lease.to_string() }),
@@ -346,7 +346,7 @@ fn details(failure: &Failure) -> Object {
 fn client_id_bytes(client: &ClientId) -> Vec<u8> {
     match client {
         ClientId::Named(name) => name.as_bytes().to_vec(),
-        ClientId::Ephemeral { .. } => client.to_string().into_bytes(),
+        _ => client.to_string().into_bytes(),
     }
 }
 

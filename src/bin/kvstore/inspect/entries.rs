@@ -119,6 +119,7 @@ fn operation(write: &Write) -> (&'static str, String) {
         Operation::Follow { owner, step } => ("follow", format!("owner {owner:x}: {}", follow_step(step))),
         Operation::SetHistoryAge { max_age_ms } => ("history age", format!("{max_age_ms} ms")),
         Operation::SetHistoryLimit { max_bytes } => ("history limit", format!("{max_bytes} bytes")),
+        other => ("write", format!("{other:?}")),
     }
 }
 
@@ -145,12 +146,14 @@ fn compare(compare: &Compare) -> String {
         CompareTarget::Create(revision) => ("create", revision.to_string()),
         CompareTarget::Mod(revision) => ("mod", revision.to_string()),
         CompareTarget::Lease(lease) => ("lease", lease.to_string()),
+        _ => return format!("{compare:?}"),
     };
     let relation = match compare.relation {
         Relation::Equal => "=",
         Relation::NotEqual => "!=",
         Relation::Less => "<",
         Relation::Greater => ">",
+        _ => return format!("{compare:?}"),
     };
     format!("{field}({}) {relation} {operand}", key_range(&compare.keys))
 }
@@ -169,6 +172,7 @@ fn op(op: &Op) -> String {
         }
         Op::Delete(delete) => format!("delete {}", key_range(&delete.keys)),
         Op::Txn(nested) => format!("({})", transaction(nested)),
+        other => format!("{other:?}"),
     }
 }
 

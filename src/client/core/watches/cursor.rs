@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::types::Revision;
+use crate::types::{Revision, setters};
 use crate::wire::client::{Event, KeyRange, RequestBody};
 
 /// How many bytes of events a watch lets its node send ahead of the consumer. A node may exceed this by one
@@ -16,6 +16,7 @@ const MAX_BUFFERED_BYTES: u64 = 1 << 30;
 
 /// Where a watch starts, and what its events contain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WatchOptions {
     /// The first revision to report, which may be in the past or the future. The default, 0, starts after the
     /// store's current revision.
@@ -24,8 +25,16 @@ pub struct WatchOptions {
     pub previous: bool,
 }
 
+impl WatchOptions {
+    setters! {
+        with_from(from: Revision),
+        with_previous(previous: bool),
+    }
+}
+
 /// All changes that one revision made to the watched keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Changes {
     /// The revision that made the changes.
     pub revision: Revision,

@@ -1,0 +1,134 @@
+//! Checks that the types which `kvstore::client` documents can grow, and that they expose no internal type.
+//!
+//! The check reads the text of the sources, and relies on rustfmt's layout.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use crate::layers::sources;
+
+/// The types and variants that callers may build and match exhaustively, each with the reason.
+const COMPLETE: &[(&str, &str)] = &[
+    ("LeaseId", "it is a number"),
+    ("WriteId", "the protocol identifies a write by these two fields"),
+    ("KeyRange RangeEnd RevisionBounds", "an interval has two ends"),
+    ("Comparison", "a value matches or it does not"),
+    ("EventKind", "a caller that mirrors keys cannot ignore any kind of change"),
+    ("ParseLeaseIdError", "it has no fields"),
+    (
+        "ClientId:: OpResult:: Operation:: Outcome:: StoreError::",
+        "a tag in the protocol fixes the fields of its variant, so these enums grow by new variants",
+    ),
+];
+
+/// A declaration with its attributes, and without comments.
+struct Item<'a> {
+    attributes: String,
+    head: &'a str,
+    body: Vec<&'a str>,
+}
+
+/// Returns the documented items that start in the first column of `lines`.
+fn items<'a>(lines: impl IntoIterator<Item = &'a str>) -> Vec<Item<'a>> {
+    let (mut items, mut attributes) = (Vec::<Item<'a>>::new(), String::new());
+    for line in lines.into_iter().filter(|line| !line.is_empty() && !line.trim().starts_with("//")) {
+        if line.starts_with('#') {
+            attributes += line;
+        } else if line.starts_with(char::is_alphabetic) {
+            items.push(Item { attributes: std::mem::take(&mut attributes), head: line, body: Vec::new() });
+        } else if let Some(item) = items.last_mut().filter(|_| attributes.is_empty()) {
+            item.body.push(line.strip_prefix("    ").unwrap_or(line));
+        }
+    }
+    items.retain(|item| !item.attributes.contains("doc(hidden)"));
+    items
+}
+
+/// Returns the capitalised names in `text`.
+fn names(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| word.starts_with(char::is_uppercase))
+}
+
+impl Item<'_> {
+    fn name(&self) -> &str {
+        names(self.head).find(|name| name.len() > 1).unwrap_or_default()
+    }
+
+    fn is_type(&self) -> bool {
+        self.head.starts_with("pub struct ") || self.head.starts_with("pub enum ")
+    }
+
+    fn text(&self) -> String {
+        [self.head, &self.body.join(" ")].join(" ")
+    }
+}
+
+/// Returns what is wrong with the types that `exports` re-exports from `code`.
+fn violations(exports: &str, code: &str) -> Vec<String> {
+    let (exports, all) = (items(exports.lines()), items(code.lines()));
+    let exports: String =
+        exports.iter().filter(|item| item.head.starts_with("pub use")).map(Item::text).collect();
+    let public: BTreeSet<&str> = names(&exports).collect();
+    let is_internal =
+        |name: &&str| !public.contains(name) && all.iter().any(|item| item.is_type() && item.name() == *name);
+    let is_complete =
+        |name: &str| COMPLETE.iter().any(|(names, _)| names.split(' ').any(|each| each == name));
+    let mut found = Vec::new();
+    for item in all.iter().filter(|item| public.contains(item.name())) {
+        let (name, members) = (item.name(), items(item.body.iter().copied()));
+        let is_enum = item.head.starts_with("pub enum ");
+        let is_newtype_private = item.head.ends_with(");") && !item.head.contains("(pub ");
+        let has_private_field =
+            is_newtype_private || !is_enum && members.iter().any(|field| !field.head.starts_with("pub "));
+        let can_grow = has_private_field || item.attributes.contains("non_exhaustive");
+        if item.is_type() && !can_grow && !is_complete(name) {
+            found.push(format!("{name} cannot grow"));
+        }
+        for member in members.iter().filter(|member| is_enum || member.head.starts_with("pub ")) {
+            let is_fixed =
+                is_enum && member.head.ends_with('{') && !member.attributes.contains("non_exhaustive");
+            if is_fixed && !is_complete(&format!("{name}::")) {
+                found.push(format!("{name}::{} cannot grow", member.name()));
+            }
+            let text = member.text();
+            let signature = text.split_once('{').filter(|_| !is_enum).map_or(&*text, |(head, _)| head);
+            let exposed = names(signature).skip(usize::from(is_enum)).filter(is_internal);
+            found.extend(exposed.map(|internal| format!("{name} exposes {internal}")));
+        }
+    }
+    found
+}
+
+#[test]
+fn documented_types_can_grow_and_expose_no_internal_type() {
+    let files = ["client", "tls", "types", "wire"].map(|folder| sources(Path::new(folder))).concat();
+    let (_, exports) = files.iter().find(|(file, _)| file == "client/mod.rs").expect("the client's module");
+    let code: String = files.iter().map(|(_, text)| text.as_str()).collect();
+    assert_eq!(violations(exports, &code), [""; 0], "add #[non_exhaustive] or #[doc(hidden)]");
+    assert!(
+        violations(exports, &code.replace("#[non_exhaustive]", "")).contains(&"Error cannot grow".into())
+    );
+}
+
+#[test]
+fn check_reports_violations() {
+    let code = "pub struct Wire(u8);
+pub struct Open {
+    pub wire: Wire,
+}
+#[non_exhaustive]
+pub enum Choice {
+    One {
+        n: u8,
+    },
+}
+impl Choice {
+    pub fn shown() -> Wire {}
+    #[doc(hidden)]
+    pub fn hidden() -> Wire {}
+}";
+    assert_eq!(
+        violations("pub use a::{Choice, Open};\n#[doc(hidden)]\npub use a::Wire;", code),
+        ["Open cannot grow", "Open exposes Wire", "Choice::One cannot grow", "Choice exposes Wire"]
+    );
+}
