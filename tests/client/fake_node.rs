@@ -357,7 +357,7 @@ impl Store {
                 kept_results: 1,
                 last_write: Revision(*revision),
             }),
-            ClientId::Ephemeral { .. } => None,
+            _ => None,
         };
         self.results.iter().filter_map(named).collect()
     }

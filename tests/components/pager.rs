@@ -5,9 +5,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use kvstore::client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
 use kvstore::client::{
-    ClientId, ClientName, ClusterTime, Compare, DeleteRange, Error, KeyRange, KeyValue, LeaseId, LogIndex,
-    NodeId, Op, OpResult, Operation, Outcome, Put, Range, RangeResult, Relation, Reply, Revision,
-    RevisionBounds, Sequence, SortTarget, StoreError, Term, Txn, TxnResult,
+    ClientId, ClientName, ClusterTime, Compare, DeleteRange, Error, KeyRange, KeyValue, LogIndex, NodeId, Op,
+    OpResult, Operation, Outcome, Put, Range, RangeResult, Relation, Reply, Revision, RevisionBounds,
+    Sequence, SortTarget, StoreError, Term, Txn, TxnResult,
 };
 use kvstore::kv::{Applied, StateBuilder, StateMachine};
 use kvstore::wire::client::{Command, Write};

@@ -85,7 +85,7 @@ impl Source {
             let mut keys = rng.shuffled(&KEYS);
             keys.truncate(rng.between(1, 4) as usize);
             for key in BTreeSet::from_iter(keys) {
-                let mut pair = KeyValue::new(key.into(), Bytes::new()).with_mod_revision(mod_revision);
+                let mut pair = KeyValue::new(key.into(), "".into()).with_mod_revision(mod_revision);
                 let old = pairs.remove(key);
                 if old.is_none() || rng.chance(700_000) {
                     (pair.create_revision, pair.version) =

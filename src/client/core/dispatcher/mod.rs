@@ -517,9 +517,7 @@ impl Dispatcher {
             (body, Some(asked)) => asked.is_answered_by(body),
             (body, None) => matches!(body, ResponseBody::Written { .. }),
         };
-        sent.dispatcher
-            .into_iter()
-            .for_each(|dispatcher| self.ephemeral.on_attempt_ended(dispatcher, settles));
+        sent.session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, settles));
         if asked.is_none() {
             return self.on_stream_frame(now, index, link, response);
         }
