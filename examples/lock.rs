@@ -5,14 +5,14 @@
 use std::error::Error;
 use std::time::Duration;
 
-use kvstore::client::{Client, Options, Put, Txn};
+use kvstore::client::{Client, Deadline, Options, Put, Txn};
 
 fn main() -> Result<(), Box<dyn Error>> {
     run(&Client::connect(Options::new(std::env::args().skip(1)))?)
 }
 
 pub(crate) fn run(client: &Client) -> Result<(), Box<dyn Error>> {
-    let lock = client.lock("counter-lock", Duration::from_secs(10))?;
+    let lock = client.lock("counter-lock", Duration::from_secs(10), &Deadline::never())?;
     let count: u64 = match client.get("counter")?.value {
         Some(text) => str::from_utf8(&text)?.parse()?,
         None => 0,

@@ -1,4 +1,4 @@
-//! A blocking [`Client`] that finds the leader and retries safely.
+//! A blocking [`Client`] and an [`AsyncClient`], which find the leader and retry safely.
 //!
 //! Failover time depends on the client as much as on the nodes, which elect a new leader within milliseconds.
 //! A client that waits on a dead connection or backs off turns that into seconds, and one that retries a
@@ -43,7 +43,8 @@
 //! | let one process at a time do something | [`Client::lock`] |
 //! | elect a primary, and find it | [`Client::campaign`], [`Client::observe`] |
 //!
-//! The repository's `examples` directory has complete programs: `lock`, `watch` and `transfer`.
+//! The repository's `examples` directory has complete programs: `lock`, `watch` and `transfer`, and
+//! `tokio` for the async client, which has the same calls and needs no particular runtime.
 //!
 //! # Stability
 //!
@@ -51,21 +52,28 @@
 //! their constructors and `with_` methods, and give each `match` a wildcard arm. Hidden items serve this
 //! project's own programs, and can change in any release. To administer a cluster, run `kv_client --json`.
 
-// The modules are layered: `blocking` imports `driver` and `core`, and `driver` imports only `core`.
+// The modules are layered: each of `blocking`, `operations`, `shared`, `driver` and `core` imports only later ones.
 mod blocking;
 mod core;
 mod driver;
 // Its calls take and return the wire format, so it is not part of the stable API.
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod nonblocking;
+mod operations;
+mod shared;
 
-pub use self::blocking::{Client, Comparison, Lease, Lock, Observer, Options, Scan, Watcher};
+pub use self::blocking::{Client, Lease, Lock, Observer, Scan, Watcher};
 pub use self::core::{Changes, Error, Reply, UnknownReason, WatchOptions, WriteId};
+pub use self::operations::{
+    AsyncClient, AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher, Comparison, Deadline, Options,
+};
 
 // Re-export every type that appears in the client's signatures, so that users need not import internal
 // modules.
 #[doc(no_inline)]
 pub use bytes::Bytes;
+#[doc(no_inline)]
+pub use futures_core::Stream;
 
 #[doc(inline)]
 pub use crate::{
@@ -85,7 +93,7 @@ pub use crate::{
 // These hidden exports are for `kv_client` and the simulator.
 #[doc(hidden)]
 pub use self::{
-    blocking::{BackupChunk, NodeView},
     core::dispatcher::{self, Dispatcher},
     driver::connection,
+    operations::{BackupChunk, NodeView},
 };

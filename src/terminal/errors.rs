@@ -88,6 +88,8 @@ pub fn error_word(error: &Error) -> &'static str {
         },
         Error::ResultsLost { .. } => "results_lost",
         Error::LockLost => "lock_lost",
+        Error::LockTimedOut => "lock_timed_out",
+        Error::Cancelled => "cancelled",
         Error::Unknown { .. } => "outcome_unknown",
     }
 }

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use kvstore::client::{Client, Error, KeyValue, LeaseId, Options, Revision};
+use kvstore::client::{Client, Deadline, Error, KeyValue, LeaseId, Options, Revision};
 use kvstore::wire::client::{
     OpResult, Operation, Outcome, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, TxnResult,
 };
@@ -43,7 +43,10 @@ fn lease_of_another_client_is_rejected() {
         _ => Reaction::Ignore,
     }));
     let lease = client_of(&node).lease(LONG).unwrap();
-    assert!(matches!(client_of(&node).campaign_with(lease, "job", ""), Err(Error::Invalid(_))));
+    assert!(matches!(
+        client_of(&node).campaign_with(lease, "job", "", &Deadline::never()),
+        Err(Error::Invalid(_))
+    ));
 }
 
 #[test]
@@ -65,7 +68,7 @@ fn holder_reads_its_key_after_each_compaction_even_from_a_slow_node() {
         }
         _ => Reaction::Ignore,
     }));
-    let lock = client_of(&node).lock("job", LONG).unwrap();
+    let lock = client_of(&node).lock("job", LONG, &Deadline::never()).unwrap();
     assert!(lock.wait_lost(LONG / 10), "the holder did not notice that its key is gone");
     let starts = node.requests.try_iter().filter_map(|request| match request.body {
         RequestBody::Watch { from, .. } => Some(from.0),

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{
-    Changes, Client, ClientId, ClientName, Compare, Error, EventKind, KeyRange, KeyValue, NodeId, Put, Range,
-    Relation, Revision, Sequence, SortTarget, StoreError, Txn, WatchOptions, Watcher, WriteId,
+    Changes, Client, ClientId, ClientName, Compare, Deadline, Error, EventKind, KeyRange, KeyValue, NodeId,
+    Put, Range, Relation, Revision, Sequence, SortTarget, StoreError, Txn, WatchOptions, Watcher, WriteId,
 };
 use kvstore::local_cluster::{Cluster, TIMEOUT};
 use kvstore::wire::client::{MemberChange, RoleName};
@@ -203,7 +203,7 @@ fn renewed_lease_outlives_a_failover_and_an_abandoned_one_expires_but_not_early(
     assert_eq!(client.leases()?.value, [kept.id()]);
     assert_eq!(client.lease_info(kept.id(), true)?.value.context("the lease is gone")?.keys, ["kept"]);
 
-    drop(kept);
+    kept.revoke()?;
     assert_eq!(client.get("kept")?.value, None);
     Ok(())
 }
@@ -335,7 +335,7 @@ fn counter_under_a_lock_loses_no_increment_through_kills_and_freezes() -> Result
     let (increments, last_token) = (AtomicU64::new(0), AtomicU64::new(0));
     // The put has no condition, so only the lock keeps increments from being lost.
     let increment = |client: &Client| {
-        let lock = client.lock("job", LONG_TTL)?;
+        let lock = client.lock("job", LONG_TTL, &Deadline::never())?;
         ensure!(last_token.swap(lock.token().0, Ordering::SeqCst) < lock.token().0, "the token went back");
         let counter = client.get_pair("counter")?.value.context("no counter")?;
         client.put("counter", (number(&counter) + 1).to_string())?;
@@ -356,9 +356,9 @@ fn waiter_whose_lease_has_ended_does_not_get_the_lock_and_its_successor_still_wa
     let client = cluster.client()?;
     let wait = || {
         let client = client.clone();
-        thread::spawn(move || client.lock("job", LONG_TTL))
+        thread::spawn(move || client.lock("job", LONG_TTL, &Deadline::never()))
     };
-    let holder = client.lock("job", LONG_TTL)?;
+    let holder = client.lock("job", LONG_TTL, &Deadline::never())?;
     assert_eq!(holder.key(), &format!("job/{}", holder.lease()));
     let revoked = wait();
     queue_of(&client, 2)?;
@@ -370,7 +370,9 @@ fn waiter_whose_lease_has_ended_does_not_get_the_lock_and_its_successor_still_wa
     ensure!(!successor.is_finished() && !holder.is_lost(), "the lock moved with its holder still there");
     drop(holder);
     assert_eq!(revoked.join().unwrap().err(), Some(Error::LockLost));
-    assert_eq!(successor.join().unwrap()?.token(), queue[2].create_revision);
+    let successor = successor.join().unwrap()?;
+    assert_eq!(successor.token(), queue[2].create_revision);
+    successor.release()?;
     assert_eq!(client.leases()?.value, []);
     Ok(())
 }
@@ -379,9 +381,9 @@ fn waiter_whose_lease_has_ended_does_not_get_the_lock_and_its_successor_still_wa
 fn waiter_learns_that_its_lease_has_ended_while_the_lock_is_still_held() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
-    let holder = client.lock("job", LONG_TTL)?;
+    let holder = client.lock("job", LONG_TTL, &Deadline::never())?;
     let waiting = client.clone();
-    let waiter = thread::spawn(move || waiting.lock("job", LONG_TTL));
+    let waiter = thread::spawn(move || waiting.lock("job", LONG_TTL, &Deadline::never()));
     client.revoke_lease(queue_of(&client, 2)?[1].lease)?;
     eventually("the waiter gives up", || waiter.is_finished().then_some(()))?;
     assert_eq!((waiter.join().unwrap().err(), holder.is_lost()), (Some(Error::LockLost), false));
@@ -400,7 +402,7 @@ fn holder_learns_that_its_key_was_deleted_or_that_it_cannot_renew() -> Result<()
         "the fence let a write through"
     );
 
-    let lock = client.lock("job", SHORT_TTL)?;
+    let lock = client.lock("job", SHORT_TTL, &Deadline::never())?;
     stop(&cluster, 0)?;
     let stopped_at = Instant::now();
     let is_lost = lock.wait_lost(TIMEOUT);
@@ -416,13 +418,13 @@ fn holder_learns_that_its_key_was_deleted_or_that_it_cannot_renew() -> Result<()
 fn observer_sees_the_candidates_lead_in_the_order_in_which_they_asked() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
-    let first = client.campaign("job", "0", LONG_TTL)?;
+    let first = client.campaign("job", "0", LONG_TTL, &Deadline::never())?;
     let observer = client.observe("job")?;
     let mut candidates = Vec::new();
     for candidate in 1..4 {
         let campaigning = client.clone();
         candidates.push(thread::spawn(move || {
-            campaigning.campaign("job", candidate.to_string(), LONG_TTL)?.release()
+            campaigning.campaign("job", candidate.to_string(), LONG_TTL, &Deadline::never())?.release()
         }));
         queue_of(&client, candidate + 1)?;
     }

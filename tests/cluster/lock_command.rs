@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::client::Deadline;
 use kvstore::local_cluster::{Cluster, TIMEOUT, has_ended};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use testkit::is_installed;
@@ -43,7 +44,7 @@ fn wait_for_contenders(cluster: &Cluster, count: usize) -> Result<()> {
 
 /// Checks that `child` has exited by the time that the next contender gets the lock.
 fn expect_end_before_next_holder(cluster: &Cluster, child: Pid) -> Result<()> {
-    let _lock = cluster.client()?.lock("job", TIMEOUT)?;
+    let _lock = cluster.client()?.lock("job", TIMEOUT, &Deadline::never())?;
     ensure!(has_ended(child, Duration::ZERO)?, "the command still runs although another client has the lock");
     Ok(())
 }
@@ -89,7 +90,7 @@ fn lock_serves_waiters_in_order_and_an_interrupted_waiter_leaves_the_queue() -> 
 fn waiter_whose_lease_ended_joins_the_queue_again() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
-    let lock = client.lock("job", TIMEOUT)?;
+    let lock = client.lock("job", TIMEOUT, &Deadline::never())?;
     let mut waiter = Background::start(locked(&cluster, 0, "1h", "echo $KVSTORE_LOCK_TOKEN"))?;
     wait_for_contenders(&cluster, 2)?;
     let lease = client.leases()?.value.into_iter().find(|id| *id != lock.lease()).context("no lease")?;

@@ -39,13 +39,13 @@ const IO: &[(&str, &str)] = &[
     ("std::net", "local_cluster/ net/ server/ client/driver/ wire/address.rs types/account.rs"),
     (
         "std::thread",
-        "local_cluster/ worker.rs storage/disk/ tls/credential/source.rs client/driver/ client/blocking/ terminal/",
+        "local_cluster/ worker.rs storage/disk/ tls/credential/source.rs client/driver/ client/shared/ terminal/",
     ),
     (
         "crate::time::Clock",
-        "server/mod.rs server/startup/ client/driver/ client/blocking/ client/nonblocking.rs",
+        "server/mod.rs server/startup/ client/driver/ client/shared/ client/nonblocking.rs",
     ),
-    ("mio", "net/tcp.rs server/mod.rs client/driver/ client/blocking/shared.rs client/nonblocking.rs"),
+    ("mio", "net/tcp.rs server/mod.rs client/driver/ client/shared/polling.rs client/nonblocking.rs"),
     ("socket2", "local_cluster/ net/tcp.rs"),
     ("rustls", "tls/"),
 ];

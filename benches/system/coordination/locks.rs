@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvstore::client::Deadline;
 
 use super::deployment::Deployment;
 use super::{Plan, against_etcd};
@@ -45,7 +46,7 @@ fn on_kvstore(time: Duration) -> Result<f64> {
     let leader = deployment.settle()?;
     let connect = || deployment.client_of(leader);
     locks_per_second(time, connect, |client| {
-        let lock = client.lock(NAME, TTL)?;
+        let lock = client.lock(NAME, TTL, &Deadline::never())?;
         fence.pass(lock.token().0)?;
         Ok(lock.release()?)
     })

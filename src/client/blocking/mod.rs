@@ -1,348 +1,214 @@
-//! The blocking [`Client`]: each call blocks its thread until the shared driver has finished it.
+//! The blocking [`Client`]. Each call runs a future of [`AsyncClient`] on the calling thread.
 
-/// Builds a closure that extracts a value from a matching response body, and returns `None` for any other
-/// body.
-macro_rules! part {
-    ($response:pat => $part:expr) => {
-        |body| match body {
-            $response => Some($part),
-            _ => None,
-        }
-    };
-}
+mod handles;
 
-mod backups;
-mod leases;
-mod locks;
-mod members;
-mod ranges;
-mod shared;
-mod statuses;
-mod transactions;
-mod watches;
-
-use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
-pub use self::backups::BackupChunk;
-pub use self::leases::Lease;
-pub use self::locks::{Lock, Observer};
-pub use self::ranges::Scan;
-use self::shared::{Handle, Shared};
-pub use self::statuses::NodeView;
-pub use self::watches::Watcher;
-use super::core::dispatcher::{CallId, Completion};
-use super::core::{Error, Pager, Reply, WriteId};
-use super::driver::Driver;
-use crate::time::{Duration, Instant};
+pub use self::handles::{Lease, Lock, Observer, Scan, Watcher};
+use super::core::{Error, Reply, WatchOptions, WriteId};
+use super::operations::{AsyncClient, BackupChunk, Comparison, Deadline, NodeView, Options};
+use super::shared::Mode;
 use crate::tls::Credential;
-use crate::types::{ClientId, NodeId};
-use crate::wire::client::{Operation, Outcome, RequestBody, ResponseBody, SessionInfo};
+use crate::types::{ClientId, LeaseId, NodeId, Revision};
+use crate::wire::client::{
+    Following, HistoryInfo, KeyRange, KeyValue, LeaseInfo, MemberChange, MemberList, NodeStatus, Operation,
+    Outcome, Range, RangeResult, SessionInfo, Txn, TxnResult,
+};
+use crate::wire::entry::SnapshotId;
 use crate::wire::hello::MemberAddress;
 
-/// The settings for [`Client::connect`].
+/// Defines methods that block on the [`AsyncClient`] method of the same name. `-> T` stands for
+/// `-> Result<Reply<T>, Error>`.
+macro_rules! blocking_calls {
+    ($($(#[$attribute:meta])* fn $name:ident($($argument:ident: $type:ty),*) -> $value:ty;)*) => {$(
+        $(#[$attribute])*
+        #[doc = concat!("See [`AsyncClient::", stringify!($name), "`].")]
+        pub fn $name(&self, $($argument: $type),*) -> Result<Reply<$value>, Error> {
+            self.block_on(self.0.$name($($argument),*))
+        }
+    )*};
+}
+
+/// A blocking client for one cluster. [`AsyncClient`] documents the limits and errors of each call.
+///
+/// Any number of threads can use a client at the same time, by reference or through clones. A calling thread polls
+/// the sockets itself, so a call costs no switch to another thread. A background thread starts only when there
+/// are leases to renew, watches to serve or a member list to keep current.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Options {
-    /// The `HOST:PORT` of at least one node, in order of preference for reads. One live node is enough,
-    /// because the client learns the other members from it. If the endpoints belong to different clusters,
-    /// calls fail with [`Error::DifferentClusters`].
-    pub endpoints: Vec<String>,
-    /// The time limit for each call, including retries and failover.
-    pub timeout: Duration,
-    /// The client's TLS key and certificate. `None` means plain TCP.
-    pub tls: Option<Credential>,
-}
+pub struct Client(AsyncClient);
 
-impl Options {
-    /// Creates options for these `HOST:PORT` endpoints, with a timeout of 5 seconds and no TLS.
-    pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
-        let endpoints = endpoints.into_iter().map(Into::into).collect();
-        Self { endpoints, timeout: Duration::from_secs(5), tls: None }
-    }
-
-    /// Sets the time limit for each call, including retries and failover.
-    #[must_use]
-    pub fn with_timeout(self, timeout: Duration) -> Self {
-        Self { timeout, ..self }
-    }
-
-    /// Enables TLS, and authenticates the client with `credential`. `None` means plain TCP.
-    #[must_use]
-    pub fn with_tls(self, credential: impl Into<Option<Credential>>) -> Self {
-        Self { tls: credential.into(), ..self }
-    }
-}
-
-/// The result of [`Client::compare_and_set`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Comparison {
-    /// The key had the expected value and was set to the new one.
-    Set,
-    /// The key did not have the expected value and was left unchanged.
-    #[non_exhaustive]
-    Mismatch {
-        /// The key's actual value, truncated to 1 KiB, or `None` if the key does not exist.
-        current: Option<Bytes>,
-        /// Whether `current` holds only the first 1 KiB of the value.
-        truncated: bool,
-    },
-}
-
-/// How long a call may run before the client reports what is delaying it.
-const LONG_WAIT: Duration = Duration::from_secs(1);
-
-/// A blocking client for one cluster.
-///
-/// Any number of threads can use a client at the same time, by reference or through clones. All clones share
-/// their connections. Calls that overlap may take effect in any order, and a slow or failed call does not
-/// affect the others. Connections are opened on demand and reused, and a long-lived client gradually connects
-/// to all members. One background thread renews its leases, serves its watches and keeps its member list
-/// current.
-///
-/// The client opens a session with its first write, so that retried writes are applied only once. Dropping
-/// the last clone closes its sessions if that is safe.
-///
-/// A key is 1 byte to 4 KiB long, and a value at most 1.5 MiB. An empty key fails with [`Error::Store`],
-/// and an oversized key or value with [`Error::TooLarge`]. Any write can fail with [`Error::Unknown`], which
-/// means that it may have been applied.
-#[derive(Clone, Debug)]
-pub struct Client {
-    handle: Arc<Handle>,
-    timeout: Duration,
-    error_callback: Option<fn(&Error)>,
-}
-
-/// Configuration, reads and writes.
 impl Client {
-    /// Creates a client without blocking. The first request opens a connection, within that request's
-    /// timeout.
-    ///
-    /// # Errors
-    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`. [`Error::Unreachable`] if the
-    /// process is out of file descriptors.
+    /// Creates a client without blocking. See [`AsyncClient::connect`].
     pub fn connect(options: Options) -> Result<Self, Error> {
-        let handle = Arc::new(Handle::new(&options.endpoints, options.tls)?);
-        Ok(Self { handle, timeout: options.timeout, error_callback: None })
+        AsyncClient::new(options, Mode::Blocking).map(Self)
     }
 
-    /// Returns a clone that has this time limit for each call, including retries and failover.
+    /// Returns a clone that has this time limit for each call. See [`AsyncClient::with_timeout`].
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self { timeout, ..self.clone() }
+        Self(self.0.with_timeout(timeout))
     }
 
-    /// Sets the time limit for each later call, including retries and failover. Existing clones keep theirs.
+    /// Sets the time limit for each later call. See [`AsyncClient::set_timeout`].
     pub fn set_timeout(&mut self, timeout: Duration) {
-        self.timeout = timeout;
+        self.0.set_timeout(timeout);
     }
 
-    /// Uses `credential` from now on, also for clones. Connections with another certificate are replaced once
-    /// their calls have finished. A credential from [`Credential::read`] reloads its files, so this call is not
-    /// needed after those files are overwritten with renewed ones.
+    /// Uses `credential` from now on. See [`AsyncClient::set_tls`].
     pub fn set_tls(&self, credential: Credential) {
-        self.shared().lock().driver.set_tls(credential);
+        self.0.set_tls(credential);
     }
 
-    /// Sets how often this client and its clones ask a node for the current members, even while idle. That
-    /// lets them follow a cluster whose members are all replaced at new addresses. The default is 10 seconds,
-    /// and the minimum 10 ms. `Duration::MAX` turns this off.
+    /// Sets how often the client asks for the current members. See [`AsyncClient::set_member_refresh`].
     pub fn set_member_refresh(&self, interval: Duration) {
-        self.shared().update(|driver, _| driver.set_member_refresh(interval));
+        self.0.set_member_refresh(interval);
     }
 
-    /// Returns the id and address of each node that the client knows of, without sending a request. The list
-    /// can include former members.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn known_nodes(&self) -> Vec<MemberAddress> {
-        self.shared().lock().driver.dispatcher().members()
-    }
-
-    /// Sets a callback that reports why a call is slow, so that a user can act before the timeout expires. It
-    /// runs at most once per call, after one second, and only if the cause is known.
+    /// Sets a callback that reports why a call is slow. See [`AsyncClient::on_retryable_error`].
     pub fn on_retryable_error(&mut self, error_callback: fn(&Error)) {
-        self.error_callback = Some(error_callback);
+        self.0.on_retryable_error(error_callback);
     }
 
-    /// Sets `key` (1 byte to 4 KiB) to `value` (at most 1.5 MiB). The write is applied at most once, even if
-    /// it is retried.
-    ///
-    /// # Errors
-    /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Reply<()>, Error> {
-        let operation = Operation::Put { key: copy(key), value: copy(value) };
-        Ok(self.write(operation)?.map(|_| ()))
+    blocking_calls! {
+        /// Sets `key` to `value`.
+        fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> ();
+        /// Deletes `key`, and returns whether it existed.
+        fn delete(key: impl AsRef<[u8]>) -> bool;
+        /// Sets `key` to `new` if its value is `expected`.
+        fn compare_and_set(key: impl AsRef<[u8]>, expected: Option<&[u8]>, new: impl AsRef<[u8]>) -> Comparison;
+        /// Closes the session of `client`, and returns whether it existed.
+        fn close_session(client: ClientId) -> bool;
+        /// Applies `operation`, and returns its outcome.
+        fn write(operation: Operation) -> Outcome;
+        /// Applies `operation` under an id that the caller chooses.
+        fn write_as(identity: WriteId, operation: Operation) -> Outcome;
+        /// Returns the value of `key`.
+        fn get(key: impl AsRef<[u8]>) -> Option<Bytes>;
+        /// Returns a value of `key` that may be out of date.
+        fn get_stale(key: impl AsRef<[u8]>) -> Option<Bytes>;
+        /// Returns the value of `key` with its revisions, version and lease.
+        fn get_pair(key: impl AsRef<[u8]>) -> Option<KeyValue>;
+        /// Returns a pair that may be out of date.
+        fn get_pair_stale(key: impl AsRef<[u8]>) -> Option<KeyValue>;
+        /// Returns all pairs that `range` selects.
+        fn range(range: Range) -> RangeResult;
+        /// Returns pairs that may be out of date.
+        fn range_stale(range: Range) -> RangeResult;
+        /// Deletes `keys`, and returns how many there were.
+        fn delete_range(keys: KeyRange) -> u64;
+        /// Runs `txn` atomically.
+        fn txn(txn: Txn) -> TxnResult;
+        /// Runs the read-only `txn` on a state that may be out of date.
+        fn txn_stale(txn: Txn) -> TxnResult;
+        /// Runs `txn` under an id that the caller chooses.
+        fn txn_as(identity: WriteId, txn: Txn) -> TxnResult;
+        /// Drops the history below `revision`.
+        fn compact(revision: Revision) -> ();
+        /// Returns the oldest revision, and the size and age of the history.
+        fn history() -> HistoryInfo;
+        /// Sets how long a revision stays in the history.
+        fn set_history_age(max_age: Duration) -> ();
+        /// Limits the history to `max_bytes`.
+        fn set_history_limit(max_bytes: u64) -> ();
+        /// Grants a lease that the caller must renew.
+        fn grant_lease(ttl: Duration) -> LeaseId;
+        /// Sets `key` to `value` until `lease` ends.
+        fn put_with_lease(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lease: LeaseId) -> ();
+        /// Renews a lease once, and returns its TTL.
+        fn renew_lease(id: LeaseId) -> Duration;
+        /// Ends a lease, and deletes its keys.
+        fn revoke_lease(id: LeaseId) -> ();
+        /// Returns the TTL and remaining time of a lease.
+        fn lease_info(id: LeaseId, keys: bool) -> Option<LeaseInfo>;
+        /// Lists the ids of all leases.
+        fn leases() -> Vec<LeaseId>;
+        #[doc(hidden)]
+        fn transfer(to: NodeId) -> ();
+        #[doc(hidden)]
+        fn sessions() -> Vec<SessionInfo>;
+        #[doc(hidden)]
+        fn following() -> Option<Following>;
+        #[doc(hidden)]
+        fn status() -> NodeStatus;
+        #[doc(hidden)]
+        fn members() -> MemberList;
+        #[doc(hidden)]
+        fn change_members(change: &MemberChange) -> String;
+        #[doc(hidden)]
+        fn take_snapshot() -> SnapshotId;
+        #[doc(hidden)]
+        fn backup(snapshot: Option<SnapshotId>, offset: u64) -> BackupChunk;
+        #[doc(hidden)]
+        fn record_backup() -> ();
     }
 
-    /// Deletes `key`, and returns whether it existed.
-    ///
-    /// # Errors
-    /// After [`Error::Unknown`] the key may have been deleted. After any other error it was not.
-    pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<Reply<bool>, Error> {
-        let reply = self.write(Operation::Delete { key: copy(key) })?;
-        Ok(reply.map(|outcome| outcome == Outcome::Done))
+    /// Reads a range one page at a time. See [`AsyncClient::scan`].
+    pub fn scan(&self, range: Range) -> Scan<'_> {
+        Scan { client: self, pages: self.0.scan(range) }
     }
 
-    /// Atomically sets `key` to `new` if its current value is `expected`. With `expected` set to `None`, sets
-    /// the key only if it does not exist. A mismatch is not an error: it is returned as
-    /// [`Comparison::Mismatch`].
-    ///
-    /// # Errors
-    /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
-    pub fn compare_and_set(
+    /// Starts watching `keys`. See [`AsyncClient::watch`].
+    pub fn watch(&self, keys: KeyRange, options: WatchOptions) -> Result<Watcher, Error> {
+        self.block_on(self.0.watch(keys, options)).map(Watcher)
+    }
+
+    /// Grants a lease that renews itself. See [`AsyncClient::lease`].
+    pub fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
+        self.block_on(self.0.lease(ttl)).map(Lease)
+    }
+
+    /// Waits for the lock `name` until `deadline`, which another thread can cancel.
+    /// See [`AsyncClient::lock`].
+    pub fn lock(&self, name: impl AsRef<[u8]>, ttl: Duration, deadline: &Deadline) -> Result<Lock, Error> {
+        self.block_on(self.0.lock(name, ttl, deadline)).map(Lock)
+    }
+
+    /// Takes the lock `name` if it is free. See [`AsyncClient::try_lock`].
+    pub fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>, Error> {
+        Ok(self.block_on(self.0.try_lock(name, ttl))?.map(Lock))
+    }
+
+    /// Waits to be elected leader of `name`. See [`AsyncClient::campaign`].
+    pub fn campaign(
         &self,
-        key: impl AsRef<[u8]>,
-        expected: Option<&[u8]>,
-        new: impl AsRef<[u8]>,
-    ) -> Result<Reply<Comparison>, Error> {
-        let expected = expected.map(Bytes::copy_from_slice);
-        let reply = self.write(Operation::CompareAndSet { key: copy(key), expected, new: copy(new) })?;
-        Ok(reply.map(Comparison::of))
+        name: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> Result<Lock, Error> {
+        self.block_on(self.0.campaign(name, value, ttl, deadline)).map(Lock)
     }
 
-    /// Closes the session of `client`, which discards its cached write results. Returns whether the session
-    /// existed.
-    pub fn close_session(&self, client: ClientId) -> Result<Reply<bool>, Error> {
-        let reply = self.write(Operation::CloseSession { client })?;
-        Ok(reply.map(|outcome| outcome == Outcome::Done))
+    /// Waits to be elected with an existing lease. See [`AsyncClient::campaign_with`].
+    pub fn campaign_with(
+        &self,
+        lease: Lease,
+        name: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        deadline: &Deadline,
+    ) -> Result<Lock, Error> {
+        self.block_on(self.0.campaign_with(lease.0, name, value, deadline)).map(Lock)
     }
 
-    /// Applies `operation` under one of this client's sessions, and returns its outcome.
-    ///
-    /// # Errors
-    /// After [`Error::Unknown`] the write may have been applied; retry it with [`Client::write_as`]. After
-    /// [`Error::ResultsLost`] it was applied, and after any other error it was not.
-    pub fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
-        self.write_under(None, operation)
+    /// Returns an iterator over the leaders of the election `name`. See [`AsyncClient::observe`].
+    pub fn observe(&self, name: impl AsRef<[u8]>) -> Result<Observer, Error> {
+        Ok(Observer { client: self.clone(), leaders: self.block_on(self.0.observe(name))? })
     }
 
-    /// Applies `operation` under a client id and sequence number that the caller chooses. If this write was
-    /// already applied, even by another process, returns the original outcome without applying it again.
-    ///
-    /// # Errors
-    /// [`Error::SequenceReused`] if the id was used for a different write. [`Error::Unknown`] if the write
-    /// may have been applied.
-    pub fn write_as(&self, identity: WriteId, operation: Operation) -> Result<Reply<Outcome>, Error> {
-        self.write_under(Some(identity), operation)
-    }
-
-    /// Returns the value of `key`, or `None` if the key does not exist.
-    ///
-    /// The read is linearizable: it reflects every write acknowledged before the call. Any node can serve it,
-    /// and the endpoints are tried in order.
-    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>, Error> {
-        self.get_from(key, false)
-    }
-
-    /// Returns the value of `key` in the local state of the first reachable endpoint, or `None` if the key is
-    /// not there. The value may be out of date: [`Reply::revision`] says how recent it is.
-    pub fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>, Error> {
-        self.get_from(key, true)
-    }
-
-    /// Transfers leadership to node `to`, and returns once that node is the leader.
-    ///
-    /// # Errors
-    /// [`Error::TransferFailed`] if the leader rejected or aborted the transfer.
     #[doc(hidden)]
-    pub fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error> {
-        self.call(RequestBody::Transfer { to }, |body| {
-            matches!(body, ResponseBody::Transferred).then_some(())
-        })
-    }
-
-    /// Lists the named sessions, which are those opened by writes under a caller-chosen client name.
-    #[doc(hidden)]
-    pub fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error> {
-        self.call(RequestBody::ListSessions, part!(ResponseBody::Sessions(sessions) => sessions))
-    }
-
-    fn get_from(&self, key: impl AsRef<[u8]>, stale: bool) -> Result<Reply<Option<Bytes>>, Error> {
-        self.call(RequestBody::Get { key: copy(key), stale }, part!(ResponseBody::Value(value) => value))
-    }
-
-    fn write_under(&self, identity: Option<WriteId>, operation: Operation) -> Result<Reply<Outcome>, Error> {
-        let response =
-            self.run(|driver, now, deadline| driver.write(now, deadline, operation.clone(), identity))?;
-        let response = match Pager::after_write(&operation, response)? {
-            ControlFlow::Break(response) => response,
-            ControlFlow::Continue(pager) => self.read_all(pager)?,
-        };
-        Ok(reply(response, part!(ResponseBody::Written { outcome, .. } => outcome)))
-    }
-
-    fn call<T>(
-        &self,
-        body: RequestBody,
-        take: impl FnOnce(ResponseBody) -> Option<T>,
-    ) -> Result<Reply<T>, Error> {
-        Ok(reply(self.run(|driver, now, deadline| driver.request(now, deadline, body))?, take))
-    }
-
-    /// Sends the requests of `pager` one after another, each with the full timeout, and returns its response.
-    fn read_all(&self, mut pager: Pager) -> Result<Completion, Error> {
-        loop {
-            if let Some(response) = pager.on_result(self.call(pager.request(false), Some))? {
-                return Ok(response);
-            }
-        }
-    }
-
-    /// Runs the call that `begin` starts, and waits for its result. `begin` gets the current time and the
-    /// call's deadline.
-    fn run(
-        &self,
-        begin: impl FnOnce(&mut Driver, Instant, Instant) -> Result<CallId, Error>,
-    ) -> Result<Completion, Error> {
-        let shared = self.shared();
-        let (call, began) = shared.begin(|driver, now| (begin(driver, now, now + self.timeout), now));
-        // Nothing waits after invalid arguments, but the turn may have started background work.
-        let call = call.inspect_err(|_| shared.update(|_, _| {}))?;
-        if let Some(error_callback) = self.error_callback {
-            if let Some(result) = shared.wait(&[call], began + LONG_WAIT, |state| state.take_result(call)) {
-                return result;
-            }
-            // Release the lock before the callback runs, because it may block or use the client.
-            let error = shared.lock().driver.blocking_error(call);
-            error.iter().for_each(error_callback);
-        }
-        shared
-            .wait(&[call], Instant::MAX, |state| state.take_result(call))
-            .expect("the wait has no time limit")
-    }
-
-    fn shared(&self) -> &Arc<Shared> {
-        self.handle.shared()
-    }
-
-    fn now(&self) -> Instant {
-        self.shared().lock().now()
-    }
-}
-
-impl Comparison {
-    /// Converts the outcome of an [`Operation::CompareAndSet`]. Any other outcome becomes a mismatch with no
-    /// current value.
     #[must_use]
-    #[doc(hidden)]
-    pub fn of(outcome: Outcome) -> Self {
-        match outcome {
-            Outcome::Done => Comparison::Set,
-            Outcome::Mismatch { current, truncated } => Comparison::Mismatch { current, truncated },
-            _ => Comparison::Mismatch { current: None, truncated: false },
-        }
+    pub fn known_nodes(&self) -> Vec<MemberAddress> {
+        self.0.known_nodes()
     }
-}
 
-/// Extracts the result from a response body. The dispatcher has already checked that the body matches the
-/// request.
-fn reply<T>(response: Completion, take: impl FnOnce(ResponseBody) -> Option<T>) -> Reply<T> {
-    response.map(|body| take(body).expect("the dispatcher accepts only responses that match the request"))
-}
+    #[doc(hidden)]
+    pub fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
+        self.block_on(self.0.cluster_status())
+    }
 
-fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
-    Bytes::copy_from_slice(bytes.as_ref())
+    fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.0.shared().block_on(future)
+    }
 }

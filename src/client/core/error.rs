@@ -144,6 +144,12 @@ pub enum Error {
     /// The key that held a lock, or a position in its queue, was deleted or its lease ended.
     #[error("lock lost: its lease expired or was revoked, or its key was deleted")]
     LockLost,
+    /// The [deadline](crate::client::Deadline) passed before the lock was acquired.
+    #[error("the lock was not acquired before the deadline")]
+    LockTimedOut,
+    /// The wait for a lock was [cancelled](crate::client::Deadline::cancel).
+    #[error("the wait for the lock was cancelled")]
+    Cancelled,
     /// The outcome is unknown: the request may have been applied, or may still be applied later.
     #[error("outcome unknown: {reason}{}", ask_again(.identity.as_ref()))]
     #[non_exhaustive]

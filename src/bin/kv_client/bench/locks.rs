@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use kvstore::client::{Client, Error, Options, Outcome};
+use kvstore::client::{Client, Deadline, Error, Lock, Options, Outcome};
 use kvstore::time::{Clock, Duration};
 
 use super::arguments::BenchArguments;
@@ -35,7 +35,7 @@ pub(super) fn measure(
 ) -> Result<Measurements, Failure> {
     let clients = connect_blocking(options, arguments.clients)?;
     // Fail now if the cluster is down or a permission is missing.
-    drop(clients[0].try_lock(NAME, TTL)?);
+    clients[0].try_lock(NAME, TTL)?.map(Lock::release).transpose()?;
     report::heading(&report::describe(arguments));
     let clock = Clock::start();
     let began = clock.now();
@@ -90,7 +90,7 @@ fn contend(client: &Client, turns: &Mutex<Turns>, results: &Sender<Result<Durati
     };
     while take_turn().is_some() {
         let asked = std::time::Instant::now();
-        let result = client.lock(NAME, TTL).and_then(|lock| {
+        let result = client.lock(NAME, TTL, &Deadline::never()).and_then(|lock| {
             let waited = asked.elapsed();
             lock.release().map(|()| waited)
         });

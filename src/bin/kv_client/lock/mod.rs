@@ -21,7 +21,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{env, fs, io, thread};
 
-use kvstore::client::{Client, Error, Lock};
+use kvstore::client::{Client, Deadline, Error, Lock};
 use kvstore::terminal::{pid_one, print_error, shell_word, with_hint};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::iterator::Signals;
@@ -137,7 +137,8 @@ fn acquire(
     let sender = sender.clone();
     thread::spawn(move || {
         let lease = waiter.lease(claim.ttl).inspect(|lease| _ = granted.set(lease.id()));
-        let result = lease.and_then(|lease| waiter.campaign_with(lease, claim.name, claim.value));
+        let result =
+            lease.and_then(|lease| waiter.campaign_with(lease, claim.name, claim.value, &Deadline::never()));
         _ = sender.send(Event::Acquired(Box::new(result)));
     });
     loop {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::WatchOptions;
+use kvstore::client::{Deadline, WatchOptions};
 use kvstore::local_cluster::{Cluster, TIMEOUT};
 use kvstore::types::Revision;
 use kvstore::wire::client::{KeyRange, Put, Txn};
@@ -21,7 +21,7 @@ const TTL: Duration = Duration::from_secs(10);
 /// Fails if the lock is lost or held twice, or if the watch misses or repeats a write.
 pub(super) fn survive_leader_kill(cluster: &mut Cluster, leader: usize) -> Result<(Revision, Revision)> {
     let (holder, rival) = (cluster.client()?, cluster.client_of(leader)?);
-    let lock = holder.lock("job", TTL)?;
+    let lock = holder.lock("job", TTL, &Deadline::never())?;
     let mut watcher = rival.watch(KeyRange::key("progress"), WatchOptions::default())?;
     let mut written = Vec::new();
     for step in 0..WRITES {

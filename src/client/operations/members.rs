@@ -1,12 +1,12 @@
-//! Client calls that list and change the members.
+//! Calls that list and change the members.
 //!
 //! A change works like a compare-and-set: the client reads the member list, and the leader applies the change
 //! only if the list is still the same.
 
+use std::slice;
 use std::time::Duration;
-use std::{slice, thread};
 
-use super::Client;
+use super::AsyncClient;
 use crate::client::core::{Error, Reply, UnknownReason};
 use crate::client::driver::check::check_change;
 use crate::time::Instant;
@@ -17,14 +17,14 @@ use crate::wire::entry::{Goal, MemberRole};
 /// The pause before retrying a membership change that raced with another change or had an unknown outcome.
 const PAUSE: Duration = Duration::from_millis(5);
 
-impl Client {
+impl AsyncClient {
     /// Returns the leader's view of the cluster's members.
     ///
     /// # Errors
     /// See [`Error`].
     #[doc(hidden)]
-    pub fn members(&self) -> Result<Reply<MemberList>, Error> {
-        self.call(RequestBody::Members, part!(ResponseBody::Members(list) => list))
+    pub async fn members(&self) -> Result<Reply<MemberList>, Error> {
+        self.call(RequestBody::Members, part!(ResponseBody::Members(list) => list)).await
     }
 
     /// Requests a membership change, and returns a message for the operator about its effect or the next
@@ -38,9 +38,9 @@ impl Client {
     /// [`Error::Members`] if the change was rejected and had no effect. For other errors, see
     /// [`Error::is_definite`].
     #[doc(hidden)]
-    pub fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
+    pub async fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
         check_change(change)?;
-        self.look_and_change(change, self.now() + self.timeout)
+        self.look_and_change(change, self.now() + self.timeout).await
     }
 
     /// Retries `change` until it succeeds, is rejected, or `deadline` passes.
@@ -48,12 +48,15 @@ impl Client {
     /// An earlier attempt may have been applied and its response lost. After such an attempt, a rejection is
     /// reported as an unknown outcome. A retry never affects a node that has replaced the original member in
     /// the meantime.
-    #[expect(clippy::disallowed_methods, reason = "the blocking client may sleep on its caller's thread")]
-    fn look_and_change(&self, change: &MemberChange, deadline: Instant) -> Result<Reply<String>, Error> {
+    async fn look_and_change(
+        &self,
+        change: &MemberChange,
+        deadline: Instant,
+    ) -> Result<Reply<String>, Error> {
         let mut first = None;
         let mut last: Option<Error> = None;
         loop {
-            let error = match self.try_change(change, &mut first, deadline) {
+            let error = match self.try_change(change, &mut first, deadline).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
@@ -63,7 +66,7 @@ impl Client {
                     last = last.filter(|_| is_open).or(Some(error));
                     // Usually the previous membership change is not committed yet. The leader sends no
                     // notification when it commits, so sleep briefly and retry.
-                    thread::sleep(PAUSE);
+                    self.sleep_until(self.now() + PAUSE).await;
                 }
                 Error::Members(why) if is_open => {
                     return Err(Error::Unknown {
@@ -78,14 +81,14 @@ impl Client {
         }
     }
 
-    fn try_change(
+    async fn try_change(
         &self,
         change: &MemberChange,
         first: &mut Option<MemberList>,
         deadline: Instant,
     ) -> Result<Reply<String>, Error> {
         let until_deadline = || self.with_timeout(deadline.since(self.now()));
-        let list = until_deadline().members()?;
+        let list = until_deadline().members().await?;
         let before = &*first.get_or_insert_with(|| list.value.clone());
         let meant = leaving(before, change);
         let is_other = leaving(&list.value, change).iter().any(|found| !meant.contains(found));
@@ -112,7 +115,7 @@ impl Client {
         }
         let seen = list.value.seen;
         let body = RequestBody::ChangeMembers { seen, change: change.clone() };
-        until_deadline().call(body, part!(ResponseBody::MembersChanged(message) => message))
+        until_deadline().call(body, part!(ResponseBody::MembersChanged(message) => message)).await
     }
 }
 

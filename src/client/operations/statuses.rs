@@ -1,19 +1,17 @@
-//! Client calls that query the status of one node, or of all nodes in parallel.
+//! Calls that query the status of one node, or of all nodes in parallel.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::thread;
 
-use super::{Client, Options};
+use super::{AsyncClient, Options, reply};
 use crate::client::core::{Error, LastError, Reply, none_reachable};
 use crate::time::{Duration, Instant};
-use crate::tls::Credential;
 use crate::types::{ClusterId, NodeId};
 use crate::wire::client::{NodeStatus, RequestBody, ResponseBody};
 
-/// How long [`Client::cluster_status`] waits for one node.
+/// How long [`AsyncClient::cluster_status`] waits for one node.
 const STATUS_LIMIT: Duration = Duration::from_secs(1);
 
-/// One node's entry in the result of [`Client::cluster_status`].
+/// One node's entry in the result of [`AsyncClient::cluster_status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
     /// The node's id, or `None` if the node is unreachable and its address is in no other node's member list.
@@ -31,11 +29,11 @@ pub struct NodeView {
 /// The status or the error from each address that was queried.
 type StatusResults = BTreeMap<String, Result<NodeStatus, LastError>>;
 
-impl Client {
+impl AsyncClient {
     /// Returns the status of the first endpoint that responds.
     #[doc(hidden)]
-    pub fn status(&self) -> Result<Reply<NodeStatus>, Error> {
-        self.call(RequestBody::Status, part!(ResponseBody::Status(status) => *status))
+    pub async fn status(&self) -> Result<Reply<NodeStatus>, Error> {
+        self.call(RequestBody::Status, part!(ResponseBody::Status(status) => *status)).await
     }
 
     /// Returns the status of every endpoint and of every member that they know of, sorted by node id.
@@ -46,12 +44,12 @@ impl Client {
     /// # Errors
     /// Fails if no node responds.
     #[doc(hidden)]
-    pub fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
+    pub async fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
         let deadline = self.now() + self.timeout;
         let mut responses = StatusResults::new();
         let mut unasked = self.shared().lock().driver.dispatcher().endpoints();
         while !unasked.is_empty() && self.now() < deadline {
-            responses.extend(self.ask_for_statuses(unasked, deadline));
+            responses.extend(self.ask_for_statuses(unasked, deadline).await);
             // Next, query the members that the responses list and that have not been queried yet.
             let members = responses.values().flatten().flat_map(|status| &status.members);
             let addresses = members.map(|member| &member.address);
@@ -66,28 +64,33 @@ impl Client {
         Ok(views(&responses))
     }
 
-    fn ask_for_statuses(&self, addresses: BTreeSet<String>, deadline: Instant) -> StatusResults {
+    async fn ask_for_statuses(&self, addresses: BTreeSet<String>, deadline: Instant) -> StatusResults {
         let timeout = (self.timeout / 2).min(STATUS_LIMIT).min(deadline.since(self.now()));
-        thread::scope(|scope| {
-            let ask = |address: String| {
-                let tls = self.shared().lock().driver.tls().cloned();
-                scope.spawn(move || (status_at(address.clone(), timeout, tls), address))
+        let tls = self.shared().lock().driver.tls().cloned();
+        let connect =
+            |address| Self::connect(Options::new([address]).with_timeout(timeout).with_tls(tls.clone()));
+        let clients: Vec<_> = addresses.iter().map(connect).collect();
+        // All calls start before the first wait, so they run in parallel.
+        let mut calls = Vec::new();
+        for client in &clients {
+            calls.push(client.as_ref().map_err(Error::clone).and_then(|client| {
+                client.begin(|driver, now, deadline| driver.request(now, deadline, RequestBody::Status))
+            }));
+        }
+        let mut responses = StatusResults::new();
+        for (address, call) in addresses.into_iter().zip(calls) {
+            let response = match call {
+                Ok(call) => {
+                    let shared = call.client.shared();
+                    call.result().await.map_err(|_| shared.lock().driver.dispatcher().first_error())
+                }
+                Err(error) => Err(LastError::from(error.to_string().as_str())),
             };
-            let asked: Vec<_> = addresses.into_iter().map(ask).collect();
-            let responses =
-                asked.into_iter().map(|thread| thread.join().expect("a status query does not panic"));
-            responses.map(|(response, address)| (address, response)).collect()
-        })
+            let status = |response| reply(response, part!(ResponseBody::Status(status) => *status)).value;
+            responses.insert(address, response.map(status));
+        }
+        responses
     }
-}
-
-fn status_at(address: String, timeout: Duration, tls: Option<Credential>) -> Result<NodeStatus, LastError> {
-    let client = Client::connect(Options { endpoints: vec![address], timeout, tls })
-        .map_err(|error| LastError::from(error.to_string().as_str()))?;
-    client
-        .status()
-        .map(|reply| reply.value)
-        .map_err(|_| client.shared().lock().driver.dispatcher().first_error())
 }
 
 /// Merges the status responses into one `NodeView` per node, sorted by id. A second process with the same
