@@ -92,8 +92,7 @@ fn rolling_restart_of_five_loses_and_repeats_nothing() -> Result<()> {
     })
 }
 
-/// A margin in log entries. It covers entries that a follower receives between the status request and its
-/// death, and entries that a leader keeps after a snapshot.
+/// A margin for the log entries that a follower receives between the status request and its death.
 const MARGIN: u64 = 200;
 
 /// A tiny log limit causes a snapshot every few writes, so nodes die while taking, sending and installing
@@ -102,16 +101,20 @@ const MARGIN: u64 = 200;
 fn nodes_killed_while_they_compact_and_install_lose_and_repeat_nothing() -> Result<()> {
     ScenarioConfig { options: &["--snapshot-log-kib", "64"], ..ScenarioConfig::new("small-log") }.play(
         |scenario| {
-            let filler = Filler::start(scenario.cluster.client()?, 8, 4 << 10);
+            let client = scenario.cluster.client()?;
+            // The history is part of the snapshot, and larger snapshots are taken less often.
+            client.set_history_limit(256 << 10)?;
+            let filler = Filler::start(client, 8, 4 << 10);
             let mut installed = 0;
             while scenario.goes_on() || installed == 0 {
                 let follower = scenario.follower()?;
                 let had = scenario.cluster.status(follower)?.last_index.0;
-                let died = Instant::now();
                 scenario.kill(follower)?;
+                // A log outlives the snapshot that covers it, and the follower would be sent entries from it.
                 for other in (0..scenario.nodes()).filter(|other| *other != follower) {
-                    let is_beyond = |line: &str| saved_index(line).is_some_and(|index| index > had + MARGIN);
-                    scenario.cluster.wait_for_line(other, died, is_beyond)?;
+                    eventually("a log without the entries that the follower needs", || {
+                        (scenario.cluster.status(other).ok()?.first_index.0 > had + MARGIN).then_some(())
+                    })?;
                 }
                 let started = Instant::now();
                 scenario.start(follower)?;
@@ -131,11 +134,6 @@ fn nodes_killed_while_they_compact_and_install_lose_and_repeat_nothing() -> Resu
             kill_and_inspect_all(scenario)
         },
     )
-}
-
-/// Parses the index from a "snapshot saved" log line.
-fn saved_index(line: &str) -> Option<u64> {
-    line.split_once("snapshot saved index=")?.1.split(' ').next()?.parse().ok()
 }
 
 /// Kills all nodes, checks each directory with `kvstore inspect`, and restarts them.
