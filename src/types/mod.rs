@@ -67,6 +67,12 @@ impl NodeId {
     pub const MIN: NodeId = NodeId(1);
 }
 
+/// Formats a size in bytes for a message, such as `1.5 MiB`.
+#[must_use]
+pub fn mebibytes(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+}
+
 /// Formats node ids for a message, as in "node 1" or "nodes 1, 2 and 3".
 #[must_use]
 pub fn nodes_in_words<T: fmt::Display>(nodes: &[T]) -> String {

@@ -7,12 +7,13 @@ use bytes::Bytes;
 use kvstore::client::{Client, FollowStage, KeyRange, RangeEnd};
 use kvstore::kv::quota_bytes_of;
 use kvstore::terminal::{ignore_broken_pipe, stdout, write_table};
+use kvstore::types::mebibytes;
 use kvstore::wire::client::DEFAULT_MAX_LEASES;
 
 use super::follower::check_destination;
 use super::source::{Pages, Source, check_size, quoted};
 use super::switch::check_alarms;
-use super::{ProgressBar, Stores, mebibytes, say};
+use super::{ProgressBar, Stores, say};
 use crate::api::{AuthUserListRequest, StatusRequest};
 use crate::grpc_client::{Callable, TlsFiles};
 use crate::service::convert::key_range;

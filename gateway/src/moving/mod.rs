@@ -157,10 +157,6 @@ fn say(line: impl Display) {
     _ = writeln!(stdout(), "{line}");
 }
 
-fn mebibytes(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
-}
-
 /// Shows how much of a long activity is done.
 struct ProgressBar {
     /// The items that are done, and all items.

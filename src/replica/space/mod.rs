@@ -20,7 +20,7 @@ use crate::kv::StateMachine;
 use crate::raft::Raft;
 use crate::storage::{Disk, Storage};
 use crate::time::{Duration, Instant};
-use crate::types::NodeId;
+use crate::types::{NodeId, mebibytes};
 use crate::wire::MAX_CLIENT_FRAME_BYTES;
 use crate::wire::client::{DiskStatus, Operation, RequestError};
 use crate::wire::entry::Member;
@@ -416,9 +416,4 @@ fn advice(space: DiskSpace, state: &StateMachine) -> String {
 /// nodes that share a disk do not compete for freed space at the same moment.
 pub(super) fn timeout(id: NodeId) -> Duration {
     Duration::from_secs(1 + id.0 % 4)
-}
-
-#[expect(clippy::cast_precision_loss, reason = "the value is only displayed, with one decimal place")]
-pub(super) fn mebibytes(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }

@@ -10,12 +10,12 @@
 //! The quota cannot see fragmentation, or the old versions that snapshots and exports keep alive. So a node also
 //! reports when it is **low on memory**, and the leader then rejects writes that carry data.
 
-use super::{Space, mebibytes};
+use super::Space;
 use crate::kv::StateMachine;
 use crate::raft::Raft;
 use crate::replica::time::ClusterClock;
 use crate::time::{Duration, Instant};
-use crate::types::{LogIndex, Term};
+use crate::types::{LogIndex, Term, mebibytes};
 use crate::wire::client::{Command, QuotaStatus, StorageLimits};
 use crate::wire::entry::{Configuration, Member};
 use crate::wire::peer::{Capacity, SpaceLevel};
