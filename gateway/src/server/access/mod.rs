@@ -169,7 +169,8 @@ impl Gate {
                 self.served.insert(call, Served::RejectedWatch(status, head.encoding));
             }
             // etcd does not check the token of a renewal, so Patroni does not log in again for one: it demotes its
-            // primary. After this code and another text, it retries until its watch has got a new token.
+            // primary. It retries only if the code is `Unavailable` and the text is not etcd's. Its watch gets a
+            // new token meanwhile.
             Err(status)
                 if status == Status::INVALID_AUTH_TOKEN
                     && (head.method, head.encoding) == (Method::LeaseKeepAlive, Encoding::Json) =>
