@@ -10,6 +10,7 @@ use super::txn::{self, Plan, Step};
 use super::{Applied, StateMachine, check_write};
 use crate::types::account::Account;
 use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
+use crate::wire::client::properties::Effect;
 use crate::wire::client::{Command, Operation, Outcome, StoreError, Write};
 
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
@@ -199,7 +200,7 @@ impl StateMachine {
         let store = &self.keyspace.store;
         match &write.operation {
             Operation::Follow { owner, step } => self.plan_follow(*owner, step),
-            operation if self.is_following() && changes_data(operation) => {
+            operation if self.is_following() && operation.has(Effect::ChangesData) => {
                 unchanged(Summary::Failed(StoreError::Following))
             }
             Operation::Put { key, value } => put(key, value),
@@ -381,15 +382,4 @@ impl StateMachine {
         self.other_work_bytes += budget.work_bytes();
         Applied::Written { revision, outcome, cached }
     }
-}
-
-/// Returns whether `operation` can change keys, leases or the start of the history.
-fn changes_data(operation: &Operation) -> bool {
-    !matches!(
-        operation,
-        Operation::CloseSession { .. }
-            | Operation::SetLeaseLimit { .. }
-            | Operation::SetHistoryLimit { .. }
-            | Operation::SetHistoryAge { .. }
-    )
 }

@@ -13,6 +13,7 @@ use super::store::{PAIR_WORK_BYTES, Pair};
 use super::txn::fixed_work_bytes;
 use crate::types::{LeaseId, Revision};
 use crate::wire::MAX_VALUE_BYTES;
+use crate::wire::client::properties::Subject;
 use crate::wire::client::{
     CompareTarget, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Op, Operation, Range, RangeEnd, RequestBody, SortTarget,
     Txn, Write,
@@ -53,20 +54,17 @@ impl StateMachine {
 
     /// Estimates the work of serving `read`. For a retried write, that is the work of computing its results again.
     pub(crate) fn estimate_read(&self, read: &RequestBody) -> u64 {
-        match read {
-            RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
-                Estimate::new(self).of_page(range)
-            }
-            RequestBody::Read { txn, .. } => Estimate::new(self).of_txn(txn),
-            RequestBody::Write(write @ Write { operation: Operation::Txn(txn), .. }) => {
+        match read.properties().subject {
+            Subject::Range(range) | Subject::Page(range) => Estimate::new(self).of_page(range),
+            Subject::Txn(txn) => Estimate::new(self).of_txn(txn),
+            Subject::Write(write @ Write { operation: Operation::Txn(txn), .. }) => {
                 let revision = self.sessions.recorded(write).map_or(Revision(0), |receipt| receipt.revision);
                 Estimate { revision, ..Estimate::new(self) }.of_txn(txn)
             }
-            RequestBody::LeaseInfo { id, keys_from: Some(_) } => {
-                self.leases.key_count(*id) as u64 * EXAMINED_KEY_BYTES
-            }
-            RequestBody::ListLeases => (self.leases.len() * size_of::<LeaseId>()) as u64,
-            _ => 0,
+            Subject::Lease(id, Some(_)) => self.leases.key_count(*id) as u64 * EXAMINED_KEY_BYTES,
+            Subject::Leases => (self.leases.len() * size_of::<LeaseId>()) as u64,
+            Subject::Write(_) | Subject::Key(_) | Subject::Watch(_) | Subject::Lease(_, None) => 0,
+            Subject::Renewal | Subject::Status | Subject::Admin => 0,
         }
     }
 }

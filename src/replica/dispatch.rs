@@ -15,11 +15,12 @@ use crate::raft::ProposeError;
 use crate::storage::Disk;
 use crate::time::Instant;
 use crate::timer_wheel::TimerKey;
-use crate::types::{ClientId, LogIndex, Revision};
+use crate::types::{ClientId, LeaseId, LogIndex, Revision};
 use crate::wire::MAX_RESPONSE_BYTES;
+use crate::wire::client::properties::{Flag, Properties, Route, Timing};
 use crate::wire::client::{
-    Command, ExportStep, FollowStage, FollowStep, Operation, Range, RangeResult, RequestBody, RequestError,
-    ResponseBody, StoreError, UnresponsiveLeader, Write,
+    Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RequestBody, RequestError, ResponseBody,
+    StoreError, Txn, UnresponsiveLeader, Write,
 };
 use crate::wire::entry::Member;
 use crate::wire::peer::RelayRequest;
@@ -34,35 +35,6 @@ const MAX_READ_BYTES: u64 = 4 << 20;
 
 const LOG_FULL: &str = "too many log entries are waiting for a majority of nodes to store them";
 
-/// Returns whether a request reads keys and accepts a result that is out of date.
-fn is_stale_read(body: &RequestBody) -> bool {
-    match body {
-        RequestBody::Get { stale, .. }
-        | RequestBody::Range { stale, .. }
-        | RequestBody::ResultPage { stale, .. }
-        | RequestBody::Read { stale, .. } => *stale,
-        _ => false,
-    }
-}
-
-/// Returns whether a request is served from this node's local state, however stale that is.
-fn is_local_read(body: &RequestBody) -> bool {
-    is_stale_read(body) || matches!(body, RequestBody::Snapshot | RequestBody::Backup { .. })
-}
-
-/// Returns whether the response to a read depends on the store's keys or leases.
-fn reads_keys(read: &RequestBody) -> bool {
-    !matches!(read, RequestBody::History | RequestBody::ListSessions | RequestBody::Write(_))
-}
-
-/// Returns whether a write starts the TTL of a lease, and so needs a timestamp from after it was read.
-fn starts_ttl(operation: &Operation) -> bool {
-    matches!(
-        operation,
-        Operation::GrantLease { .. } | Operation::Follow { step: FollowStep::Enter(FollowStage::Ended), .. }
-    )
-}
-
 impl<D: Disk> Replica<D> {
     /// Serves a new request, or retries one that was parked (waiting for a leader).
     pub(super) fn serve(&mut self, now: Instant, pending: PendingRequest) {
@@ -72,81 +44,115 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Picks the handler for a request. The order of the match arms matters: a request that an `if` guard
-    /// catches never reaches the arms below it.
+    /// Decides from a request's properties whether this node serves it, and where it waits.
     fn route(&mut self, now: Instant, waiter: Waiter, pending: PendingRequest) -> Result<(), RequestError> {
         if let Some(leader) = self.relay_target(&pending) {
             return self.relay.send_request(now, leader, pending);
         }
-        match &pending.request.body {
-            RequestBody::Forwarded { .. } | RequestBody::Limited { .. } => {
-                unreachable!("a pending request has been unwrapped")
-            }
-            RequestBody::Status => {
-                self.respond(waiter, ResponseBody::Status(Box::new(self.status())));
-                Ok(())
-            }
-            RequestBody::WatchCredit { .. }
-            | RequestBody::CancelWatch { .. }
-            | RequestBody::WatchProgress => self.control_watches(waiter, &pending.request.body),
-            // This node has no data yet. Reject immediately, so that the client tries another node.
-            body if self.join_record().is_none() || is_local_read(body) && self.configuration().is_none() => {
-                Err(RequestError::NoCluster(String::new()))
-            }
-            body if is_stale_read(body) => self.on_stale_read(pending),
-            RequestBody::Snapshot => self.snapshots.request_snapshot(waiter, self.raft.log().applied()),
-            RequestBody::RecordBackup => {
-                self.counters.last_backup = Some(now);
-                self.respond(waiter, ResponseBody::BackupRecorded);
-                Ok(())
-            }
-            &RequestBody::Backup { snapshot: Some(snapshot), offset } => {
-                self.snapshots.downloads.read(waiter, FileId::Backup(snapshot), offset)
-            }
-            &RequestBody::Export(step) if step != ExportStep::Begin => self.on_export_step(now, waiter, step),
-
-            _ if self.leader().is_none() => self.requests.park(now, pending, &mut self.timers),
-            // A new backup begins with a linearizable read, so that it contains every acknowledged write.
-            RequestBody::Get { .. }
-            | RequestBody::Range { .. }
-            | RequestBody::ResultPage { .. }
-            | RequestBody::Read { .. }
-            | RequestBody::History
-            | RequestBody::ListLeases
-            | RequestBody::Watch { .. }
-            | RequestBody::ListSessions
-            | RequestBody::Backup { .. }
-            | RequestBody::Export(_) => self.on_read(pending),
-
-            _ if !self.knows_better_leader(now, pending.request.unresponsive_leader) => {
-                self.requests.park(now, pending, &mut self.timers)
-            }
-            _ if !self.raft.is_leader() => Err(self.not_leader()),
-            RequestBody::Members => self.on_members(now, waiter),
-            RequestBody::ChangeMembers { seen, change } => {
-                let index =
-                    self.membership.begin_change(now, waiter, *seen, change, &mut self.raft, &self.space)?;
-                self.requests.wait_for_entry(waiter, index, self.raft.log());
-                Ok(())
-            }
-            RequestBody::Transfer { to } if *to == self.raft.member().id => {
-                self.respond(waiter, ResponseBody::Transferred);
-                Ok(())
-            }
-            RequestBody::Transfer { to } => {
-                self.leadership_transfer.request(now, waiter, *to, &mut self.raft, &self.membership)
-            }
-            // Only the leader's cluster clock is running, so only the leader knows a lease's remaining time.
-            RequestBody::LeaseInfo { .. } => self.on_read(pending),
-            RequestBody::Write(write) if !starts_ttl(&write.operation) => {
-                let write = write.clone();
-                self.on_write(now, waiter, pending, write, false)
-            }
-            RequestBody::RenewLease { .. } | RequestBody::Write(_) => {
-                self.leases.push(pending);
-                Ok(())
-            }
+        let body = &pending.request.body;
+        let Properties { route, timing, .. } = body.properties();
+        // A node without data rejects the request immediately, so that the client tries another node.
+        let is_local = route == Route::Given || matches!(body, RequestBody::Backup { .. });
+        let has_no_data = self.join_record().is_none() || is_local && self.configuration().is_none();
+        if has_no_data && !body.has(Flag::Unjoined) {
+            return Err(RequestError::NoCluster(String::new()));
         }
+        let is_for_leader = route == Route::Leader;
+        if (is_for_leader || timing == Timing::Read) && self.leader().is_none()
+            || is_for_leader && !self.knows_better_leader(now, pending.request.unresponsive_leader)
+        {
+            return self.requests.park(now, pending, &mut self.timers);
+        }
+        if is_for_leader && !self.raft.is_leader() {
+            return Err(self.not_leader());
+        }
+        match timing {
+            Timing::Now => self.execute(now, waiter, pending, &mut 0)?,
+            Timing::Read => self.on_read(pending)?,
+            Timing::Stale => self.on_stale_read(pending)?,
+            Timing::Clock => self.leases.push(pending),
+        }
+        Ok(())
+    }
+
+    /// Executes a request that has waited as its [`Timing`] requires, and adds the work of a read to
+    /// `work_bytes`. Every timing leads to this one match, so a new request cannot compile without a handler.
+    fn execute(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        pending: PendingRequest,
+        work_bytes: &mut u64,
+    ) -> Result<(), RequestError> {
+        use RequestBody as R;
+        let max_bytes = pending.max_result_bytes;
+        // An arm that returns has no response yet, or none at all.
+        let body = match pending.request.body {
+            R::Write(ref write) => return self.on_write(now, waiter, write.clone(), pending, false),
+            R::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
+            R::Range { range, .. } => {
+                self.page_response(now, &range, self.state.range_counted(&range, max_bytes, work_bytes))
+            }
+            R::ResultPage { range, .. } => {
+                let page = self.state.retained_range(&range, max_bytes, work_bytes);
+                let page = page.inspect(|_| self.hold_revision_of(now, &range));
+                self.page_response(now, &range, page)
+            }
+            R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
+            R::Watch { keys, from, previous, credit, resumed } => {
+                let watch = NewWatch { keys, from, previous, credit, resumed };
+                let started = self.watches.start(waiter, watch, self.state.changes());
+                let oldest = self.state.changes().oldest();
+                started.map_or_else(ResponseBody::Error, |()| ResponseBody::WatchCreated { oldest })
+            }
+            R::WatchCredit { watch, bytes } => {
+                self.watches.add_credit(waiter.client, watch, bytes);
+                return Ok(());
+            }
+            R::CancelWatch { watch } => {
+                self.watches.cancel(waiter.client, watch);
+                return Ok(());
+            }
+            R::WatchProgress => return self.on_watch_progress(waiter),
+            R::RenewLease { id } => return self.on_renewal(now, pending, id),
+            R::LeaseInfo { id, ref keys_from } => {
+                let (time, caller) = (self.clock.read(now, self.state.cluster_time()), pending.identities());
+                leases::lease_info(self.state.leases(), id, keys_from.clone(), caller, time, work_bytes)
+            }
+            R::ListLeases => leases::list_leases(self.state.leases()),
+            R::Status => ResponseBody::Status(Box::new(self.status())),
+            R::History => self.history_response(),
+            R::Members => return self.on_members(now, waiter),
+            R::ChangeMembers { seen, change } => {
+                let index =
+                    self.membership.begin_change(now, waiter, seen, &change, &mut self.raft, &self.space)?;
+                self.requests.wait_for_entry(waiter, index, self.raft.log());
+                return Ok(());
+            }
+            R::Transfer { to } if to == self.raft.member().id => ResponseBody::Transferred,
+            R::Transfer { to } => {
+                return self.leadership_transfer.request(now, waiter, to, &mut self.raft, &self.membership);
+            }
+            R::ListSessions => ResponseBody::Sessions(self.state.sessions()),
+            R::Snapshot => return self.snapshots.request_snapshot(waiter, self.raft.log().applied()),
+            R::Backup { snapshot: None, .. } => return self.begin_backup(now, waiter),
+            R::Backup { snapshot: Some(snapshot), offset } => {
+                return self.snapshots.downloads.read(waiter, FileId::Backup(snapshot), offset);
+            }
+            R::Export(step) => return self.on_export_step(now, waiter, step),
+            R::RecordBackup => {
+                self.counters.last_backup = Some(now);
+                ResponseBody::BackupRecorded
+            }
+            R::Forwarded { .. } | R::Limited { .. } => unreachable!("a pending request has been unwrapped"),
+        };
+        let result_bytes = body.payload_bytes();
+        *work_bytes += result_bytes as u64;
+        if result_bytes > max_bytes && !matches!(body, ResponseBody::Error(_)) {
+            return Err(RequestError::Store(StoreError::ResultTooLarge));
+        }
+        self.respond(waiter, body);
+        Ok(())
     }
 
     /// Returns the leader if the client asks for its request to be relayed there, and this node can do that.
@@ -196,18 +202,16 @@ impl<D: Disk> Replica<D> {
         self.raft.is_leader() || unresponsive.is_none_or(is_news)
     }
 
-    /// Handles a request about the open watches of a connection. Only a progress request gets a response.
-    fn control_watches(&mut self, waiter: Waiter, body: &RequestBody) -> Result<(), RequestError> {
-        match *body {
-            RequestBody::WatchCredit { watch, bytes } => self.watches.add_credit(waiter.client, watch, bytes),
-            RequestBody::CancelWatch { watch } => _ = self.watches.cancel(waiter.client, watch),
-            _ if self.watches.request_progress(waiter) => {}
-            _ if !self.has_state() => return Err(busy("this node is loading a snapshot")),
-            _ => {
-                let (complete, horizon) = (self.state.revision(), self.state.changes().horizon());
-                self.respond(waiter, ResponseBody::WatchProgress { complete, horizon });
-            }
+    /// Reports the progress of a connection's watches: after their events, or immediately if it has none.
+    fn on_watch_progress(&mut self, waiter: Waiter) -> Result<(), RequestError> {
+        if self.watches.request_progress(waiter) {
+            return Ok(());
         }
+        if !self.has_state() {
+            return Err(busy("this node is loading a snapshot"));
+        }
+        let (complete, horizon) = (self.state.revision(), self.state.changes().horizon());
+        self.respond(waiter, ResponseBody::WatchProgress { complete, horizon });
         Ok(())
     }
 
@@ -242,8 +246,8 @@ impl<D: Disk> Replica<D> {
         &mut self,
         now: Instant,
         waiter: Waiter,
-        mut pending: PendingRequest,
         write: Write,
+        mut pending: PendingRequest,
         has_turn: bool,
     ) -> Result<(), RequestError> {
         kv::check_write(&write)?;
@@ -256,7 +260,7 @@ impl<D: Disk> Replica<D> {
             if pending.is_scan() || self.state.is_busy() {
                 return self.on_stale_read(pending);
             }
-            self.respond_with_recorded(now, pending, &write);
+            self.respond_with_recorded(now, &write, pending);
             return Ok(());
         }
         self.requests.check_write_limit(waiter.account)?;
@@ -296,8 +300,8 @@ impl<D: Disk> Replica<D> {
             let RequestBody::Write(write) = &pending.request.body else {
                 unreachable!("only writes are paced")
             };
-            let (waiter, write) = (pending.waiter(), write.clone());
-            if let Err(error) = self.on_write(now, waiter, pending, write, true) {
+            let waiter = pending.waiter();
+            if let Err(error) = self.on_write(now, waiter, write.clone(), pending, true) {
                 self.reject(waiter, error);
             }
         }
@@ -305,27 +309,23 @@ impl<D: Disk> Replica<D> {
 
     /// Handles the lease grants and renewals that arrived in this turn. `now` must be from after they were read.
     pub(super) fn serve_lease_arrivals(&mut self, now: Instant) {
-        let has_space = self.space.check_renewal(&self.raft, &self.state);
         for pending in self.leases.take_arrivals() {
             let waiter = pending.waiter();
-            let result = match &pending.request.body {
-                _ if !self.raft.is_leader() => Err(self.not_leader()),
-                RequestBody::Write(write) => {
-                    let write = write.clone();
-                    self.on_write(now, waiter, pending, write, false)
-                }
-                _ if self.raft.transferring_to().is_some() => {
-                    self.requests.park(now, pending, &mut self.timers)
-                }
-                RequestBody::RenewLease { id } => {
-                    has_space.clone().and_then(|()| self.leases.add_renewal(waiter, *id))
-                }
-                _ => unreachable!("only grants and renewals wait for a timestamp"),
+            let result = match self.raft.is_leader() {
+                true => self.execute(now, waiter, pending, &mut 0),
+                false => Err(self.not_leader()),
             };
-            if let Err(error) = result {
-                self.reject(waiter, error);
-            }
+            result.unwrap_or_else(|error| self.reject(waiter, error));
         }
+    }
+
+    /// Adds a renewal to this turn's log entry.
+    fn on_renewal(&mut self, now: Instant, pending: PendingRequest, id: LeaseId) -> Result<(), RequestError> {
+        if self.raft.transferring_to().is_some() {
+            return self.requests.park(now, pending, &mut self.timers);
+        }
+        self.space.check_renewal(&self.raft, &self.state)?;
+        self.leases.add_renewal(pending.waiter(), id)
     }
 
     /// Rejects a request that has waited too long for a usable leader.
@@ -426,74 +426,40 @@ impl<D: Disk> Replica<D> {
 
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.
     fn respond_to_read(&mut self, now: Instant, pending: PendingRequest) -> u64 {
-        let (waiter, max_bytes, mut work_bytes) = (pending.waiter(), pending.max_result_bytes, 0);
-        let body = match pending.request.body {
-            _ if pending.is_abandoned_scan(now) => ResponseBody::Error(busy(
-                "the deadline passed while the read waited for other expensive reads",
-            )),
-            ref body if self.state.is_copying() && reads_keys(body) => {
-                ResponseBody::Error(RequestError::Store(StoreError::Following))
-            }
-            ref body @ (RequestBody::Backup { .. } | RequestBody::Export(_)) => {
-                let begun = match *body {
-                    RequestBody::Export(step) => self.on_export_step(now, waiter, step),
-                    _ => self.begin_backup(now, waiter),
-                };
-                begun.unwrap_or_else(|error| self.reject(waiter, error));
-                return 0;
-            }
-            RequestBody::Write(ref write) => {
-                let write = write.clone();
-                return self.respond_with_recorded(now, pending, &write);
-            }
-            RequestBody::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
-            RequestBody::Range { range, .. } => {
-                self.page_response(now, &range, self.state.range_counted(&range, max_bytes, &mut work_bytes))
-            }
-            RequestBody::ResultPage { range, .. } => {
-                let page = self.state.retained_range(&range, max_bytes, &mut work_bytes);
-                if page.is_ok() {
-                    self.hold_revision_of(now, &range);
-                }
-                self.page_response(now, &range, page)
-            }
-            RequestBody::Read { txn, .. } => {
-                let body = self
-                    .state
-                    .read_counted(&txn, max_bytes, &mut work_bytes)
-                    .unwrap_or_else(ResponseBody::Error);
-                if let ResponseBody::Outline(_) = body {
-                    // An outline stands for a result that exceeds `max_bytes` or a whole response.
-                    if max_bytes <= MAX_RESPONSE_BYTES {
-                        self.reject(waiter, RequestError::Store(StoreError::ResultTooLarge));
-                        return work_bytes;
-                    }
-                    self.retention.hold_for_page(now, kv::oldest_read(&txn, self.state.revision()));
-                }
-                body
-            }
-            RequestBody::History => self.history_response(),
-            RequestBody::Watch { keys, from, previous, credit, resumed } => self
-                .watches
-                .start(waiter, NewWatch { keys, from, previous, credit, resumed }, self.state.changes())
-                .map_or_else(ResponseBody::Error, |()| ResponseBody::WatchCreated {
-                    oldest: self.state.changes().oldest(),
-                }),
-            RequestBody::ListSessions => ResponseBody::Sessions(self.state.sessions()),
-            RequestBody::ListLeases => leases::list_leases(self.state.leases()),
-            RequestBody::LeaseInfo { id, ref keys_from } => {
-                let time = self.clock.read(now, self.state.cluster_time());
-                let caller = pending.identities();
-                leases::lease_info(self.state.leases(), id, keys_from.clone(), caller, time, &mut work_bytes)
-            }
-            _ => unreachable!("only reads are queued as reads"),
+        let (waiter, mut work_bytes) = (pending.waiter(), 0);
+        let error = if pending.is_abandoned_scan(now) {
+            busy("the deadline passed while the read waited for other expensive reads")
+        } else if self.state.is_copying() && pending.request.body.has(Flag::Keys) {
+            RequestError::Store(StoreError::Following)
+        } else if let RequestBody::Write(write) = &pending.request.body {
+            // Only a retry whose result is recorded waits among the reads.
+            return self.respond_with_recorded(now, &write.clone(), pending);
+        } else {
+            let result = self.execute(now, waiter, pending, &mut work_bytes);
+            result.unwrap_or_else(|error| self.reject(waiter, error));
+            return work_bytes;
         };
-        let result_bytes = body.payload_bytes();
-        match result_bytes > max_bytes && !matches!(body, ResponseBody::Error(_)) {
-            true => self.reject(waiter, RequestError::Store(StoreError::ResultTooLarge)),
-            false => self.respond(waiter, body),
+        self.reject(waiter, error);
+        ITEM_BYTES as u64
+    }
+
+    /// Runs a read-only transaction, and holds its revision if the client must read the results in pages.
+    fn txn_response(
+        &mut self,
+        now: Instant,
+        txn: &Txn,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> Result<ResponseBody, RequestError> {
+        let body = self.state.read_counted(txn, max_bytes, work_bytes).unwrap_or_else(ResponseBody::Error);
+        if let ResponseBody::Outline(_) = body {
+            // An outline stands for a result that exceeds `max_bytes` or a whole response.
+            if max_bytes <= MAX_RESPONSE_BYTES {
+                return Err(RequestError::Store(StoreError::ResultTooLarge));
+            }
+            self.retention.hold_for_page(now, kv::oldest_read(txn, self.state.revision()));
         }
-        work_bytes + result_bytes as u64
+        Ok(body)
     }
 
     fn history_response(&self) -> ResponseBody {
@@ -521,7 +487,7 @@ impl<D: Disk> Replica<D> {
 
     /// Responds to a retried write with its recorded result, and returns the work that this took, in bytes. If
     /// the session was closed while the retry waited, routes the write again.
-    fn respond_with_recorded(&mut self, now: Instant, pending: PendingRequest, write: &Write) -> u64 {
+    fn respond_with_recorded(&mut self, now: Instant, write: &Write, pending: PendingRequest) -> u64 {
         let mut work_bytes = 0;
         let Some(Recorded { revision, outcome }) = self.state.recorded_counted(write, &mut work_bytes) else {
             self.serve(now, pending);

@@ -43,11 +43,6 @@ impl NodeRequest {
         }
     }
 
-    /// Returns the request without any limit on its result, or `None` if it is a write.
-    fn body(&self) -> Option<&RequestBody> {
-        if let Self::Other(body) = self { Some(body.unwrapped()) } else { None }
-    }
-
     /// Returns whether the request must reach the leader, as a write must.
     fn is_for_leader(&self) -> bool {
         match self {
@@ -58,19 +53,13 @@ impl NodeRequest {
 
     /// Returns the driver that the request must use.
     fn route(&self) -> Route {
-        match self.body() {
-            Some(
-                RequestBody::Range { .. }
-                | RequestBody::ResultPage { .. }
-                | RequestBody::Read { .. }
-                | RequestBody::LeaseInfo { .. }
-                | RequestBody::ListLeases
-                | RequestBody::Export(_),
-            ) => Route::Reader,
+        match self {
+            Self::Other(body) if body.can_be_limited() => Route::Reader,
+            Self::Other(RequestBody::Limited { .. } | RequestBody::Export(_)) => Route::Reader,
             // A driver belongs to the first cluster that it reaches. The first probe asks for the status and the
             // second does not, so both drivers connect before a restore can come between them.
-            Some(RequestBody::Status) => Route::Reader,
-            _ => Route::Main,
+            Self::Other(RequestBody::Status) => Route::Reader,
+            Self::Other(_) | Self::Write(_) => Route::Main,
         }
     }
 }

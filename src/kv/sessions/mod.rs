@@ -56,7 +56,8 @@ use super::store::{Keyed, Leaves, Tree};
 use crate::time::Duration;
 use crate::types::account::Account;
 use crate::types::{ClientId, ClusterTime};
-use crate::wire::client::{Operation, RequestError, ResourceUsage, SessionInfo, Write};
+use crate::wire::client::properties::Effect;
+use crate::wire::client::{RequestError, ResourceUsage, SessionInfo, Write};
 use closed_ids::{ClosedId, ClosedIds, EphemeralId};
 use ledger::{Holder, Holding, Ledger, Resource};
 use session::{Totals, WriteStatus, kept_bytes};
@@ -248,7 +249,7 @@ impl Sessions {
         timestamp: ClusterTime,
         quota_bytes: u64,
     ) -> SessionCheck {
-        let limits = &match only_removes(&write.operation) {
+        let limits = &match write.operation.has(Effect::OnlyRemoves) {
             true => self.limits.with_reserve_within(quota_bytes),
             false => self.limits.within(quota_bytes),
         };
@@ -580,17 +581,6 @@ impl Sessions {
             ClientId::Ephemeral { .. } => &mut self.ephemeral,
             ClientId::Named(_) => &mut self.named,
         }
-    }
-}
-
-/// Returns whether `operation` deletes, revokes or compacts, and adds nothing.
-fn only_removes(operation: &Operation) -> bool {
-    match operation {
-        Operation::Txn(txn) => !txn.has_put() && !txn.is_read_only(),
-        other => matches!(
-            other,
-            Operation::Delete { .. } | Operation::RevokeLease { .. } | Operation::Compact { .. }
-        ),
     }
 }
 

@@ -9,6 +9,7 @@ use crate::time::{Duration, Instant};
 use crate::types::Revision;
 use crate::types::account::{Account, Usage};
 use crate::types::identity::Identity;
+use crate::wire::client::properties::Subject;
 use crate::wire::client::{Operation, RangeEnd, Request, RequestBody};
 
 /// The maximum time that a request waits for a leader. After that, the client is better off trying another
@@ -104,15 +105,16 @@ impl PendingRequest {
     /// Returns whether serving this request as a read may examine many keys. A write is served as a read if it
     /// is a retry, and the results of a transaction are then computed again from the history.
     pub(crate) fn is_scan(&self) -> bool {
-        match &self.request.body {
-            RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
+        match self.request.body.properties().subject {
+            Subject::Range(range) | Subject::Page(range) => {
                 range.keys.end != RangeEnd::Single || range.revision != Revision(0)
             }
-            RequestBody::Write(write) => matches!(write.operation, Operation::Txn(_)),
-            RequestBody::LeaseInfo { keys_from, .. } => keys_from.is_some(),
-            RequestBody::ListLeases => true,
-            RequestBody::Read { .. } => true,
-            _ => false,
+            Subject::Write(write) => matches!(write.operation, Operation::Txn(_)),
+            Subject::Lease(_, keys_from) => keys_from.is_some(),
+            Subject::Leases | Subject::Txn(_) => true,
+            Subject::Key(_) | Subject::Watch(_) | Subject::Renewal | Subject::Status | Subject::Admin => {
+                false
+            }
         }
     }
 

@@ -22,6 +22,7 @@ use crate::storage::{Disk, Storage};
 use crate::time::{Duration, Instant};
 use crate::types::{NodeId, mebibytes};
 use crate::wire::MAX_CLIENT_FRAME_BYTES;
+use crate::wire::client::properties::Effect;
 use crate::wire::client::{DiskStatus, Operation, RequestError};
 use crate::wire::entry::Member;
 use crate::wire::peer::{DiskSpace, PeerStatus, SpaceLevel};
@@ -248,7 +249,11 @@ impl Space {
         raft: &Raft,
         state: &StateMachine,
     ) -> Result<(), RequestError> {
-        let adds_data = can_add_data(operation, state);
+        // A higher limit on the history lets it store more data later.
+        let adds_data = match *operation {
+            Operation::SetHistoryLimit { max_bytes } => max_bytes > state.history().max_bytes,
+            _ => operation.has(Effect::AddsData),
+        };
         if adds_data && let Some(alarm) = self.memory_alarm(raft, state) {
             return Err(RequestError::NoSpace(alarm));
         }
@@ -363,22 +368,6 @@ impl Space {
             true => (with_space + 1, without),
             false => (with_space, without + 1),
         })
-    }
-}
-
-/// Returns whether `operation` can store more data, or allow more to be stored.
-fn can_add_data(operation: &Operation, state: &StateMachine) -> bool {
-    match operation {
-        Operation::Put { .. } | Operation::CompareAndSet { .. } | Operation::GrantLease { .. } => true,
-        Operation::Txn(txn) => txn.has_put(),
-        Operation::Follow { step, .. } => step.pairs().iter().any(|pair| pair.version > 0),
-        Operation::SetHistoryLimit { max_bytes } => *max_bytes > state.history().max_bytes,
-        Operation::Delete { .. }
-        | Operation::RevokeLease { .. }
-        | Operation::Compact { .. }
-        | Operation::SetHistoryAge { .. }
-        | Operation::SetLeaseLimit { .. }
-        | Operation::CloseSession { .. } => false,
     }
 }
 

@@ -43,8 +43,9 @@ use crate::tls::MAX_RECORD_BYTES;
 use crate::types::account::Account;
 use crate::types::identity::Identity;
 use crate::types::{LogIndex, Revision, Term};
+use crate::wire::client::properties::Flag;
 use crate::wire::client::{
-    Outcome, Request, RequestBody, RequestDecodeError, RequestError, Response, ResponseBody, StoreError,
+    Outcome, Request, RequestDecodeError, RequestError, Response, ResponseBody, StoreError,
 };
 use crate::wire::frame::{self, FrameKind, HEADER_BYTES};
 use crate::wire::hello::{ClientHello, Reject};
@@ -370,13 +371,10 @@ impl Clients {
         self.in_flight.set(client, client.unanswered + 1);
         let (request, rejected) = match Request::decode(payload) {
             Ok(request) => {
-                self.counts.on_request(request.body.unwrapped());
+                self.counts.on_request(&request.body);
                 // Check permissions before the session lookup, because a cached result may contain a value.
                 let Err(rejected) = permissions::check(client.identity.as_ref(), &request.body) else {
-                    if matches!(
-                        request.body.unwrapped(),
-                        RequestBody::WatchCredit { .. } | RequestBody::CancelWatch { .. }
-                    ) {
+                    if request.body.has(Flag::OneWay) {
                         // These requests get no response, so they are finished once they are read.
                         self.in_flight.set(client, client.unanswered - 1);
                     }

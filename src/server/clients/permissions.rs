@@ -3,6 +3,7 @@
 
 use crate::types::ClientId;
 use crate::types::identity::{Identity, Permission, Principal};
+use crate::wire::client::properties::Subject;
 use crate::wire::client::{KeyRange, Op, Operation, RequestBody, RequestError, Txn, Write};
 
 /// The empty prefix, which every key starts with.
@@ -20,44 +21,27 @@ pub(super) fn check(identity: Option<&Identity>, body: &RequestBody) -> Result<(
 }
 
 /// Rejects a request that `identity` itself has no permission for.
-///
-/// The matches have no wildcard arm, so a new request type does not compile until it is assigned a permission.
 fn check_identity(identity: &Identity, body: &RequestBody) -> Result<(), RequestError> {
-    let needed = match body {
-        RequestBody::Forwarded { caller, .. } if caller.cluster() != identity.cluster() => {
-            return Err(RequestError::Forbidden(format!(
-                "{} has a certificate for cluster {:?}: use a certificate for cluster {:?}",
-                caller.who(),
-                caller.cluster(),
-                identity.cluster()
-            )));
-        }
-        RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => {
-            return check_identity(identity, body);
-        }
-        RequestBody::Write(write) => return check_write(identity, write),
-        RequestBody::Read { txn, .. } => return check_txn(identity, txn),
-        RequestBody::Get { key, .. } => Permission::Read(key.as_ref().into()),
-        RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
-            Permission::Read(common_prefix(&range.keys).into())
-        }
-        RequestBody::Watch { keys, .. } => Permission::Read(common_prefix(keys).into()),
-        RequestBody::RenewLease { .. } => any_write(identity),
-        RequestBody::LeaseInfo { .. } | RequestBody::ListLeases => any_read(identity),
-        // The watch requests affect only watches that this connection was permitted to create.
-        RequestBody::WatchCredit { .. }
-        | RequestBody::CancelWatch { .. }
-        | RequestBody::WatchProgress
-        | RequestBody::History
-        | RequestBody::Status
-        | RequestBody::Members => Permission::Observe,
-        RequestBody::Transfer { .. }
-        | RequestBody::ListSessions
-        | RequestBody::Snapshot
-        | RequestBody::Backup { .. }
-        | RequestBody::Export(_)
-        | RequestBody::RecordBackup
-        | RequestBody::ChangeMembers { .. } => Permission::Admin,
+    if let RequestBody::Forwarded { caller, .. } = body
+        && caller.cluster() != identity.cluster()
+    {
+        return Err(RequestError::Forbidden(format!(
+            "{} has a certificate for cluster {:?}: use a certificate for cluster {:?}",
+            caller.who(),
+            caller.cluster(),
+            identity.cluster()
+        )));
+    }
+    let needed = match body.properties().subject {
+        Subject::Write(write) => return check_write(identity, write),
+        Subject::Txn(txn) => return check_txn(identity, txn),
+        Subject::Key(key) => Permission::Read(key.as_ref().into()),
+        Subject::Range(range) | Subject::Page(range) => Permission::Read(common_prefix(&range.keys).into()),
+        Subject::Watch(keys) => Permission::Read(common_prefix(keys).into()),
+        Subject::Renewal => any_write(identity),
+        Subject::Lease(..) | Subject::Leases => any_read(identity),
+        Subject::Status => Permission::Observe,
+        Subject::Admin => Permission::Admin,
     };
     require(identity, &needed)
 }

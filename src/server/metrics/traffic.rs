@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
+use crate::wire::client::properties::{Effect, Subject};
 use crate::wire::client::{
-    Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError,
+    Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, Write,
 };
 use crate::wire::peer::{Heartbeat, HeartbeatResponse};
 
@@ -29,19 +30,16 @@ pub(crate) struct RequestCounts {
 impl RequestCounts {
     /// Counts a client request by its kind.
     pub(crate) fn on_request(&mut self, body: &RequestBody) {
-        let kind = match body {
-            RequestBody::Write(write) => match write.operation {
-                Operation::Txn(_) => 3,
-                Operation::GrantLease { .. } | Operation::RevokeLease { .. } => 4,
-                _ => 0,
-            },
-            RequestBody::Get { .. } => 1,
-            RequestBody::Range { range, .. } if range.keys.end == RangeEnd::Single => 1,
-            RequestBody::Range { .. } | RequestBody::ResultPage { .. } => 2,
-            RequestBody::Read { .. } => 3,
-            RequestBody::RenewLease { .. } | RequestBody::LeaseInfo { .. } | RequestBody::ListLeases => 4,
-            RequestBody::Watch { .. } => 5,
-            _ => 6,
+        let kind = match body.properties().subject {
+            Subject::Write(Write { operation: Operation::Txn(_), .. }) | Subject::Txn(_) => 3,
+            Subject::Write(write) if write.operation.has(Effect::ManagesLease) => 4,
+            Subject::Write(_) => 0,
+            Subject::Key(_) => 1,
+            Subject::Range(range) if range.keys.end == RangeEnd::Single => 1,
+            Subject::Range(_) | Subject::Page(_) => 2,
+            Subject::Lease(..) | Subject::Leases | Subject::Renewal => 4,
+            Subject::Watch(_) => 5,
+            Subject::Status | Subject::Admin => 6,
         };
         self.requests[kind] += 1;
     }

@@ -6,9 +6,10 @@
 use bytes::Bytes;
 
 use super::follow::FollowStep;
+use super::properties::Effect;
 use super::range::detach;
 use super::store_error::StoreError;
-use super::txn::{Op, Txn, TxnResult};
+use super::txn::{Txn, TxnResult};
 use crate::time::Duration;
 use crate::types::account::{Account, Caller};
 use crate::types::identity::Identity;
@@ -241,21 +242,6 @@ impl Operation {
         }
     }
 
-    /// Returns whether this operation revokes a lease, or can attach a key to one.
-    fn uses_lease(&self) -> bool {
-        fn attaches(txn: &Txn) -> bool {
-            txn.ops().any(|op| match op {
-                Op::Put(put) => put.lease.is_some_and(|lease| lease != LeaseId::NONE),
-                Op::Txn(nested) => attaches(nested),
-                Op::Range(_) | Op::Delete(_) => false,
-            })
-        }
-        match self {
-            Operation::Txn(txn) => attaches(txn),
-            operation => matches!(operation, Operation::RevokeLease { .. }),
-        }
-    }
-
     pub(super) fn detach(&mut self) {
         match self {
             Operation::Put { key, value } => [key, value].into_iter().for_each(detach),
@@ -313,7 +299,7 @@ impl Command {
         write: Write,
     ) -> Self {
         match Identity::prefixes_writable_by_all(
-            identities.into_iter().filter(|_| write.operation.uses_lease()),
+            identities.into_iter().filter(|_| write.operation.has(Effect::UsesLease)),
         ) {
             Some(prefixes) => Self::RestrictedWrite(account, prefixes, write),
             None => Self::write(account, write),

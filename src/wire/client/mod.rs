@@ -14,6 +14,8 @@ mod export;
 mod follow;
 mod limits;
 mod members;
+#[cfg_attr(not(feature = "server"), expect(dead_code, reason = "only the node reads some properties"))]
+pub(crate) mod properties;
 mod range;
 mod request;
 mod response;

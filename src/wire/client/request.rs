@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::command::{Operation, Write};
+use super::properties::{Flag, Route, Subject};
 use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
 use super::txn::{Op, Txn};
 use super::{ExportStep, MemberChange, SeenMembers};
@@ -202,38 +203,16 @@ layout! { struct Request { id, time_left_ms, unresponsive_leader, body } }
 layout! { struct UnresponsiveLeader { id, term, relay } }
 
 impl RequestBody {
-    /// Returns the request inside a [`Forwarded`](Self::Forwarded) or [`Limited`](Self::Limited), and any other
-    /// request as it is.
-    #[must_use]
-    pub fn unwrapped(&self) -> &Self {
-        match self {
-            RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => body.unwrapped(),
-            body => body,
-        }
-    }
-
     /// Returns whether this is a read of keys or leases, which a [`Limited`](Self::Limited) may contain.
     #[must_use]
     pub fn can_be_limited(&self) -> bool {
-        use RequestBody::{Get, LeaseInfo, ListLeases, Range, Read, ResultPage};
-        matches!(
-            self,
-            Get { .. } | Range { .. } | ResultPage { .. } | Read { .. } | LeaseInfo { .. } | ListLeases
-        )
+        self.has(Flag::Limitable) && !matches!(self, Self::Forwarded { .. } | Self::Limited { .. })
     }
 
     /// Returns whether only the leader can serve this request.
     #[must_use]
     pub fn is_for_leader(&self) -> bool {
-        matches!(
-            self.unwrapped(),
-            RequestBody::Write(_)
-                | RequestBody::Transfer { .. }
-                | RequestBody::Members
-                | RequestBody::ChangeMembers { .. }
-                | RequestBody::LeaseInfo { .. }
-                | RequestBody::RenewLease { .. }
-        )
+        self.properties().route == Route::Leader
     }
 
     /// Copies the request's keys and values into separate allocations. A decoded request holds slices of its
@@ -270,32 +249,11 @@ impl RequestBody {
     /// Estimates the request's size in memory: its keys and values, plus the items of a transaction.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
-        match self {
-            RequestBody::Write(Write { operation: Operation::Txn(txn), .. })
-            | RequestBody::Read { txn, .. } => txn.payload_bytes() + txn.item_count() * size_of::<Op>(),
-            RequestBody::Write(write) => write.operation.payload_bytes(),
-            RequestBody::Get { key, .. } => key.len(),
-            RequestBody::LeaseInfo { keys_from, .. } => keys_from.as_ref().map_or(0, Bytes::len),
-            RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => body.payload_bytes(),
-            RequestBody::Range { range: Range { keys, .. }, .. }
-            | RequestBody::ResultPage { range: Range { keys, .. }, .. }
-            | RequestBody::Watch { keys, .. } => keys.payload_bytes(),
-            RequestBody::Status
-            | RequestBody::Transfer { .. }
-            | RequestBody::ListSessions
-            | RequestBody::Snapshot
-            | RequestBody::Backup { .. }
-            | RequestBody::Export(_)
-            | RequestBody::RecordBackup
-            | RequestBody::Members
-            | RequestBody::ChangeMembers { .. }
-            | RequestBody::History
-            | RequestBody::RenewLease { .. }
-            | RequestBody::ListLeases
-            | RequestBody::WatchCredit { .. }
-            | RequestBody::CancelWatch { .. }
-            | RequestBody::WatchProgress => 0,
+        let subject = self.properties().subject;
+        if let Subject::Write(Write { operation: Operation::Txn(txn), .. }) | Subject::Txn(txn) = subject {
+            return txn.payload_bytes() + txn.item_count() * size_of::<Op>();
         }
+        subject.payload_bytes()
     }
 }
 

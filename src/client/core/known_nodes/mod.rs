@@ -19,6 +19,7 @@ use super::last_error::{LastError, none_reachable};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterId, NodeId, Term};
 use crate::wire::client::UnresponsiveLeader;
+pub(super) use crate::wire::client::properties::Route;
 use crate::wire::hello::{MemberAddress, ServerHello};
 
 /// How long an unresponsive node stays demoted, which means that it is tried after all other nodes. Any
@@ -38,20 +39,6 @@ pub(super) const NO_CLUSTER: &str = "in no cluster";
 /// connection cannot be mistaken for one from a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
-
-/// Which nodes can serve a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Route {
-    /// Only the leader can serve the request. Other nodes redirect the client, or hold the request until they
-    /// know a leader.
-    Leader,
-    /// Any node can serve the request. Nodes are tried in order of preference, starting with the caller's
-    /// endpoints.
-    Any,
-    /// Only the endpoints that the caller gave may serve the request, because it asks for a node's local
-    /// state (a status, a stale read or a snapshot).
-    Given,
-}
 
 /// The state of the client's single connection to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,6 +13,7 @@ use crate::client::core::known_nodes::{KnownNode, KnownNodes, Round, Route};
 use crate::time::{Duration, Instant};
 use crate::types::identity::Identity;
 use crate::types::{NodeId, Revision};
+use crate::wire::client::properties::Flag;
 use crate::wire::client::{ExportStep, Operation, RequestBody, ResponseBody};
 
 /// Identifies one call of a client. No two calls that a caller starts have the same id.
@@ -31,41 +32,10 @@ pub(super) enum Call {
 impl Call {
     /// Returns which nodes can serve this request.
     pub(super) fn route(&self) -> Route {
-        let request = match self {
-            Call::Write(_) => return Route::Leader,
-            Call::MemberRefresh => return Route::Any,
-            Call::Other(request) => request.unwrapped(),
-        };
-        match request {
-            RequestBody::Write(_)
-            | RequestBody::Transfer { .. }
-            | RequestBody::Members
-            | RequestBody::ChangeMembers { .. }
-            | RequestBody::LeaseInfo { .. }
-            | RequestBody::RenewLease { .. } => Route::Leader,
-            RequestBody::Get { stale: true, .. }
-            | RequestBody::Range { stale: true, .. }
-            | RequestBody::ResultPage { stale: true, .. }
-            | RequestBody::Read { stale: true, .. }
-            | RequestBody::Status
-            | RequestBody::Snapshot => Route::Given,
-            RequestBody::Get { .. }
-            | RequestBody::Range { .. }
-            | RequestBody::ResultPage { .. }
-            | RequestBody::Read { .. }
-            | RequestBody::History
-            | RequestBody::ListLeases
-            | RequestBody::ListSessions
-            | RequestBody::Backup { .. }
-            | RequestBody::Export(_)
-            | RequestBody::RecordBackup
-            | RequestBody::Watch { .. }
-            | RequestBody::WatchCredit { .. }
-            | RequestBody::CancelWatch { .. }
-            | RequestBody::WatchProgress => Route::Any,
-            RequestBody::Forwarded { .. } | RequestBody::Limited { .. } => {
-                unreachable!("it has been unwrapped")
-            }
+        match self {
+            Call::Write(_) => Route::Leader,
+            Call::MemberRefresh => Route::Any,
+            Call::Other(request) => request.properties().route,
         }
     }
 
@@ -90,48 +60,16 @@ impl Call {
 
     /// Returns whether `body` is the type of response that this request gets if it succeeds.
     pub(super) fn is_answered_by(&self, body: &ResponseBody) -> bool {
-        let request = match self {
-            Call::Write(_) => return matches!(body, ResponseBody::Written { .. }),
-            Call::MemberRefresh => return matches!(body, ResponseBody::Status(_)),
-            Call::Other(request) => request.unwrapped(),
-        };
-        match request {
-            RequestBody::Write(_) => matches!(body, ResponseBody::Written { .. }),
-            RequestBody::Get { .. } => matches!(body, ResponseBody::Value(_)),
-            RequestBody::Range { .. } | RequestBody::ResultPage { .. } => {
-                matches!(body, ResponseBody::Range(_))
-            }
-            RequestBody::Read { .. } => matches!(body, ResponseBody::Txn(_) | ResponseBody::Outline(_)),
-            RequestBody::History => matches!(body, ResponseBody::History(..)),
-            RequestBody::RenewLease { .. } => matches!(body, ResponseBody::LeaseRenewed { .. }),
-            RequestBody::LeaseInfo { .. } => matches!(body, ResponseBody::Lease(_)),
-            RequestBody::ListLeases => matches!(body, ResponseBody::Leases(_)),
-            RequestBody::Watch { .. } => matches!(body, ResponseBody::WatchCreated { .. }),
-            RequestBody::WatchProgress => matches!(body, ResponseBody::WatchProgress { .. }),
-            RequestBody::WatchCredit { .. } | RequestBody::CancelWatch { .. } => false,
-            RequestBody::Status => matches!(body, ResponseBody::Status(_)),
-            RequestBody::Transfer { .. } => matches!(body, ResponseBody::Transferred),
-            RequestBody::ListSessions => matches!(body, ResponseBody::Sessions(_)),
-            RequestBody::Snapshot => matches!(body, ResponseBody::SnapshotSaved(_)),
-            RequestBody::Backup { .. } => matches!(body, ResponseBody::BackupChunk { .. }),
-            RequestBody::Export(ExportStep::End { .. }) => matches!(body, ResponseBody::ExportEnded),
-            RequestBody::Export(_) => matches!(body, ResponseBody::ExportChunk { .. }),
-            RequestBody::RecordBackup => matches!(body, ResponseBody::BackupRecorded),
-            RequestBody::Members => matches!(body, ResponseBody::Members(_)),
-            RequestBody::ChangeMembers { .. } => matches!(body, ResponseBody::MembersChanged(_)),
-            RequestBody::Forwarded { .. } | RequestBody::Limited { .. } => {
-                unreachable!("it has been unwrapped")
-            }
+        match self {
+            Call::Write(_) => matches!(body, ResponseBody::Written { .. }),
+            Call::MemberRefresh => matches!(body, ResponseBody::Status(_)),
+            Call::Other(request) => request.is_answered_by(body),
         }
     }
 
-    /// Returns whether it matters to the caller if a failed request has taken effect. It does not for a lease
-    /// renewal, which is harmless to repeat.
+    /// Returns whether it matters to the caller if a failed request has taken effect.
     pub(super) fn has_effect(&self) -> bool {
-        matches!(
-            self,
-            Call::Write(_) | Call::Other(RequestBody::Transfer { .. } | RequestBody::ChangeMembers { .. })
-        )
+        matches!(self, Call::Write(_)) || matches!(self, Call::Other(request) if request.has(Flag::Changes))
     }
 }
 
@@ -296,10 +234,7 @@ impl Pending {
     /// Returns the call's effective deadline. It is earlier for a snapshot or backup that no node is working
     /// on.
     pub(super) fn ends_at(&mut self, now: Instant) -> Instant {
-        let takes_long = matches!(
-            self.asked,
-            Call::Other(RequestBody::Snapshot | RequestBody::Backup { .. } | RequestBody::Export(_))
-        );
+        let takes_long = matches!(&self.asked, Call::Other(request) if request.has(Flag::Slow));
         // A node rejects a request quickly, so an attempt that has been in flight for `GIVE_UP` is being
         // worked on. Also keep the full deadline after `Busy`, because that node may accept the request soon.
         let is_taken = self.attempts.in_flight().iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
