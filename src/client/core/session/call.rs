@@ -48,13 +48,8 @@ impl Call {
     fn payload_bytes(&self) -> usize {
         match self {
             Call::Write(operation) => operation.payload_bytes(),
-            Call::Other(RequestBody::Get { key, .. }) => key.len(),
-            Call::Other(RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. }) => {
-                range.keys.payload_bytes()
-            }
-            Call::Other(RequestBody::Read { txn, .. }) => txn.payload_bytes(),
-            Call::Other(RequestBody::Watch { keys, .. }) => keys.payload_bytes(),
-            Call::Other(_) | Call::MemberRefresh => 0,
+            Call::Other(request) => request.properties().subject.payload_bytes(),
+            Call::MemberRefresh => 0,
         }
     }
 
@@ -274,5 +269,16 @@ impl Pending {
             (Route::Leader, _) if leads => (usual * 2).clamp(LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX),
             (Route::Leader, _) => PARKED_HEDGE_DELAY,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limited_read_counts_its_keys_towards_the_send_window() {
+        let body = Box::new(RequestBody::Get { key: "key".into(), stale: false });
+        assert_eq!(Call::Other(RequestBody::Limited { max_bytes: 1, body }).payload_bytes(), 3);
     }
 }
