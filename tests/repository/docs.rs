@@ -1,5 +1,4 @@
-//! Checks the Markdown docs against the repository: link targets exist, named tests exist, and a linked
-//! identifier occurs in the file that it links to.
+//! Checks that the links in the Markdown docs lead to files and headings that exist.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,13 +8,12 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 struct Link<'a> {
     line: usize,
-    text: &'a str,
     target: &'a str,
 }
 
 /// Appends all files below `directory` whose names end with `ending`. Skips build output and hidden
 /// directories.
-fn files_below(directory: &Path, ending: &str, files: &mut Vec<PathBuf>) {
+pub(crate) fn files_below(directory: &Path, ending: &str, files: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("a readable directory") {
         let path = entry.expect("a readable entry").path();
         let name = path.file_name().and_then(|name| name.to_str()).expect("names are UTF-8");
@@ -28,11 +26,11 @@ fn files_below(directory: &Path, ending: &str, files: &mut Vec<PathBuf>) {
     }
 }
 
-fn root() -> &'static Path {
+pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn documents() -> Vec<(PathBuf, String)> {
+pub(crate) fn documents() -> Vec<(PathBuf, String)> {
     let mut paths = Vec::new();
     files_below(root(), ".md", &mut paths);
     assert!(paths.len() > 4, "the documents were not found");
@@ -40,7 +38,7 @@ fn documents() -> Vec<(PathBuf, String)> {
 }
 
 /// Returns `text` with its code blocks blanked out, which preserves line numbers.
-fn prose(text: &str) -> String {
+pub(crate) fn prose(text: &str) -> String {
     let mut in_code = false;
     let mut prose = String::new();
     for line in text.lines() {
@@ -58,16 +56,13 @@ fn line_of(prose: &str, at: usize) -> usize {
     1 + prose[..at].matches('\n').count()
 }
 
-/// Returns the links in `prose`. A link's text may span several lines.
+/// Returns the links in `prose`.
 fn links(prose: &str) -> Vec<Link<'_>> {
-    let ends = prose.match_indices("](");
     let link = |(at, _): (usize, &str)| {
-        let line = line_of(prose, at);
-        let start = prose[..at].rfind('[').unwrap_or_else(|| panic!("line {line}: a link has no beginning"));
         let target = prose[at + 2..].split(')').next().expect("split gives a part");
-        Link { line, text: &prose[start + 1..at], target }
+        Link { line: line_of(prose, at), target }
     };
-    ends.map(link).collect()
+    prose.match_indices("](").map(link).collect()
 }
 
 /// Returns the anchor of each heading: its words in lowercase, joined by hyphens.
@@ -82,17 +77,11 @@ fn anchors(text: &str) -> BTreeSet<String> {
     headings.map(anchor).collect()
 }
 
-/// Returns each backquoted word with its line number.
-fn quoted(prose: &str) -> Vec<(usize, &str)> {
-    let lines = (1..).zip(prose.lines());
-    lines.flat_map(|(line, text)| text.split('`').skip(1).step_by(2).map(move |word| (line, word))).collect()
-}
-
 #[test]
 fn links_of_each_document_lead_to_files_and_headings_that_exist() {
     let mut broken = Vec::new();
     for (path, text) in documents() {
-        for Link { line, target, .. } in links(&prose(&text)) {
+        for Link { line, target } in links(&prose(&text)) {
             if target.contains("://") {
                 continue;
             }
@@ -108,53 +97,4 @@ fn links_of_each_document_lead_to_files_and_headings_that_exist() {
         }
     }
     assert!(broken.is_empty(), "links that lead nowhere:\n{}", broken.join("\n"));
-}
-
-#[test]
-fn names_that_link_to_a_source_file_are_found_in_it() {
-    let mut missing = Vec::new();
-    for (path, text) in documents() {
-        for Link { line, text: name, target } in links(&prose(&text)) {
-            let Some(name) = name.strip_prefix('`').and_then(|name| name.strip_suffix('`')) else { continue };
-            if !target.ends_with(".rs") || name.ends_with(".rs") || name.contains(['/', ' ']) {
-                continue;
-            }
-            let file = path.parent().expect("a directory").join(target);
-            let name = name.rsplit("::").next().expect("split gives a part");
-            let source = fs::read_to_string(&file).unwrap_or_default();
-            let is_word = |word: &str| word == name;
-            if !source.split(|c: char| !c.is_alphanumeric() && c != '_').any(is_word) {
-                missing.push(format!("{}:{line}: {name} is not in {target}", path.display()));
-            }
-        }
-    }
-    assert!(missing.is_empty(), "names that their files do not know:\n{}", missing.join("\n"));
-}
-
-#[test]
-fn tests_that_documents_name_exist() {
-    let (mut sources, mut scripts) = (Vec::new(), Vec::new());
-    files_below(&root().join("src"), ".rs", &mut sources);
-    files_below(&root().join("tests"), ".rs", &mut sources);
-    files_below(&root().join("gateway"), ".rs", &mut sources);
-    files_below(&root().join("src/raft/testscripts"), "", &mut scripts);
-    let sources: Vec<String> =
-        sources.iter().map(|path| fs::read_to_string(path).expect("readable")).collect();
-    let is_script = |name: &str| scripts.iter().any(|path| path.ends_with(name));
-    let is_function = |name: &str| sources.iter().any(|source| source.contains(&format!("fn {name}(")));
-    let mut missing = Vec::new();
-    for (path, text) in documents() {
-        for (line, word) in quoted(&prose(&text)) {
-            // Treat a snake_case word with five or more parts as a test name, unless it is a metric.
-            let is_metric =
-                ["kvstore_", "kv_gateway_", "etcd_"].iter().any(|prefix| word.starts_with(prefix));
-            let is_test = word.matches('_').count() >= 4
-                && !is_metric
-                && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
-            if is_test && !is_function(word) && !is_script(word) {
-                missing.push(format!("{}:{line}: {word}", path.display()));
-            }
-        }
-    }
-    assert!(missing.is_empty(), "tests that do not exist:\n{}", missing.join("\n"));
 }

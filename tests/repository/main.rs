@@ -1,5 +1,7 @@
 //! Checks on the repository itself: the imports in `src`, and whether the docs match the code.
 
+mod code_names;
 mod docs;
 mod layers;
 mod protocol_doc;
+mod readme;
