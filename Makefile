@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
 
-.PHONY: all deb test planted demo soak fuzz figures compare capacity conformance moves growth ci clean
+.PHONY: all deb dist test planted demo soak fuzz compare capacity conformance moves growth ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/testing.md).
 SOAK_SECONDS ?= 600
@@ -15,6 +15,10 @@ all:
 # Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/deploy/debian.md.
 deb: all
 	deploy/debian/build build build
+
+# Builds the files of a release in build/dist. See "Make a release" in CONTRIBUTING.md.
+dist: deb
+	deploy/dist
 
 test:
 	cargo test
@@ -38,17 +42,12 @@ fuzz:
 		RUSTC_BOOTSTRAP=1 cargo fuzz run -s none $$target -- -max_total_time=$(FUZZ_SECONDS) || exit 1; \
 	done
 
-# Measures and draws the plots in docs/performance.md. Takes about four minutes on two cores, and needs matplotlib.
-figures:
-	cargo bench --bench system -- figures
-	python3 benches/system/plot.py docs/plots/*.jsonl
-
 # Runs etcd's Go client against etcd and against kvstore behind kv_gateway, and plots a leader kill. Needs the Debian
 # packages golang-go, golang-etcd-server-dev and python3-matplotlib, and downloads etcd. Naming the bench in the first
 # command gives both commands the same features, so that nothing is compiled twice.
 compare:
 	cargo build --release --bin kv_gateway --bench system
-	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --client go --etcd-kills 10
+	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --etcd-kills 10
 	python3 benches/system/plot.py docs/plots/leader-kill.jsonl
 
 # Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it downloads.

@@ -3,16 +3,14 @@
 //! `cargo bench --features criterion --bench micro` runs all of them. Add a filter such as `-- wire/` to run
 //! some.
 
-mod cluster;
 mod kv;
 mod timer_wheel;
 mod wal;
 mod wire;
 
-fn main() -> anyhow::Result<()> {
+fn main() {
     wire::run();
     timer_wheel::run();
     kv::run();
     wal::run();
-    cluster::run()
 }

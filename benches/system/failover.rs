@@ -4,7 +4,6 @@
 //! options.
 
 use std::io::{self, IsTerminal, Write};
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -16,6 +15,8 @@ use rustix::process::Signal;
 use testkit::footprint::Footprint;
 use testkit::percentile::percentile;
 use testkit::setup::program;
+
+use crate::deployment::bench;
 
 const NODES: usize = 3;
 
@@ -64,9 +65,6 @@ struct Plan {
     /// Puts K keys of 16 bytes with values of 100 bytes before the first trial.
     #[arg(long, value_name = "K", default_value_t = 0)]
     keys: u64,
-    /// Prints each trial as one line of JSON instead of the distribution.
-    #[arg(long)]
-    json: bool,
     /// Runs at most 3 trials.
     #[arg(long, alias = "test")]
     quick: bool,
@@ -82,18 +80,7 @@ struct Trial {
     first_commit_ms: f64,
 }
 
-impl Trial {
-    fn to_json(self) -> serde_json::Value {
-        serde_json::json!({
-            "first_write_ms": self.first_write.as_secs_f64() * 1e3,
-            "noticed_ms": self.noticed_ms,
-            "won_ms": self.won_ms,
-            "first_commit_ms": self.first_commit_ms,
-        })
-    }
-}
-
-/// Runs the trials, and prints their distribution or, with `--json`, one line per trial.
+/// Runs the trials, and prints their distribution.
 ///
 /// # Errors
 /// Fails if any trial fails, because omitting that trial would distort the result.
@@ -108,23 +95,20 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
 }
 
 fn repeat(mut cluster: Cluster, mesh: Option<&Mesh>, plan: Plan) -> Result<()> {
-    let Plan { count, strike, keys, json, quick } = plan;
+    let Plan { count, strike, keys, quick } = plan;
     let count = if quick { count.min(3) } else { count };
     for node in 0..NODES {
         cluster.start(node)?;
     }
-    if !json {
-        let directory = cluster.directory().display();
-        println!("{}, {count} trials, three nodes, data in {directory}", strike.as_str());
-    }
+    let directory = cluster.directory().display();
+    println!("{}, {count} trials, three nodes, data in {directory}", strike.as_str());
     if keys > 0 {
-        fill(&cluster, keys)?;
-    }
-    if json {
-        return (0..count).try_for_each(|_| {
-            println!("{}", try_once(&mut cluster, mesh, strike)?.to_json());
-            Ok(())
-        });
+        println!("putting {keys} keys");
+        let ports: Vec<u16> = (0..NODES).map(|node| cluster.port(node)).collect();
+        bench(
+            &ports,
+            &format!("--fill --value-bytes 100 --clients 64 --pipeline 16 --count 1 --keys {keys}"),
+        )?;
     }
     println!("measured from the signal to the first acknowledged write of a connected client");
     let mut trials = Vec::new();
@@ -136,27 +120,6 @@ fn repeat(mut cluster: Cluster, mesh: Option<&Mesh>, plan: Plan) -> Result<()> {
     report(&trials);
     cluster.wait_until_whole()?;
     report_size(&cluster, keys)
-}
-
-/// Writes `keys` 16-byte keys with 100-byte values using `kv_client bench`, which shows its progress.
-fn fill(cluster: &Cluster, keys: u64) -> Result<()> {
-    let ports: Vec<String> = (0..NODES).map(|node| cluster.port(node).to_string()).collect();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-    command.args([
-        "--timeout-ms",
-        "20000",
-        "--port",
-        &ports.join(","),
-        "bench",
-        "--fill",
-        "--value-bytes",
-        "100",
-    ]);
-    command.args(["--clients", "64", "--pipeline", "16", "--count", "1", "--keys", &keys.to_string()]);
-    let status = command.stdin(Stdio::null()).stdout(Stdio::null()).status();
-    let status = status.context("cannot start kv_client")?;
-    ensure!(status.success(), "kv_client bench could not put {keys} keys: see its lines above");
-    Ok(())
 }
 
 /// Prints each node's resident memory.

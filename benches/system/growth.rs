@@ -1,15 +1,17 @@
 //! Measures how performance scales with more clients, larger values, more nodes, more keys and idle
 //! connections.
 //!
-//! `cargo bench --bench system -- growth` prints Markdown tables and takes about six minutes, or half a
-//! minute with `--quick`. `--keys N` sets the largest key count (default 1,000,000); 10 million keys need
+//! `cargo bench --bench system -- growth` prints Markdown tables and takes about six minutes, or a few
+//! seconds with `--quick`. `--keys N` sets the largest key count (default 1,000,000); 10 million keys need
 //! about 10 GB of memory and five more minutes. A name prefix selects sweeps to run: `clients`, `values`,
 //! `nodes`, `keys` or `idle`.
 //!
 //! Beyond its peak, throughput must stay above 80 % of that peak. A row below that is marked as a cliff.
 
 use anyhow::{Context, Result};
-use testkit::load::{Nodes, figure, machine};
+
+use crate::deployment::{Deployment, figure};
+use crate::machine::machine;
 
 /// The limit on the total size of all values in the value-size sweep, in bytes.
 const MAX_DATA: u64 = 64 << 20;
@@ -18,7 +20,6 @@ const LEAST_SHARE: f64 = 0.8;
 
 /// The duration and size of the run.
 struct Extent {
-    seconds: u64,
     is_quick: bool,
     max_keys: u64,
 }
@@ -26,6 +27,11 @@ struct Extent {
 impl Extent {
     fn rounds(&self) -> usize {
         if self.is_quick { 1 } else { 3 }
+    }
+
+    /// Returns the option of `kv_client bench` that ends one measurement.
+    fn length(&self) -> &'static str {
+        if self.is_quick { "--count 100" } else { "--seconds 3" }
     }
 }
 
@@ -42,7 +48,6 @@ struct Measured {
     per_second: f64,
     p50_us: f64,
     p99_us: f64,
-    failures: f64,
 }
 
 type Sweep = fn(&Extent) -> Result<()>;
@@ -52,14 +57,13 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     let after = words.iter().position(|word| word == "--keys").map(|place| place + 1);
     let max_keys = after.map(|place| words.get(place).context("--keys N")?.parse().context("--keys N"));
     let extent = Extent {
-        seconds: if is_quick { 1 } else { 3 },
         is_quick,
         max_keys: max_keys.transpose()?.unwrap_or(if is_quick { 10_000 } else { 1_000_000 }),
     };
     println!("{}. Nodes and load share it.", machine());
     println!(
-        "Each figure of {} s; 64 clients, 10,000 keys, values of 64 bytes where nothing else is said.",
-        extent.seconds
+        "Each load runs with {}. The defaults are 64 clients, 10,000 keys and values of 64 bytes.",
+        extent.length()
     );
     println!("Clients: the median of {} rounds.", extent.rounds());
     let sweeps: [(&str, Sweep); 5] =
@@ -70,8 +74,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
 }
 
 fn clients(extent: &Extent) -> Result<()> {
-    let nodes = Nodes::start(3)?;
-    let counts: &[u32] = if extent.is_quick { &[1, 64, 1_024] } else { &[1, 4, 16, 64, 256, 1_024] };
+    let nodes = Deployment::start()?;
+    let counts: &[u32] = if extent.is_quick { &[64] } else { &[1, 4, 16, 64, 256, 1_024] };
     let row = |count: &u32| measure(&nodes, extent, count.to_string(), &format!("--clients {count}"));
     let round = |_| counts.iter().map(row).collect::<Result<Vec<_>>>();
     let rounds = (0..extent.rounds()).map(round).collect::<Result<Vec<_>>>()?;
@@ -95,13 +99,12 @@ fn medians(rounds: Vec<Vec<Row>>) -> Vec<Row> {
 
 fn median(mut all: Vec<Measured>) -> Measured {
     all.sort_by(|one, other| one.per_second.total_cmp(&other.per_second));
-    let failures = all.iter().map(|one| one.failures).sum();
-    Measured { failures, ..all.swap_remove(all.len() / 2) }
+    all.swap_remove(all.len() / 2)
 }
 
 fn values(extent: &Extent) -> Result<()> {
-    let nodes = Nodes::start(3)?;
-    let sizes: &[u64] = if extent.is_quick { &[16, 1 << 20] } else { &[16, 256, 4 << 10, 64 << 10, 1 << 20] };
+    let nodes = Deployment::start()?;
+    let sizes: &[u64] = if extent.is_quick { &[16] } else { &[16, 256, 4 << 10, 64 << 10, 1 << 20] };
     let row = |size: &u64| {
         let keys = (MAX_DATA / size).min(10_000);
         measure(
@@ -118,9 +121,10 @@ fn values(extent: &Extent) -> Result<()> {
 }
 
 fn nodes(extent: &Extent) -> Result<()> {
-    let counts: &[usize] = if extent.is_quick { &[3, 5] } else { &[3, 5, 7] };
-    let row =
-        |count: &usize| measure(&Nodes::start(*count)?, extent, format!("{count} nodes"), "--clients 64");
+    let counts: &[usize] = if extent.is_quick { &[5] } else { &[3, 5, 7] };
+    let row = |count: &usize| {
+        measure(&Deployment::start_with(*count)?, extent, format!("{count} nodes"), "--clients 64")
+    };
     table("nodes", &counts.iter().map(row).collect::<Result<Vec<_>>>()?, false);
     Ok(())
 }
@@ -129,7 +133,7 @@ fn keys(extent: &Extent) -> Result<()> {
     let powers = (4..).map(|power| 10_u64.pow(power)).take_while(|keys| *keys <= extent.max_keys);
     let row = |keys: u64| {
         let what = format!("{keys} keys");
-        measure(&Nodes::start(3)?, extent, what, &format!("--clients 64 --keys {keys}"))
+        measure(&Deployment::start()?, extent, what, &format!("--clients 64 --keys {keys}"))
     };
     // A larger tree is deeper and misses the CPU caches more often, so a slowdown here is not a cliff.
     table("keys", &powers.map(row).collect::<Result<Vec<_>>>()?, false);
@@ -137,8 +141,8 @@ fn keys(extent: &Extent) -> Result<()> {
 }
 
 fn idle(extent: &Extent) -> Result<()> {
-    let nodes = Nodes::start(3)?;
-    let counts: &[u32] = if extent.is_quick { &[0, 500] } else { &[0, 1_000, 10_000] };
+    let nodes = Deployment::start()?;
+    let counts: &[u32] = if extent.is_quick { &[100] } else { &[0, 1_000, 10_000] };
     let row = |count: &u32| {
         measure(&nodes, extent, format!("{count} idle"), &format!("--clients 64 --idle {count}"))
     };
@@ -147,28 +151,27 @@ fn idle(extent: &Extent) -> Result<()> {
 }
 
 /// Measures puts, and then gets of the same keys.
-fn measure(nodes: &Nodes, extent: &Extent, what: String, words: &str) -> Result<Row> {
+fn measure(nodes: &Deployment, extent: &Extent, what: String, words: &str) -> Result<Row> {
     eprintln!("{what}");
     let run = |op: &str, words: &str| -> Result<Measured> {
-        let summary = nodes.bench(&format!("--op {op} --seconds {} {words}", extent.seconds))?;
+        let summary = nodes.bench(0, &format!("--op {op} {} {words}", extent.length()))?;
         let figure = |name| figure(&summary, name);
         Ok(Measured {
             per_second: figure("ops_per_s")?,
             p50_us: figure("p50_us")?,
             p99_us: figure("p99_us")?,
-            failures: figure("errors")? + figure("unknown")?,
         })
     };
     let put = run("put", &format!("--fill {words}"))?;
     // The put run has already filled the keys.
     let get = run("get", words)?;
-    Ok(Row { what, put, get, memory: nodes.resident_mib()? })
+    Ok(Row { what, put, get, memory: nodes.largest_resident_mib()? })
 }
 
 /// Prints the rows. With `has_peak`, marks each row whose throughput is far below the best earlier row.
 fn table(title: &str, rows: &[Row], has_peak: bool) {
-    println!("\n| {title} | put/s | p50 us | p99 us | get/s | p50 us | p99 us | failed | MiB | |");
-    println!("|---|---:|---:|---:|---:|---:|---:|---:|---:|---|");
+    println!("\n| {title} | put/s | p50 us | p99 us | get/s | p50 us | p99 us | MiB | |");
+    println!("|---|---:|---:|---:|---:|---:|---:|---:|---|");
     let (mut put_peak, mut get_peak) = (0.0_f64, 0.0_f64);
     for Row { what, put, get, memory } in rows {
         put_peak = put_peak.max(put.per_second);
@@ -176,14 +179,8 @@ fn table(title: &str, rows: &[Row], has_peak: bool) {
         let is_less = put.per_second < LEAST_SHARE * put_peak || get.per_second < LEAST_SHARE * get_peak;
         let remark = if has_peak && is_less { "**cliff**: below 80 % of the peak" } else { "" };
         println!(
-            "| {what} | {:.0} | {:.0} | {:.0} | {:.0} | {:.0} | {:.0} | {} | {memory} | {remark} |",
-            put.per_second,
-            put.p50_us,
-            put.p99_us,
-            get.per_second,
-            get.p50_us,
-            get.p99_us,
-            put.failures + get.failures,
+            "| {what} | {:.0} | {:.0} | {:.0} | {:.0} | {:.0} | {:.0} | {memory} | {remark} |",
+            put.per_second, put.p50_us, put.p99_us, get.per_second, get.p50_us, get.p99_us,
         );
     }
 }

@@ -3,15 +3,14 @@
 //! `cargo bench --bench system -- NAME [OPTIONS]` runs one of them; its module describes the options. Without
 //! a name, all of them run. `--quick` shortens each to a check that it still works.
 
-mod bounded;
 mod capacity;
-mod compare;
 mod coordination;
+mod deployment;
+mod etcd;
 mod failover;
-mod figures;
-mod floor;
 mod gateway;
 mod growth;
+mod machine;
 mod rounds;
 mod table;
 mod tls;
@@ -21,14 +20,10 @@ use anyhow::{Result, bail};
 /// Runs one benchmark with the arguments that follow its name.
 type Bench = fn(&[String]) -> Result<()>;
 
-const BENCHES: [(&str, Bench); 10] = [
-    ("floor", floor::run),
+const BENCHES: [(&str, Bench); 6] = [
     ("failover", failover::run),
     ("growth", growth::run),
-    ("bounded", bounded::run),
     ("tls", tls::run),
-    ("figures", figures::run),
-    ("compare", compare::run),
     ("coordination", coordination::run),
     ("gateway", gateway::run),
     ("capacity", capacity::run),
@@ -37,9 +32,6 @@ const BENCHES: [(&str, Bench); 10] = [
 fn main() -> Result<()> {
     // Cargo appends `--bench` to the arguments.
     let words: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
-    if let Some(result) = floor::processes::play(&words.iter().map(String::as_str).collect::<Vec<_>>()) {
-        return result;
-    }
     let Some((name, options)) = words.split_first().filter(|(name, _)| !name.starts_with('-')) else {
         return BENCHES.iter().try_for_each(|(_, run)| run(&words));
     };

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Draws each given NAME.jsonl as NAME.svg. figures.rs writes these files and describes their format.
+"""Draws each given NAME.jsonl as NAME.svg. gateway/timeline.rs writes these files and describes their format.
 
     python3 benches/system/plot.py docs/plots/*.jsonl
 """
@@ -39,6 +39,6 @@ def draw(source):
 if __name__ == "__main__":
     sources = [Path(name) for name in sys.argv[1:]]
     if not sources:
-        sys.exit("usage: plot.py FILE... (.jsonl files from `make figures` or `make compare`)")
+        sys.exit("usage: plot.py FILE... (.jsonl files from `make compare`)")
     for source in sources:
         draw(source)

@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
-use testkit::load::machine;
+
+use crate::machine::machine;
 
 /// The limit that a measurement should keep.
 #[derive(Clone, Copy)]
@@ -67,16 +68,6 @@ impl Row {
     /// Creates a row for something that should never happen, and happened `count` times.
     pub(crate) fn none(what: impl Into<String>, count: usize, unit: &str) -> Self {
         Self::judged(what, count as f64, 0, unit, Target::AtMost(0.0))
-    }
-
-    /// Creates a row that names the rows below it.
-    pub(crate) fn heading(what: &str) -> Self {
-        Self {
-            what: format!("[{what}]"),
-            measured: String::new(),
-            target: String::new(),
-            result: String::new(),
-        }
     }
 
     /// Creates a row for a measurement that was not made.

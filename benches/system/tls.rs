@@ -1,7 +1,6 @@
-//! Measures the cost of TLS in three ways: handshakes and encryption in isolation, a cluster with TLS against
+//! Measures the cost of TLS in three ways: handshakes in isolation, a cluster with TLS against
 //! one without, and client latency during a flood of handshakes.
 
-use std::hint::black_box;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -16,30 +15,46 @@ use kvstore::tls::{Credential, Tls};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
-use testkit::percentile::percentile;
+
+use crate::rounds::quantile;
 
 const HANDSHAKES: u32 = 500;
 
-/// The number of clients in the mass failover measurement.
-const CROWD: usize = 1_000;
-/// The number of flood connections, each of which sends all or half of a TLS hello and nothing more.
-const UNAUTHENTICATED_PEERS: usize = 4_000;
+/// The size of a run.
+#[derive(Clone, Copy)]
+struct Extent {
+    /// How often each load is repeated.
+    rounds: usize,
+    /// The seconds that a load's clients need to connect to all nodes. Measurements start after this.
+    warm_up: u32,
+    /// The measured seconds of each load.
+    seconds: u32,
+    /// The number of failovers with one client.
+    fail_overs: usize,
+    /// The number of clients in the mass failover.
+    crowd: usize,
+    /// The seconds that those clients need to connect to all nodes, with three handshakes each.
+    crowd_warm_up: u32,
+    /// The number of flood connections, each of which sends all or half of a TLS hello and nothing more.
+    flood: usize,
+}
 
-/// The seconds that a single client needs to connect to all nodes.
-const ONE_CONNECTED: u32 = 1;
-/// The seconds that a load's clients need to connect to all nodes. Measurements start after this.
-const CONNECTED: u32 = 4;
-/// The seconds that `CROWD` clients need to connect to all nodes, with three handshakes each.
-const CROWD_CONNECTED: u32 = 8;
-
-/// The size of a full run: rounds per load, warm-up seconds, measured seconds, and failovers.
-const WHOLE: (usize, u32, u32, usize) = (9, CONNECTED, 3, 100);
-/// The size of a run with `--quick`.
-const QUICK: (usize, u32, u32, usize) = (1, 0, 1, 1);
+const FULL: Extent = Extent {
+    rounds: 9,
+    warm_up: 4,
+    seconds: 3,
+    fail_overs: 100,
+    crowd: 1_000,
+    crowd_warm_up: 8,
+    flood: 4_000,
+};
+const QUICK: Extent =
+    Extent { rounds: 1, warm_up: 0, seconds: 1, fail_overs: 1, crowd: 10, crowd_warm_up: 0, flood: 100 };
 
 pub(crate) fn run(words: &[String]) -> Result<()> {
     let is_quick = words.iter().any(|word| word == "--quick" || word == "--test");
-    let (rounds, warm_up, seconds, fail_overs) = if is_quick { QUICK } else { WHOLE };
+    let Extent { rounds, warm_up, seconds, fail_overs, crowd, crowd_warm_up, flood } =
+        if is_quick { QUICK } else { FULL };
     let directory = TempDir::new()?;
     let files = directory.path().join("certs");
     let hosts = ["127.0.0.1"; 3];
@@ -50,15 +65,15 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
         .arg(&files)
         .output()?;
     ensure!(made.status.success(), "{made:?}");
-    measure_alone(&files)?;
+    measure_handshakes(&files)?;
 
     let mut rivals = [Rival::start(None)?, Rival::start(Some(&files))?];
     println!("\n{:<44} {:>10} {:>10} {:>7}", "three nodes", "plain", "TLS", "ratio");
     // Measure failover first, while the nodes are small: the kernel frees a killed process's memory before it
     // closes its sockets.
     let gap = |summary: &Value| summary["longest_gap_ms"].as_f64();
-    let one = measure_fail_overs(&mut rivals, fail_overs, 1, warm_up.min(ONE_CONNECTED), gap)?;
-    let slow = one.clone().map(|seen| vec![quantile(seen, 0.99)]);
+    let one = measure_fail_overs(&mut rivals, fail_overs, 1, warm_up.min(1), gap)?;
+    let slow = one.clone().map(|seen| vec![quantile(&seen, 0.99)]);
     print_row(&format!("SIGKILL to the next write, median of {fail_overs}, ms"), one);
     print_row("the same, 99 %", slow);
     for (name, words, field) in [
@@ -77,12 +92,12 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
         }
         print_row(name, seen);
     }
-    measure_storm(&rivals[1], rounds)?;
+    measure_storm(&rivals[1], rounds, flood)?;
     let last = |summary: &Value| {
-        since(CROWD_CONNECTED, summary, "max_us").into_iter().reduce(f64::max).map(|us| us / 1e3)
+        since(crowd_warm_up, summary, "max_us").into_iter().reduce(f64::max).map(|us| us / 1e3)
     };
-    let all = measure_fail_overs(&mut rivals, rounds, CROWD, CROWD_CONNECTED, last)?;
-    print_row(&format!("until the last of {CROWD} clients is answered, ms"), all);
+    let all = measure_fail_overs(&mut rivals, rounds, crowd, crowd_warm_up, last)?;
+    print_row(&format!("until the last of {crowd} clients is answered, ms"), all);
     Ok(())
 }
 
@@ -105,7 +120,7 @@ fn measure_fail_overs(
 
 /// Measures the p99 put latency of eight clients, alternately with and without a flood of unfinished
 /// handshakes.
-fn measure_storm(secured: &Rival, rounds: usize) -> Result<()> {
+fn measure_storm(secured: &Rival, rounds: usize, flood: usize) -> Result<()> {
     let file = secured.file.as_deref().context("it has TLS")?;
     let hello = output(&mut Credential::read(file)?.dial());
     let leader = secured.cluster.port(secured.leader()?);
@@ -115,7 +130,7 @@ fn measure_storm(secured: &Rival, rounds: usize) -> Result<()> {
             let mut load = secured.begin("--clients 8 --seconds 1")?;
             load.stderr.as_mut().context("no stderr")?.read_exact(&mut [0])?;
             // Every second connection sends only half of its hello. All of them stay open until the end.
-            let unauthenticated = (0..if is_storm { UNAUTHENTICATED_PEERS } else { 0 }).map(|number| {
+            let unauthenticated = (0..if is_storm { flood } else { 0 }).map(|number| {
                 let mut stream = TcpStream::connect(("127.0.0.1", leader))?;
                 stream.write_all(&hello[..hello.len() / (1 + number % 2)])?;
                 Ok(stream)
@@ -127,19 +142,18 @@ fn measure_storm(secured: &Rival, rounds: usize) -> Result<()> {
     let [quiet, storm] = seen.map(median);
     println!(
         "p99 of 8 clients' puts: {quiet:.0} µs normally, {storm:.0} µs during \
-         {UNAUTHENTICATED_PEERS} unfinished handshakes, {:.2} times",
+         {flood} unfinished handshakes, {:.2} times",
         storm / quiet
     );
     Ok(())
 }
 
-/// Measures handshakes and encryption without a network, with both ends in this process.
-fn measure_alone(files: &Path) -> Result<()> {
+/// Measures handshakes without a network, with both ends in this process.
+fn measure_handshakes(files: &Path) -> Result<()> {
     let node = Credential::read(&files.join("node-1.pem"))?;
     let client = Credential::read(&files.join("admin.pem"))?;
     let (mut of_client, mut of_node) = (Duration::ZERO, [Duration::ZERO; 2]);
     let mut plain = BytesMut::new();
-    let mut ends = None;
     for _ in 0..HANDSHAKES {
         let begun = Instant::now();
         let mut dialled = client.dial();
@@ -158,7 +172,6 @@ fn measure_alone(files: &Path) -> Result<()> {
         let begun = Instant::now();
         accepted.open(&finished, &mut plain)?;
         of_node[1] += begun.elapsed();
-        ends = Some((dialled, accepted));
     }
     let micros = |time: Duration| time.as_secs_f64() * 1e6 / f64::from(HANDSHAKES);
     println!(
@@ -167,27 +180,6 @@ fn measure_alone(files: &Path) -> Result<()> {
         micros(of_node[0]),
         micros(of_node[1])
     );
-    let (mut sender, mut receiver) = ends.context("there were some")?;
-    for (bytes, times) in [(100, 20_000), (1 << 20, 50)] {
-        let (text, mut sealing, mut opening) = (vec![7; bytes], Duration::ZERO, Duration::ZERO);
-        for _ in 0..times {
-            let mut cipher = Vec::with_capacity(bytes + bytes / 64 + 64);
-            let begun = Instant::now();
-            sender.seal(&text, &mut cipher);
-            sealing += begun.elapsed();
-            let begun = Instant::now();
-            receiver.open(&cipher, &mut plain)?;
-            opening += begun.elapsed();
-            ensure!(black_box(&plain).len() == bytes);
-            plain.clear();
-        }
-        let micros = |time: Duration| time.as_secs_f64() * 1e6 / f64::from(times);
-        println!(
-            "{bytes} bytes are sealed in {:.1} µs and opened in {:.1} µs",
-            micros(sealing),
-            micros(opening)
-        );
-    }
     Ok(())
 }
 
@@ -283,10 +275,5 @@ fn print_row(name: &str, seen: [Vec<f64>; 2]) {
 }
 
 fn median(seen: Vec<f64>) -> f64 {
-    quantile(seen, 0.5)
-}
-
-fn quantile(mut seen: Vec<f64>, share: f64) -> f64 {
-    seen.sort_by(f64::total_cmp);
-    percentile(&seen, share)
+    quantile(&seen, 0.5)
 }

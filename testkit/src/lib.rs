@@ -10,7 +10,6 @@ pub mod checker;
 pub mod footprint;
 pub mod fuzz;
 pub mod kubernetes;
-pub mod load;
 pub mod memory_disk;
 pub mod percentile;
 pub mod setup;

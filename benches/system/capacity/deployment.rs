@@ -11,7 +11,7 @@ use kvstore::local_cluster::{TIMEOUT, has_ended};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::System;
-use crate::compare::etcd::Etcd;
+use crate::etcd::Etcd;
 use crate::gateway::servers::{FIRST_GATEWAY, Kvstore, NODES, Servers, memory_mib};
 
 /// The number of entries after which etcd takes a snapshot, which is the default of etcd 3.6. It keeps those entries in

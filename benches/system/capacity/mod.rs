@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum, value_parser};
-use testkit::load::machine;
 
 use self::data::Data;
 use self::deployment::Deployment;
 use self::report::Report;
 use self::steps::{Run, Step};
-use crate::compare::etcd;
+use crate::etcd;
+use crate::machine::machine;
 
 /// The systems, in the order of their runs and columns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]

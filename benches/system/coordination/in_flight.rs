@@ -8,9 +8,9 @@ use kvstore::client::{Bytes, Operation};
 use kvstore::local_cluster::TIMEOUT;
 use rustix::process::Signal;
 
-use super::deployment::Deployment;
 use super::drivers::Drivers;
 use super::{Plan, VALUE};
+use crate::deployment::Deployment;
 use crate::rounds::{millis, quantile};
 use crate::table::{Row, Target};
 

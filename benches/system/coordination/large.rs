@@ -9,8 +9,8 @@ use kvstore::client::{
 };
 use kvstore::local_cluster::TIMEOUT;
 
-use super::deployment::Deployment;
 use super::{Plan, VALUE};
+use crate::deployment::Deployment;
 use crate::rounds::{millis, quantile};
 use crate::table::{Row, Target};
 

@@ -11,9 +11,9 @@ use kvstore::local_cluster::{TIMEOUT, place_of};
 use kvstore::time::Instant;
 use kvstore::wire::client::{RequestBody, ResponseBody};
 
-use super::deployment::Deployment;
 use super::drivers::Drivers;
 use super::{Plan, VALUE};
+use crate::deployment::Deployment;
 use crate::rounds::{millis, quantile};
 use crate::table::{Row, Target};
 

@@ -6,10 +6,9 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, KeyRange, WatchOptions, Watcher};
 use kvstore::local_cluster::TIMEOUT;
 use rustix::process::Signal;
-use testkit::load::figure;
 
-use super::deployment::{Deployment, checked_figure};
 use super::{Plan, VALUE};
+use crate::deployment::{Deployment, figure};
 use crate::rounds::{alternate, mean, millis, quantile};
 use crate::table::{Row, Target};
 
@@ -25,8 +24,8 @@ pub(super) fn latency(plan: &Plan) -> Result<Vec<Row>> {
     for (role, offset) in [("leader", 0), ("first follower", 1), ("second follower", 2)] {
         println!("  {puts} puts, one at a time, with a watcher on the {role}");
         let node = deployment.settle()? + offset;
-        let summary = deployment.begin_bench(node, &format!("--op watch --count {puts}"))?.finish()?;
-        let (put, event) = (checked_figure(&summary, "p50_us")?, figure(&summary, "event_p50_us")?);
+        let summary = deployment.bench(node, &format!("--op watch --count {puts}"))?;
+        let (put, event) = (figure(&summary, "p50_us")?, figure(&summary, "event_p50_us")?);
         rows.extend([
             Row::new(format!("{role}: put, p50"), put, 0, "us"),
             Row::new(format!("{role}: event, p50"), event, 0, "us"),

@@ -13,7 +13,7 @@ use anyhow::Result;
 use rustix::process::{Signal, kill_process};
 
 use super::Plan;
-use super::client::{CALLERS, Call, Client, DEADLINE, PAUSE};
+use super::go::{CALLERS, Call, DEADLINE, GoClient, PAUSE};
 use super::servers::{FIRST_GATEWAY, Kvstore, Servers};
 use crate::rounds::{millis, quantile};
 use crate::table::{Row, Target};
@@ -43,7 +43,7 @@ impl Trial {
     /// Injects `fault` under load, and repairs the system afterwards. The load runs for `before` the fault,
     /// and for at least `after` it.
     pub(super) fn run(
-        client: &dyn Client,
+        client: &GoClient,
         servers: &mut dyn Servers,
         fault: Fault,
         [before, after]: [Duration; 2],
@@ -96,7 +96,7 @@ pub(super) fn load_description() -> String {
 }
 
 /// Repeats `fault`. etcd gets fewer trials, because each takes seconds. They are spread among kvstore's.
-pub(super) fn measure(plan: &Plan, client: &dyn Client, fault: Fault) -> Result<Vec<Row>> {
+pub(super) fn measure(plan: &Plan, fault: Fault) -> Result<Vec<Row>> {
     println!("  {}", load_description());
     let (mut sides, counts): (Vec<Box<dyn Servers>>, [usize; 2]) = match fault {
         Fault::LeaderKill => (plan.start_sides()?, [100, plan.options.etcd_kills.into()]),
@@ -108,7 +108,7 @@ pub(super) fn measure(plan: &Plan, client: &dyn Client, fault: Fault) -> Result<
     for round in 1..=counts[0] {
         for ((servers, trials), count) in sides.iter_mut().zip(&mut trials).zip(counts) {
             if trials.len() < round * count / counts[0] {
-                trials.push(Trial::run(client, servers.as_mut(), fault, MARGINS)?);
+                trials.push(Trial::run(&plan.client, servers.as_mut(), fault, MARGINS)?);
             }
         }
     }

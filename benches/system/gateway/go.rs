@@ -4,17 +4,61 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
 
-use super::client::{CALLERS, Call, Client, DEADLINE, Meanwhile, Operation, PAUSE};
-use crate::compare::driver::{Measured, TIMEOUT};
-use crate::compare::work::{KEYS, VALUE_BYTES};
-
 /// The directory in which Debian installs Go libraries. Building from it needs no network.
 const GOPATH: &str = "/usr/share/gocode";
+/// The number of keys from which puts and gets choose.
+pub(super) const KEYS: usize = 10_000;
+pub(super) const VALUE_BYTES: usize = 64;
+/// The number of callers in [`GoClient::trace`].
+pub(super) const CALLERS: usize = 16;
+/// How long each of those callers waits between its calls.
+pub(super) const PAUSE: Duration = Duration::from_millis(4);
+/// How long each of those callers waits for a response. This is the default of etcdctl.
+pub(super) const DEADLINE: Duration = Duration::from_secs(5);
+
+/// The calls of a throughput measurement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Operation {
+    /// A put of a random key.
+    Put,
+    /// A linearizable get of a random key.
+    Get,
+    /// An update of the caller's key on the condition that its mod revision has not changed.
+    Txn,
+}
+
+impl Operation {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Operation::Put => "put",
+            Operation::Get => "get",
+            Operation::Txn => "txn",
+        }
+    }
+}
+
+/// One finished call.
+pub(super) struct Call {
+    /// The system time, because the Go client reports it from another process.
+    pub(super) began: SystemTime,
+    pub(super) latency: Duration,
+    pub(super) is_failed: bool,
+}
+
+/// Something to do while a load is running.
+pub(super) type Meanwhile<'a> = &'a mut dyn FnMut() -> Result<()>;
+
+/// The result of [`GoClient::saturate`].
+pub(super) struct Measured {
+    /// The latency of each call, in nanoseconds.
+    pub(super) latencies: Histogram<u64>,
+    pub(super) duration: Duration,
+}
 
 /// Returns whether Go and the sources of etcd's client are installed.
 pub(super) fn is_installed() -> bool {
@@ -22,10 +66,10 @@ pub(super) fn is_installed() -> bool {
         && Command::new("go").arg("version").output().is_ok()
 }
 
-/// The compiled load program.
+/// The compiled load program. Each load takes the loopback `ports` of all endpoints, with etcd's leader first.
 pub(super) struct GoClient {
     program: PathBuf,
-    /// Whether the callers in [`Client::saturate`] share a client of all endpoints. Otherwise each has a
+    /// Whether the callers in [`GoClient::saturate`] share a client of all endpoints. Otherwise each has a
     /// connection to the first endpoint.
     shares_connections: bool,
 }
@@ -35,7 +79,7 @@ impl GoClient {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/system/gateway/load.go");
         let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("etcd-load");
         let mut command = Command::new("go");
-        command.envs([("GO111MODULE", "off"), ("GOPATH", GOPATH), ("CGO_ENABLED", "0")]);
+        command.envs([("GO111MODULE", "off"), ("GOPATH", GOPATH)]);
         let status = command.args(["build", "-o"]).arg(&program).arg(&source).status()?;
         ensure!(status.success(), "cannot build {}", source.display());
         Ok(Self { program, shares_connections })
@@ -57,22 +101,9 @@ impl GoClient {
         ensure!(status.success(), "the Go client failed with {status}");
         result.and(calls)
     }
-}
 
-impl Client for GoClient {
-    fn name(&self) -> &'static str {
-        "etcd's Go client"
-    }
-
-    fn target_ratio(&self, operation: Operation) -> f64 {
-        match operation {
-            Operation::Put => 2.4,
-            Operation::Get => 1.6,
-            Operation::Txn => 2.0,
-        }
-    }
-
-    fn saturate(
+    /// Keeps one call in flight for each of `callers`, for `time`. Fails if any call fails.
+    pub(super) fn saturate(
         &self,
         ports: &[u16],
         operation: Operation,
@@ -80,7 +111,7 @@ impl Client for GoClient {
         time: Duration,
     ) -> Result<Measured> {
         let (name, shared) = (operation.name(), self.shares_connections);
-        let words = format!("-op={name} -count={callers} -shared={shared} -deadline={TIMEOUT:?}");
+        let words = format!("-op={name} -count={callers} -shared={shared}");
         let calls = self.run(ports, &words, &mut || {
             // The load runs until this closure returns, so this is the length of the measurement.
             thread::sleep(time);
@@ -97,7 +128,10 @@ impl Client for GoClient {
         Ok(Measured { latencies, duration: last.duration_since(first)? })
     }
 
-    fn trace(&self, ports: &[u16], meanwhile: Meanwhile<'_>) -> Result<Vec<Call>> {
+    /// Sends puts from [`CALLERS`] callers during `meanwhile`, and returns all calls. Each caller goes on
+    /// until a call that it began after `meanwhile` succeeds, so the result covers the whole recovery from a
+    /// fault.
+    pub(super) fn trace(&self, ports: &[u16], meanwhile: Meanwhile<'_>) -> Result<Vec<Call>> {
         self.run(
             ports,
             &format!("-op=put -count={CALLERS} -pause={PAUSE:?} -deadline={DEADLINE:?}"),
@@ -105,7 +139,9 @@ impl Client for GoClient {
         )
     }
 
-    fn watch(&self, ports: &[u16], count: usize, meanwhile: Meanwhile<'_>) -> Result<()> {
+    /// Holds watches on `count` different keys during `meanwhile`. Then checks that some of them receive a
+    /// put.
+    pub(super) fn watch(&self, ports: &[u16], count: usize, meanwhile: Meanwhile<'_>) -> Result<()> {
         self.run(ports, &format!("-op=watch -count={count}"), meanwhile).map(drop)
     }
 }

@@ -6,11 +6,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Cluster, list_of_others};
+use kvstore::local_cluster::{Cluster, Port, free_ports, list_of_others};
 use rustix::process::Pid;
-use testkit::load::Ports;
 
-use crate::compare::etcd::Etcd;
+use crate::etcd::Etcd;
 
 pub(crate) const NODES: usize = 3;
 /// The index of kvstore's first gateway in [`Servers::processes`].
@@ -85,7 +84,7 @@ impl Servers for Etcd {
 /// Three nodes and their gateways.
 pub(crate) struct Kvstore {
     gateways: Vec<Gateway>,
-    ports: Ports,
+    ports: Vec<Port>,
     pub(crate) cluster: Cluster,
 }
 
@@ -94,8 +93,8 @@ impl Kvstore {
         let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_kvstore").into(), NODES, list_of_others)?;
         (0..NODES).try_for_each(|node| cluster.start(node))?;
         cluster.wait_until_whole()?;
-        let ports = Ports::claim(gateways)?;
-        let gateways = (0..gateways).map(|place| Gateway::start(&cluster, ports.number(place)));
+        let ports = free_ports(gateways)?;
+        let gateways = ports.iter().map(|port| Gateway::start(&cluster, port.number()));
         Ok(Self { gateways: gateways.collect::<Result<_>>()?, ports, cluster })
     }
 }
@@ -106,7 +105,7 @@ impl Servers for Kvstore {
     }
 
     fn endpoints(&self) -> Vec<u16> {
-        (0..self.gateways.len()).map(|place| self.ports.number(place)).collect()
+        self.ports.iter().map(Port::number).collect()
     }
 
     fn processes(&self) -> Result<Vec<Pid>> {
@@ -121,7 +120,7 @@ impl Servers for Kvstore {
     fn revive(&mut self, process: usize) -> Result<()> {
         if let Some(place) = process.checked_sub(FIRST_GATEWAY) {
             self.gateways[place].0.wait()?;
-            self.gateways[place] = Gateway::start(&self.cluster, self.ports.number(place))?;
+            self.gateways[place] = Gateway::start(&self.cluster, self.ports[place].number())?;
             return Ok(());
         }
         self.cluster.wait_for_exit(process)?;

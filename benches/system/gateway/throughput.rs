@@ -4,25 +4,27 @@ use std::time::Duration;
 
 use anyhow::Result;
 use hdrhistogram::Histogram;
+use kv_gateway::api::{PutRequest, RequestOp, TxnRequest};
+use kv_gateway::grpc_client::GrpcClient;
 
 use super::Plan;
-use super::client::{Client, Operation};
+use super::go::{KEYS, Operation, VALUE_BYTES};
 use super::servers::Servers;
-use crate::compare::driver;
-use crate::compare::etcd_load::Unary;
 use crate::rounds::alternate;
 use crate::table::{Row, Target};
 
-/// Each operation, with its number of callers.
-const LOADS: [(Operation, usize); 7] = [
-    (Operation::Put, 1),
-    (Operation::Put, 64),
-    (Operation::Put, 256),
-    (Operation::Txn, 64),
-    (Operation::Txn, 256),
-    (Operation::Get, 64),
-    (Operation::Get, 256),
+/// Each operation, with its number of callers, and how many times etcd's throughput the gateway should reach.
+const LOADS: [(Operation, usize, f64); 7] = [
+    (Operation::Put, 1, 1.2),
+    (Operation::Put, 64, 2.4),
+    (Operation::Put, 256, 2.4),
+    (Operation::Txn, 64, 2.0),
+    (Operation::Txn, 256, 2.0),
+    (Operation::Get, 64, 1.6),
+    (Operation::Get, 256, 1.6),
 ];
+/// The number of puts in each transaction that fills the store. etcd accepts at most 128.
+const PUTS_PER_TXN: usize = 100;
 
 /// The sum of one system's rounds of one load.
 struct Total {
@@ -56,34 +58,41 @@ impl Total {
 /// Runs every load on both systems. The CPU time is that of all nodes and the gateway, without the client's.
 pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let sides = plan.start_sides()?;
-    for side in &sides {
-        driver::fill(&side.endpoints(), Unary::default)?;
-    }
-    plan.with_each_client(|client| run_loads(plan, client, &sides))
-}
-
-fn run_loads(plan: &Plan, client: &dyn Client, sides: &[Box<dyn Servers>]) -> Result<Vec<Row>> {
+    sides.iter().try_for_each(|side| fill(side.endpoints()[0]))?;
     let mut rows = Vec::new();
-    for (operation, callers) in LOADS {
+    for (operation, callers, target) in LOADS {
         let load = format!("{}, {callers} client{}", operation.name(), if callers == 1 { "" } else { "s" });
         println!("  {load}");
-        let totals = run_rounds(plan, client, sides, operation, callers)?;
+        let totals = run_rounds(plan, &sides, operation, callers)?;
         rows.extend(
             sides.iter().zip(&totals).map(|(side, total)| total.row(format!("{load}: {}", side.name()))),
         );
         if let [ours, etcd] = &totals[..] {
-            let target = Target::AtLeast(if callers == 1 { 1.2 } else { client.target_ratio(operation) });
             let (rate, cpu) = (ours.rate() / etcd.rate(), ours.cpu_us_per_call() / etcd.cpu_us_per_call());
-            rows.push(Row::judged("  rate, kvstore / etcd", rate, 2, "times", target));
+            rows.push(Row::judged("  rate, kvstore / etcd", rate, 2, "times", Target::AtLeast(target)));
             rows.push(Row::judged("  CPU per call, kvstore / etcd", cpu, 2, "times", Target::AtMost(0.5)));
         }
     }
     Ok(rows)
 }
 
+/// Writes every key that `load.go` reads.
+fn fill(port: u16) -> Result<()> {
+    let mut client = GrpcClient::connect(&format!("http://127.0.0.1:{port}"), None)?;
+    let put = |number: usize| {
+        let (key, value) = (format!("bench/{number:010}").into(), vec![b'v'; VALUE_BYTES].into());
+        let request = PutRequest { key, value, ..PutRequest::default() };
+        RequestOp { request_put: Some(Box::new(request)), ..RequestOp::default() }
+    };
+    for first in (0..KEYS).step_by(PUTS_PER_TXN) {
+        let success = (first..first + PUTS_PER_TXN).map(put).collect();
+        client.call(&TxnRequest { success, ..TxnRequest::default() })?;
+    }
+    Ok(())
+}
+
 fn run_rounds(
     plan: &Plan,
-    client: &dyn Client,
     sides: &[Box<dyn Servers>],
     operation: Operation,
     callers: usize,
@@ -93,7 +102,8 @@ fn run_rounds(
     let mut run_round = |side: usize| {
         let (servers, total) = (&sides[side], &mut totals[side]);
         let cpu_before = servers.cpu_seconds()?;
-        let round = client.saturate(&servers.endpoints(), operation, callers, Duration::from_millis(time))?;
+        let round =
+            plan.client.saturate(&servers.endpoints(), operation, callers, Duration::from_millis(time))?;
         total.cpu_seconds += servers.cpu_seconds()? - cpu_before;
         total.seconds += round.duration.as_secs_f64();
         total.latencies.add(&round.latencies)?;

@@ -1,15 +1,20 @@
-//! The data for a plot of latency over time through one leader kill on each system.
+//! The data for a plot of latency over time through one leader kill on each system. `plot.py` draws it.
+//!
+//! The file has one JSON object per line. The first has the plot's title, axes and conditions. Every following
+//! line is a series or a mark. A series is drawn as a line, or as separate points if it has a `marker`.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::Plan;
-use super::client::{Call, Client, DEADLINE};
 use super::faults::{Fault, Trial, load_description};
-use crate::figures::{conditions, write_lines};
+use super::go::{Call, DEADLINE};
+use crate::machine::machine;
 use crate::rounds::millis;
 use crate::table::Row;
 
@@ -17,23 +22,26 @@ use crate::table::Row;
 const INTERVALS_PER_SECOND: f64 = 50.0;
 
 /// Kills each system's leader once, and writes the plot's data.
-pub(super) fn measure(plan: &Plan, client: &dyn Client) -> Result<Vec<Row>> {
+pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let lead = Duration::from_millis(plan.size(750, 100));
     let margins = [lead, plan.size(DEADLINE + lead, lead)];
     let etcd = plan.etcd_version.as_deref().unwrap_or("etcd skipped");
     let mut lines = vec![json!({
-        "title": format!("Latency of puts through a leader kill, with {}", client.name()),
+        "title": "Latency of puts through a leader kill, with etcd's Go client",
         "x": { "label": "seconds since the kill", "log": false },
         "y": { "label": "slowest call in flight, milliseconds", "log": true },
-        "conditions": conditions(&format!(
-            "{}; the client has one gateway, or all three etcd members; {etcd}",
-            load_description()
-        )),
+        "conditions": format!(
+            "{}; the client has one gateway, or all three etcd members; {etcd}; {}; nodes and load share the \
+             machine; kvstore {}",
+            load_description(),
+            machine(),
+            env!("CARGO_PKG_VERSION"),
+        ),
     })];
-    let mut rows = vec![Row::heading(client.name())];
+    let mut rows = Vec::new();
     for mut servers in plan.start_sides()? {
         let (name, trial) =
-            (servers.name(), Trial::run(client, servers.as_mut(), Fault::LeaderKill, margins)?);
+            (servers.name(), Trial::run(&plan.client, servers.as_mut(), Fault::LeaderKill, margins)?);
         lines.push(json!({ "series": name, "points": slowest_in_flight(&trial) }));
         let failures: Vec<Value> = trial
             .calls
@@ -49,7 +57,10 @@ pub(super) fn measure(plan: &Plan, client: &dyn Client) -> Result<Vec<Row>> {
         rows.push(Row::new(format!("{name}: longest call"), trial.longest_ms(), 1, "ms"));
     }
     lines.push(json!({ "mark": "leader killed", "at": 0 }));
-    write_lines(plan.is_quick(), "leader-kill", &lines)?;
+    let directory =
+        plan.size(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/plots"), env!("CARGO_TARGET_TMPDIR"));
+    let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
+    fs::write(Path::new(directory).join("leader-kill.jsonl"), text)?;
     Ok(rows)
 }
 

@@ -1,19 +1,17 @@
-//! The memory that idle watches take. The Go client puts all of them on one stream, and the light client
-//! opens one stream for each.
+//! The memory that idle watches take. The Go client puts all of them on one stream.
 
 use anyhow::Result;
 
 use super::Plan;
-use super::client::Client;
 use super::servers::FIRST_GATEWAY;
 use crate::table::{Row, Target};
 
 /// Measures the resident memory of new servers, before and while they hold the watches.
-pub(super) fn measure(plan: &Plan, client: &dyn Client) -> Result<Vec<Row>> {
+pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let (count, mut rows) = (plan.size(10_000, 200), Vec::new());
     for servers in plan.start_sides()? {
         let (without, mut with) = (servers.resident_mib()?, Vec::new());
-        client.watch(&servers.endpoints(), count, &mut || {
+        plan.client.watch(&servers.endpoints(), count, &mut || {
             with = servers.resident_mib()?;
             Ok(())
         })?;

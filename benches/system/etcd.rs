@@ -1,35 +1,27 @@
-//! Runs a three-node etcd cluster with default settings, and sends it requests over gRPC.
-//!
-//! etcd's client libraries use too much CPU for a shared machine, and its benchmark tools run other
-//! workloads. The requests therefore go through the small client in [`super::grpc`]. Puts go directly to the
-//! leader, so that none is forwarded.
+//! Runs a three-node etcd cluster.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::local_cluster::{Port, free_ports};
 use rustix::process::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
-use testkit::load::Ports;
-
-use super::driver::{Measured, fill, run};
-use super::etcd_load::Unary;
-use super::version_of;
-use super::work::{Op, Work};
 
 const PROGRAM: &str = "etcd";
 
 /// Returns etcd's version, or prints the reason and returns `None` if [`testkit::ETCD_VERSION`] is not installed.
 pub(crate) fn version() -> Option<String> {
     testkit::check_etcd().inspect_err(|reason| println!("{reason}")).ok()?;
-    version_of(PROGRAM)
+    Some(format!("etcd {}", testkit::ETCD_VERSION))
 }
 
 /// Three etcd processes, which are killed on drop.
 pub(crate) struct Etcd {
     processes: Vec<Child>,
-    ports: Ports,
+    /// The three client ports, followed by the three peer ports.
+    ports: Vec<Port>,
     /// The index of the leader.
     leader: usize,
     directory: TempDir,
@@ -44,7 +36,7 @@ impl Etcd {
 
     /// Starts a cluster whose nodes have the additional `options`.
     pub(crate) fn start_with(options: Vec<String>) -> Result<Self> {
-        let (ports, directory) = (Ports::claim(6)?, TempDir::with_prefix("kvstore-compare-etcd-")?);
+        let (ports, directory) = (free_ports(6)?, TempDir::with_prefix("kvstore-compare-etcd-")?);
         let mut etcd = Self { processes: Vec::new(), ports, leader: 0, directory, options };
         for node in 0..3 {
             etcd.processes.push(etcd.spawn(node)?);
@@ -73,7 +65,7 @@ impl Etcd {
 
     /// Returns the client port of `node`.
     pub(crate) fn port(&self, node: usize) -> u16 {
-        self.ports.number(node)
+        self.ports[node].number()
     }
 
     /// Returns the nodes' client ports, with the leader first.
@@ -81,18 +73,8 @@ impl Etcd {
         [0, 1, 2].map(|offset| self.port((self.leader + offset) % 3))
     }
 
-    pub(super) fn run(&self, work: Work, time: Duration) -> Result<Measured> {
-        let ports = self.ports();
-        let leader = &ports[..1];
-        if work.op != Op::Put {
-            fill(leader, Unary::default)?;
-        }
-        let asked = if work.op == Op::Put { leader } else { &ports[..] };
-        run(asked, work, time, Unary::default)
-    }
-
     fn spawn(&self, node: usize) -> Result<Child> {
-        let url = |place: usize| format!("http://127.0.0.1:{}", self.ports.number(place));
+        let url = |place: usize| format!("http://127.0.0.1:{}", self.ports[place].number());
         let cluster = [0, 1, 2].map(|node| format!("n{node}={}", url(3 + node))).join(",");
         let (client, peer) = (url(node), url(3 + node));
         let mut command = Command::new(PROGRAM);
@@ -117,7 +99,7 @@ impl Etcd {
     }
 
     fn find_leader(&self) -> Result<Option<usize>> {
-        let endpoints = [0, 1, 2].map(|node| format!("127.0.0.1:{}", self.ports.number(node)));
+        let endpoints = [0, 1, 2].map(|node| format!("127.0.0.1:{}", self.ports[node].number()));
         let mut command = Command::new("etcdctl");
         command.args(["--endpoints", &endpoints.join(",")]);
         let output = command.args(["endpoint", "status", "-w", "json"]).output().context("etcdctl")?;
