@@ -1,7 +1,5 @@
 //! Key ranges, reads of ranges, and the key-value pairs and events that nodes return.
 
-use std::ops::Bound;
-
 use bytes::Bytes;
 
 use crate::types::{LeaseId, Revision};
@@ -104,16 +102,6 @@ impl KeyRange {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         matches!(&self.end, RangeEnd::Before(end) if *end <= self.start)
-    }
-
-    /// Returns the upper bound of the range.
-    #[must_use]
-    pub fn end_bound(&self) -> Bound<&[u8]> {
-        match &self.end {
-            RangeEnd::Single => Bound::Included(&self.start),
-            RangeEnd::Before(end) => Bound::Excluded(end),
-            RangeEnd::Unbounded => Bound::Unbounded,
-        }
     }
 
     /// Returns whether the start of the range, and every key that it can contain, starts with `prefix`.
