@@ -53,7 +53,10 @@ pub mod tls;
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod wire;
 
-// Layer 2: the state machine, sockets, consensus and the durable log. These modules do not import each other.
+// Layer 2: HTTP/1.1, the state machine, sockets, consensus and the durable log. They do not import each other.
+#[cfg(feature = "server")]
+#[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
+pub mod http1;
 #[cfg(feature = "server")]
 #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
 pub mod kv;

@@ -20,13 +20,14 @@ const LAYERS: &[(&str, &str)] = &[
     ("tls", "types"),
     ("wire", "time types"),
     ("terminal", "wire"),
+    ("http1", "wire"),
     ("kv", "wire timer_wheel time types"),
     ("net", "wire timer_wheel tls time types worker"),
     ("raft", "wire timer_wheel time types"),
     ("storage", "wire timer_wheel time types worker"),
     ("replica", "kv raft storage wire timer_wheel histogram time types"),
     ("client", "net wire tls time types"),
-    ("server", "replica kv net raft storage wire timer_wheel tls histogram time types worker"),
+    ("server", "replica http1 kv net raft storage wire timer_wheel tls histogram time types worker"),
     ("local_cluster", "client wire tls time types"),
 ];
 
@@ -45,7 +46,7 @@ const IO: &[(&str, &str)] = &[
         "crate::time::Clock",
         "server/mod.rs server/startup/ client/driver/ client/blocking/ client/nonblocking.rs",
     ),
-    ("mio", "net/tcp.rs server/mod.rs client/driver/ client/blocking/shared.rs client/nonblocking.rs"),
+    ("mio", "net/tcp.rs server/mod.rs server/startup/ client/driver/ client/blocking/shared.rs client/nonblocking.rs"),
     ("socket2", "local_cluster/ net/tcp.rs"),
     ("rustls", "tls/"),
 ];

@@ -40,20 +40,17 @@ impl Code {
 
     /// Returns the HTTP status that a JSON call reports for this code.
     #[must_use]
-    pub fn http_status(self) -> http::StatusCode {
-        use http::StatusCode;
+    pub fn http_status(self) -> u16 {
         match self {
-            Self::INVALID_ARGUMENT | Self::FAILED_PRECONDITION | Self::OUT_OF_RANGE => {
-                StatusCode::BAD_REQUEST
-            }
-            Self::DEADLINE_EXCEEDED => StatusCode::REQUEST_TIMEOUT,
-            Self::NOT_FOUND => StatusCode::NOT_FOUND,
-            Self::PERMISSION_DENIED => StatusCode::FORBIDDEN,
-            Self::RESOURCE_EXHAUSTED => StatusCode::TOO_MANY_REQUESTS,
-            Self::UNIMPLEMENTED => StatusCode::NOT_IMPLEMENTED,
-            Self::UNAVAILABLE => StatusCode::SERVICE_UNAVAILABLE,
-            Self::UNAUTHENTICATED => StatusCode::UNAUTHORIZED,
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::INVALID_ARGUMENT | Self::FAILED_PRECONDITION | Self::OUT_OF_RANGE => 400,
+            Self::DEADLINE_EXCEEDED => 408,
+            Self::NOT_FOUND => 404,
+            Self::PERMISSION_DENIED => 403,
+            Self::RESOURCE_EXHAUSTED => 429,
+            Self::UNIMPLEMENTED => 501,
+            Self::UNAVAILABLE => 503,
+            Self::UNAUTHENTICATED => 401,
+            _ => 500,
         }
     }
 }

@@ -28,6 +28,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use bytes::Bytes;
 use kvstore::client::nonblocking::Registration;
+use kvstore::http1;
 use kvstore::net::{self, HTTP_LISTENER, LISTENER, ListenerKind};
 use kvstore::time::{Clock, Instant};
 use kvstore::tls::Credential;
@@ -42,7 +43,7 @@ use self::connections::{Connections, TurnOutput};
 use self::limits::SHUTDOWN_TIMEOUT;
 use self::listener::Listener;
 pub use self::metrics::CallMetrics;
-pub use self::pages::{Page, Reply};
+pub use self::pages::Page;
 use self::probes::Probes;
 use self::protocol::{Event, Shared};
 pub use self::tls::{
@@ -279,7 +280,7 @@ impl Server {
         due
     }
 
-    fn render(&self, page: Page, now: Instant) -> Reply {
+    fn render(&self, page: Page, now: Instant) -> http1::Response {
         page.render(self.service.is_ready(now), || {
             self.metrics_page.get_or_init(|| self.metrics(now).into()).clone()
         })

@@ -1,7 +1,7 @@
 //! The pages that are not part of the v3 API: the version, the probes and the metrics.
 
 use bytes::Bytes;
-use http::StatusCode;
+use kvstore::http1::{Head, Response};
 
 use crate::api::{API_VERSION, CLUSTER_VERSION};
 
@@ -23,10 +23,12 @@ pub enum Page {
 }
 
 impl Page {
-    pub(super) fn at(path: &str, query: &str) -> Option<Self> {
-        match path {
+    pub(super) fn at(head: &Head) -> Option<Self> {
+        match head.path.as_str() {
             "/version" => Some(Self::Version),
-            "/health" if query.split('&').any(|pair| pair == "serializable=true") => Some(Self::LocalHealth),
+            "/health" if head.query.split('&').any(|pair| pair == "serializable=true") => {
+                Some(Self::LocalHealth)
+            }
             "/health" => Some(Self::Health),
             "/livez" => Some(Self::Live),
             "/readyz" => Some(Self::Ready),
@@ -41,43 +43,25 @@ impl Page {
     }
 
     /// Returns the page. `is_ready` says whether the cluster serves requests, and `metrics` renders the metrics.
-    pub fn render(self, is_ready: bool, metrics: impl FnOnce() -> Bytes) -> Reply {
-        let (ok, down) = (StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE);
+    pub fn render(self, is_ready: bool, metrics: impl FnOnce() -> Bytes) -> Response {
         match (self, is_ready) {
-            (Self::Version, _) => Reply::json(
-                ok,
+            (Self::Version, _) => Response::json(
+                200,
                 format!(r#"{{"etcdserver":"{API_VERSION}","etcdcluster":"{CLUSTER_VERSION}"}}"#),
             ),
             (Self::LocalHealth, _) | (Self::Health, true) => {
-                Reply::json(ok, r#"{"health":"true","reason":""}"#)
+                Response::json(200, r#"{"health":"true","reason":""}"#)
             }
-            (Self::Health, false) => Reply::json(down, r#"{"health":"false","reason":"RAFT NO LEADER"}"#),
-            (Self::Live, _) | (Self::Ready, true) => Reply::text(ok, "ok\n"),
+            (Self::Health, false) => Response::json(503, r#"{"health":"false","reason":"RAFT NO LEADER"}"#),
+            (Self::Live, _) | (Self::Ready, true) => Response::line(200, "ok"),
             (Self::Ready, false) => {
-                Reply::text(down, "the cluster has no reachable leader, or the gateway is shutting down\n")
+                Response::line(503, "the cluster has no reachable leader, or the gateway is shutting down")
             }
-            (Self::Metrics, _) => Reply {
+            (Self::Metrics, _) => Response {
+                status: 200,
                 content_type: "text/plain; version=0.0.4; charset=utf-8",
-                ..Reply::text(ok, metrics())
+                body: metrics(),
             },
         }
-    }
-}
-
-/// A complete HTTP response.
-#[derive(Debug)]
-pub struct Reply {
-    pub(super) status: StatusCode,
-    pub(super) content_type: &'static str,
-    pub(super) body: Bytes,
-}
-
-impl Reply {
-    pub(super) fn json(status: StatusCode, body: impl Into<Bytes>) -> Self {
-        Self { status, content_type: "application/json", body: body.into() }
-    }
-
-    pub(super) fn text(status: StatusCode, body: impl Into<Bytes>) -> Self {
-        Self { status, content_type: "text/plain; charset=utf-8", body: body.into() }
     }
 }

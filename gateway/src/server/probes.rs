@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use kvstore::http1::{Head, MAX_HEAD_BYTES, Responder, Response};
 use kvstore::net::{Readiness, Socket, Stream, TcpSocket};
 use kvstore::time::Instant;
 
-use super::json::respond_to_probe;
-use super::limits::{MAX_HEAD_BYTES, MAX_PROBE_CONNECTIONS, PROBE_TIMEOUT};
-use super::pages::{Page, Reply};
+use super::limits::{MAX_PROBE_CONNECTIONS, PROBE_TIMEOUT};
+use super::pages::Page;
 
 struct Probe {
     stream: Stream<TcpSocket>,
@@ -25,17 +25,31 @@ impl Probe {
     }
 
     /// Reads at most once, and writes the response. Returns whether the connection must stay open.
-    fn advance(&mut self, render: impl FnOnce(Page) -> Reply) -> io::Result<bool> {
+    fn advance(&mut self, render: impl FnOnce(Page) -> Response) -> io::Result<bool> {
         if self.has_input() {
             self.stream.read(&mut [0; MAX_HEAD_BYTES])?;
-            let is_at_loopback = self.stream.socket().is_at_loopback();
-            if let Some(response) = respond_to_probe(&mut self.stream.input, is_at_loopback, render) {
-                self.stream.output().put(&response);
+            if let Some(head) = Head::take(&mut self.stream.input).transpose() {
+                let omits_body = head.as_ref().is_ok_and(|head| head.responder.omits_body);
+                let response = head.and_then(|head| self.route(&head)).map_or_else(|error| error, render);
+                let mut bytes = Vec::new();
+                Responder { omits_body, ..Responder::LAST }.respond(&response, &[], &mut bytes);
+                self.stream.output().put(&bytes);
             }
         }
         let has_response = self.stream.has_output();
         self.stream.flush()?;
         Ok(!has_response || self.stream.has_output())
+    }
+
+    fn route(&self, head: &Head) -> Result<Page, Response> {
+        if self.stream.socket().is_at_loopback() {
+            head.check_host(&[])?;
+        }
+        match (Page::at(head), head.method.as_str()) {
+            (None | Some(Page::Version), _) => Err(Response::plain(404)),
+            (Some(page), "GET" | "HEAD") => Ok(page),
+            _ => Err(Response::plain(405)),
+        }
     }
 }
 
@@ -64,7 +78,7 @@ impl Probes {
     }
 
     /// Serves the requests that have arrived, and returns the time at which the next turn is due.
-    pub(super) fn turn(&mut self, now: Instant, render: impl Fn(Page) -> Reply) -> Instant {
+    pub(super) fn turn(&mut self, now: Instant, render: impl Fn(Page) -> Response) -> Instant {
         self.0.retain(|_, probe| probe.advance(&render).unwrap_or(false) && now < probe.closes_at);
         if self.0.values().any(Probe::has_input) {
             return now;

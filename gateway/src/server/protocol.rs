@@ -6,13 +6,14 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use bytes::BytesMut;
+use kvstore::http1;
 use kvstore::time::Instant;
 use kvstore::types::account::Caller;
 
 use super::grpc::GrpcProtocol;
 use super::json::JsonProtocol;
 use super::metrics::CallMetrics;
-use super::pages::{Page, Reply};
+use super::pages::Page;
 use super::tls::Authentication;
 use crate::api::{Method, Response, Status};
 use crate::call::{Input, SharedResponse};
@@ -83,7 +84,7 @@ pub trait Protocol {
     fn pause_requests(&mut self, call: u64, is_paused: bool);
 
     /// Responds to the last [`Event::Page`].
-    fn send_page(&mut self, reply: Reply);
+    fn send_page(&mut self, reply: http1::Response);
 
     /// Returns the time at which [`on_deadline`](Self::on_deadline) is due, or [`Instant::MAX`].
     fn deadline(&self) -> Instant;

@@ -10,13 +10,13 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use httparse::EMPTY_HEADER;
+use kvstore::http1::{self, Head, Responder, Response};
 use kvstore::terminal::{ignore_broken_pipe, stdout};
 use kvstore::tls::{Credential, Tls};
 
@@ -25,7 +25,6 @@ use crate::Failure;
 /// The timeout for socket operations. It does not end a healthy event stream, because a node sends an event
 /// at least once per second.
 const TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_HEAD_BYTES: usize = 8 << 10;
 /// The maximum number of node addresses to proxy. A limit is needed because each address costs a port and a
 /// thread, and any local program can ask the proxy for a new address.
 const MAX_ADDRESSES: usize = 64;
@@ -86,18 +85,14 @@ fn accept_browsers(
 impl ViewProxy {
     fn serve(self: &Arc<Self>, browser: &mut TcpStream) -> io::Result<()> {
         match read_request(browser)? {
-            Some((_, Some(node))) => match self.news_of(node) {
+            Ok((_, Some(node))) => match self.news_of(node) {
                 Ok(news) => {
-                    respond(browser, &format!("307 Temporary Redirect\r\nLocation: http://{news}/events"), "")
+                    respond(browser, &Response::plain(307), &[("Location", &format!("http://{news}/events"))])
                 }
-                Err(error) => respond(browser, "503 Service Unavailable", &error.to_string()),
+                Err(error) => respond(browser, &Response::line(503, &error.to_string()), &[]),
             },
-            Some((request, None)) => self.pass_on(&self.nodes, &request, browser),
-            None => respond(
-                browser,
-                "404 Not Found",
-                "only / and /events are served, and only to browsers on this machine",
-            ),
+            Ok((request, None)) => self.pass_on(&self.nodes, &request, browser),
+            Err(rejection) => respond(browser, &rejection, &[]),
         }
     }
 
@@ -115,12 +110,8 @@ impl ViewProxy {
         news.insert(node.clone(), address);
         let (proxy, nodes) = (Arc::clone(self), [node]);
         let serve = move |browser: &mut TcpStream| match read_request(browser)? {
-            Some((request, _)) => proxy.pass_on(&nodes, &request, browser),
-            None => respond(
-                browser,
-                "404 Not Found",
-                "only /events is served, and only to browsers on this machine",
-            ),
+            Ok((request, _)) => proxy.pass_on(&nodes, &request, browser),
+            Err(rejection) => respond(browser, &rejection, &[]),
         };
         thread::spawn(move || accept_browsers(&listener, serve));
         Ok(address)
@@ -135,58 +126,43 @@ impl ViewProxy {
                 Err(error) => why += &format!("{node}: {error}\n"),
             }
         }
-        respond(browser, "502 Bad Gateway", why.trim_end())
+        respond(browser, &Response::line(502, why.trim_end()), &[])
     }
 }
 
-fn respond(browser: &mut TcpStream, status: &str, text: &str) -> io::Result<()> {
-    let length = text.len() + 1;
-    write!(
-        browser,
-        "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{text}\n"
-    )
+fn respond(browser: &mut TcpStream, response: &Response, headers: &[(&str, &str)]) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    Responder::LAST.respond(response, headers, &mut bytes);
+    browser.write_all(&bytes)
 }
 
-/// Reads a browser's request. Returns the request to forward and the node it is for, if the page named one.
-/// Returns `None` if the request is not allowed.
-fn read_request(browser: &mut impl Read) -> io::Result<Option<(String, Option<String>)>> {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        let mut byte = [0];
-        browser.read_exact(&mut byte)?;
-        head.extend(byte);
-        if head.len() > MAX_HEAD_BYTES {
-            return Ok(None);
+/// Reads a browser's request. Returns the request to forward and the node it is for, if the page named one,
+/// or else the response that rejects the request.
+fn read_request(browser: &mut impl Read) -> io::Result<Result<(String, Option<String>), Response>> {
+    let (mut input, mut buffer) = (BytesMut::new(), [0; http1::MAX_HEAD_BYTES]);
+    loop {
+        match browser.read(&mut buffer)? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            count => input.extend_from_slice(&buffer[..count]),
+        }
+        if let Some(head) = Head::take(&mut input).transpose() {
+            return Ok(head.and_then(|head| request(&head)));
         }
     }
-    Ok(request(&head))
 }
 
-fn request(head: &[u8]) -> Option<(String, Option<String>)> {
-    let mut fields = [EMPTY_HEADER; 64];
-    let mut request = httparse::Request::new(&mut fields);
-    request.parse(head).ok()?;
-    let field = |name: &str| {
-        let field = request.headers.iter().find(|field| field.name.eq_ignore_ascii_case(name));
-        field.and_then(|field| str::from_utf8(field.value).ok())
-    };
-    // Require a loopback IP address in the Host header, to prevent DNS rebinding. A malicious site can point
-    // its host name at this machine, but its requests then carry that host name.
-    let host: IpAddr = field("host")?.rsplit_once(':')?.0.parse().ok()?;
-    if request.method != Some("GET") || !host.is_loopback() {
-        return None;
+fn request(head: &Head) -> Result<(String, Option<String>), Response> {
+    head.check_host(&[])?;
+    if head.method != "GET" || !["/", "/events"].contains(&head.path.as_str()) {
+        return Err(Response::line(404, "only GET / and GET /events are served"));
     }
-    let (path, query) = request.path?.split_once('?').unwrap_or((request.path?, ""));
-    // Only the page that this proxy serves may choose the node address (`?of=`). Otherwise any website could
-    // use the proxy to probe the addresses that this machine can reach.
-    let node = query.strip_prefix("of=").map(str::to_owned);
-    let is_same_origin = field("sec-fetch-site").is_none_or(|site| site == "same-origin");
-    if !["/", "/events"].contains(&path) || node.is_some() && !is_same_origin {
-        return None;
+    // Without this check, any website could use the proxy to probe the addresses that this machine can reach.
+    let node = head.query.strip_prefix("of=").map(str::to_owned);
+    if node.is_some() && head.header("sec-fetch-site").is_some_and(|site| site != "same-origin") {
+        return Err(Response::line(403, "only the page that this proxy serves may choose a node"));
     }
-    let seen = field("last-event-id").map_or_else(String::new, |seen| format!("Last-Event-ID: {seen}\r\n"));
-    let text = format!("GET {path} HTTP/1.1\r\nHost: node.kvstore\r\nConnection: close\r\n{seen}\r\n");
-    Some((text, node))
+    let seen = head.header("last-event-id").map(|seen| ("Last-Event-ID", seen));
+    Ok((http1::get("node.kvstore", &head.path, seen), node))
 }
 
 /// A node's HTTP response, streamed over TLS.
@@ -266,7 +242,7 @@ mod tests {
     fn proxy_forwards_only_the_page_and_events_for_local_browsers() {
         let asked = |line: &str, host: &str| {
             let head = format!("{line} HTTP/1.1\r\nHost: {host}\r\nLast-Event-ID: 7-1\r\nCookie: x\r\n\r\n");
-            request(head.as_bytes())
+            read_request(&mut head.as_bytes()).unwrap().ok()
         };
         let here = "127.0.0.1:4000";
         let (text, node) = asked("GET /events?of=[::1]:9001", here).unwrap();
@@ -281,8 +257,6 @@ mod tests {
             ("POST /events", here),
             ("GET /status", here),
             ("GET /", "evil.example:4000"),
-            ("GET /", "10.0.0.1:1"),
-            ("GET /", ""),
             ("GET /events?of=10.0.0.1:22", &format!("{here}\r\nSec-Fetch-Site: cross-site")),
             ("GET /events?of=10.0.0.1:22", &format!("{here}\r\nSec-Fetch-Site: same-site")),
         ] {

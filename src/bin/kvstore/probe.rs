@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use kvstore::net;
 use kvstore::terminal::{print_error, stdout};
+use kvstore::{http1, net};
 
 use crate::after_printing;
 
 /// The most bytes that are read. The response to a health check has a few hundred.
 const MAX_RESPONSE_BYTES: u64 = 4096;
-const MAX_HEADERS: usize = 32;
 
 /// The arguments of `kvstore probe`.
 #[derive(Debug, Args)]
@@ -62,8 +61,7 @@ pub(crate) fn run(flags: &ProbeFlags) -> ExitCode {
 fn check(page: &Page, timeout: Duration) -> anyhow::Result<()> {
     let mut stream = connect(&page.address, timeout).context("cannot connect")?;
     stream.set_read_timeout(Some(timeout))?;
-    let request =
-        format!("GET /{} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", page.path, page.address);
+    let request = http1::get(&page.address, &format!("/{}", page.path), None);
     let mut bytes = Vec::new();
     match stream
         .write_all(request.as_bytes())
@@ -72,12 +70,9 @@ fn check(page: &Page, timeout: Duration) -> anyhow::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!("no response within {timeout:?}"),
         result => result.context("no response")?,
     };
-    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
-    let mut response = httparse::Response::new(&mut headers);
-    let (Ok(httparse::Status::Complete(head)), Some(status)) = (response.parse(&bytes), response.code) else {
-        bail!("the response is not plain HTTP: probe the address in the server's --http");
-    };
-    let body = String::from_utf8_lossy(&bytes[head..]);
+    let (status, body) = http1::split_response(&bytes)
+        .context("the response is not plain HTTP: probe the address in the server's --http")?;
+    let body = String::from_utf8_lossy(body);
     ensure!(status == 200, "status {status}: {}", body.lines().next().unwrap_or_default().escape_debug());
     Ok(())
 }

@@ -3,9 +3,8 @@
 //!
 //! A *viewer* is a connection that receives the endless stream of server-sent events for the live view.
 
-use super::protocol::{
-    self, AfterResponse, HttpResponse, HttpRoute, LAST, MAX_HEAD_BYTES, RequestOrigin, ResponseOptions,
-};
+use super::protocol::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin};
+use crate::http1::{MAX_HEAD_BYTES, Responder, Response};
 use crate::net::{ConnectionId, ListenerKind, Socket};
 use crate::server::conn::{CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, Connections, Priority};
 use crate::server::metrics::ElectionSteps;
@@ -30,7 +29,7 @@ const DISCARD_BYTES: usize = 1 << 10;
 struct HttpConnection {
     listener: ListenerKind,
     /// How to encode the response to the current request, or `None` if no request is waiting for a response.
-    pending_response: Option<ResponseOptions>,
+    pending_response: Option<Responder>,
     /// What to do with the connection once the latest response has been sent.
     then: AfterResponse,
     /// When the latest response was queued or, before the first response, when the connection began.
@@ -126,7 +125,7 @@ impl HttpConnections {
         let page = match request {
             Some(Ok(page)) => Some(page),
             Some(Err(rejection)) => {
-                self.respond(connections, id, &rejection);
+                self.respond(connections, id, &HttpResponse::Whole(rejection));
                 None
             }
             None => None,
@@ -146,14 +145,12 @@ impl HttpConnections {
         &mut self,
         connections: &mut Connections<S>,
         id: ConnectionId,
-    ) -> Result<Option<Result<HttpRoute, HttpResponse>>, CloseCause> {
+    ) -> Result<Option<Result<HttpRoute, Response>>, CloseCause> {
         let mut read_bytes = 0;
         while connections.detect_tls(id)? {
             let rejection = connections.identify(id).err();
             let Some((connection, http)) = self.get_mut(connections, id) else { break };
             let stream = &mut connection.stream;
-            // The `Host` check against DNS rebinding is not needed with TLS, where the browser verifies the
-            // host name.
             let is_loopback = stream.tls().is_none() && stream.socket().is_at_loopback();
             let unauthenticated = rejection.as_ref().filter(|_| http.listener == ListenerKind::Main);
             let unauthenticated = unauthenticated.map(|rejection| rejection.message.as_str());
@@ -161,7 +158,7 @@ impl HttpConnections {
             if let Some(request) = protocol::cut(&mut stream.input, request_origin) {
                 // The buffer may hold another request, so check it again once the response has been sent.
                 connection.set_has_more(true);
-                http.pending_response = Some(request.options);
+                (http.pending_response, http.then) = (Some(request.responder), request.then);
                 connections.on_http_activity(id);
                 return Ok(Some(request.page));
             }
@@ -191,16 +188,16 @@ impl HttpConnections {
         let Some((ConnectionSlot { stream, .. }, http)) = self.get_mut(connections, id) else {
             return;
         };
-        let Some(options) = http.pending_response.take() else { return };
-        (http.then, http.responded_at) = (options.then, now);
-        response.encode(options, stream.output());
-        match response.first_step() {
-            Some(_) if options.is_head => http.then = AfterResponse::Close,
-            Some(step) => {
-                http.next_step = Some(step);
+        let Some(responder) = http.pending_response.take() else { return };
+        http.responded_at = now;
+        response.encode(responder, stream.output());
+        match *response {
+            HttpResponse::Events { .. } if responder.omits_body => http.then = AfterResponse::Close,
+            HttpResponse::Events { from, .. } => {
+                http.next_step = Some(from);
                 connections.add_viewer(id);
             }
-            None => {}
+            HttpResponse::Whole(_) => {}
         }
         connections.note_output(id);
     }
@@ -268,7 +265,7 @@ impl HttpConnections {
 /// Responds to a plain-text request on a port that requires TLS, and closes the connection.
 pub(crate) fn reject_plain_text<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
     let Some(connection) = connections.get_mut(id) else { return };
-    HttpResponse::tls_only().encode(LAST, connection.stream.output());
+    HttpResponse::tls_only().encode(Responder::LAST, connection.stream.output());
     connections.dismiss(id);
 }
 

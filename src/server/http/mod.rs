@@ -1,6 +1,6 @@
 //! The HTTP endpoints: probes, metrics, status and the live view.
 //!
-//! `protocol` parses requests and encodes responses. `HttpConnections` owns the state of each HTTP
+//! `protocol` maps requests to routes. `HttpConnections` owns the state of each HTTP
 //! connection. `Pages` builds the response for an [`HttpRoute`], and `overview` builds the node state that
 //! `view.html` displays.
 
@@ -11,7 +11,5 @@ mod protocol;
 
 pub(super) use self::connections::{HttpConnections, VIEWER_OUTPUT_BYTES, reject_plain_text};
 pub(super) use self::pages::{Pages, yes_or_no};
-pub use self::protocol::{
-    AfterResponse, HttpRequest, HttpResponse, HttpRoute, RequestOrigin, ResponseOptions, Viewer, cut,
-};
-pub(super) use self::protocol::{LAST, MAX_HEAD_BYTES, is_first_byte};
+pub(super) use self::protocol::is_first_byte;
+pub use self::protocol::{AfterResponse, HttpRequest, HttpResponse, HttpRoute, RequestOrigin, Viewer, cut};

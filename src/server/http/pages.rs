@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::overview;
-use super::protocol::{HttpResponse, HttpRoute, Viewer, is_this_machine};
+use super::protocol::{HttpResponse, HttpRoute, Viewer};
+use crate::http1;
 use crate::replica::Replica;
 use crate::server::metrics::{NodeRef, is_joining, prometheus};
 use crate::storage::Disk;
@@ -73,18 +74,17 @@ impl Pages {
                 match () {
                     () if origin.as_ref().is_some_and(|origin| !is_of_member(origin, &members)) => {
                         HttpResponse::line(
-                            "403 Forbidden",
+                            403,
                             "the Origin is not a cluster member: open the live view at a member's \
                              address",
                         )
                     }
-                    () if !may_watch() => HttpResponse::line(
-                        "503 Service Unavailable",
-                        "too many viewers are connected to this node",
-                    ),
+                    () if !may_watch() => {
+                        HttpResponse::line(503, "too many viewers are connected to this node")
+                    }
                     () => {
                         (self.last_sent, self.next_look) = (None, now);
-                        HttpResponse::events(node.network.steps().after(seen), origin)
+                        HttpResponse::Events { from: node.network.steps().after(seen), reader: origin }
                     }
                 }
             }
@@ -177,7 +177,7 @@ fn is_of_member(origin: &str, members: &[MemberAddress]) -> bool {
     let address = origin.strip_prefix("https://").or(origin.strip_prefix("http://"));
     let Some(address) = address else { return false };
     let port = |address: &str| address.rsplit(':').next().map(str::to_owned);
-    let is_local = is_this_machine(address.as_bytes());
+    let is_local = http1::is_loopback(address);
     members
         .iter()
         .any(|member| member.address == address || is_local && port(&member.address) == port(address))
@@ -185,10 +185,7 @@ fn is_of_member(origin: &str, members: &[MemberAddress]) -> bool {
 
 /// Returns the response to a probe: 200, or 503 with the reason.
 pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
-    why_not.map_or_else(
-        || HttpResponse::line("200 OK", "ok"),
-        |why_not| HttpResponse::line("503 Service Unavailable", why_not),
-    )
+    why_not.map_or_else(|| HttpResponse::line(200, "ok"), |why_not| HttpResponse::line(503, why_not))
 }
 
 #[cfg(test)]

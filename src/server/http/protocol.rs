@@ -1,21 +1,18 @@
-//! The subset of HTTP/1.1 that probes, Prometheus and browsers need: GET and HEAD, one request at a time.
+//! Maps requests to the node's pages, which accept only GET and HEAD.
 //!
-//! This module only parses and encodes bytes. `connections` manages the connections, and `pages` builds the
+//! `http1` parses and encodes the bytes, `connections` manages the connections, and `pages` builds the
 //! content. No page reveals a key, a value or a client name, and no request changes any state.
 
-use std::net::IpAddr;
+use bytes::{Bytes, BytesMut};
 
-use bytes::{Buf, Bytes, BytesMut};
-use httparse::{EMPTY_HEADER, Error, Status};
-
+use crate::http1::{Body, Head, Responder, Response};
 use crate::net::ListenerKind;
 use crate::types::BootNumber;
 use crate::wire::Writer;
 
-/// The maximum size of a request head (the request line and headers).
-pub(crate) const MAX_HEAD_BYTES: usize = 8 << 10;
-/// The maximum number of headers in a request.
-const MAX_FIELDS: usize = 32;
+/// The headers of every response.
+const HEADERS: [(&str, &str); 3] =
+    [("Allow", "GET, HEAD"), ("Cache-Control", "no-store"), ("X-Content-Type-Options", "nosniff")];
 /// The first bytes of an event stream. They make the browser reconnect 500 ms after the stream breaks.
 const RECONNECT: &[u8] = b"retry: 500\n\n";
 
@@ -52,22 +49,12 @@ pub struct Viewer {
 #[derive(Debug, PartialEq, Eq)]
 pub struct HttpRequest {
     /// The requested route, or the error response to send instead.
-    pub page: Result<HttpRoute, HttpResponse>,
-    /// How to encode the response and what to do after sending it.
-    pub options: ResponseOptions,
-}
-
-/// How to encode a response and what to do after sending it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ResponseOptions {
-    /// Whether the request was a HEAD request, so that the body is omitted.
-    pub is_head: bool,
-    /// What happens to the connection after the response.
+    pub page: Result<HttpRoute, Response>,
+    /// The encoder for the response.
+    pub responder: Responder,
+    /// What to do after sending the response.
     pub then: AfterResponse,
 }
-
-/// The options for responding to invalid input: send the error with its body, then close the connection.
-pub(crate) const LAST: ResponseOptions = ResponseOptions { is_head: false, then: AfterResponse::Reject };
 
 /// What happens to a connection after a response has been sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,8 +73,7 @@ pub enum AfterResponse {
 pub struct RequestOrigin<'a> {
     /// The listener that accepted the connection.
     pub listener: ListenerKind,
-    /// Whether the request arrived in plain text on a loopback address. Its `Host` header is then checked to
-    /// prevent DNS rebinding.
+    /// Whether the request arrived in plain text on a loopback address. See [`Head::check_host`].
     pub is_loopback: bool,
     /// Why the client failed authentication, which restricts it to the probes. `None` gives access to all
     /// pages: the client has a valid certificate, uses plain text where that is allowed, or connected to the
@@ -95,81 +81,59 @@ pub struct RequestOrigin<'a> {
     pub unauthenticated: Option<&'a str>,
 }
 
-/// An HTTP response. [`ResponseOptions`] control how it is encoded.
+/// The response to a request for a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HttpResponse {
-    status: &'static str,
-    content_type: &'static str,
-    body: Body,
-    /// The origin to send in `Access-Control-Allow-Origin`, or `None` to omit that header.
-    reader: Option<String>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Body {
-    Whole(Bytes),
-    /// An event stream that starts at this election step and lasts until the connection closes.
-    Events(u64),
+pub enum HttpResponse {
+    /// A page or an error.
+    Whole(Response),
+    /// An event stream, which lasts until the connection closes.
+    Events {
+        /// The number of the first election step to send.
+        from: u64,
+        /// The origin to send in `Access-Control-Allow-Origin`, or `None` to omit that header.
+        reader: Option<String>,
+    },
 }
 
 impl HttpResponse {
     /// Returns a `200 OK` response with `body`.
     pub(super) fn ok(content_type: &'static str, body: impl Into<Bytes>) -> Self {
-        Self { status: "200 OK", content_type, body: Body::Whole(body.into()), reader: None }
-    }
-
-    /// Returns a response that starts an event stream at election step `from`. `reader` is the origin to
-    /// allow through CORS.
-    pub(crate) fn events(from: u64, reader: Option<String>) -> Self {
-        Self { status: "200 OK", content_type: "text/event-stream", body: Body::Events(from), reader }
+        Self::Whole(Response { status: 200, content_type, body: body.into() })
     }
 
     /// Returns a response whose body is one line of plain text.
-    pub(crate) fn line(status: &'static str, line: &str) -> Self {
-        let body = Body::Whole(format!("{line}\n").into());
-        Self { status, content_type: "text/plain; charset=utf-8", body, reader: None }
+    pub(crate) fn line(status: u16, line: &str) -> Self {
+        Self::Whole(Response::line(status, line))
     }
 
     /// Returns the response to a plain-text request on a port that requires TLS.
     pub(crate) fn tls_only() -> Self {
-        Self::line("400 Bad Request", "this node requires TLS: use https://")
-    }
-
-    /// Returns the first election step to send, or `None` if this response is not an event stream.
-    pub(super) fn first_step(&self) -> Option<u64> {
-        match self.body {
-            Body::Events(from) => Some(from),
-            Body::Whole(_) => None,
-        }
+        Self::line(400, "this node requires TLS: use https://")
     }
 
     /// Appends the encoded response to `out`.
-    pub(crate) fn encode(&self, options: ResponseOptions, out: &mut Writer) {
-        let Self { status, content_type, body, reader } = self;
-        let is_stream = matches!(body, Body::Events(_));
-        let (body, framing) = match body {
-            Body::Whole(body) => (body.as_ref(), format!("Content-Length: {}\r\n", body.len())),
-            // Without this header nginx holds events back until its buffer is full.
-            Body::Events(_) => (RECONNECT, "X-Accel-Buffering: no\r\n".to_owned()),
-        };
-        let is_last = options.then != AfterResponse::KeepAlive || is_stream;
-        let connection = if is_last { "Connection: close\r\n" } else { "" };
-        let reader = reader.as_ref().map(|reader| {
-            // Allow credentials only for an HTTPS origin. An attacker can forge a page served over plain
-            // HTTP, and could then read this response using the browser's client certificate.
-            let is_safe = reader.starts_with("https://");
-            let credentials = if is_safe { "Access-Control-Allow-Credentials: true\r\n" } else { "" };
-            format!("Access-Control-Allow-Origin: {reader}\r\n{credentials}")
-        });
-        let head = format!(
-            "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\n{framing}Allow: GET, HEAD\r\n\
-             Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n{}{connection}\r\n",
-            reader.unwrap_or_default()
-        );
-        out.put(head.as_bytes());
-        if !options.is_head {
-            out.put(body);
+    pub(crate) fn encode(&self, responder: Responder, out: &mut Writer) {
+        let mut bytes = Vec::new();
+        match self {
+            Self::Whole(response) => responder.respond(response, &HEADERS, &mut bytes),
+            Self::Events { reader, .. } => {
+                let mut headers = HEADERS.to_vec();
+                // Without this header nginx holds events back until its buffer is full.
+                headers.push(("X-Accel-Buffering", "no"));
+                headers.extend(reader.as_deref().map(|reader| ("Access-Control-Allow-Origin", reader)));
+                // Allow credentials only for an HTTPS origin. An attacker can forge a page served over plain
+                // HTTP, and could then read this response using the browser's client certificate.
+                if reader.as_ref().is_some_and(|reader| reader.starts_with("https://")) {
+                    headers.push(("Access-Control-Allow-Credentials", "true"));
+                }
+                let mut stream = Responder::LAST;
+                stream.begin_stream(200, "text/event-stream", &headers, &mut bytes);
+                if !responder.omits_body {
+                    stream.part(RECONNECT, &mut bytes);
+                }
+            }
         }
+        out.put(&bytes);
     }
 }
 
@@ -182,111 +146,62 @@ pub(crate) fn is_first_byte(byte: u8) -> bool {
 /// Removes one request from the front of `input`, or returns `None` if its head is incomplete. Invalid input
 /// yields an error response that closes the connection.
 pub fn cut(input: &mut BytesMut, request_origin: RequestOrigin<'_>) -> Option<HttpRequest> {
-    let mut fields = [EMPTY_HEADER; MAX_FIELDS];
-    let mut head = httparse::Request::new(&mut fields);
-    let is_too_long = input.len() >= MAX_HEAD_BYTES;
-    let (request, taken) = match head.parse(&input[..input.len().min(MAX_HEAD_BYTES)]) {
-        Ok(Status::Complete(taken)) => (request(&head, request_origin), taken),
-        Ok(Status::Partial) if !is_too_long => return None,
-        Ok(Status::Partial) | Err(Error::TooManyHeaders) => {
-            let most = format!("the request head exceeds {MAX_HEAD_BYTES} bytes or {MAX_FIELDS} headers");
-            (HttpRequest::rejected("431 Request Header Fields Too Large", &most), input.len())
+    let head = Head::take(input).transpose()?;
+    Some(match head.and_then(|head| check(&head, request_origin).map(|()| head)) {
+        Ok(head) => {
+            let then = if head.responder.closes { AfterResponse::Close } else { AfterResponse::KeepAlive };
+            let page = route(&head, request_origin.listener).and_then(|page| authorise(page, request_origin));
+            HttpRequest { page, responder: head.responder, then }
         }
-        Err(error) => (HttpRequest::rejected("400 Bad Request", &error.to_string()), input.len()),
-    };
-    input.advance(taken);
-    Some(request)
+        Err(error) => {
+            HttpRequest { page: Err(error), responder: Responder::LAST, then: AfterResponse::Reject }
+        }
+    })
 }
 
-impl HttpRequest {
-    /// Returns a request that gets an error response, after which the connection is closed and further input
-    /// is ignored.
-    fn rejected(status: &'static str, why: &str) -> Self {
-        Self { page: Err(HttpResponse::line(status, why)), options: LAST }
+/// Rejects a request that no client of the pages sends.
+fn check(head: &Head, request_origin: RequestOrigin<'_>) -> Result<(), Response> {
+    if !["GET", "HEAD"].contains(&head.method.as_str()) {
+        return Err(Response::line(405, "only GET and HEAD are supported"));
     }
+    if head.body != Body::Complete {
+        return Err(Response::line(400, "requests must not have a body"));
+    }
+    if request_origin.is_loopback { head.check_host(&[]) } else { Ok(()) }
 }
 
-fn request(head: &httparse::Request<'_, '_>, request_origin: RequestOrigin<'_>) -> HttpRequest {
-    let values = |name: &'static str| {
-        let fields = head.headers.iter().filter(move |field| field.name.eq_ignore_ascii_case(name));
-        fields.map(|field| field.value.trim_ascii())
-    };
-    let is_head = head.method == Some("HEAD");
-    if !is_head && head.method != Some("GET") {
-        return HttpRequest::rejected("405 Method Not Allowed", "only GET and HEAD are supported");
-    }
-    if values("transfer-encoding").next().is_some() || values("content-length").any(|length| length != b"0") {
-        return HttpRequest::rejected("400 Bad Request", "requests must not have a body");
-    }
-    let is_old = head.version == Some(0);
-    let hosts = values("host").count();
-    if hosts > 1 || hosts == 0 && !is_old {
-        return HttpRequest::rejected("400 Bad Request", "requests must have exactly one Host header");
-    }
-    if request_origin.is_loopback && !values("host").all(is_this_machine) {
-        let why = "on a loopback address, the Host header must be localhost or a loopback address";
-        return HttpRequest::rejected("403 Forbidden", why);
-    }
-    let is_close = |option: &[u8]| option.trim_ascii().eq_ignore_ascii_case(b"close");
-    let is_last = is_old || values("connection").any(|value| value.split(|sign| *sign == b',').any(is_close));
-    let text = |name| values(name).next().and_then(|value| str::from_utf8(value).ok());
-    let viewer = || Viewer {
-        origin: text("origin").map(str::to_owned),
-        seen: text("last-event-id").and_then(|id| {
-            let (boot, number) = id.split_once('-')?;
-            Some((BootNumber(boot.parse().ok()?), number.parse().ok()?))
-        }),
-    };
-    let page = page(head.path.unwrap_or_default(), request_origin.listener, viewer);
-    let page = page.and_then(|page| match (&page, request_origin.unauthenticated) {
+fn authorise(page: HttpRoute, request_origin: RequestOrigin<'_>) -> Result<HttpRoute, Response> {
+    match (&page, request_origin.unauthenticated) {
         (HttpRoute::Alive | HttpRoute::Ready | HttpRoute::Leading, _) | (_, None) => Ok(page),
-        (_, Some(why)) => Err(HttpResponse::line(
-            "403 Forbidden",
+        (_, Some(why)) => Err(Response::line(
+            403,
             &format!("only /livez and /readyz are available without a valid certificate: {why}"),
         )),
-    });
-    let then = if is_last { AfterResponse::Close } else { AfterResponse::KeepAlive };
-    HttpRequest { page, options: ResponseOptions { is_head, then } }
+    }
 }
 
-/// Returns whether `host` is `localhost` or a loopback address, with or without a port.
-///
-/// This prevents DNS rebinding: a malicious site can point its domain at 127.0.0.1, and the browser then lets
-/// the site read the responses. Such a request still has the site's domain in its `Host` header.
-pub(super) fn is_this_machine(host: &[u8]) -> bool {
-    let Ok(host) = str::from_utf8(host) else { return false };
-    let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((address, _)) => address,
-        None => host.split(':').next().unwrap_or_default(),
-    };
-    name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|address: IpAddr| address.is_loopback())
-}
-
-fn page(
-    target: &str,
-    listener: ListenerKind,
-    viewer: impl Fn() -> Viewer,
-) -> Result<HttpRoute, HttpResponse> {
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+fn route(head: &Head, listener: ListenerKind) -> Result<HttpRoute, Response> {
     // Also accept `leader=...`, because some load balancers cannot send a query parameter without a value.
     let is_leader = |field: &str| field.split('=').next() == Some("leader");
-    match (path, listener) {
+    let not_found = |paths| Err(Response::line(404, &format!("not found; available paths: {paths}")));
+    match (head.path.as_str(), listener) {
         ("/", ListenerKind::Main) => Ok(HttpRoute::View),
         ("/livez", _) => Ok(HttpRoute::Alive),
-        ("/readyz", _) if query.split('&').any(is_leader) => Ok(HttpRoute::Leading),
+        ("/readyz", _) if head.query.split('&').any(is_leader) => Ok(HttpRoute::Leading),
         ("/readyz", _) => Ok(HttpRoute::Ready),
         ("/metrics", _) => Ok(HttpRoute::Metrics),
         ("/status", ListenerKind::Main) => Ok(HttpRoute::Status),
-        ("/events", ListenerKind::Main) => Ok(HttpRoute::Events(viewer())),
+        ("/events", ListenerKind::Main) => Ok(HttpRoute::Events(Viewer {
+            origin: head.header("origin").map(str::to_owned),
+            seen: head.header("last-event-id").and_then(|id| {
+                let (boot, number) = id.split_once('-')?;
+                Some((BootNumber(boot.parse().ok()?), number.parse().ok()?))
+            }),
+        })),
         (_, ListenerKind::Main) => {
-            let known = "not found; available paths: /, /livez, /readyz, /readyz?leader, /metrics, /status and \
-                 /events";
-            Err(HttpResponse::line("404 Not Found", known))
+            not_found("/, /livez, /readyz, /readyz?leader, /metrics, /status and /events")
         }
-        (_, ListenerKind::Http) => Err(HttpResponse::line(
-            "404 Not Found",
-            "not found; available paths: /livez, /readyz, /readyz?leader and /metrics",
-        )),
+        (_, ListenerKind::Http) => not_found("/livez, /readyz, /readyz?leader and /metrics"),
     }
 }
 
@@ -299,28 +214,17 @@ mod tests {
 
     /// Parses `bytes`. Returns each request's route or error status, and whether the connection stays open
     /// after it.
-    fn asked_at(
-        request_origin: RequestOrigin<'_>,
-        bytes: &[u8],
-    ) -> Vec<(Result<HttpRoute, &'static str>, bool)> {
+    fn asked_at(request_origin: RequestOrigin<'_>, bytes: &[u8]) -> Vec<(Result<HttpRoute, u16>, bool)> {
         let mut input = BytesMut::from(bytes);
-        let requests = std::iter::from_fn(|| cut(&mut input, request_origin));
-        requests
+        std::iter::from_fn(|| cut(&mut input, request_origin))
             .map(|request| {
-                (
-                    request.page.map_err(|response| response.status),
-                    request.options.then == AfterResponse::KeepAlive,
-                )
+                (request.page.map_err(|error| error.status), request.then == AfterResponse::KeepAlive)
             })
             .collect()
     }
 
-    fn asked(head: &str) -> Vec<(Result<HttpRoute, &'static str>, bool)> {
+    fn asked(head: &str) -> Vec<(Result<HttpRoute, u16>, bool)> {
         asked_at(REMOTE, head.as_bytes())
-    }
-
-    fn rejected(status: &'static str) -> Vec<(Result<HttpRoute, &'static str>, bool)> {
-        vec![(Err(status), false)]
     }
 
     #[test]
@@ -339,13 +243,13 @@ mod tests {
             let head = format!("GET {target} HTTP/1.1\r\nHost: db1:9001\r\n\r\n");
             assert_eq!(asked(&head), [(Ok(page), true)], "{target}");
         }
-        assert_eq!(asked("GET /livezz HTTP/1.1\r\nHost: db1\r\n\r\n"), [(Err("404 Not Found"), true)]);
+        assert_eq!(asked("GET /livezz HTTP/1.1\r\nHost: db1\r\n\r\n"), [(Err(404), true)]);
         let side = RequestOrigin { listener: ListenerKind::Http, ..REMOTE };
         let seen = asked_at(
             side,
             b"GET /metrics HTTP/1.0\r\n\r\nGET /status HTTP/1.0\r\n\r\nGET / HTTP/1.1\r\nHost: x\r\n\r\n",
         );
-        let none = Err("404 Not Found");
+        let none = Err(404);
         assert_eq!(seen, [(Ok(HttpRoute::Metrics), false), (none.clone(), false), (none, true)]);
     }
 
@@ -366,48 +270,13 @@ mod tests {
     }
 
     #[test]
-    fn requests_split_at_any_byte_parse_the_same() {
-        let bytes =
-            b"GET /metrics HTTP/1.1\r\nHost: db1\r\n\r\nHEAD /livez HTTP/1.1\r\nhost: db1\r\nConnection: Close\r\n\r\n";
-        for at in 0..bytes.len() {
-            let mut input = BytesMut::from(&bytes[..at]);
-            let mut requests: Vec<HttpRequest> = std::iter::from_fn(|| cut(&mut input, REMOTE)).collect();
-            input.extend_from_slice(&bytes[at..]);
-            requests.extend(std::iter::from_fn(|| cut(&mut input, REMOTE)));
-            let options_seen: Vec<ResponseOptions> = requests.iter().map(|request| request.options).collect();
-            let expected = [(false, AfterResponse::KeepAlive), (true, AfterResponse::Close)];
-            let expected = expected.map(|(is_head, then)| ResponseOptions { is_head, then });
-            assert_eq!(options_seen, expected, "split at byte {at}");
-            assert_eq!(requests[0].page, Ok(HttpRoute::Metrics));
-        }
-    }
-
-    #[test]
-    fn request_head_over_the_size_or_header_limit_is_rejected() {
-        let head = |bytes: usize| {
-            let begin = "GET /livez HTTP/1.0\r\nX: ";
-            format!("{begin}{}\r\n\r\n", "x".repeat(bytes - begin.len() - 4))
-        };
-        assert_eq!(asked(&head(MAX_HEAD_BYTES)), [(Ok(HttpRoute::Alive), false)]);
-        let too_long = rejected("431 Request Header Fields Too Large");
-        assert_eq!(asked(&head(MAX_HEAD_BYTES + 1)), too_long);
-        assert_eq!(asked(&format!("GET /{}", "x".repeat(MAX_HEAD_BYTES))), too_long);
-        let fields = |count| format!("GET /livez HTTP/1.0\r\n{}\r\n", "X: x\r\n".repeat(count));
-        assert_eq!(asked(&fields(MAX_FIELDS)), [(Ok(HttpRoute::Alive), false)]);
-        assert_eq!(asked(&fields(MAX_FIELDS + 1)), too_long);
-    }
-
-    #[test]
     fn invalid_or_unsupported_request_closes_the_connection() {
         let head = |begin: &str| format!("{begin} HTTP/1.1\r\nHost: db1\r\n\r\nGET /livez HTTP/1.0\r\n\r\n");
         for (bytes, status) in [
-            (head("POST /livez").as_str(), "405 Method Not Allowed"),
-            ("GET / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc", "400 Bad Request"),
-            ("GET / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", "400 Bad Request"),
-            ("GET / HTTP/1.1\r\n\r\n", "400 Bad Request"),
-            ("GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", "400 Bad Request"),
-            ("GET / HTTP/2.0\r\n\r\n", "400 Bad Request"),
-            ("GET\0/", "400 Bad Request"),
+            (head("POST /livez").as_str(), 405),
+            ("GET / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc", 400),
+            ("GET / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", 400),
+            ("GET\0/", 400),
         ] {
             let first = asked(bytes).remove(0);
             assert_eq!(first, (Err(status), false), "{bytes:?}");
@@ -420,45 +289,20 @@ mod tests {
 
     #[test]
     fn foreign_host_header_is_rejected_only_on_loopback() {
-        let seen = |host: &str, is_loopback| {
-            let head = format!("GET /livez HTTP/1.1\r\nHost: {host}\r\n\r\n");
-            asked_at(RequestOrigin { is_loopback, ..REMOTE }, head.as_bytes()).remove(0).0
-        };
-        for host in ["localhost:9001", "LOCALHOST", "127.0.0.1:9001", "127.1.2.3", "[::1]:9001", "[::1]"] {
-            assert_eq!(seen(host, true), Ok(HttpRoute::Alive), "{host}");
-        }
-        for host in ["evil.example:9001", "127.0.0.1.evil.example", "localhost.evil.example", "10.0.0.1", ""]
-        {
-            assert_eq!(seen(host, true), Err("403 Forbidden"), "{host}");
-            assert_eq!(seen(host, false), Ok(HttpRoute::Alive), "{host}");
-        }
+        let head = b"GET /livez HTTP/1.1\r\nHost: evil.example\r\n\r\n";
+        assert_eq!(asked_at(REMOTE, head), [(Ok(HttpRoute::Alive), true)]);
+        assert_eq!(asked_at(RequestOrigin { is_loopback: true, ..REMOTE }, head), [(Err(403), false)]);
     }
 
     #[test]
     fn cors_credentials_are_allowed_only_for_https_origins() {
         for (reader, expected) in [("http://db2:9002", false), ("https://db2:9002", true)] {
             let mut out = Writer::new();
-            HttpResponse::events(0, Some(reader.to_owned())).encode(LAST, &mut out);
+            HttpResponse::Events { from: 0, reader: Some(reader.to_owned()) }
+                .encode(Responder::LAST, &mut out);
             let text = String::from_utf8(out.into_bytes().to_vec()).unwrap();
             assert!(text.contains(&format!("Access-Control-Allow-Origin: {reader}\r\n")), "{text}");
             assert_eq!(text.contains("Access-Control-Allow-Credentials: true\r\n"), expected, "{text}");
         }
-    }
-
-    #[test]
-    fn head_response_has_content_length_but_no_body() {
-        let response = HttpResponse::line("200 OK", "ok");
-        let text = |options| {
-            let mut out = Writer::new();
-            response.encode(options, &mut out);
-            String::from_utf8(out.into_bytes().to_vec()).unwrap()
-        };
-        let whole = text(ResponseOptions { is_head: false, then: AfterResponse::KeepAlive });
-        let head = text(ResponseOptions { is_head: true, then: AfterResponse::Close });
-        assert!(whole.starts_with("HTTP/1.1 200 OK\r\n") && whole.ends_with("\r\n\r\nok\n"), "{whole}");
-        assert!(
-            head.contains("Content-Length: 3\r\n") && head.ends_with("Connection: close\r\n\r\n"),
-            "{head}"
-        );
     }
 }

@@ -18,11 +18,10 @@ use log::warn;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
+use crate::http1::{MAX_HEAD_BYTES, Responder};
 use crate::net::{ListenerKind, Port, Readiness, Socket, Stream, TcpSocket};
 use crate::server::conn::HANDSHAKE_TIMEOUT;
-use crate::server::http::{
-    self, AfterResponse, HttpResponse, HttpRoute, MAX_HEAD_BYTES, RequestOrigin, ResponseOptions, yes_or_no,
-};
+use crate::server::http::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin, yes_or_no};
 use crate::server::tls::Encryption;
 use crate::time::{Clock, Instant};
 use crate::tls;
@@ -180,7 +179,7 @@ impl EarlyConnection {
             return Some(AfterResponse::Reject);
         }
         if is_main && is_plain && encryption.rejects_plain() {
-            HttpResponse::tls_only().encode(http::LAST, stream.output());
+            HttpResponse::tls_only().encode(Responder::LAST, stream.output());
             return Some(AfterResponse::Reject);
         }
         let is_loopback = is_plain && stream.socket().is_at_loopback();
@@ -192,14 +191,9 @@ impl EarlyConnection {
         )?;
         let response = match request.page {
             Ok(page) => yes_or_no((page != HttpRoute::Alive).then_some("loading")),
-            Err(rejection) => rejection,
+            Err(rejection) => HttpResponse::Whole(rejection),
         };
-        let then = if request.options.then == AfterResponse::Reject {
-            AfterResponse::Reject
-        } else {
-            AfterResponse::Close
-        };
-        response.encode(ResponseOptions { then, ..request.options }, stream.output());
-        Some(then)
+        response.encode(Responder { closes: true, ..request.responder }, stream.output());
+        Some(if request.then == AfterResponse::Reject { request.then } else { AfterResponse::Close })
     }
 }

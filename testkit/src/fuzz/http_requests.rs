@@ -19,7 +19,7 @@ fn requests(pieces: &[&[u8]], entrance: RequestOrigin<'_>) -> Vec<HttpRequest> {
     for piece in pieces {
         input.extend_from_slice(piece);
         while let Some(request) = http::cut(&mut input, entrance) {
-            let is_last = request.options.then != AfterResponse::KeepAlive;
+            let is_last = request.then != AfterResponse::KeepAlive;
             requests.push(request);
             if is_last {
                 return requests;

@@ -20,6 +20,7 @@ use bytes::BytesMut;
 use h2::server::{Builder, Connection, Handshake, SendResponse};
 use h2::{Reason, RecvStream};
 use http::StatusCode;
+use kvstore::http1;
 use kvstore::time::{Duration, Instant};
 use kvstore::types::account::Caller;
 
@@ -28,7 +29,6 @@ use self::bandwidth::{BANDWIDTH_PING, DelayedPing};
 use self::calls::Calls;
 use self::pipe::{Buffers, CountedBuffer, Pipe};
 use super::limits::{MAX_HEAD_BYTES, MAX_RESETS_PER_SECOND, MAX_STREAMS};
-use super::pages::Reply;
 use super::protocol::{Event, Protocol, Shared};
 use super::routes;
 use super::tls::{Authentication, Certified};
@@ -235,7 +235,7 @@ impl Protocol for GrpcProtocol {
         self.calls.pause_requests(call, is_paused);
     }
 
-    fn send_page(&mut self, _: Reply) {
+    fn send_page(&mut self, _: http1::Response) {
         unreachable!("pages are requested only over HTTP/1.1");
     }
 

@@ -1,28 +1,21 @@
 //! JSON over HTTP/1.1, and the pages. A connection handles one request at a time.
 
-mod probe;
-mod request;
 mod response;
 mod splitter;
 
 use std::rc::Rc;
 
 use bytes::BytesMut;
-use http::StatusCode;
-use http::uri::Authority;
+use kvstore::http1::{self, Body, Head, Responder};
 use kvstore::time::Instant;
 use kvstore::types::account::Caller;
-use kvstore::wire::address;
 
-pub(super) use self::probe::respond_to_probe;
-use self::request::{Body, Head};
-use self::response::Responder;
 use self::splitter::Splitter;
 use super::limits::{
     CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, MAX_JSON_BYTES, REQUEST_TIMEOUT,
 };
 use super::metrics::{CANCELLED, CallTimer};
-use super::pages::{Page, Reply};
+use super::pages::Page;
 use super::pieces::Pieces;
 use super::protocol::{Event, Protocol, Shared};
 use super::tls::Authentication;
@@ -36,7 +29,7 @@ enum Target {
     Call(Method),
     Page(Page),
     /// Nothing that exists or is allowed. The reply follows the body, so that the connection stays usable.
-    Rejected(Reply),
+    Rejected(http1::Response),
 }
 
 /// One request and its response.
@@ -54,7 +47,7 @@ struct Exchange {
     /// The size of a unary request that the service works on, in bytes.
     in_flight_bytes: usize,
     /// The response to a unary call, until the call is finished.
-    reply: Option<Reply>,
+    reply: Option<http1::Response>,
     /// The same for a large range.
     pieces: Option<Box<Pieces>>,
     is_paused: bool,
@@ -106,13 +99,13 @@ impl JsonProtocol {
     }
 
     /// Starts the next exchange if its head has arrived. Returns the head of a call.
-    fn begin(&mut self, now: Instant) -> Result<Option<CallHead>, StatusCode> {
+    fn begin(&mut self, now: Instant) -> Result<Option<CallHead>, http1::Response> {
         if self.input.is_empty() {
             self.input = BytesMut::new(); // An idle connection keeps no buffer.
             return Ok(None);
         }
         let Some(head) = Head::take(&mut self.input)? else {
-            return self.await_rest(now).map(|()| None).map_err(|_| StatusCode::REQUEST_TIMEOUT);
+            return self.await_rest(now).map(|()| None).map_err(|_| http1::Response::plain(408));
         };
         let target = self.route(&head).unwrap_or_else(|error| {
             self.shared
@@ -128,26 +121,25 @@ impl JsonProtocol {
                 encoding: Encoding::Json,
                 identity: certified.identity.clone(),
                 common_name: certified.common_name.clone(),
-                token: head.token,
+                token: token(&head),
                 caller: self.caller,
                 deadline: None,
-                requires_leader: head.requires_leader,
+                requires_leader: head.header("grpc-metadata-hasleader") == Some("true"),
                 accepts_progress: false,
             }),
             _ => None,
         };
         let is_too_large = matches!(head.body, Body::Length(length) if length > MAX_JSON_BYTES as u64);
-        if head.expects_continue && !head.is_http_1_0 && !is_too_large {
-            self.output.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
+        if head.expects_continue && !is_too_large {
+            self.output.extend_from_slice(http1::CONTINUE);
         }
-        let (is_http_1_0, omits_body, closes) = (head.is_http_1_0, head.verb == "HEAD", head.closes);
         self.exchange = Some(Exchange {
             number: self.next_number,
             target,
             timer: call.as_ref().map(|call| self.shared.metrics.begin(call.method, call.deadline)),
             body: head.body,
             splitter: Splitter::default(),
-            responder: Responder { is_http_1_0, omits_body, closes, is_streaming: false },
+            responder: head.responder,
             is_delivered: false,
             in_flight_bytes: 0,
             reply: None,
@@ -160,39 +152,31 @@ impl JsonProtocol {
     }
 
     fn route(&self, head: &Head) -> Result<Target, Status> {
-        if head.has_origin {
+        if head.header("origin").is_some() {
             return Err(routes::from_browser());
         }
-        if let Some(host) = head.host.as_deref().filter(|host| !self.is_allowed_host(host)) {
-            let host = routes::shorten(host);
+        if self.shared.hosts.as_ref().is_some_and(|names| head.check_host(names).is_err()) {
+            let host = routes::shorten(head.header("host").unwrap_or_default());
             let message = format!("kv_gateway does not serve the host {host:?}: add its URL to --advertise");
             return Err(Status::new(Code::PERMISSION_DENIED, message));
         }
+        let page = Page::at(head);
         if let Err(error) = &self.authentication
-            && !head.page.is_some_and(Page::is_probe)
+            && !page.is_some_and(Page::is_probe)
         {
             return Err(error.clone());
         }
-        let rejected = |status| Ok(Target::Rejected(response::plain(status)));
+        let rejected = |status| Ok(Target::Rejected(http1::Response::plain(status)));
         let method = routes::json_method(&head.path, self.shared.access_file.as_deref());
-        match (head.verb.as_str(), head.page, method) {
+        match (head.method.as_str(), page, method) {
             ("GET" | "HEAD", Some(page), _) => Ok(Target::Page(page)),
             ("POST", _, Some(Ok(method))) if method.is_streaming() && self.shared.is_stopping.get() => {
                 Err(Status::STOPPED)
             }
             ("POST", _, Some(method)) => method.map(Target::Call),
-            (_, None, None) => rejected(StatusCode::NOT_FOUND),
-            _ => rejected(StatusCode::METHOD_NOT_ALLOWED),
+            (_, None, None) => rejected(404),
+            _ => rejected(405),
         }
-    }
-
-    /// Checks the `Host` header. A web page whose own name resolves to a loopback address sends that name.
-    fn is_allowed_host(&self, host: &str) -> bool {
-        let Some(allowed) = &self.shared.hosts else { return true };
-        host.parse::<Authority>().is_ok_and(|authority| {
-            let host = authority.host();
-            address::is_loopback(host) || allowed.iter().any(|name| name.eq_ignore_ascii_case(host))
-        })
     }
 
     /// Returns the next event of the current exchange. The exchange may also end without one.
@@ -250,12 +234,12 @@ impl JsonProtocol {
         let out = &mut self.output;
         match (target, error, reply) {
             (Target::Call(method), ..) if method.is_streaming() && is_stream => {
-                responder.end_stream(error, out)
+                response::end_stream(responder, error, out)
             }
-            (Target::Rejected(reply), ..) | (_, None, Some(reply)) => responder.reply(&reply, out),
-            (_, Some(error), _) => responder.reply(&response::failure(error), out),
+            (Target::Rejected(reply), ..) | (_, None, Some(reply)) => responder.respond(&reply, &[], out),
+            (_, Some(error), _) => responder.respond(&response::failure(error), &[], out),
             (_, None, None) => {
-                responder.begin_stream(StatusCode::OK, out);
+                response::begin_stream(&mut responder, 200, out);
                 self.rest = Some((responder, pieces.expect("a unary call that succeeds has a response")));
             }
         }
@@ -336,13 +320,20 @@ impl Exchange {
     }
 }
 
+/// Returns the token in the first header that can carry one.
+fn token(head: &Head) -> Option<String> {
+    let (_, value) =
+        head.headers.iter().find(|(name, _)| name == "authorization" || name == "grpc-metadata-token")?;
+    Some(access::read_token(value.as_bytes()))
+}
+
 fn truncated() -> Status {
     Status::new(Code::INVALID_ARGUMENT, "unexpected EOF")
 }
 
 impl Protocol for JsonProtocol {
     fn wants_input(&self) -> bool {
-        self.input.len() < MAX_HEAD_BYTES
+        self.input.len() < http1::MAX_HEAD_BYTES
     }
 
     fn receive(&mut self, _: Instant, bytes: BytesMut) {
@@ -356,10 +347,10 @@ impl Protocol for JsonProtocol {
                 match self.begin(now) {
                     Ok(Some(head)) => return Some(Event::Call(self.next_number - 1, Input::Opened(head))),
                     Ok(None) => {}
-                    Err(status) => {
-                        let responder = Responder { closes: true, ..Responder::default() };
-                        responder.reply(&response::plain(status), &mut self.output);
-                        self.rejection = Some(format!("invalid HTTP/1.1: {status}"));
+                    Err(rejection @ http1::Response { status, .. }) => {
+                        Responder::LAST.respond(&rejection, &[], &mut self.output);
+                        self.rejection =
+                            Some(format!("invalid HTTP/1.1: {status} {}", http1::reason(status)));
                         self.is_closed = true;
                     }
                 }
@@ -401,9 +392,9 @@ impl Protocol for JsonProtocol {
         if let Some((responder, pieces)) = &mut self.rest {
             if let Some(piece) = pieces.next() {
                 self.large_sent_bytes += piece.len();
-                responder.body_part(&piece, &mut self.output);
+                responder.part(&piece, &mut self.output);
             } else {
-                responder.end_stream(None, &mut self.output);
+                response::end_stream(*responder, None, &mut self.output);
                 self.rest = None;
             }
         }
@@ -417,7 +408,7 @@ impl Protocol for JsonProtocol {
     fn send(&mut self, call: u64, mut response: Response) {
         let Some(exchange) = &mut self.exchange else { return };
         match exchange.method_of(call).map(Method::is_streaming) {
-            Some(true) => exchange.responder.stream_message(&response, &mut self.output),
+            Some(true) => response::stream_message(&mut exchange.responder, &response, &mut self.output),
             Some(false) => match Pieces::take(&mut response, Encoding::Json) {
                 Some(pieces) => exchange.pieces = Some(Box::new(pieces)),
                 None => exchange.reply = Some(response::success(&response)),
@@ -430,7 +421,9 @@ impl Protocol for JsonProtocol {
         if let Some(exchange) = self.exchange.as_mut().filter(|exchange| exchange.method_of(call).is_some()) {
             let pieces = self.revision.get_or_insert_default();
             pieces.tail().append(&mut self.output);
-            responses.into_iter().for_each(|response| exchange.responder.shared_message(response, pieces));
+            responses
+                .into_iter()
+                .for_each(|shared| response::shared_message(&mut exchange.responder, shared, pieces));
         }
     }
 
@@ -454,7 +447,7 @@ impl Protocol for JsonProtocol {
         }
     }
 
-    fn send_page(&mut self, reply: Reply) {
+    fn send_page(&mut self, reply: http1::Response) {
         self.exchange.as_mut().expect("a page was requested").reply = Some(reply);
         self.end(None);
     }

@@ -8,7 +8,8 @@ use kv_gateway::api::{
     Code, HealthCheckRequest, HealthWatchRequest, PutRequest, RangeRequest, ServingStatus, Status,
 };
 use kv_gateway::grpc_client::GrpcClient;
-use kv_gateway::server::limits::{MAX_HEAD_BYTES, MAX_PROBE_CONNECTIONS};
+use kv_gateway::server::limits::MAX_PROBE_CONNECTIONS;
+use kvstore::http1::MAX_HEAD_BYTES;
 use kvstore::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use rustix::process::{Signal, kill_process};
 use testkit::setup::{self, eventually};
@@ -112,12 +113,12 @@ fn health_calls_report_unknown_services_and_are_limited() -> Result<()> {
 fn nothing_but_probes_and_metrics_is_served() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
     let (gateway, port) = start(&cluster, None)?;
-    let put = "POST /v3/kv/put HTTP/1.1\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}";
+    let put = "POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 14\r\n\r\n{\"key\":\"YQ==\"}";
     for (request, status) in [
         (put, 404),
-        (&format!("GET /livez HTTP/1.1\r\n\r\n{put}"), 200),
-        ("GET /version HTTP/1.1\r\n\r\n", 404),
-        ("POST /metrics HTTP/1.1\r\n\r\n", 405),
+        (&format!("GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n{put}"), 200),
+        ("GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n", 404),
+        ("POST /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n", 405),
         ("GET /metrics HTTP/1.1\r\nHost: rebound.example\r\n\r\n", 403),
         ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 400),
         (&"G".repeat(MAX_HEAD_BYTES), 431),
@@ -126,7 +127,7 @@ fn nothing_but_probes_and_metrics_is_served() -> Result<()> {
         assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {response}");
         assert_eq!(response.matches("HTTP/1.1").count(), 1, "{response}");
     }
-    assert!(exchange(&port, "HEAD /metrics HTTP/1.1\r\n\r\n")?.ends_with("\r\n\r\n"));
+    assert!(exchange(&port, "HEAD /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")?.ends_with("\r\n\r\n"));
 
     let grpc = GrpcClient::connect(&format!("http://127.0.0.1:{}", port.number()), None);
     let put = PutRequest { key: "a".into(), ..PutRequest::default() };
@@ -164,7 +165,7 @@ fn callers_and_probes_cannot_evict_each_other() -> Result<()> {
     assert!(get(&port, "/metrics")?.contains(&format!("\nkv_gateway_connections {CALLERS}\n")));
     assert_eq!(idle.request("GET /livez", "")?.0, 200);
     let mut newest = &stalled[stalled.len() - 1];
-    newest.write_all(b"vez HTTP/1.1\r\n\r\n")?;
+    newest.write_all(b"vez HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
     assert!(std::io::read_to_string(newest)?.ends_with("ok\n"));
 
     // One client cannot keep all connections busy, so a new one can always replace an idle one.

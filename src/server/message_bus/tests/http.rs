@@ -20,7 +20,7 @@ fn show(world: &mut World) -> Vec<HttpRoute> {
     let mut pages = Vec::new();
     for inbound in world.inbound(1) {
         let Inbound::Http(id, page) = inbound else { panic!("{inbound:?}") };
-        world.node(1).bus.respond_http(id, &HttpResponse::line("200 OK", "shown"));
+        world.node(1).bus.respond_http(id, &HttpResponse::line(200, "shown"));
         pages.push(page);
     }
     world.node(1).bus.flush();
@@ -56,10 +56,7 @@ fn next_http_request_is_read_after_the_previous_response_is_sent() {
     assert_eq!(show(&mut world), [HttpRoute::Ready]);
     world.settle();
     let last = read(&mut client);
-    assert!(
-        last.contains("Content-Length: 6\r\n") && last.ends_with("\r\n\r\n") && client.is_closed,
-        "{last}"
-    );
+    assert!(last.ends_with("Connection: close\r\nContent-Length: 6\r\n\r\n") && client.is_closed, "{last}");
     assert_eq!(world.node(1).bus.connections.len(), 0);
 }
 
@@ -148,7 +145,7 @@ fn watched() -> (World, TestClient) {
     let Some(Inbound::Http(id, HttpRoute::Events(_))) = world.inbound(1).pop() else {
         panic!("expected a request for /events")
     };
-    world.node(1).bus.respond_http(id, &HttpResponse::events(0, None));
+    world.node(1).bus.respond_http(id, &HttpResponse::Events { from: 0, reader: None });
     world.node(1).bus.flush();
     let head = read(&mut client);
     assert!(head.contains("text/event-stream") && !head.contains("Content-Length"), "{head}");
