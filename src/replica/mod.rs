@@ -24,13 +24,14 @@
 //! | `time/` | timers, the cluster clock and session expiry |
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
 //!
-//! [`Replica`] connects them: this file has its inputs and the order of effects, `dispatch.rs` routes client
-//! requests, and `queries.rs` has its read-only views.
+//! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects, `dispatch.rs`
+//! routes client requests, and `queries.rs` has its read-only views.
 
 mod budget;
 mod counters;
 mod defragmentation;
 mod dispatch;
+mod effects;
 mod event_log;
 mod leases;
 mod membership;
@@ -54,7 +55,7 @@ pub use watches::WatchCounters;
 
 use crate::kv::{Applied, SessionLimits, StateMachine};
 use crate::raft::{self, Envelope, Raft};
-use crate::storage::{self, Batch, Disk, Recovered, Storage, WriteError};
+use crate::storage::{self, Disk, Recovered, Storage, WriteError};
 use crate::time::{Duration, Instant};
 use crate::types::identity::Identity;
 use crate::types::{BootNumber, LogIndex, Term};
@@ -387,126 +388,8 @@ impl<D: Disk> Replica<D> {
     }
 }
 
-// Methods that perform the replica's effects: sending messages, writing to disk and applying entries.
+// Methods that the steps of `process_ready` call, to apply entries and to respond.
 impl<D: Disk> Replica<D> {
-    /// Performs all effects of one turn, in this order:
-    ///
-    /// 1. Send the messages that make no durability promise (entries, heartbeats, read confirmations,
-    ///    pre-votes). Followers can then write to their disks in parallel with this node.
-    /// 2. If clients are waiting, apply the committed entries and respond. These entries are already durable
-    ///    on a majority, so they need not wait for this turn's sync. Otherwise skip this step, because the
-    ///    leader may be waiting for the sync.
-    /// 3. Store any new hard state and entries with one write and one sync. Then append an unsynced marker
-    ///    that records the sync.
-    /// 4. Send the messages that depend on that sync (votes, acknowledgements, vote requests). Raft creates
-    ///    them only now.
-    /// 5. Apply the newly committed entries, respond to their clients, and notify followers.
-    /// 6. Do background work: membership, disk space, peer status, snapshots and reads of old entries.
-    ///
-    /// `now` is the start of the turn. A sync can be slow, so `clock` is read again after it, and timeouts
-    /// for later messages count from then. `clock` is also used to time syncs and snapshot work.
-    ///
-    /// # Errors
-    /// If a disk write fails. The write is never retried, and the process must exit.
-    pub fn process_ready(
-        &mut self,
-        mut now: Instant,
-        mut clock: impl FnMut() -> Instant,
-        transport: &mut impl Transport,
-    ) -> Result<(), WriteError> {
-        self.requests.drop_abandoned_reads();
-        self.check_leader_change(now);
-        now = self.propose_lease_entries(now, &mut clock);
-        self.serve_paced_writes(now);
-        let (turn_began, work_before) = (now, self.state.work_bytes());
-        self.requests.request_read_index(&mut self.raft);
-        self.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
-        let ready = self.raft.ready(now);
-        send(transport, &ready.messages);
-        transport.flush();
-
-        let has_clients =
-            self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty();
-        let mut turn_bytes = if std::mem::take(&mut self.is_scan_due) && self.has_state() {
-            self.respond_to_scan(now)
-        } else {
-            0
-        };
-        if has_clients {
-            self.apply_committed(now, MAX_APPLY_ENTRIES, &mut turn_bytes);
-        }
-        self.send_to_clients(transport);
-
-        if ready.hard_state.is_some() || !ready.entries.is_empty() {
-            let peers = self.membership.take_unstored_progress();
-            let has_entries = !ready.entries.is_empty();
-            let join_record = self.membership.unstored_join_record().filter(|_| has_entries);
-            let batch =
-                Batch { hard_state: ready.hard_state, join_record, entries: &ready.entries, peers: &peers };
-            let began = clock();
-            self.storage.persist(&batch)?;
-            if has_entries {
-                self.membership.on_join_record_stored();
-            }
-            // Append a marker to the log that records the completed sync, before sending any acknowledgement.
-            // Without it, recovery could mistake damage to acknowledged entries for a torn write and discard
-            // them.
-            self.storage.mark_synced()?;
-            now = now.max(clock());
-            self.counters.syncs.record(now.since(began), 1);
-            self.raft.on_synced(began, now);
-            transport.on_synced(now);
-        }
-
-        let promised = self.raft.advance(now, ready.mark);
-        send(transport, &promised);
-        transport.flush();
-
-        self.check_leader_change(now);
-        if turn_bytes < LONG_TURN_BYTES {
-            self.apply_committed(now, MAX_APPLY_ENTRIES.max(2 * ready.entries.len()), &mut turn_bytes);
-        }
-        self.send_to_clients(transport);
-        let applied_bytes = self.state.work_bytes() - work_before;
-        // An entry that takes several turns is no sign of lag by itself.
-        let finished_bytes = if self.state.is_busy() { 0 } else { applied_bytes };
-        self.pacer.end_turn(turn_began, &mut clock, finished_bytes, self.raft.log());
-        self.snapshots.on_work(applied_bytes);
-
-        self.do_background_work(now, clock, transport)
-    }
-
-    /// Performs step 6 of [`Replica::process_ready`].
-    fn do_background_work(
-        &mut self,
-        now: Instant,
-        mut clock: impl FnMut() -> Instant,
-        transport: &mut impl Transport,
-    ) -> Result<(), WriteError> {
-        self.membership.step(now, &mut self.raft, &self.space);
-        if self.has_state() {
-            self.check_disk_space(now);
-        }
-        self.space.propose_limits(now, &self.clock, &mut self.raft, &self.state);
-        self.space.prepare_segment(now, &self.raft, &mut self.storage);
-        self.membership.note_acknowledged(&self.raft);
-        self.membership.forward_join_requests(&self.raft, transport);
-        self.membership.send_status(now, &self.space, self.pacer.is_lagging(), &self.raft, transport);
-        self.work_on_snapshots(now, &mut clock, transport)?;
-        if self.has_state() {
-            self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
-            self.raft.wanted_entries().for_each(|from| self.storage.read_entries(from));
-            self.release_memory(now);
-        }
-        self.storage.mark_synced()?;
-        self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
-        self.extend_clock(now);
-        self.arm_timers(now);
-        self.requests.update_back_pressure(now, &self.raft);
-        self.membership.end_turn();
-        Ok(())
-    }
-
     /// Returns the members' high-water marks (furthest known progress) that have risen since the last call.
     /// The server uses them to reject a peer that reconnects with outdated data.
     pub fn take_high_water_marks(&mut self) -> Vec<(Member, HighWaterMark)> {

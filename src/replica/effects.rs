@@ -1,0 +1,162 @@
+//! The effects of one turn of the event loop, in the order that makes them safe and fast.
+
+use super::{LONG_TURN_BYTES, MAX_APPLY_ENTRIES, Replica, Transport, send};
+use crate::raft::Ready;
+use crate::storage::{Batch, Disk, WriteError};
+use crate::time::Instant;
+
+/// The values that the steps of one turn share.
+struct Turn {
+    /// The messages that Raft has to send, and the state that it has to store.
+    ready: Ready,
+    began: Instant,
+    /// The current time. It advances after the sync, so that the timeouts of later messages count from then.
+    now: Instant,
+    /// The state machine's total work when the turn began, in bytes.
+    work_before: u64,
+    /// The work on entries and reads in this turn so far, in bytes.
+    work_bytes: u64,
+}
+
+impl<D: Disk> Replica<D> {
+    /// Performs all effects of one turn: sends messages, writes to disk, applies entries and responds.
+    ///
+    /// `now` is the start of the turn. `clock` is read after slow operations, such as the sync.
+    ///
+    /// # Errors
+    /// If a disk write fails. The write is never retried, and the process must exit.
+    pub fn process_ready(
+        &mut self,
+        now: Instant,
+        mut clock: impl FnMut() -> Instant,
+        transport: &mut impl Transport,
+    ) -> Result<(), WriteError> {
+        let mut turn = self.begin_turn(now, &mut clock);
+        self.send_entries_and_heartbeats(&turn, transport);
+        self.apply_already_committed(&mut turn, transport);
+        self.write_and_sync_log(&mut turn, &mut clock, transport)?;
+        self.send_votes_and_acknowledgements(&turn, transport);
+        self.apply_newly_committed(&mut turn, &mut clock, transport);
+        self.do_background_work(turn.now, clock, transport)
+    }
+
+    /// Gives Raft the last proposals and reads of this turn, and takes its output.
+    fn begin_turn(&mut self, now: Instant, mut clock: impl FnMut() -> Instant) -> Turn {
+        self.requests.drop_abandoned_reads();
+        self.check_leader_change(now);
+        let now = self.propose_lease_entries(now, &mut clock);
+        self.serve_paced_writes(now);
+        self.requests.request_read_index(&mut self.raft);
+        self.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
+        let ready = self.raft.ready(now);
+        Turn { ready, began: now, now, work_before: self.state.work_bytes(), work_bytes: 0 }
+    }
+
+    /// Step 1: sends the messages that promise nothing about the disk, which also include pre-votes and read
+    /// confirmations. Followers can then write their logs while this node writes its log.
+    fn send_entries_and_heartbeats(&self, turn: &Turn, transport: &mut impl Transport) {
+        send(transport, &turn.ready.messages);
+        transport.flush();
+    }
+
+    /// Step 2: applies the committed entries and responds. They are durable on a majority, so they need not wait
+    /// for this turn's sync. If no client is waiting, the sync goes first, because the leader may be waiting for it.
+    fn apply_already_committed(&mut self, turn: &mut Turn, transport: &mut impl Transport) {
+        let has_clients =
+            self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty();
+        if std::mem::take(&mut self.is_scan_due) && self.has_state() {
+            turn.work_bytes += self.respond_to_scan(turn.now);
+        }
+        if has_clients {
+            self.apply_committed(turn.now, MAX_APPLY_ENTRIES, &mut turn.work_bytes);
+        }
+        self.send_to_clients(transport);
+    }
+
+    /// Step 3: stores any new term, vote and entries, with one write and one sync.
+    fn write_and_sync_log(
+        &mut self,
+        turn: &mut Turn,
+        mut clock: impl FnMut() -> Instant,
+        transport: &mut impl Transport,
+    ) -> Result<(), WriteError> {
+        let (hard_state, entries) = (turn.ready.hard_state, &turn.ready.entries);
+        if hard_state.is_none() && entries.is_empty() {
+            return Ok(());
+        }
+        let peers = self.membership.take_unstored_progress();
+        let join_record = self.membership.unstored_join_record().filter(|_| !entries.is_empty());
+        let began = clock();
+        self.storage.persist(&Batch { hard_state, join_record, entries, peers: &peers })?;
+        if !entries.is_empty() {
+            self.membership.on_join_record_stored();
+        }
+        // Append a marker that records the completed sync, before sending any acknowledgement. Without it,
+        // recovery could mistake damage to acknowledged entries for a torn write and discard them.
+        self.storage.mark_synced()?;
+        turn.now = turn.now.max(clock());
+        self.counters.syncs.record(turn.now.since(began), 1);
+        self.raft.on_synced(began, turn.now);
+        transport.on_synced(turn.now);
+        Ok(())
+    }
+
+    /// Step 4: sends the messages that a crash must not make false, which also include vote requests. Raft releases
+    /// them only when it is notified of the sync.
+    fn send_votes_and_acknowledgements(&mut self, turn: &Turn, transport: &mut impl Transport) {
+        let promised = self.raft.advance(turn.now, turn.ready.mark);
+        send(transport, &promised);
+        transport.flush();
+    }
+
+    /// Step 5: applies the entries that the sync has committed or that step 2 has left, and responds.
+    fn apply_newly_committed(
+        &mut self,
+        turn: &mut Turn,
+        clock: impl FnMut() -> Instant,
+        transport: &mut impl Transport,
+    ) {
+        self.check_leader_change(turn.now);
+        if turn.work_bytes < LONG_TURN_BYTES {
+            let most = MAX_APPLY_ENTRIES.max(2 * turn.ready.entries.len());
+            self.apply_committed(turn.now, most, &mut turn.work_bytes);
+        }
+        self.send_to_clients(transport);
+        let applied_bytes = self.state.work_bytes() - turn.work_before;
+        // An entry that takes several turns is no sign of lag by itself.
+        let finished_bytes = if self.state.is_busy() { 0 } else { applied_bytes };
+        self.pacer.end_turn(turn.began, clock, finished_bytes, self.raft.log());
+        self.snapshots.on_work(applied_bytes);
+    }
+
+    /// Step 6: advances membership changes, snapshots and reads of old entries, and checks disk space and memory.
+    fn do_background_work(
+        &mut self,
+        now: Instant,
+        mut clock: impl FnMut() -> Instant,
+        transport: &mut impl Transport,
+    ) -> Result<(), WriteError> {
+        self.membership.step(now, &mut self.raft, &self.space);
+        if self.has_state() {
+            self.check_disk_space(now);
+        }
+        self.space.propose_limits(now, &self.clock, &mut self.raft, &self.state);
+        self.space.prepare_segment(now, &self.raft, &mut self.storage);
+        self.membership.note_acknowledged(&self.raft);
+        self.membership.forward_join_requests(&self.raft, transport);
+        self.membership.send_status(now, &self.space, self.pacer.is_lagging(), &self.raft, transport);
+        self.work_on_snapshots(now, &mut clock, transport)?;
+        if self.has_state() {
+            self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
+            self.raft.wanted_entries().for_each(|from| self.storage.read_entries(from));
+            self.release_memory(now);
+        }
+        self.storage.mark_synced()?;
+        self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
+        self.extend_clock(now);
+        self.arm_timers(now);
+        self.requests.update_back_pressure(now, &self.raft);
+        self.membership.end_turn();
+        Ok(())
+    }
+}
