@@ -20,7 +20,8 @@
 //! | module | owns |
 //! |---|---|
 //! | this file | the poll, the clock and the signals |
-//! | `startup` | the configuration, the process setup, and the ports until the loop starts |
+//! | `background` | DNS lookups, certificate reloads and measurements of memory |
+//! | `startup` | the configuration, the process setup, the ports until the loop starts, and creating the node |
 //! | [`node`], `turns` | one turn: the order in which replica and message bus run, and its duration |
 //! | [`message_bus`] | the read budgets, and the dispatch of input to `clients`, `peers` or `http` |
 //! | `clients` | client connections: requests, permissions and back-pressure |
@@ -34,6 +35,7 @@
 //! `node` and the modules below it receive readiness and the time as arguments, so the simulator runs the
 //! same code.
 
+mod background;
 mod clients;
 pub mod conn;
 pub mod http;
@@ -51,26 +53,18 @@ use std::sync::Arc;
 
 use log::{info, warn};
 use mio::{Events, Interest, Poll, Token, Waker};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 use signal_hook_mio::v1_0::Signals;
 
+use self::background::Background;
 use self::config::ServerConfig;
-use self::conn::Limits;
 pub use self::conn::RateLimitedLog;
-use self::message_bus::MessageBus;
-use self::metrics::ElectionSteps;
 pub use self::metrics::Exposition;
 use self::node::Node;
-use self::peers::{LocalIdentity, Peers};
 pub use self::startup::{Ports, RunError, StartError, config, prepare_process, take_ports};
 pub use self::tls::{REMINDER_PERIOD, Reloader, Renewal};
-use crate::net::{self, ConnectionId, ListenerKind, Resolver, TcpDriver, TcpSocket};
-use crate::raft;
-use crate::replica::{self, Budget, Replica};
+use crate::net::{self, ConnectionId, ListenerKind, TcpSocket};
 use crate::storage::{Disk, Recovered, Storage};
 use crate::time::{Clock, Duration, Instant};
-use crate::wire::cluster_version::VersionRange;
 use crate::worker::Wake;
 
 /// The poll token for signals. No connection or listener uses this value.
@@ -80,15 +74,13 @@ const WAKER: Token = Token(usize::MAX - 2);
 /// The maximum number of events per poll. It exceeds the number of connections, so that events from thousands
 /// of clients cannot crowd out a leader's event and delay its heartbeats.
 const EVENTS_PER_POLL: usize = 1 << 17;
-/// The minimum interval between measurements of the process's memory.
-const MEMORY_PERIOD: Duration = Duration::from_millis(100);
 
 /// A node together with its real sockets, clock and signal handling.
 pub struct Server<D: Disk> {
     clock: Clock,
     reactor: Reactor,
-    directory: String,
     node: Node<D, TcpSocket>,
+    directory: String,
 }
 
 /// The event loop's sources of events: the poll, signals and background threads.
@@ -96,152 +88,88 @@ struct Reactor {
     poll: Poll,
     events: Events,
     signals: Signals,
-    /// Wakes the current poll or, if none is blocked, the next one.
-    wake: Wake,
-    names: Resolver,
-    /// Reloads the credential files. `None` without TLS.
-    renewal: Option<Renewal>,
+    background: Background,
     /// Whether a shutdown signal has been received.
     is_leaving: bool,
 }
 
 impl<D: Disk> Server<D> {
+    /// Runs the event loop until the node is removed from the cluster, or has received a shutdown signal and
+    /// transferred its leadership.
+    ///
+    /// # Errors
+    /// See [`RunError`]. The process must then exit, because its state in memory may be ahead of the disk.
+    pub fn run(mut self) -> Result<(), RunError> {
+        loop {
+            let now = self.poll()?;
+            self.turn(now)?;
+            if self.should_exit(now)? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Sleeps until a socket is ready or the next timer is due, or not at all if the last turn has left work.
+    /// Returns the time at which the wait ended.
+    fn poll(&mut self) -> Result<Instant, RunError> {
+        let now = self.clock.now();
+        let wake = self.node.end_turn(now).into_iter().chain(self.reactor.background.next_wake()).min();
+        self.reactor.poll(&mut self.node, &self.clock, wake.map(|wake| wake.since(now)))
+    }
+
+    /// Reads the input, fires the timers and carries out the effects, and then starts any background work.
+    fn turn(&mut self, now: Instant) -> Result<(), RunError> {
+        let Self { clock, reactor, node, .. } = self;
+        reactor.background.measure_memory(now, node);
+        let poll_again = |node: &mut _| reactor.poll(node, clock, Some(Duration::ZERO)).map(drop);
+        node.turn(now, poll_again, || clock.now())?;
+        reactor.background.start_work(now, node);
+        Ok(())
+    }
+
+    fn should_exit(&mut self, now: Instant) -> Result<bool, RunError> {
+        if let Some(index) = self.node.take_removal()? {
+            let directory = &self.directory;
+            warn!(
+                "this node was removed from the cluster at log index {index}; its data remains in {directory}"
+            );
+            return Ok(true);
+        }
+        match self.node.take_unfit() {
+            Some(hint) => Err(RunError::Unfit(hint)),
+            None => Ok(self.reactor.is_leaving && self.node.may_exit(now)),
+        }
+    }
+
     /// Creates the node, listens on its ports and starts dialling the other nodes. `seed` must be random.
     ///
     /// # Errors
     /// See [`StartError`].
     pub fn open(
         config: &ServerConfig,
-        ports: Ports,
+        mut ports: Ports,
         mut storage: Storage<D>,
         recovered: Recovered,
         seed: [u8; 32],
     ) -> Result<Self, StartError> {
-        let mut random = StdRng::from_seed(seed);
-        let clock = Clock::start();
-        let now = clock.now();
-        let high_water_mark = recovered.peers.clone();
-        let (node, incarnation, boot) = (recovered.node, recovered.incarnation, recovered.boot);
         if let Some(removed) = StartError::of_removed(&recovered, &config.data_dir) {
             return Err(removed);
         }
-        // Raise the limit on open files before listening, because the listener needs a higher file descriptor
-        // than any connection.
-        let descriptors = net::raise_descriptor_limit();
-        let mut reactor = Reactor::new()?;
-        let renewal = ports.files.map(|files| Renewal::start(files, &reactor.wake, now));
-        reactor.renewal = renewal.transpose()?;
-        storage.start_workers(&reactor.wake)?;
-        let replica =
-            Replica::new(replica_options(config, random.random()), storage, recovered, || clock.now())?;
-        drop(ports.responder);
-        let now = clock.now();
-        peers::warn_of_list(&config.peers, replica.configuration());
-        if config.max_data_bytes > config::default_max_data_bytes(config.memory_bytes) {
-            warn!(
-                "--max-data-bytes {} exceeds the default for this node's {} bytes of memory: puts may be rejected \
-                 below the quota, for example during a backup",
-                config.max_data_bytes, config.memory_bytes
-            );
-        }
-        if !metrics::has_huge_pages() {
-            info!(
-                "transparent huge pages are off, which slows failover with much data; see docs/failover.md"
-            );
-        }
-        let entries = config.peers.clone();
-        let registry = reactor.poll.registry().try_clone()?;
-        let mut driver = TcpDriver::listen(registry, ports.main)?;
-        if let Some(side) = ports.side {
-            driver.listen_for_http(side)?;
-        }
-        let limits = Limits::for_descriptors(descriptors, entries.len())
-            .within(Budget::for_memory(config.memory_bytes), config.tls.is_some());
-        let last_index = replica.durable_index();
-        let advertise = config.advertise.clone();
-        let identity = LocalIdentity {
-            node,
-            incarnation,
-            boot,
-            last_index,
-            advertise,
-            versions: VersionRange::SUPPORTED,
-        };
-        let mut peers = Peers::new(
-            identity,
-            config.timing.heartbeat,
-            entries,
-            node::membership(&replica),
-            &high_water_mark,
-            random.random(),
-        );
-        if config.join {
-            peers.forbid_bootstrap();
-        }
-        let steps = ElectionSteps::new(boot, clock.unix_origin());
-        let bus = MessageBus::new(driver, peers, limits, ports.encryption, now).with_steps(steps);
-        let node = Node::new(bus, replica, config.timing.heartbeat, now);
-        Ok(Self { clock, reactor, directory: config.data_dir.display().to_string(), node })
-    }
-
-    /// Runs the event loop until the node is removed from the cluster, or has received a shutdown signal and
-    /// transferred its leadership.
-    ///
-    /// # Errors
-    /// See [`RunError`]. The process must then exit, because its state in memory may be ahead of the disk.
-    pub fn run(self) -> Result<(), RunError> {
-        let Self { clock, mut reactor, directory, mut node } = self;
-        let mut measure_at = Instant::ZERO;
-        loop {
-            let now = clock.now();
-            for address in node.bus_mut().take_look_ups() {
-                let wake = Arc::clone(&reactor.wake);
-                if let Err(error) = reactor.names.look_up(address.clone(), move || wake()) {
-                    node.bus_mut().on_looked_up(
-                        now,
-                        &address,
-                        &Err(format!("cannot start a thread for the DNS lookup: {error}")),
-                    );
-                }
-            }
-            let renewal = reactor.renewal.as_mut().zip(node.bus().credential());
-            let renewal = renewal.map(|(renewal, credential)| renewal.on_time(now, credential));
-            let wake = node.end_turn(now).into_iter().chain(renewal).min();
-            let now = reactor.poll(&mut node, &clock, wake.map(|wake| wake.since(now)))?;
-            if now >= measure_at {
-                measure_at = now + MEMORY_PERIOD;
-                metrics::anonymous_bytes().into_iter().for_each(|bytes| node.on_memory_measured(bytes));
-            }
-            let poll_again = |node: &mut _| reactor.poll(node, &clock, Some(Duration::ZERO)).map(drop);
-            node.turn(now, poll_again, || clock.now())?;
-            if let Some(index) = node.take_removal()? {
-                warn!(
-                    "this node was removed from the cluster at log index {index}; its data remains in \
-                     {directory}"
-                );
-                return Ok(());
-            }
-            if let Some(hint) = node.take_unfit() {
-                return Err(RunError::Unfit(hint));
-            }
-            if reactor.is_leaving && node.may_exit(now) {
-                return Ok(());
-            }
-        }
+        let (clock, poll) = (Clock::start(), Poll::new()?);
+        let mut signals = startup::leave_signals()?;
+        poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
+        let waker = Waker::new(poll.registry(), WAKER)?;
+        let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
+        storage.start_workers(&wake)?;
+        let background = Background::start(wake, ports.files.take(), clock.now())?;
+        let node = startup::create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
+        let events = Events::with_capacity(EVENTS_PER_POLL);
+        let reactor = Reactor { poll, events, signals, background, is_leaving: false };
+        Ok(Self { clock, reactor, node, directory: config.data_dir.display().to_string() })
     }
 }
 
 impl Reactor {
-    fn new() -> io::Result<Self> {
-        let poll = Poll::new()?;
-        let mut signals = startup::leave_signals()?;
-        poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
-        let events = Events::with_capacity(EVENTS_PER_POLL);
-        let waker = Waker::new(poll.registry(), WAKER)?;
-        let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
-        Ok(Self { poll, events, signals, wake, names: Resolver::default(), renewal: None, is_leaving: false })
-    }
-
     /// Waits up to `timeout` for events and records each connection's readiness, without reading yet. Returns
     /// the time at which the wait ended.
     fn poll<D: Disk>(
@@ -272,17 +200,7 @@ impl Reactor {
                 }
                 SIGNALS => {}
                 // Finished disk work needs no handling here, because every turn checks for it.
-                WAKER => {
-                    for (address, found) in self.names.take_found() {
-                        node.bus_mut().on_looked_up(now, &address, &found);
-                    }
-                    if let Some(renewal) = &mut self.renewal {
-                        if let Some(credential) = renewal.take_changed(now) {
-                            node.bus_mut().renew(credential);
-                        }
-                        node.bus_mut().set_renewal_error(renewal.last_error());
-                    }
-                }
+                WAKER => self.background.finish_work(now, node),
                 Token(bits) => {
                     let id = ConnectionId::from_u64(bits as u64);
                     node.bus_mut().on_event(id, net::readiness(event));
@@ -290,26 +208,6 @@ impl Reactor {
             }
         }
         Ok(now)
-    }
-}
-
-fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions {
-    replica::ReplicaOptions {
-        snapshots: replica::SnapshotOptions::for_log(config.snapshot_log_bytes),
-        address: config.advertise.clone(),
-        raft: raft::Config {
-            heartbeat: config.timing.heartbeat,
-            election_min: config.timing.election_min,
-            election_max: config.timing.election_max,
-            ..raft::Config::new(crate::wire::entry::Member::default(), seed)
-        },
-        sessions: crate::kv::SessionLimits::STANDARD,
-        versions: VersionRange::SUPPORTED,
-        upgrade_after: config.upgrade_after,
-        max_watches: config.max_watches,
-        memory_bytes: config.memory_bytes,
-        max_data_bytes: config.max_data_bytes,
-        fsync: config.fsync,
     }
 }
 

@@ -53,7 +53,7 @@ fn open() -> (Server<FileDisk>, String, TempDir) {
 
 impl Server<FileDisk> {
     /// Polls and runs one turn. Returns how many clients were ready after the poll.
-    fn turn(&mut self) -> usize {
+    fn step(&mut self) -> usize {
         let Self { clock, reactor, node, .. } = self;
         let now = reactor.poll(node, clock, Some(Duration::from_millis(10))).unwrap();
         let ready = node.bus().ready_clients();
@@ -77,7 +77,7 @@ fn connect(server: &mut Server<FileDisk>, address: &str, count: usize) -> Vec<Tc
         clients.push(TcpStream::connect(address).unwrap());
         clients.last_mut().unwrap().write_all(&hello).unwrap();
         let is_joined = (0..1_000).any(|_| {
-            server.turn();
+            server.step();
             server.used("client_connections") == clients.len()
         });
         assert!(is_joined, "the server accepted only {} clients", clients.len() - 1);
@@ -100,11 +100,11 @@ fn turn_reads_at_most_the_shared_client_byte_budget() {
         server.node.bus().ready_clients() == CLIENTS
     };
     assert!((0..1_000).any(|_| arrived(&mut server)));
-    server.turn();
+    server.step();
     let read = server.used("all_clients_input_bytes");
     assert!(read > 7 << 20 && read <= (8 << 20) + (64 << 10), "{read} bytes in one turn");
     assert!((0..1_000).any(|_| {
-        server.turn();
+        server.step();
         server.used("all_clients_input_bytes") == CLIENTS * BYTES
     }));
 }
@@ -131,9 +131,9 @@ fn one_byte_reads_count_against_the_shared_client_frame_budget() {
         server.reactor.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
         server.node.bus().ready_clients() == CLIENTS
     }));
-    server.turn();
+    server.step();
     assert_eq!(server.used("all_clients_input_bytes"), 1_024);
-    server.turn();
+    server.step();
     assert_eq!(server.used("all_clients_input_bytes"), CLIENTS);
 }
 
@@ -148,7 +148,7 @@ fn one_poll_reports_every_ready_connection() {
     // The kernel may deliver some requests slightly later, so retry until one poll reports them all.
     let has_sent_all = (0..100).any(|_| {
         clients.iter_mut().for_each(|client| client.write_all(&request).unwrap());
-        server.turn() == CLIENTS
+        server.step() == CLIENTS
     });
     assert!(has_sent_all);
 }

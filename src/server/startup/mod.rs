@@ -2,14 +2,16 @@
 //!
 //! [`config`] validates the command line, and `process` sets up signals and the limit on open files.
 //! `listen_address` binds the ports before anything is written to disk, and `loading` serves them while the
-//! data directory is loaded.
+//! data directory is loaded. `assembly` then creates the node.
 
+mod assembly;
 pub mod config;
 mod error;
 mod listen_address;
 mod loading;
 mod process;
 
+pub(super) use self::assembly::create_node;
 pub use self::error::{RunError, StartError};
 pub use self::listen_address::{Ports, take_ports};
 pub(super) use self::process::leave_signals;

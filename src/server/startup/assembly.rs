@@ -1,0 +1,102 @@
+//! Assembles a node from its configuration, its ports and its recovered data.
+
+use log::{info, warn};
+use mio::Registry;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::config::{self, ServerConfig};
+use super::error::StartError;
+use super::listen_address::Ports;
+use crate::net::{self, TcpDriver, TcpSocket};
+use crate::raft;
+use crate::replica::{self, Budget, Replica};
+use crate::server::conn::Limits;
+use crate::server::message_bus::MessageBus;
+use crate::server::metrics::{self, ElectionSteps};
+use crate::server::node::{self, Node};
+use crate::server::peers::{self, LocalIdentity, Peers};
+use crate::storage::{Disk, Recovered, Storage};
+use crate::time::Clock;
+use crate::wire::cluster_version::VersionRange;
+
+/// Loads the replica, and creates the message bus that takes over `ports` and registers them with `registry`.
+pub(in crate::server) fn create_node<D: Disk>(
+    config: &ServerConfig,
+    ports: Ports,
+    storage: Storage<D>,
+    recovered: Recovered,
+    seed: [u8; 32],
+    clock: &Clock,
+    registry: &Registry,
+) -> Result<Node<D, TcpSocket>, StartError> {
+    let mut random = StdRng::from_seed(seed);
+    let high_water_mark = recovered.peers.clone();
+    let (node, incarnation, boot) = (recovered.node, recovered.incarnation, recovered.boot);
+    // Raise the limit on open files before listening, because the listener needs a higher file descriptor than
+    // any connection.
+    let descriptors = net::raise_descriptor_limit();
+    let replica = Replica::new(replica_options(config, random.random()), storage, recovered, || clock.now())?;
+    drop(ports.responder);
+    let now = clock.now();
+    peers::warn_of_list(&config.peers, replica.configuration());
+    warn_of_memory(config);
+    let entries = config.peers.clone();
+    let mut driver = TcpDriver::listen(registry.try_clone()?, ports.main)?;
+    if let Some(side) = ports.side {
+        driver.listen_for_http(side)?;
+    }
+    let limits = Limits::for_descriptors(descriptors, entries.len())
+        .within(Budget::for_memory(config.memory_bytes), config.tls.is_some());
+    let last_index = replica.durable_index();
+    let advertise = config.advertise.clone();
+    let identity =
+        LocalIdentity { node, incarnation, boot, last_index, advertise, versions: VersionRange::SUPPORTED };
+    let mut peers = Peers::new(
+        identity,
+        config.timing.heartbeat,
+        entries,
+        node::membership(&replica),
+        &high_water_mark,
+        random.random(),
+    );
+    if config.join {
+        peers.forbid_bootstrap();
+    }
+    let steps = ElectionSteps::new(boot, clock.unix_origin());
+    let bus = MessageBus::new(driver, peers, limits, ports.encryption, now).with_steps(steps);
+    Ok(Node::new(bus, replica, config.timing.heartbeat, now))
+}
+
+fn warn_of_memory(config: &ServerConfig) {
+    if config.max_data_bytes > config::default_max_data_bytes(config.memory_bytes) {
+        warn!(
+            "--max-data-bytes {} exceeds the default for this node's {} bytes of memory: puts may be rejected \
+                 below the quota, for example during a backup",
+            config.max_data_bytes, config.memory_bytes
+        );
+    }
+    if !metrics::has_huge_pages() {
+        info!("transparent huge pages are off, which slows failover with much data; see docs/failover.md");
+    }
+}
+
+fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions {
+    replica::ReplicaOptions {
+        snapshots: replica::SnapshotOptions::for_log(config.snapshot_log_bytes),
+        address: config.advertise.clone(),
+        raft: raft::Config {
+            heartbeat: config.timing.heartbeat,
+            election_min: config.timing.election_min,
+            election_max: config.timing.election_max,
+            ..raft::Config::new(crate::wire::entry::Member::default(), seed)
+        },
+        sessions: crate::kv::SessionLimits::STANDARD,
+        versions: VersionRange::SUPPORTED,
+        upgrade_after: config.upgrade_after,
+        max_watches: config.max_watches,
+        memory_bytes: config.memory_bytes,
+        max_data_bytes: config.max_data_bytes,
+        fsync: config.fsync,
+    }
+}
