@@ -24,6 +24,7 @@ mod examples;
 mod fairness;
 mod following;
 mod full_disk;
+mod golden;
 mod hostile;
 mod http;
 mod idle;
