@@ -28,7 +28,7 @@ static PACKAGE: LazyLock<Result<PathBuf>> = LazyLock::new(|| {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("debian");
     let mut build = Command::new(repository_path("deploy/debian/build"));
     build.arg(program().parent().context("no directory")?).arg(&directory);
-    output_of(build.env("DEB_BUILD_OPTIONS", "noautodbgsym").env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;
+    output_of(build.env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;
     Ok(directory)
 });
 
