@@ -24,8 +24,8 @@ use thiserror::Error;
 
 use super::layout::layout;
 
-/// The cluster versions that this build supports, in ascending order. Keep at least the versions of the last
-/// two releases, so that operators can skip a release when upgrading.
+/// The cluster versions that this build supports, in ascending order. Never remove one, because every
+/// release must open the directories of all earlier ones (`docs/stability.md`).
 const VERSIONS: [u32; 1] = [
     // 0.1: the formats of the first release.
     1,
