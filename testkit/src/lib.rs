@@ -76,7 +76,7 @@ pub fn has_etcd() -> bool {
 }
 
 /// Returns the path of the `kvstore` or `kv_client` binary that cargo built for the running test or bench.
-fn binary(name: &str) -> PathBuf {
+pub fn binary(name: &str) -> PathBuf {
     if let Some(path) = env::var_os(format!("CARGO_BIN_EXE_{name}")) {
         return path.into();
     }
