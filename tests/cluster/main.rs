@@ -25,6 +25,7 @@ mod fairness;
 mod following;
 mod full_disk;
 mod futures;
+mod golden;
 mod hostile;
 mod http;
 mod idle;

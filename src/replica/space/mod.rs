@@ -20,8 +20,9 @@ use crate::kv::StateMachine;
 use crate::raft::Raft;
 use crate::storage::{Disk, Storage};
 use crate::time::{Duration, Instant};
-use crate::types::NodeId;
+use crate::types::{NodeId, mebibytes};
 use crate::wire::MAX_CLIENT_FRAME_BYTES;
+use crate::wire::client::properties::Effect;
 use crate::wire::client::{DiskStatus, Operation, RequestError};
 use crate::wire::entry::Member;
 use crate::wire::peer::{DiskSpace, PeerStatus, SpaceLevel};
@@ -248,7 +249,11 @@ impl Space {
         raft: &Raft,
         state: &StateMachine,
     ) -> Result<(), RequestError> {
-        let adds_data = can_add_data(operation, state);
+        // A higher limit on the history lets it store more data later.
+        let adds_data = match *operation {
+            Operation::SetHistoryLimit { max_bytes } => max_bytes > state.history().max_bytes,
+            _ => operation.has(Effect::AddsData),
+        };
         if adds_data && let Some(alarm) = self.memory_alarm(raft, state) {
             return Err(RequestError::NoSpace(alarm));
         }
@@ -366,22 +371,6 @@ impl Space {
     }
 }
 
-/// Returns whether `operation` can store more data, or allow more to be stored.
-fn can_add_data(operation: &Operation, state: &StateMachine) -> bool {
-    match operation {
-        Operation::Put { .. } | Operation::CompareAndSet { .. } | Operation::GrantLease { .. } => true,
-        Operation::Txn(txn) => txn.has_put(),
-        Operation::Follow { step, .. } => step.pairs().iter().any(|pair| pair.version > 0),
-        Operation::SetHistoryLimit { max_bytes } => *max_bytes > state.history().max_bytes,
-        Operation::Delete { .. }
-        | Operation::RevokeLease { .. }
-        | Operation::Compact { .. }
-        | Operation::SetHistoryAge { .. }
-        | Operation::SetLeaseLimit { .. }
-        | Operation::CloseSession { .. } => false,
-    }
-}
-
 fn quorum(raft: &Raft) -> Option<usize> {
     let voters = raft.log().voters();
     (!voters.is_empty()).then(|| voters.majority())
@@ -416,9 +405,4 @@ fn advice(space: DiskSpace, state: &StateMachine) -> String {
 /// nodes that share a disk do not compete for freed space at the same moment.
 pub(super) fn timeout(id: NodeId) -> Duration {
     Duration::from_secs(1 + id.0 % 4)
-}
-
-#[expect(clippy::cast_precision_loss, reason = "the value is only displayed, with one decimal place")]
-pub(super) fn mebibytes(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
