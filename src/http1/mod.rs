@@ -15,10 +15,10 @@ pub use self::body::{Body, MalformedChunk};
 pub use self::head::{Head, is_loopback};
 pub use self::response::{CONTINUE, Responder, Response, reason};
 
-/// The largest request head (the request line and the headers), in bytes.
-pub const MAX_HEAD_BYTES: usize = 8 << 10;
+/// The largest request head (the request line and the headers), in bytes. A proxy may add large cookies.
+pub const MAX_HEAD_BYTES: usize = 16 << 10;
 /// The most headers in a head.
-const MAX_HEADERS: usize = 64;
+const MAX_HEADERS: usize = 100;
 
 /// Returns a `GET` request that asks the server to close the connection after its response. No argument may
 /// contain a line break.

@@ -23,8 +23,8 @@ pub const MAX_STREAMS: u32 = 2_048;
 /// The most calls that a caller may cancel on one connection in a second.
 pub const MAX_RESETS_PER_SECOND: u32 = 10_000;
 
-/// The largest header section of an HTTP/2 request, in bytes. [`kvstore::http1`] has the limit for HTTP/1.1.
-pub const MAX_HEAD_BYTES: usize = 16 << 10;
+/// The largest header section of a request, in bytes. It is the same for HTTP/2 and HTTP/1.1.
+pub const MAX_HEAD_BYTES: usize = kvstore::http1::MAX_HEAD_BYTES;
 /// The largest size of the HTTP/2 frames that carry one header section, in bytes. Above it, the connection is closed.
 pub const MAX_HEADER_BLOCK_BYTES: usize = 4 * MAX_HEAD_BYTES;
 /// The longest token that is kept, in bytes. Those that the gateway issues are shorter.

@@ -153,6 +153,10 @@ fn read_request(browser: &mut impl Read) -> io::Result<Result<(String, Option<St
 
 fn request(head: &Head) -> Result<(String, Option<String>), Response> {
     head.check_host(&[])?;
+    // The event streams allow only the printed origin, so under another name the nodes would look unresponsive.
+    if head.header("host").is_some_and(|host| host.starts_with("localhost")) {
+        return Err(Response::line(403, "open the URL that `kv_client view` printed, with 127.0.0.1"));
+    }
     if head.method != "GET" || !["/", "/events"].contains(&head.path.as_str()) {
         return Err(Response::line(404, "only GET / and GET /events are served"));
     }
@@ -257,6 +261,7 @@ mod tests {
             ("POST /events", here),
             ("GET /status", here),
             ("GET /", "evil.example:4000"),
+            ("GET /", "localhost:4000"),
             ("GET /events?of=10.0.0.1:22", &format!("{here}\r\nSec-Fetch-Site: cross-site")),
             ("GET /events?of=10.0.0.1:22", &format!("{here}\r\nSec-Fetch-Site: same-site")),
         ] {

@@ -333,7 +333,7 @@ fn truncated() -> Status {
 
 impl Protocol for JsonProtocol {
     fn wants_input(&self) -> bool {
-        self.input.len() < http1::MAX_HEAD_BYTES
+        self.input.len() < MAX_HEAD_BYTES
     }
 
     fn receive(&mut self, _: Instant, bytes: BytesMut) {
