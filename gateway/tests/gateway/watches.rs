@@ -65,6 +65,12 @@ impl Store {
     fn put_large(&self, key: &str, count: usize) -> Result<Vec<i64>> {
         (0..count).map(|_| self.put(key, vec![0; 128 << 10])).collect()
     }
+
+    /// Returns the number of watches that the first node serves, or `None` if it does not respond.
+    fn node_watches(&self) -> Option<u64> {
+        let resources = self.cluster.status(0).ok()?.resources;
+        resources.iter().find(|resource| resource.name == "watches").map(|resource| resource.used)
+    }
 }
 
 /// A watch stream on its own connection.
@@ -603,6 +609,43 @@ fn stalled_reader_takes_limited_memory_and_gets_all_events_before_the_progress()
     assert_eq!(Vec::from_iter(received.into_values()), vec![puts; WATCHES]);
     let peak = store.gateway.peak_mib()?;
     ensure!(peak < 60, "the gateway used {peak} MiB");
+    Ok(())
+}
+
+#[test]
+fn stalled_watch_waits_for_credit_on_its_node_until_another_stream_needs_progress() -> Result<()> {
+    let store = Store::start(1)?;
+    let (mut stalled, mut reading) = (store.stream()?, store.stream()?);
+    stalled.create(key("k"))?;
+    reading.create(key("k"))?;
+    let mut puts = Vec::new();
+    // This is more than the gateway holds for one stream.
+    for _ in 0..64 {
+        puts.extend(store.put_large("k", 1)?);
+        assert_eq!(reading.next()?.events.len(), 1);
+    }
+    assert_eq!(store.node_watches(), Some(2));
+    assert_eq!(reading.events_until_progress()?, (vec![], puts[63]));
+    eventually("a suspended watch", || store.node_watches().filter(|count| *count == 1))?;
+    assert_eq!(revisions(&stalled.events()?), puts);
+    Ok(())
+}
+
+#[test]
+fn large_revision_follows_the_unread_changes_of_a_stalled_watch() -> Result<()> {
+    let store = Store::start(1)?;
+    (0..8).try_for_each(|index| store.put(&format!("large/{index}"), vec![0; 1 << 20]).map(drop))?;
+    let mut stalled = store.stream()?;
+    stalled.create(WatchCreateRequest { prev_kv: true, ..all_keys() })?;
+    // Ten of these fill the caller's window and the transport. The others leave the watch some credit.
+    let mut expected = Vec::new();
+    for index in 0..12 {
+        expected.extend(store.put_large(&index.to_string(), 1)?);
+    }
+    let delete = DeleteRange { keys: KeyRange::prefix("large/"), previous: false };
+    expected.extend([store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed(); 8]);
+    eventually("a suspended watch", || store.node_watches().filter(|count| *count == 0))?;
+    assert_eq!(revisions(&stalled.events()?), expected);
     Ok(())
 }
 

@@ -106,13 +106,13 @@ impl Driver {
     }
 
     /// Returns a watch that has been created, has failed, has had its progress request answered, or has
-    /// changes after having none. Changes that are left in the watch are not reported again.
+    /// further changes. Changes that are left in the watch may not be reported again.
     pub fn next_updated_watch(&mut self) -> Option<WatchId> {
         self.session.next_updated_watch()
     }
 
     /// Takes the watch's next revision, if one has arrived whole. A watch whose changes are not taken buffers
-    /// about 1 MiB, plus at most one revision, and delays nothing else.
+    /// about 1 MiB, plus at most one revision. It delays no events, but other watches may report progress 500 ms late.
     ///
     /// # Errors
     /// Returns the error that ended the watch, once all earlier revisions have been taken.

@@ -3,7 +3,7 @@
 use kvstore::client::{Changes, Event, EventKind, Revision};
 use prost::Message;
 
-use crate::api::{self, EventType, WatchResponse};
+use crate::api::{self, EventType, ResponseHeader, WatchResponse};
 use crate::call::{SharedEvents, SharedResponse};
 use crate::service::convert;
 
@@ -55,10 +55,11 @@ impl Batch {
 /// Like [`Batch::into_responses`], for the events of a large revision. Returns nothing if there are none.
 pub(super) fn shared_responses(
     watch_id: i64,
+    header: Option<ResponseHeader>,
     mut events: SharedEvents,
     may_fragment: bool,
 ) -> Vec<SharedResponse> {
-    let head = |fragment| WatchResponse { watch_id, fragment, ..WatchResponse::default() };
+    let head = |fragment| WatchResponse { header: header.clone(), watch_id, fragment, ..Default::default() };
     let (mut responses, mut rest, mut size) = (Vec::new(), events.clone(), FragmentSize::default());
     while may_fragment && let Some(event) = rest.next() {
         if size.begins_next(&event) {

@@ -18,18 +18,21 @@
 //!
 //! # Slow readers
 //!
-//! Changes are taken from the driver as soon as they arrive. If they were left there, every watch could buffer
-//! 1 MiB, and a watch without credit would delay the progress of all others on its connection. They wait in the
-//! stream's [`outbox`] instead, which has a limit per stream and in total. A watch whose changes do not fit is
-//! *suspended*: the driver's watch is cancelled, and is opened again from the same position once the caller has read
-//! everything. Meanwhile the store's history holds the changes, at no cost to the gateway.
+//! Changes are taken from the driver only while the transport has capacity. Those of a slow caller stay there, so the
+//! driver grants no further credit, the node stops sending, and the store's history holds the rest.
 //!
-//! A revision that is too large for that is held once for all watches, by [`large`].
+//! Credit belongs to one watch and cannot be taken back. So in three cases a watch is also *suspended*: the driver's
+//! watch is cancelled, and is opened again from the same position once the caller has read everything.
+//!
+//! - The unread changes of its stream or of all streams exceed their limit. Each of thousands of watches could
+//!   otherwise use its 1 MiB.
+//! - It has no credit, and another stream waits for progress. A node reports the progress of a connection's slowest
+//!   watch, and that of each other watch only twice per second.
+//! - It is receiving a large revision, which credit does not interrupt. [`large`] holds that once for all watches.
 
 mod command;
 mod events;
 mod large;
-mod outbox;
 mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,7 +45,7 @@ use self::large::LargeRevisions;
 use self::stream::Stream;
 use super::ServiceConfig;
 use super::cluster::Cluster;
-use crate::api::{Request, Status};
+use crate::api::{Request, Status, WatchResponse};
 use crate::call::{CallKey, Input, Output};
 use crate::shares::{Limit, Quota};
 
@@ -79,8 +82,12 @@ struct Shared {
     watches: Quota,
     key_bytes: Quota,
     large: LargeRevisions,
-    /// The bytes of the responses that wait to be sent, summed over all streams.
-    queued_bytes: usize,
+    /// The bytes of changes that all streams have left in the driver.
+    unread_bytes: u64,
+    /// The driver's watches whose unread changes have used up their credit.
+    without_credit: BTreeSet<WatchId>,
+    /// The last stream in this turn whose progress request had to wait for the nodes.
+    asking_nodes: Option<CallKey>,
     /// No watch that accepts progress notifications would resume below this revision. `None` if there is no such watch.
     lowest_resume: Option<Revision>,
     /// Whether a watch of the driver has been opened since the driver's last turn, so that its request is unsent.
@@ -94,6 +101,13 @@ struct Context<'a> {
     shared: &'a mut Shared,
 }
 
+impl Context<'_> {
+    /// Sends `response`, with `revision` in its header.
+    fn send(&mut self, call: CallKey, revision: Revision, response: WatchResponse) {
+        self.out.send(call, WatchResponse { header: self.cluster.header(revision), ..response }.into());
+    }
+}
+
 impl Watches {
     pub(super) fn new(now: Instant, ServiceConfig { limits, tuning, .. }: &ServiceConfig) -> Self {
         Self {
@@ -105,7 +119,9 @@ impl Watches {
                 watches: limits.quota(Limit::Watches),
                 key_bytes: limits.quota(Limit::WatchKeyBytes),
                 large: LargeRevisions::new(limits.get(Limit::EventBytes)),
-                queued_bytes: 0,
+                unread_bytes: 0,
+                without_credit: BTreeSet::new(),
+                asking_nodes: None,
                 lowest_resume: None,
                 has_opened: false,
             },
@@ -176,6 +192,7 @@ impl Watches {
                 }
             }
         }
+        self.unblock_progress(cluster, out);
         if self.next_notify <= now {
             self.next_notify = now + self.notify_interval;
             let context = &mut Context { cluster, out, shared: &mut self.shared };
@@ -194,6 +211,18 @@ impl Watches {
             self.next_notify
         } else {
             self.next_notify.min(self.next_check)
+        }
+    }
+
+    /// Suspends the watches without credit if they would delay the progress request of another stream.
+    fn unblock_progress(&mut self, cluster: &mut Cluster, out: &mut dyn Output) {
+        let Some(asking) = self.shared.asking_nodes.take() else { return };
+        for source in self.shared.without_credit.clone() {
+            if let Some(&(call, Some(id))) = self.shared.owners.get(&source)
+                && call != asking
+            {
+                self.serve(call, cluster, out, |stream, context| stream.suspend(id, context));
+            }
         }
     }
 
@@ -216,7 +245,7 @@ impl Watches {
             self.end(call, Err(status.clone()), cluster, out);
         }
         self.shared.large.cancel_fetch(&mut cluster.driver);
-        debug_assert_eq!([self.shared.owners.len(), self.shared.queued_bytes], [0; 2]);
+        debug_assert_eq!((self.shared.owners.len(), self.shared.unread_bytes), (0, 0));
     }
 
     pub(super) fn watch_count(&self) -> usize {

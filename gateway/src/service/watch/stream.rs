@@ -14,7 +14,7 @@
 //! all later ones.
 //!
 //! 1. A *probe*, which is a watch on no keys, reads the store's revision. Creating a watch is a linearizable read.
-//! 2. That revision becomes the outbox's barrier, so later events are deferred. Without the barrier, a busy watch
+//! 2. That revision becomes a *barrier*: later changes are deferred in the driver. Without the barrier, a busy watch
 //!    could stay ahead of an idle one indefinitely.
 //! 3. Once every watch has reached the barrier, the response is sent, followed by the deferred events.
 //!
@@ -23,12 +23,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore::client::nonblocking::WatchId;
-use kvstore::client::{Error, Event, EventKind, KeyRange, Revision, StoreError, WatchOptions};
+use kvstore::client::{Error, EventKind, KeyRange, Revision, StoreError, WatchOptions};
 
 use super::Context;
 use super::command::{Command, Selection};
 use super::events::{Batch, shared_responses};
-use super::outbox::Outbox;
 use crate::api::{Code, Status, WatchRequest, WatchResponse};
 use crate::call::{CallHead, CallKey, Encoding, SharedEvents};
 use crate::service::convert;
@@ -38,18 +37,27 @@ use crate::shares::{Permit, Quota};
 /// is behind.
 const MAX_PROGRESS_REQUESTS: usize = 16;
 /// How many suspended watches of a stream are reopened at a time. If thousands were, their node would send far more
-/// than the outbox can take.
+/// than [`MAX_UNREAD_BYTES`].
 const MAX_REOPENING: usize = 16;
 /// How many watches of a stream are created at a time. Each can buffer 1 MiB in the driver until its turn comes.
 const MAX_CREATING: usize = 16;
+/// The most bytes of changes that one stream leaves in the driver, counted like credit.
+const MAX_UNREAD_BYTES: u64 = 4 << 20;
+/// The same limit for all streams together.
+const MAX_TOTAL_UNREAD_BYTES: u64 = 32 << 20;
+/// Changes of up to this many bytes do not wait for the memory that other callers hold.
+const SMALL_BYTES: u64 = 16 << 10;
 /// The id in a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
 
 /// Invariants:
-/// - `watches` holds the watches whose `created` response has been pushed, and whose `canceled` response has not.
+/// - `watches` holds the watches whose `created` response has been sent, and whose `canceled` response has not.
 /// - `suspended` and `awaiting_large` together list exactly the watches whose source is [`Source::Suspended`].
+/// - `waiting` and `deferred` together list the watches with unread changes, and some that are suspended since.
+/// - If `waiting` is not empty, the transport has reported that it has no capacity, so `Input::Writable` will follow.
+/// - `unread_bytes` is the sum over `watches`, and is included in the total of all streams.
 /// - `creating` is empty while there is a task.
-/// - The outbox has a barrier exactly while the task is [`Task::Progress`]. No watch is suspended then.
+/// - No watch is suspended while the task is [`Task::Progress`], and `deferred` is empty at all other times.
 pub(super) struct Stream {
     call: CallKey,
     head: CallHead,
@@ -63,6 +71,11 @@ pub(super) struct Stream {
     progress_requests: usize,
     watches: BTreeMap<i64, Watch>,
     next_id: i64,
+    /// The watches whose changes wait for the transport, longest waiting first.
+    waiting: VecDeque<i64>,
+    /// The watches whose next changes are above the barrier.
+    deferred: Vec<i64>,
+    unread_bytes: u64,
     /// The suspended watches, longest suspended first.
     suspended: VecDeque<i64>,
     /// The suspended watches whose next revision is large, longest suspended first.
@@ -71,8 +84,9 @@ pub(super) struct Stream {
     is_queued: bool,
     /// The watches that were suspended, and that no node has created again yet.
     reopening: BTreeSet<i64>,
-    outbox: Outbox,
-    /// The result with which the stream ends: immediately if it is an error, and otherwise once the outbox is empty.
+    /// Whether the transport has taken events since the last round of progress notifications.
+    is_reading: bool,
+    /// The result with which the stream ends.
     ending: Option<Result<(), Status>>,
 }
 
@@ -83,6 +97,8 @@ struct Watch {
     selection: Selection,
     _permits: Permits,
     source: Source,
+    /// The bytes of its changes that have been left in the driver.
+    unread_bytes: u64,
     /// The compacted revision when the watch was created. etcd no longer has the pairs that this revision replaced,
     /// and Kubernetes' tests rely on their absence.
     compacted: Revision,
@@ -96,11 +112,11 @@ struct Watch {
 #[derive(Clone, Copy)]
 enum Source {
     Open(WatchId),
-    /// The events from this revision on have not been pushed.
+    /// The events from this revision on have not been sent.
     Suspended(Revision),
 }
 
-/// A watch whose `created` response has not been pushed.
+/// A watch whose `created` response has not been sent.
 struct Create {
     id: i64,
     selection: Selection,
@@ -132,11 +148,14 @@ impl Stream {
             progress_requests: 0,
             watches: BTreeMap::new(),
             next_id: 0,
+            waiting: VecDeque::new(),
+            deferred: Vec::new(),
+            unread_bytes: 0,
             suspended: VecDeque::new(),
             awaiting_large: VecDeque::new(),
             is_queued: false,
             reopening: BTreeSet::new(),
-            outbox: Outbox::new(call),
+            is_reading: false,
             ending: None,
         }
     }
@@ -149,13 +168,12 @@ impl Stream {
     pub(super) fn on_updated(&mut self, id: Option<i64>, context: &mut Context) {
         if let Some(id) = id {
             self.reopening.remove(&id);
-            self.forward_changes(id, context);
+            self.on_changes(id, context);
         }
     }
 
     /// Does all that is possible without waiting. Returns the stream's result if it must end now.
     pub(super) fn advance(&mut self, context: &mut Context) -> Option<Result<(), Status>> {
-        self.outbox.flush(context);
         loop {
             while self.ending.is_none() && self.continue_create(context) {}
             match self.task.take() {
@@ -165,12 +183,16 @@ impl Stream {
                 }
                 None => {}
             }
-            if self.task.is_some() || self.ending.is_some() || !self.start_next_request(context) {
+            // Requests go first, so that a caller can cancel a watch that keeps the transport full.
+            if self.ending.is_some() || !self.start_next_request(context) && !self.forward_waiting(context) {
                 break;
             }
         }
+        if self.task.is_some() && self.waiting.is_empty() {
+            context.shared.asking_nodes = Some(self.call);
+        }
         self.reopen_suspended(context);
-        if !self.awaiting_large.is_empty() && !self.is_queued && self.outbox.can_bypass(0, context) {
+        if !self.awaiting_large.is_empty() && !self.is_queued && self.is_drained(context) {
             self.is_queued = true;
             context.shared.large.enqueue(self.call);
         }
@@ -178,16 +200,17 @@ impl Stream {
             self.is_paused = !self.is_paused;
             context.out.pause_requests(self.call, self.is_paused);
         }
-        self.ending.take_if(|result| result.is_err() || self.outbox.is_empty())
+        self.ending.take()
     }
 
     /// Sends their progress to the watches that asked for it and have had no response since the last call.
     pub(super) fn notify_idle_watches(&mut self, context: &mut Context) {
-        for (&watch_id, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.selection.with_progress) {
+        let may_notify = self.may_notify(context);
+        for (&id, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.selection.with_progress) {
             let position = watch.position(context);
             // A client would resume from a revision below the start, and get events that it did not ask for.
-            if watch.is_idle && position >= watch.selection.start && self.outbox.has_capacity(context) {
-                watch.notify(watch_id, position, &mut self.outbox, context);
+            if may_notify && watch.is_idle && position >= watch.selection.start {
+                watch.notify(self.call, id, position, context);
             }
             watch.is_idle = true;
         }
@@ -196,19 +219,27 @@ impl Stream {
     /// Sends their progress to the watches that accept it, would resume before `horizon`, and have reached it. Returns
     /// the lowest revision at which a watch that accepts progress would then resume.
     pub(super) fn refresh(&mut self, horizon: Revision, context: &mut Context) -> Option<Revision> {
+        let may_notify = self.may_notify(context);
         let accepting = self.watches.iter_mut().filter(|(_, watch)| watch.accepts_progress(&self.head));
         let refreshed = accepting.map(|(&id, watch)| {
             // The notification is then above the watch's start and its last event, so no client repeats an event.
-            if watch.resumes_at < horizon
+            if may_notify
+                && watch.resumes_at < horizon
                 && let position = watch.position(context)
                 && position >= horizon
-                && self.outbox.has_capacity(context)
             {
-                watch.notify(id, position, &mut self.outbox, context);
+                watch.notify(self.call, id, position, context);
             }
             watch.resumes_at
         });
         refreshed.min()
+    }
+
+    /// Returns whether a round of progress notifications may be sent. One busy watch can keep the transport full,
+    /// so it is enough that the caller has read since the last round.
+    fn may_notify(&mut self, context: &mut Context) -> bool {
+        self.barrier().is_none()
+            && (std::mem::take(&mut self.is_reading) || context.out.has_own_capacity(self.call))
     }
 
     /// Releases all that the stream holds in the driver and in the totals.
@@ -223,7 +254,7 @@ impl Stream {
         if self.is_queued {
             context.shared.large.remove(self.call);
         }
-        self.outbox.close(context);
+        context.shared.unread_bytes -= self.unread_bytes;
     }
 }
 
@@ -231,7 +262,7 @@ impl Stream {
 impl Stream {
     /// Starts or completes one request. Returns `false` if there is none that can start.
     fn start_next_request(&mut self, context: &mut Context) -> bool {
-        if !self.outbox.has_capacity(context) && !self.outbox.can_bypass(0, context) {
+        if self.task.is_some() || !context.out.has_own_capacity(self.call) {
             return false;
         }
         let needs_probe = self.progress_requests > 0 && !self.has_suspended();
@@ -331,16 +362,14 @@ impl Stream {
                 return false;
             }
         };
-        self.outbox.push(
-            revision,
-            WatchResponse { watch_id: id, created: true, ..Default::default() },
-            context,
-        );
+        let created = WatchResponse { watch_id: id, created: true, ..Default::default() };
+        context.send(self.call, revision, created);
         let resumes_at = if selection.start == Revision(0) { revision } else { selection.start };
         let watch = Watch {
             selection,
             _permits: permits,
             source: Source::Open(source),
+            unread_bytes: 0,
             compacted: status.oldest,
             is_idle: false,
             resumes_at,
@@ -350,7 +379,7 @@ impl Stream {
             *lowest = resumes_at.min(*lowest);
         }
         self.watches.insert(id, watch);
-        self.forward_changes(id, context);
+        self.on_changes(id, context);
         true
     }
 
@@ -363,7 +392,7 @@ impl Stream {
             cancel_reason,
             ..Default::default()
         };
-        self.outbox.push(context.cluster.revision(), response, context);
+        context.send(self.call, context.cluster.revision(), response);
         self.end_if_json();
     }
 
@@ -389,10 +418,13 @@ impl Stream {
     fn cancel(&mut self, id: i64, response: WatchResponse, context: &mut Context) {
         let Some(watch) = self.watches.remove(&id) else { return };
         let revision = watch.position(context).max(context.cluster.revision());
-        self.outbox.push(revision, WatchResponse { watch_id: id, canceled: true, ..response }, context);
+        context.send(self.call, revision, WatchResponse { watch_id: id, canceled: true, ..response });
         watch.source.close(context);
         self.reopening.remove(&id);
-        if matches!(watch.source, Source::Suspended(_)) {
+        self.unread_bytes -= watch.unread_bytes;
+        context.shared.unread_bytes -= watch.unread_bytes;
+        if watch.unread_bytes > 0 || matches!(watch.source, Source::Suspended(_)) {
+            self.waiting.retain(|other| *other != id);
             self.suspended.retain(|other| *other != id);
             self.awaiting_large.retain(|other| *other != id);
         }
@@ -429,11 +461,54 @@ impl Stream {
 
 /// Events.
 impl Stream {
-    /// Moves all changes of a watch from the driver to the outbox, or suspends the watch if they do not fit.
-    fn forward_changes(&mut self, id: i64, context: &mut Context) {
-        let Some(&Watch { source: Source::Open(source), .. }) = self.watches.get(&id) else { return };
+    /// Sends the new changes or the error of a watch, or leaves the changes in the driver until it is their turn.
+    fn on_changes(&mut self, id: i64, context: &mut Context) {
+        let Some(&Watch { source: Source::Open(source), unread_bytes, .. }) = self.watches.get(&id) else {
+            return;
+        };
+        if unread_bytes == 0 {
+            let bytes = context.cluster.driver.watch_status(source).unread_bytes;
+            if bytes == 0 || self.waiting.is_empty() && self.can_send(bytes, context) {
+                return self.forward_changes(id, source, context);
+            }
+            self.waiting.push_back(id);
+        }
+        self.leave_unread(id, source, context);
+    }
+
+    /// Sends the changes of the watch that has waited longest. Returns `false` if there is none, or no capacity.
+    fn forward_waiting(&mut self, context: &mut Context) -> bool {
+        let Some(&id) = self.waiting.front() else { return false };
+        if !self.can_send(self.watches[&id].unread_bytes, context) {
+            return false;
+        }
+        self.waiting.pop_front();
+        if let Source::Open(source) = self.watches[&id].source {
+            let is_behind = context.shared.without_credit.contains(&source);
+            self.forward_changes(id, source, context);
+            // Suspended watches wait until the stream is drained, which a watch with a backlog would prevent.
+            if is_behind && self.has_suspended() {
+                self.suspend(id, context);
+            }
+        }
+        true
+    }
+
+    /// Takes all changes of a watch up to the barrier, and sends them. The driver then renews the watch's credit.
+    fn forward_changes(&mut self, id: i64, source: WatchId, context: &mut Context) {
+        self.set_unread(id, 0, context);
+        context.shared.without_credit.remove(&source);
         let mut batch = Batch::default();
         let end = loop {
+            if let Some(barrier) = self.barrier()
+                && let status = context.cluster.driver.watch_status(source)
+                && status.unread_bytes > 0
+                && status.revision >= Some(barrier)
+            {
+                self.deferred.push(id);
+                self.send_batch(id, batch, context);
+                return self.leave_unread(id, source, context);
+            }
             let mut changes = match context.cluster.driver.take_changes(source) {
                 Ok(Some(changes)) => changes,
                 end => break end,
@@ -446,56 +521,81 @@ impl Stream {
             if changes.revision == *compacted {
                 changes.events.iter_mut().for_each(|event| event.previous = None);
             }
-            let barrier = self.outbox.barrier();
-            if !batch.has_capacity_for(&changes) || batch.last <= barrier && barrier < Some(changes.revision)
-            {
-                self.push_batch(id, std::mem::take(&mut batch), context);
-            }
-            let is_full = batch.last.is_none() && !self.outbox.has_capacity(context);
-            if is_full
-                && !self.outbox.can_bypass(changes.events.iter().map(Event::payload_bytes).sum(), context)
-            {
-                self.suspend(id, source, changes.revision, context);
-                return self.suspended.push_back(id);
+            if !batch.has_capacity_for(&changes) {
+                self.send_batch(id, std::mem::take(&mut batch), context);
             }
             batch.push(changes);
-            if is_full {
-                self.push_batch(id, std::mem::take(&mut batch), context);
-            }
         };
-        self.push_batch(id, batch, context);
+        self.send_batch(id, batch, context);
         if let Err(error) = end {
             self.fail(id, &error, context);
         }
     }
 
-    fn push_batch(&mut self, id: i64, batch: Batch, context: &mut Context) {
+    fn send_batch(&mut self, id: i64, batch: Batch, context: &mut Context) {
         let Some(revision) = batch.last else { return };
+        self.is_reading = true;
         let watch = self.watch_mut(id);
         (watch.is_idle, watch.resumes_at) = (false, revision.next());
         for response in batch.into_responses(id, watch.selection.may_fragment) {
-            self.outbox.push(revision, response, context);
+            context.send(self.call, revision, response);
         }
     }
 
-    fn suspend(&mut self, id: i64, source: WatchId, next: Revision, context: &mut Context) {
+    fn can_send(&self, bytes: u64, context: &mut Context) -> bool {
+        context.out.has_capacity(self.call) || bytes <= SMALL_BYTES && context.out.has_own_capacity(self.call)
+    }
+
+    /// Returns whether no changes wait, and the caller has read most of those that were sent.
+    fn is_drained(&self, context: &mut Context) -> bool {
+        self.waiting.is_empty() && context.out.has_own_capacity(self.call)
+    }
+
+    /// Counts the changes that a watch leaves in the driver, and suspends the watch if they exceed a limit.
+    fn leave_unread(&mut self, id: i64, source: WatchId, context: &mut Context) {
+        let status = context.cluster.driver.watch_status(source);
+        self.set_unread(id, status.unread_bytes, context);
+        if self.unread_bytes > MAX_UNREAD_BYTES || context.shared.unread_bytes > MAX_TOTAL_UNREAD_BYTES {
+            self.suspend(id, context);
+        } else if !status.has_credit {
+            context.shared.without_credit.insert(source);
+        }
+    }
+
+    fn set_unread(&mut self, id: i64, bytes: u64, context: &mut Context) {
+        let before = std::mem::replace(&mut self.watch_mut(id).unread_bytes, bytes);
+        self.unread_bytes = self.unread_bytes - before + bytes;
+        context.shared.unread_bytes = context.shared.unread_bytes - before + bytes;
+    }
+
+    /// Cancels the driver's watch, if there is one, until the caller has read everything else.
+    pub(super) fn suspend(&mut self, id: i64, context: &mut Context) {
+        if let Some(watch @ Watch { source: Source::Open(_), .. }) = self.watches.get(&id) {
+            self.stop_before(id, watch.position(context).next(), context);
+            self.suspended.push_back(id);
+        }
+    }
+
+    fn stop_before(&mut self, id: i64, next: Revision, context: &mut Context) {
         self.postpone_progress(context);
-        close_source(source, context);
-        self.watch_mut(id).source = Source::Suspended(next);
+        self.set_unread(id, 0, context);
+        std::mem::replace(&mut self.watch_mut(id).source, Source::Suspended(next)).close(context);
     }
 
     fn has_suspended(&self) -> bool {
         !self.suspended.is_empty() || !self.awaiting_large.is_empty()
     }
 
-    /// Suspends a watch that has been sent all earlier revisions, and is receiving the large `revision`.
+    /// Suspends a watch that is receiving the large `revision`.
     pub(super) fn on_large_revision(&mut self, id: i64, revision: Revision, context: &mut Context) {
-        let Some(watch @ &Watch { source: Source::Open(source), .. }) = self.watches.get(&id) else { return };
-        if revision < watch.selection.start {
-            self.suspend(id, source, revision.next(), context);
+        let Some(watch @ Watch { source: Source::Open(_), .. }) = self.watches.get(&id) else { return };
+        if watch.unread_bytes > 0 {
+            self.suspend(id, context);
+        } else if revision < watch.selection.start {
+            self.stop_before(id, revision.next(), context);
             self.suspended.push_back(id);
         } else {
-            self.suspend(id, source, revision, context);
+            self.stop_before(id, revision, context);
             self.awaiting_large.push_back(id);
         }
     }
@@ -504,9 +604,7 @@ impl Stream {
     /// is reopened once the caller has read the revision.
     pub(super) fn take_large_revision(&mut self, context: &mut Context) {
         self.is_queued = false;
-        let Some(&id) = self.awaiting_large.front().filter(|_| self.outbox.can_bypass(0, context)) else {
-            return;
-        };
+        let Some(&id) = self.awaiting_large.front().filter(|_| self.is_drained(context)) else { return };
         let watch = self.watches.get_mut(&id).expect("a suspended watch exists");
         let (revision, mut filter) = (watch.position(context).next(), watch.selection.filter.clone());
         filter.with_previous &= revision != watch.compacted;
@@ -519,10 +617,11 @@ impl Stream {
             }
         };
         let events = SharedEvents { indexes: 0..all.len(), all, filter };
-        let responses = shared_responses(id, events, watch.selection.may_fragment);
+        let responses =
+            shared_responses(id, context.cluster.header(revision), events, watch.selection.may_fragment);
         if !responses.is_empty() {
             (watch.is_idle, watch.resumes_at) = (false, revision.next());
-            self.outbox.send_shared(revision, responses, context);
+            context.out.send_shared(self.call, responses);
         }
         watch.source = Source::Suspended(revision.next());
         self.suspended.extend(self.awaiting_large.pop_front());
@@ -530,7 +629,8 @@ impl Stream {
 
     fn reopen_suspended(&mut self, context: &mut Context) {
         while self.reopening.len() < MAX_REOPENING
-            && let Some(id) = self.suspended.pop_front_if(|_| self.outbox.is_drained(context))
+            && self.waiting.is_empty()
+            && let Some(id) = self.suspended.pop_front_if(|_| context.out.has_capacity(self.call))
         {
             let watch = &self.watches[&id];
             let source = self.open_watch(id, &watch.selection, watch.position(context).next(), context);
@@ -567,7 +667,9 @@ impl Stream {
             return;
         }
         close_source(probe, context);
-        let revision = status.revision.map(|current| current.max(self.outbox.highest_revision()));
+        // A watch may have been sent later events since the node read its revision.
+        let positions = self.watches.values().map(|watch| watch.position(context));
+        let revision = status.revision.map(|current| positions.fold(current, Revision::max));
         // A client would resume a watch that starts in the future from this lower revision. etcd also does not
         // respond then.
         match revision
@@ -576,7 +678,6 @@ impl Stream {
             None => self.progress_requests -= 1,
             Some(_) if self.has_suspended() => {}
             Some(revision) => {
-                self.outbox.set_barrier(revision);
                 context.shared.awaiting_progress.insert(self.call);
                 self.continue_progress(revision, None, context);
             }
@@ -584,9 +685,13 @@ impl Stream {
     }
 
     fn continue_progress(&mut self, revision: Revision, asked: Option<i64>, context: &mut Context) {
+        if !self.waiting.is_empty() {
+            self.task = Some(Task::Progress { revision, lagging: asked });
+            return;
+        }
         let mut unchecked = self.watches.range(asked.unwrap_or(i64::MIN)..);
         let Some((&id, watch)) = unchecked.find(|(_, watch)| watch.position(context) < revision) else {
-            self.outbox.push(revision, WatchResponse { watch_id: NO_WATCH, ..Default::default() }, context);
+            context.send(self.call, revision, WatchResponse { watch_id: NO_WATCH, ..Default::default() });
             self.progress_requests -= 1;
             return self.remove_barrier(context);
         };
@@ -606,9 +711,13 @@ impl Stream {
         }
     }
 
+    fn barrier(&self) -> Option<Revision> {
+        if let Some(Task::Progress { revision, .. }) = self.task { Some(revision) } else { None }
+    }
+
     fn remove_barrier(&mut self, context: &mut Context) {
         context.shared.awaiting_progress.remove(&self.call);
-        self.outbox.remove_barrier(context);
+        self.waiting.extend(self.deferred.drain(..));
     }
 }
 
@@ -617,13 +726,13 @@ impl Watch {
         self.selection.with_progress || head.accepts_progress
     }
 
-    /// Pushes a progress notification. `position` must be the watch's [position](Self::position).
-    fn notify(&mut self, watch_id: i64, position: Revision, outbox: &mut Outbox, context: &mut Context) {
-        outbox.push(position, WatchResponse { watch_id, ..WatchResponse::default() }, context);
+    /// Sends a progress notification. `position` must be the watch's [position](Self::position).
+    fn notify(&mut self, call: CallKey, watch_id: i64, position: Revision, context: &mut Context) {
+        context.send(call, position, WatchResponse { watch_id, ..WatchResponse::default() });
         self.resumes_at = self.resumes_at.max(position);
     }
 
-    /// Returns the revision up to which all events of this watch have been pushed to the outbox.
+    /// Returns the revision up to which all events of this watch have been sent.
     fn position(&self, context: &Context) -> Revision {
         match self.source {
             Source::Open(source) => {
@@ -644,5 +753,6 @@ impl Source {
 
 fn close_source(source: WatchId, context: &mut Context) {
     context.shared.owners.remove(&source);
+    context.shared.without_credit.remove(&source);
     context.cluster.driver.cancel_watch(source);
 }

@@ -75,9 +75,7 @@ impl Cursor {
 
     /// Buffers the events of one frame. Fails if they are out of order or exceed the buffer's limit.
     pub(super) fn on_events(&mut self, mut events: Vec<Event>) -> Result<(), EventsError> {
-        if self.buffered_bytes > WINDOW_BYTES.into() {
-            pack(&mut events);
-        }
+        pack(&mut events);
         for event in events {
             let (revision, bytes) = (event.pair.mod_revision, event.payload_bytes() as u64);
             let last = self.buffer.back().map(|last| last.revision);
@@ -117,6 +115,10 @@ impl Cursor {
         self.buffered_bytes
     }
 
+    pub(super) fn has_credit(&self) -> bool {
+        self.credit > 0
+    }
+
     pub(super) fn take(&mut self) -> Option<Changes> {
         self.peek()?;
         self.buffer.pop_front().inspect(|changes| self.buffered_bytes -= bytes_of(changes))
@@ -152,7 +154,7 @@ pub(super) enum EventsError {
 }
 
 /// Moves the keys and values of `events` into one allocation of their size. As slices of the connection's read buffers,
-/// a large revision would also keep their unused space and the frames of other requests.
+/// unread events would also keep their unused space and the frames of other requests.
 fn pack(events: &mut [Event]) {
     let pairs =
         events.iter_mut().flat_map(|event| std::iter::once(&mut event.pair).chain(&mut event.previous));

@@ -177,6 +177,8 @@ impl Watches {
                 .cursor
                 .taken_up_to()
                 .max(self.noticed(id).filter(|_| watch.cursor.peek().is_none())),
+            unread_bytes: watch.cursor.peek().map_or(0, |_| watch.cursor.buffered_bytes()),
+            has_credit: watch.cursor.has_credit(),
             is_created: watch.oldest.is_some(),
             oldest: watch.oldest.unwrap_or_default(),
             is_connected: matches!(watch.source, Source::Stream(_)),
@@ -211,6 +213,11 @@ pub struct WatchStatus {
     /// The revision up to which the consumer has taken all changes. `None` if the watch starts at the current
     /// revision and no node has said yet which one that is.
     pub revision: Option<Revision>,
+    /// The [`payload_bytes`](crate::wire::client::Event::payload_bytes) of the buffered events, or 0 if no whole
+    /// revision is ready to be taken.
+    pub unread_bytes: u64,
+    /// Whether the node may begin another revision before the consumer takes any.
+    pub has_credit: bool,
     /// Whether a node has created the watch. This stays true while the watch moves to another node.
     pub is_created: bool,
     /// The oldest revision in the history when the watch was created, or 0 until then.
@@ -390,10 +397,9 @@ impl Watches {
     /// Records that the watch's stream has delivered all events up to `complete`.
     fn advance(&mut self, id: WatchId, complete: Revision) {
         let cursor = &mut self.get_mut(id).cursor;
-        let was_empty = cursor.peek().is_none();
         cursor.on_complete(complete);
         let is_partial = cursor.partial_revision().is_some();
-        if was_empty && cursor.peek().is_some() {
+        if cursor.peek().is_some() {
             self.updated.insert(id);
         }
         let streams = self.link_of(id).and_then(|link| self.links.get_mut(&link));
