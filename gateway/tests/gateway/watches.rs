@@ -642,7 +642,7 @@ fn large_revision_follows_the_unread_changes_of_a_stalled_watch() -> Result<()> 
     for index in 0..12 {
         expected.extend(store.put_large(&index.to_string(), 1)?);
     }
-    let delete = DeleteRange { keys: KeyRange::prefix("large/"), previous: false };
+    let delete = DeleteRange::new(KeyRange::prefix("large/"));
     expected.extend([store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed(); 8]);
     eventually("a suspended watch", || store.node_watches().filter(|count| *count == 0))?;
     assert_eq!(revisions(&stalled.events()?), expected);

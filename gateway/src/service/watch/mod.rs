@@ -217,11 +217,19 @@ impl Watches {
     /// Suspends the watches without credit if they would delay the progress request of another stream.
     fn unblock_progress(&mut self, cluster: &mut Cluster, out: &mut dyn Output) {
         let Some(asking) = self.shared.asking_nodes.take() else { return };
+        let mut has_suspended = false;
         for source in self.shared.without_credit.clone() {
             if let Some(&(call, Some(id))) = self.shared.owners.get(&source)
                 && call != asking
             {
                 self.serve(call, cluster, out, |stream, context| stream.suspend(id, context));
+                has_suspended = true;
+            }
+        }
+        // A node may already have responded with the low revision of such a watch.
+        if has_suspended {
+            for call in self.shared.awaiting_progress.clone() {
+                self.serve(call, cluster, out, Stream::ask_again);
             }
         }
     }

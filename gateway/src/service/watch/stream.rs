@@ -211,6 +211,7 @@ impl Stream {
             // A client would resume from a revision below the start, and get events that it did not ask for.
             if may_notify && watch.is_idle && position >= watch.selection.start {
                 watch.notify(self.call, id, position, context);
+                self.is_reading = false;
             }
             watch.is_idle = true;
         }
@@ -229,6 +230,7 @@ impl Stream {
                 && position >= horizon
             {
                 watch.notify(self.call, id, position, context);
+                self.is_reading = false;
             }
             watch.resumes_at
         });
@@ -237,9 +239,8 @@ impl Stream {
 
     /// Returns whether a round of progress notifications may be sent. One busy watch can keep the transport full,
     /// so it is enough that the caller has read since the last round.
-    fn may_notify(&mut self, context: &mut Context) -> bool {
-        self.barrier().is_none()
-            && (std::mem::take(&mut self.is_reading) || context.out.has_own_capacity(self.call))
+    fn may_notify(&self, context: &mut Context) -> bool {
+        self.barrier().is_none() && (self.is_reading || context.out.has_own_capacity(self.call))
     }
 
     /// Releases all that the stream holds in the driver and in the totals.
@@ -555,7 +556,8 @@ impl Stream {
     fn leave_unread(&mut self, id: i64, source: WatchId, context: &mut Context) {
         let status = context.cluster.driver.watch_status(source);
         self.set_unread(id, status.unread_bytes, context);
-        if self.unread_bytes > MAX_UNREAD_BYTES || context.shared.unread_bytes > MAX_TOTAL_UNREAD_BYTES {
+        let is_total_used = context.shared.unread_bytes > MAX_TOTAL_UNREAD_BYTES;
+        if self.unread_bytes > if is_total_used { SMALL_BYTES } else { MAX_UNREAD_BYTES } {
             self.suspend(id, context);
         } else if !status.has_credit {
             context.shared.without_credit.insert(source);
@@ -702,6 +704,13 @@ impl Stream {
             context.cluster.driver.request_watch_progress(source);
         }
         self.task = Some(Task::Progress { revision, lagging: Some(id) });
+    }
+
+    /// Forgets that the nodes have been asked for progress, so that the next advance asks them again.
+    pub(super) fn ask_again(&mut self, _: &mut Context) {
+        if let Some(Task::Progress { lagging, .. }) = &mut self.task {
+            *lagging = None;
+        }
     }
 
     /// Stops waiting for the watches to reach the barrier. The request stays unanswered, so it starts again.

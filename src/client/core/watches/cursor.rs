@@ -130,7 +130,13 @@ impl Cursor {
 
     pub(super) fn take(&mut self) -> Option<Changes> {
         self.peek()?;
-        self.buffer.pop_front().inspect(|changes| self.buffered_bytes -= bytes_of(changes))
+        let changes = self.buffer.pop_front()?;
+        self.buffered_bytes -= bytes_of(&changes);
+        // Each of thousands of watches could otherwise keep the capacity of its longest backlog.
+        if self.buffer.is_empty() {
+            self.buffer.shrink_to(16);
+        }
+        Some(changes)
     }
 
     /// Returns the credit to grant for the events that the consumer has taken, once that is half a window.
