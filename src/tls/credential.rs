@@ -250,7 +250,6 @@ impl Credential {
     /// Returns the certificate of the node or user that owns this credential.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
     }
@@ -258,7 +257,6 @@ impl Credential {
     /// Returns the earliest expiry among this credential's certificate and the CAs in its chain.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn expiry(&self) -> Expiry {
         let first = self.chain.first_to_expire();
         Expiry { at: first.expires, ca: (first.kind != CertificateKind::Owner).then(|| first.to_string()) }
@@ -267,14 +265,12 @@ impl Credential {
     /// Returns the name and expiry time of each trusted CA. Skips a CA certificate if a renewed one, with the same
     /// name and key, is also trusted.
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn ca_expiries(&self) -> impl Iterator<Item = (String, i64)> {
         self.newest_cas().map(|ca| (ca.to_string(), ca.expires))
     }
 
     /// Like [`ca_expiries`](Self::ca_expiries), but only for the CAs outside this credential's chain.
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn other_ca_expiries(&self) -> impl Iterator<Item = (String, i64)> {
         self.newest_cas().filter(|ca| !self.chain.contains(ca)).map(|ca| (ca.to_string(), ca.expires))
     }
@@ -290,7 +286,6 @@ impl Credential {
     /// they are not trusted.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn trust_summary(&self) -> &str {
         &self.trust_summary
     }
@@ -298,7 +293,6 @@ impl Credential {
     /// Returns the revocation list. Certificates on it are rejected even if a trusted CA signed them.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn revoked(&self) -> &Revoked {
         &self.revoked
     }
@@ -307,7 +301,6 @@ impl Credential {
     /// and key counts as the same CA.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn trusts_all_of(&self, other: &Self) -> bool {
         other.trusted.roots.iter().all(|root| self.trusted.roots.contains(root))
     }
@@ -316,7 +309,6 @@ impl Credential {
     /// their last usable contents if they are now missing, damaged or expired.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn dial(&self) -> Tls {
         let Some(source) = &self.source else {
             return Tls::dial(&self.dialling, Vec::new()).presenting(self.local(None));
@@ -330,7 +322,6 @@ impl Credential {
     /// Returns the credential as its files were at their last reload, without reading them.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn latest(&self) -> Self {
         self.source.as_ref().map_or_else(|| self.clone(), |source| source.loaded().credential.clone())
     }
@@ -339,7 +330,6 @@ impl Credential {
     /// ALPN that the caller is a node.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn dial_as_node(&self) -> Tls {
         Tls::dial(&self.dialling, vec![NODE_PROTOCOL.to_vec()]).presenting(self.local(None))
     }
@@ -347,7 +337,6 @@ impl Credential {
     /// Starts TLS on an accepted connection.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn accept(&self) -> Tls {
         Tls::accept(&self.accepting).presenting(self.local(None))
     }
@@ -356,7 +345,6 @@ impl Credential {
     /// `protocols` in order of preference.
     #[must_use]
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn for_gateway(self, protocols: &[&[u8]]) -> Self {
         let accepting = gateway_config(self.clients.clone(), self.accepting.cert_resolver.clone(), protocols);
         Self { accepting, ..self }
@@ -368,7 +356,6 @@ impl Credential {
     /// Returns the message for the peer if the certificate has no valid identity, is revoked, or belongs to
     /// another cluster.
     #[cfg_attr(not(feature = "internal-docs"), doc(hidden))]
-    #[doc(hidden)]
     pub fn identify<'a>(
         &self,
         shown: &'a Result<Certificate, CertificateError>,
