@@ -1,10 +1,12 @@
 //! The async client on a minimal executor, and the cancellation of waits in both clients.
 
+use std::io::{self, Read, Write};
 use std::pin::Pin;
+use std::process::{self, Command, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread;
 use std::time::Duration;
+use std::{env, panic, thread};
 
 use anyhow::{Result, ensure};
 use kvstore::client::{
@@ -155,6 +157,56 @@ fn blocking_lock_leaves_the_queue_at_its_deadline_or_when_cancelled() -> Result<
     drop((holder, client));
     cluster.signal(0, Signal::CONT)?;
     contenders(&cluster.client()?, 0)
+}
+
+#[test]
+fn program_that_drops_its_lock_and_exits_releases_the_lock() -> Result<()> {
+    // The program is this test in a child process.
+    const ENDPOINT: &str = "LOCK_HOLDER_ENDPOINT";
+    if let Ok(endpoint) = env::var(ENDPOINT) {
+        let client = Client::connect(Options::new([endpoint]).with_timeout(LONG))?;
+        let lock = client.lock("job", LONG, &Deadline::never())?;
+        io::stderr().write_all(b"+")?;
+        io::stdin().read_to_end(&mut Vec::new())?;
+        drop((lock, client));
+        process::exit(0);
+    }
+    let cluster = bootstrapped(1)?;
+    let mut holder = Command::new(env::current_exe()?)
+        .args(["--exact", thread::current().name().expect("the thread has the test's name")])
+        .env(ENDPOINT, cluster.endpoint(0))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    holder.stderr.as_mut().expect("stderr is piped").read_exact(&mut [0])?;
+    let client = cluster.client()?;
+    contenders(&client, 1)?;
+    // The frozen node reads the revocation only after the exit. `wait` closes the holder's stdin.
+    stop(&cluster, 0)?;
+    ensure!(holder.wait()?.success());
+    cluster.signal(0, Signal::CONT)?;
+    contenders(&client, 0)
+}
+
+#[test]
+fn blocking_call_in_a_destructor_finishes_during_a_panic() -> Result<()> {
+    struct PutOnDrop(Client, mpsc::Sender<bool>);
+    impl Drop for PutOnDrop {
+        fn drop(&mut self) {
+            _ = self.1.send(self.0.put("k", "v").is_ok());
+        }
+    }
+    let cluster = bootstrapped(1)?;
+    let (client, (sender, is_written)) = (cluster.client()?, mpsc::channel());
+    // No background thread may poll in place of the caller.
+    client.set_member_refresh(Duration::MAX);
+    thread::spawn(move || {
+        let _guard = PutOnDrop(client, sender);
+        panic::resume_unwind(Box::new(()));
+    });
+    ensure!(is_written.recv_timeout(TIMEOUT)?);
+    Ok(())
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Leases: the single requests, and a [`AsyncLease`] that renews itself.
+//! Leases: the single requests, and an [`AsyncLease`] that renews itself.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -62,13 +62,20 @@ impl AsyncClient {
     /// Takes the lock `name` if it is free, and returns `None` if it is held.
     pub async fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<AsyncLock>, Error> {
         let prefix = prefix_of(name.as_ref())?;
-        let lock = AsyncLock::join(self, self.lease(ttl).await?, prefix, b"").await?;
-        if *lock.queued.contender().standing() != Standing::Queued {
-            return lock.wait().await.map(Some);
+        let lease = self.lease(ttl).await?;
+        let id = lease.id();
+        // Both cases wait for the revocation, so that the next attempt does not find this one in the queue.
+        match AsyncLock::join(self, lease, prefix, b"").await {
+            Ok(lock) if *lock.queued.contender().standing() == Standing::Queued => {
+                _ = lock.release().await;
+                Ok(None)
+            }
+            Err(error) if !error.is_definite() => {
+                _ = self.revoke_lease(id).await;
+                Err(error)
+            }
+            joined => joined?.wait().await.map(Some),
         }
-        // Wait for this, so that the next attempt does not find this one in the queue.
-        _ = lock.release().await;
-        Ok(None)
     }
 
     /// Waits to be elected leader of `name`. This is [`AsyncClient::lock`], except that it also publishes `value`,

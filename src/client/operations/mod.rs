@@ -102,7 +102,8 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// their connections. Calls that overlap may take effect in any order, and a slow or failed call does not
 /// affect the others. Connections are opened on demand and reused, and a long-lived client gradually connects
 /// to all members. One background thread polls the connections, wakes the futures, renews the leases and keeps
-/// the member list current. The futures are `Send`, and polling one never waits for the network.
+/// the member list current. The futures are `Send`, and polling one never waits for the network. The only
+/// file I/O is that opening a TLS connection rereads the files of a [`Credential::read`].
 ///
 /// The client opens a session with its first write, so that retried writes are applied only once. Dropping
 /// the last clone closes its sessions if that is safe.
@@ -328,11 +329,12 @@ impl AsyncClient {
         &self,
         begin: impl FnOnce(&mut Driver, Instant, Instant) -> Result<CallId, Error>,
     ) -> Result<RunningCall<'_>, Error> {
-        self.shared().begin(|state| {
-            let began = state.now();
-            let id = begin(&mut state.driver, began, began + self.timeout)?;
-            Ok(RunningCall { client: self, id, began, outlives_future: false, is_finished: false })
-        })
+        let (id, began) = self.shared().begin(|state| {
+            let now = state.now();
+            begin(&mut state.driver, now, now + self.timeout).map(|id| (id, now))
+        })?;
+        // This is built outside the lock, because its destructor takes the lock.
+        Ok(RunningCall { client: self, id, began, outlives_future: false, is_finished: false })
     }
 
     async fn sleep_until(&self, until: Instant) {

@@ -59,7 +59,11 @@ pub(super) struct State {
 }
 
 /// The locked [`State`]. Dropping it releases the lock, and then calls the wakers that are due.
-pub(super) struct Locked<'a>(Option<MutexGuard<'a, State>>);
+pub(super) struct Locked<'a> {
+    guard: Option<MutexGuard<'a, State>>,
+    /// Whether the thread was already unwinding when it took the lock. That panic does not poison the lock.
+    was_panicking: bool,
+}
 
 impl Handle {
     /// Creates the shared state of a client.
@@ -109,7 +113,8 @@ impl Drop for Handle {
 
 impl Shared {
     pub(super) fn lock(&self) -> Locked<'_> {
-        Locked(Some(self.0.lock().expect("another thread has panicked inside the client")))
+        let guard = self.0.lock().expect("another thread has panicked inside the client");
+        Locked { guard: Some(guard), was_panicking: thread::panicking() }
     }
 
     /// Returns whether a thread has panicked while it held the lock, so that [`lock`](Self::lock) would panic.
@@ -247,24 +252,24 @@ impl Deref for Locked<'_> {
     type Target = State;
 
     fn deref(&self) -> &State {
-        self.0.as_ref().expect("only the destructor takes the guard")
+        self.guard.as_ref().expect("only the destructor takes the guard")
     }
 }
 
 impl DerefMut for Locked<'_> {
     fn deref_mut(&mut self) -> &mut State {
-        self.0.as_mut().expect("only the destructor takes the guard")
+        self.guard.as_mut().expect("only the destructor takes the guard")
     }
 }
 
 impl Drop for Locked<'_> {
     fn drop(&mut self) {
         // The lock is about to be poisoned, so let the futures panic instead of hanging.
-        if thread::panicking() {
+        if thread::panicking() && !self.was_panicking {
             self.waiters.notify_all();
         }
         let due = self.waiters.take_due();
-        self.0 = None;
+        self.guard = None;
         for waker in due {
             // One task's panic must not end the thread that serves all others.
             _ = panic::catch_unwind(AssertUnwindSafe(|| waker.wake()));

@@ -75,7 +75,12 @@ struct Caller {
 impl Wake for Caller {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, SeqCst);
-        if self.is_polling.load(SeqCst) { interrupt(&self.interrupter) } else { self.thread.unpark() }
+        if self.is_polling.load(SeqCst) {
+            interrupt(&self.interrupter);
+        } else if self.thread.id() != thread::current().id() {
+            // A thread that unparked itself would return early from the next `park` in the caller's code.
+            self.thread.unpark();
+        }
     }
 }
 

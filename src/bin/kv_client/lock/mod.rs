@@ -99,8 +99,13 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
         Acquisition::HeldByAnother => return Err(Failure::LockHeld(shell_word(&claim.name))),
         Acquisition::Interrupted(signal) => return Ok(group::status_for_signal(signal.as_raw())),
     };
-    match supervisor::run(&lock, claim.ttl, program, &events).map_err(Failure::Supervision)? {
-        Ending::Exited(status) => {
+    // Dropping the lock would not wait for the release, and this process is about to exit.
+    match supervisor::run(&lock, claim.ttl, program, &events) {
+        Err(error) => {
+            _ = lock.release();
+            Err(Failure::Supervision(error))
+        }
+        Ok(Ending::Exited(status)) => {
             if let Err(error) = lock.release() {
                 print_error(format_args!(
                     "kv_client: note: the lock was left to expire: {}",
@@ -109,7 +114,7 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
             }
             Ok(status)
         }
-        Ending::Lost(why) => {
+        Ok(Ending::Lost(why)) => {
             // The cluster is probably unreachable, and the lease is about to expire anyway. So try to release
             // the lock, but do not let that delay the exit by a whole timeout.
             let (finished, released) = mpsc::channel();
@@ -120,8 +125,8 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
     }
 }
 
-/// Waits for the lock or for a signal. After a signal, leaves the queue, so that later waiters do not have to
-/// wait for the lease to expire.
+/// Waits for the lock or for a signal. After a signal or an error, leaves the queue, so that later waiters do not
+/// have to wait for the lease to expire.
 fn acquire(
     client: &Client,
     claim: &Claim,
@@ -141,17 +146,19 @@ fn acquire(
             lease.and_then(|lease| waiter.campaign_with(lease, claim.name, claim.value, &Deadline::never()));
         _ = sender.send(Event::Acquired(Box::new(result)));
     });
-    loop {
+    let result = loop {
         match events.recv().expect("the caller keeps a sender") {
-            Event::Acquired(result) => return result.map(|lock| Acquisition::Acquired(Box::new(lock))),
+            Event::Acquired(result) => match *result {
+                Ok(lock) => return Ok(Acquisition::Acquired(Box::new(lock))),
+                Err(error) => break Err(error),
+            },
             Event::Signal(Signal::CONT | Signal::WINCH) => {}
             Event::Signal(Signal::TSTP) => _ = kill_process(getpid(), terminal::SUSPEND),
-            Event::Signal(signal) => {
-                _ = lease_id.get().map(|id| client.revoke_lease(*id));
-                return Ok(Acquisition::Interrupted(signal));
-            }
+            Event::Signal(signal) => break Ok(Acquisition::Interrupted(signal)),
         }
-    }
+    };
+    _ = lease_id.get().map(|id| client.revoke_lease(*id));
+    result
 }
 
 /// Starts a thread that turns SIGCHLD and the forwarded signals into events.
