@@ -17,7 +17,7 @@
 //! # Ok::<(), kvstore::client::Error>(())
 //! ```
 //!
-//! Every call returns within its timeout, and [`Error::is_definite`] says whether a failed request certainly
+//! Every request ends within its timeout, and [`Error::is_definite`] says whether a failed request certainly
 //! had no effect. After [`Error::Unknown`], any process can retry the write by passing the id in the error to
 //! [`Client::write_as`]:
 //!
@@ -37,14 +37,24 @@
 //! | to | use |
 //! |---|---|
 //! | read many keys, or the past | [`Client::range`], [`Client::scan`] |
+//! | read without a leader, possibly out of date | [`Client::range_stale`], [`Client::txn_stale`] |
 //! | change several keys atomically | [`Client::txn`] |
 //! | have keys deleted when a process dies | [`Client::lease`] |
 //! | follow changes | [`Client::watch`] |
 //! | let one process at a time do something | [`Client::lock`] |
 //! | elect a primary, and find it | [`Client::campaign`], [`Client::observe`] |
 //!
-//! The repository's `examples` directory has complete programs: `lock`, `watch` and `transfer`, and
-//! `tokio` for the async client, which has the same calls and needs no particular runtime.
+//! A wait for a lock or an election ends at its [`Deadline`], which any thread can also cancel. Dropping a
+//! [`Lock`] or [`Lease`] never waits for the cluster. Call [`Lock::release`] or [`Lease::revoke`] to learn the
+//! result, above all before the process exits.
+//!
+//! # Async
+//!
+//! [`AsyncClient`] has the same calls as futures, and its watchers, scans and observers are [`Stream`]s. They
+//! run on any executor, because the client's own thread polls the sockets and wakes them. A future may be
+//! [dropped at any time](AsyncClient#cancellation).
+//!
+//! The repository's `examples` directory has complete programs: `lock`, `watch`, `transfer` and `tokio`.
 //!
 //! # Stability
 //!
