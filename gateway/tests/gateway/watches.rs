@@ -637,11 +637,8 @@ fn large_revision_follows_the_unread_changes_of_a_stalled_watch() -> Result<()> 
     (0..8).try_for_each(|index| store.put(&format!("large/{index}"), vec![0; 1 << 20]).map(drop))?;
     let mut stalled = store.stream()?;
     stalled.create(WatchCreateRequest { prev_kv: true, ..all_keys() })?;
-    // Ten of these fill the caller's window and the transport. The others leave the watch some credit.
-    let mut expected = Vec::new();
-    for index in 0..12 {
-        expected.extend(store.put_large(&index.to_string(), 1)?);
-    }
+    // The first event has 2 MiB, which fills the transport. So the second stays unread, and leaves some credit.
+    let mut expected = vec![store.put("large/0", vec![1; 1 << 20])?, store.put("small", "")?];
     let delete = DeleteRange { keys: KeyRange::prefix("large/"), previous: false };
     expected.extend([store.client.txn(Txn::default().then(delete))?.revision.0.cast_signed(); 8]);
     eventually("a suspended watch", || store.node_watches().filter(|count| *count == 0))?;

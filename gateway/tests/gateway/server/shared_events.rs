@@ -57,7 +57,8 @@ fn output(mut wire: Wire, is_shared: bool, window_updates: &[u8]) -> Vec<u8> {
 #[test]
 fn shared_events_have_the_same_bytes_as_ordinary_ones() {
     for version in ["1.0", "1.1"] {
-        let request = format!("POST /v3/watch HTTP/{version}\r\nContent-Length: 2\r\n\r\n{{}}");
+        let request =
+            format!("POST /v3/watch HTTP/{version}\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{{}}");
         let json = |is_shared| output(Wire::new(request.as_bytes()), is_shared, &[]);
         assert!(json(true) == json(false), "HTTP/{version}");
     }
