@@ -238,10 +238,11 @@ mod tests {
     }
 
     #[test]
-    fn other_protocols_are_rejected_within_two_bytes() {
+    fn other_protocols_and_versions_are_rejected_within_three_bytes() {
         for greeting in [&b"GE"[..], b"\x16\x03", b"SS", b"Q"] {
             assert!(matches!(decode_all(&[greeting]), Err(FrameError::Magic(_))));
         }
+        assert_eq!(decode_all(&[b"KV\x02"]), Err(FrameError::Version(2)));
     }
 
     #[test]

@@ -46,7 +46,10 @@ const IO: &[(&str, &str)] = &[
         "crate::time::Clock",
         "server/mod.rs server/startup/ client/driver/ client/shared/ client/nonblocking.rs",
     ),
-    ("mio", "net/tcp.rs server/mod.rs server/startup/ client/driver/ client/shared/polling.rs client/nonblocking.rs"),
+    (
+        "mio",
+        "net/tcp.rs server/mod.rs server/startup/ client/driver/ client/shared/polling.rs client/nonblocking.rs",
+    ),
     ("socket2", "local_cluster/ net/tcp.rs"),
     ("rustls", "tls/"),
 ];
