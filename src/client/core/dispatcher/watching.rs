@@ -41,7 +41,7 @@ impl Dispatcher {
     }
 
     /// Returns a watch that has been created, has failed, has had its progress request answered, or has
-    /// changes after having none. Take all of its changes, because they are not reported again.
+    /// further changes. Changes that are not taken are not reported again.
     pub fn next_updated_watch(&mut self) -> Option<WatchId> {
         self.watches.next_updated()
     }
