@@ -810,6 +810,8 @@ fn stream_with_many_watches_resumes_in_50_mib_per_10_000_watches() -> Result<()>
     const LIMIT: usize = 16_384;
     let mut store = Store::start(1)?;
     let mut stream = store.stream()?;
+    // The unoptimised program's code takes much of its memory, and is no cost of the watches.
+    let before = store.gateway.peak_mib()?;
     for _ in 0..LIMIT / 256 {
         (0..256).try_for_each(|_| stream.send_create(key("k")))?;
         (0..256).try_for_each(|_| stream.next().map(|response| assert!(!response.canceled)))?;
@@ -822,9 +824,9 @@ fn stream_with_many_watches_resumes_in_50_mib_per_10_000_watches() -> Result<()>
     store.cluster.start(0)?;
     let put = store.put("k", "")?;
     assert_eq!(revisions(&stream.events()?), [put; LIMIT]);
-    let peak = store.gateway.peak_mib()?;
-    eprintln!("the gateway's peak memory with {LIMIT} watches: {peak} MiB");
-    ensure!(peak < 50 * LIMIT as u64 / 10_000);
+    let growth = store.gateway.peak_mib()? - before;
+    eprintln!("{LIMIT} watches raised the gateway's peak memory by {growth} MiB");
+    ensure!(growth < 50 * LIMIT as u64 / 10_000);
     Ok(())
 }
 
