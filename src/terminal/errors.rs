@@ -49,7 +49,7 @@ pub fn error_word(error: &Error) -> &'static str {
         Error::Invalid(_) => "invalid",
         Error::TooLarge(_) => "too_large",
         Error::Unreachable(_) => "unreachable",
-        Error::Unauthenticated(_) => "barred",
+        Error::Unauthenticated(_) => "unauthenticated",
         Error::NoLeader => "no_leader",
         Error::LeaderUnreachable { .. } => "leader_unreachable",
         Error::NoCluster(_) => "no_cluster",
