@@ -432,7 +432,7 @@ impl<D: Disk> Replica<D> {
         } else if self.state.is_copying() && pending.request.body.has(Flag::Keys) {
             RequestError::Store(StoreError::Following)
         } else if let RequestBody::Write(write) = &pending.request.body {
-            // Only a retry whose result is recorded waits among the reads.
+            // The only write in the read queue is a retry that has already been applied.
             return self.respond_with_recorded(now, &write.clone(), pending);
         } else {
             let result = self.execute(now, waiter, pending, &mut work_bytes);

@@ -5,6 +5,8 @@
 
 use super::Driver;
 use super::check::{check_keys, check_operation, check_request};
+#[cfg(doc)]
+use crate::client::core::dispatcher::Dispatcher;
 use crate::client::core::dispatcher::{CallId, Completion, WatchId, WatchStatus};
 use crate::client::core::{Changes, Error, WatchOptions, WriteId};
 use crate::time::Instant;
@@ -99,14 +101,12 @@ impl Driver {
         Ok(self.dispatcher.watch(keys, options, create_by))
     }
 
-    /// Declares that a watch that has just been opened continues a cancelled one. If a node has too many watches, it
-    /// then keeps trying, as after a failover, and does not fail.
+    /// Declares that a new watch continues a cancelled one. See [`Dispatcher::mark_watch_reopened`].
     pub fn mark_watch_reopened(&mut self, watch: WatchId) {
         self.dispatcher.mark_watch_reopened(watch);
     }
 
-    /// Returns a watch that has been created, has failed, has had its progress request answered, or has
-    /// further changes. Changes that are left in the watch may not be reported again.
+    /// Returns a watch that has something new. See [`Dispatcher::next_updated_watch`].
     pub fn next_updated_watch(&mut self) -> Option<WatchId> {
         self.dispatcher.next_updated_watch()
     }
@@ -120,8 +120,7 @@ impl Driver {
         self.dispatcher.take_changes(watch)
     }
 
-    /// Returns each watch that has received only a part of a revision, with that revision and the bytes of all events
-    /// that the watch buffers. A consumer with many watches can use it to avoid receiving a large revision many times.
+    /// Returns the watches that are in the middle of a revision. See [`Dispatcher::partial_revisions`].
     pub fn partial_revisions(&self) -> impl Iterator<Item = (WatchId, Revision, u64)> {
         self.dispatcher.partial_revisions()
     }
