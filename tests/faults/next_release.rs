@@ -11,11 +11,14 @@ use std::sync::OnceLock;
 use anyhow::{Context, Result, anyhow, ensure};
 
 /// Returns the path of the next release's `kvstore`, building it on the first call. The build reuses the
-/// compiled dependencies.
-pub(crate) fn next_program() -> Result<PathBuf> {
+/// compiled dependencies. Returns `None` if the test must be skipped.
+pub(crate) fn next_program() -> Result<Option<PathBuf>> {
     static BUILT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+    if !testkit::is_installed("patch") {
+        return Ok(None);
+    }
     let built = BUILT.get_or_init(|| build().map_err(|error| format!("{error:#}")));
-    built.clone().map_err(|error| anyhow!("the next release cannot be built: {error}"))
+    built.clone().map(Some).map_err(|error| anyhow!("the next release cannot be built: {error}"))
 }
 
 fn build() -> Result<PathBuf> {
