@@ -13,7 +13,7 @@ use kvstore::wire::frame::{self, Frame, FrameKind};
 use kvstore::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
 use kvstore::wire::peer::Message;
 use kvstore::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use testkit::setup::{prepared_with, program, run};
 
 use crate::raw::Raw;
@@ -56,21 +56,28 @@ fn commands(text: &str) -> Vec<(&str, &str)> {
 
 /// Runs the commands in `transcript`. The output may have more JSON fields than were recorded.
 fn assert_transcript(cluster: &Cluster, transcript: &Path) -> Result<()> {
-    let objects = |text: &str| -> Result<Vec<Map<String, Value>>> {
-        text.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
-    };
+    let objects = |text: &str| text.lines().map(serde_json::from_str::<Value>).collect::<Result<Value, _>>();
     for (arguments, recorded) in commands(&fs::read_to_string(transcript)?) {
         let script = format!("exec \"$0\" --port {} --timeout-ms 20000 --json {arguments}", cluster.port(0));
         let mut shell = Command::new("sh");
         shell.args(["-c", &script]).arg(program().with_file_name("kv_client"));
         let output = run(shell, b"")?;
         let (recorded, mut printed) = (objects(recorded)?, objects(output.text())?);
-        for (printed, recorded) in printed.iter_mut().zip(&recorded) {
-            printed.retain(|field, _| recorded.contains_key(field));
-        }
+        remove_new_fields(&mut printed, &recorded);
         assert_eq!(printed, recorded, "{}: {arguments}: {}", transcript.display(), output.stderr);
     }
     Ok(())
+}
+
+/// Removes the fields that `recorded` lacks, at every level.
+fn remove_new_fields(printed: &mut Value, recorded: &Value) {
+    match printed {
+        Value::Object(fields) => fields.retain(|name, field| {
+            recorded.get(name).inspect(|recorded| remove_new_fields(field, recorded)).is_some()
+        }),
+        Value::Array(items) => (0..).zip(items).for_each(|(at, item)| remove_new_fields(item, &recorded[at])),
+        _ => {}
+    }
 }
 
 /// One frame of a `.frames` file.

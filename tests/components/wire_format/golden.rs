@@ -4,9 +4,10 @@
 //! The checksums were computed by an independent implementation of CRC-32C.
 
 use bytes::{Bytes, BytesMut};
+use kvstore::types::account::Account;
 use kvstore::types::{
-    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision,
-    Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId,
+    Revision, Sequence, Term,
 };
 use kvstore::wire::Writer;
 use kvstore::wire::client::*;
@@ -424,18 +425,17 @@ fn command_of_a_named_compare_and_set() {
         expected: None,
         new: Bytes::from_static(b"new"),
     };
-    let client = ClientId::Named(ClientName::new(b"me").expect("two bytes"));
-    let write = Write { client, sequence: Sequence(5), acknowledged: Sequence(4), operation };
+    let (write, head) = named_write(operation);
     assert_bytes(
         &Command::Write(write),
-        "01  type: write
-         01 02 00 00 00 6D 65  client: named, me
-         05 00 00 00 00 00 00 00  sequence: 5
-         04 00 00 00 00 00 00 00  acknowledged: 4
-         03  operation: compare and set
-         01 00 00 00 6B  key: k
-         00  expected: absent
-         03 00 00 00 6E 65 77  new: new",
+        &format!(
+            "01  type: write
+             {head}
+             03  operation: compare and set
+             01 00 00 00 6B  key: k
+             00  expected: absent
+             03 00 00 00 6E 65 77  new: new"
+        ),
     );
 }
 
@@ -456,6 +456,103 @@ fn command_that_closes_an_ephemeral_session() {
          00  of a client: ephemeral
          E8 03 00 00 00 00 00 00  born: 1000 ms
          AB 00 00 00 00 00 00 00  nonce",
+    );
+}
+
+/// Returns a write of the client `me`, and its listing up to the operation.
+fn named_write(operation: Operation) -> (Write, &'static str) {
+    let client = ClientId::Named(ClientName::new(b"me").expect("two bytes"));
+    let listing = "01 02 00 00 00 6D 65  client: named, me
+                   05 00 00 00 00 00 00 00  sequence: 5
+                   04 00 00 00 00 00 00 00  acknowledged: 4";
+    (Write { client, sequence: Sequence(5), acknowledged: Sequence(4), operation }, listing)
+}
+
+#[test]
+fn commands_of_a_client_with_a_certificate() {
+    let (write, head) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
+    let rest = format!("{head}\n0A 09 00 00 00 00 00 00 00  operation: set the lease limit to 9");
+    assert_bytes(
+        &Command::AuthenticatedWrite(Account(0xAB), write.clone()),
+        &format!(
+            "05  type: authenticated write
+             AB 00 00 00 00 00 00 00  account
+             {rest}"
+        ),
+    );
+    assert_bytes(
+        &Command::RestrictedWrite(Account(0xAB), vec![Bytes::from_static(b"p")], write),
+        &format!(
+            "08  type: restricted write
+             AB 00 00 00 00 00 00 00  account
+             01 00 00 00 01 00 00 00 70  one prefix: p
+             {rest}"
+        ),
+    );
+}
+
+#[test]
+fn commands_of_a_move_from_etcd() {
+    let pair = KeyValue::new(Bytes::from_static(b"k"), Bytes::from_static(b"v"))
+        .with_create_revision(Revision(2))
+        .with_mod_revision(Revision(8))
+        .with_version(3)
+        .with_lease(LeaseId(6));
+    let pairs = "01 00 00 00 01 00 00 00 6B 01 00 00 00 76  one pair: k, v
+                 02 00 00 00 00 00 00 00 08 00 00 00 00 00 00 00  created at 2, modified at 8
+                 03 00 00 00 00 00 00 00 06 00 00 00 00 00 00 00  version 3, lease 6";
+    let [after, newest, oldest] = [7, 9, 1].map(Revision);
+    let mut steps = vec![
+        (
+            FollowStep::Claim {
+                source: 0xE7,
+                addresses: vec!["h:2".into()],
+                unless_after: FollowStage::Ended,
+            },
+            "01 E7 00 00 00 00 00 00 00  claim the source e7
+             01 00 00 00 03 00 00 00 68 3A 32  one address: h:2
+             05  unless after: ended"
+                .to_owned(),
+        ),
+        (FollowStep::Restart { revision: after }, "02 07 00 00 00 00 00 00 00  restart at 7".to_owned()),
+        (FollowStep::Copy(vec![pair.clone()]), format!("03  copy\n{pairs}")),
+        (
+            FollowStep::Apply { after, changes: vec![pair], is_partial: true, newest, oldest },
+            format!(
+                "04 07 00 00 00 00 00 00 00  apply after 7
+                 {pairs}
+                 01  partial
+                 09 00 00 00 00 00 00 00 01 00 00 00 00 00 00 00  newest 9, oldest 1"
+            ),
+        ),
+        (
+            FollowStep::SetLeases(vec![(LeaseId(6), 1000)]),
+            "05 01 00 00 00  set one lease
+             06 00 00 00 00 00 00 00 E8 03 00 00 00 00 00 00  lease 6, 1000 ms"
+                .to_owned(),
+        ),
+    ];
+    let stages = [FollowStage::Copying, FollowStage::Following, FollowStage::Switching, FollowStage::Sealed];
+    steps.extend(
+        (1..).zip(stages).map(|(tag, stage)| (FollowStep::Enter(stage), format!("06 0{tag}  enter"))),
+    );
+    for (step, listing) in steps {
+        let (write, head) = named_write(Operation::Follow { owner: 9, step });
+        assert_bytes(
+            &Command::Write(write),
+            &format!("01  type: write\n{head}\n0C 09 00 00 00 00 00 00 00  follow, owner 9\n{listing}"),
+        );
+    }
+}
+
+#[test]
+fn join_request() {
+    assert_bytes(
+        &Message::JoinRequest(JoinRequest { member: member(4, 40), address: "h:2".to_owned() }),
+        "10  type: join request
+         04 00 00 00 00 00 00 00  node: 4
+         28 00 00 00 00 00 00 00  its directory: 40
+         03 00 00 00 68 3A 32  h:2",
     );
 }
 
