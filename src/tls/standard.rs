@@ -361,3 +361,83 @@ impl ClientCertVerifier for ClientCas {
         self.provider.signature_verification_algorithms.supported_schemes()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CustomExtension, DnType, IsCa, Issuer, KeyPair};
+
+    use super::*;
+
+    const CA: IsCa = IsCa::Ca(BasicConstraints::Unconstrained);
+    /// The start of 2040, in seconds since 1970.
+    const YEAR_2040: i64 = 2_208_988_800;
+
+    /// Returns a self-signed certificate that expires at the start of `year`. All have the same name.
+    fn certificate(key: &KeyPair, is_ca: IsCa, year: i32) -> String {
+        let mut parameters = CertificateParams::default();
+        (parameters.is_ca, parameters.not_after) = (is_ca, rcgen::date_time_ymd(year, 1, 1));
+        parameters.self_signed(key).unwrap().pem()
+    }
+
+    fn at(seconds: i64) -> UnixTime {
+        UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds.cast_unsigned()))
+    }
+
+    fn cas(certificates: &[&str]) -> ClientCas {
+        ClientCas::parse(certificates.concat().as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn expiry_is_that_of_the_first_in_a_chain_and_of_each_ca_that_was_not_renewed() {
+        let [key, other] = [(); 2].map(|()| KeyPair::generate().unwrap());
+        let [old, renewed, unrelated] =
+            [(&key, 2030), (&key, 2040), (&other, 2050)].map(|(key, year)| certificate(key, CA, year));
+        let trusted = cas(&[&old, &renewed, &unrelated]);
+        assert_eq!(trusted.root_hint_subjects().len(), 3);
+        let expiries = Vec::from_iter(trusted.expiries());
+        assert_eq!((expiries.len(), expiries[0].1), (2, YEAR_2040));
+
+        let chain = certificate(&other, IsCa::NoCa, 2050) + &renewed;
+        let server = ServerCertificate::parse(chain.as_bytes(), other.serialize_pem().as_bytes(), YEAR_2040);
+        assert_eq!(server.unwrap().expiry(), expiries[0]);
+    }
+
+    #[test]
+    fn renewed_ca_is_the_same_unless_it_has_another_key_or_may_sign_less() {
+        let [key, other] = [(); 2].map(|()| KeyPair::generate().unwrap());
+        let shortened = IsCa::Ca(BasicConstraints::Constrained(0));
+        let old = cas(&[&certificate(&key, CA, 2030)]);
+        for (key, is_ca, expected) in
+            [(&key, CA, true), (&other, CA, false), (&key, shortened, false), (&key, IsCa::NoCa, false)]
+        {
+            assert_eq!(cas(&[&certificate(key, is_ca, 2040)]).trusts_all_of(&old), expected, "{is_ca:?}");
+        }
+    }
+
+    #[test]
+    fn certificate_of_a_ca_is_rejected_as_a_client_if_it_has_an_unknown_critical_extension() {
+        let [key, client_key] = [(); 2].map(|()| KeyPair::generate().unwrap());
+        let trusted = cas(&[&certificate(&key, CA, 2050)]);
+        let issuer = Issuer::new(CertificateParams::default(), key);
+        for is_critical in [false, true] {
+            let mut extension = CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0]);
+            extension.set_criticality(is_critical);
+            let mut client = CertificateParams::default();
+            client.distinguished_name.push(DnType::CommonName, "client");
+            (client.is_ca, client.custom_extensions) = (CA, vec![extension]);
+            let client = client.signed_by(&client_key, &issuer).unwrap();
+            assert_eq!(trusted.verify(client.der(), &[], at(YEAR_2040)).is_err(), is_critical);
+        }
+    }
+
+    #[test]
+    fn trusted_certificate_is_accepted_from_its_first_second_to_its_last() {
+        let trusted = cas(&[&certificate(&KeyPair::generate().unwrap(), IsCa::NoCa, 2040)]);
+        let der = &trusted.trusted[0].certificate.der;
+        let first = parse(der).unwrap().validity().not_before.timestamp();
+        for (now, expected) in [(first - 1, false), (first, true), (YEAR_2040, true), (YEAR_2040 + 1, false)]
+        {
+            assert_eq!(trusted.verify(der, &[], at(now)).is_ok(), expected, "{now}");
+        }
+    }
+}

@@ -160,6 +160,17 @@ fn blocking_lock_leaves_the_queue_at_its_deadline_or_when_cancelled() -> Result<
 }
 
 #[test]
+fn lease_has_ended_once_a_renewal_finds_it_revoked() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let lease = client.lease(Duration::from_secs(3))?;
+    assert!(!lease.wait_ended(Duration::ZERO));
+    client.revoke_lease(lease.id())?;
+    assert!(lease.wait_ended(TIMEOUT));
+    Ok(())
+}
+
+#[test]
 fn program_that_drops_its_lock_and_exits_releases_the_lock() -> Result<()> {
     // The program is this test in a child process.
     const ENDPOINT: &str = "LOCK_HOLDER_ENDPOINT";

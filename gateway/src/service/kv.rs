@@ -250,3 +250,33 @@ impl InnerRevisions {
         response
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transaction_is_serializable_only_if_it_has_ranges_and_all_of_them_are() {
+        let range = |serializable| RequestOp {
+            request_range: Some(RangeRequest { serializable, ..RangeRequest::default() }.into()),
+            ..RequestOp::default()
+        };
+        for (success, failure, expected) in [
+            (vec![], vec![], false),
+            (vec![range(true)], vec![range(true)], true),
+            (vec![range(true)], vec![range(false)], false),
+        ] {
+            assert_eq!(is_serializable(&TxnRequest { success, failure, ..TxnRequest::default() }), expected);
+        }
+    }
+
+    #[test]
+    fn transaction_returns_pairs_only_if_an_operation_asks_for_them() {
+        for expected in [false, true] {
+            let range = Range::new(KeyRange::key("k")).with_count_only(!expected);
+            let (put, nested) = (Put::new("k", "").with_previous(expected), Txn::default().otherwise(range));
+            assert_eq!(returns_pairs(&Txn::default().then(put)), expected);
+            assert_eq!(returns_pairs(&Txn::default().then(nested)), expected);
+        }
+    }
+}

@@ -147,20 +147,24 @@ fn caller_without_a_valid_token_can_use_only_the_public_methods_and_pages() -> R
         client.call(&PutRequest { key: "a".into(), ..PutRequest::default() }),
         Err(Status::USER_EMPTY)
     );
-    let mut stream = client.open()?;
-    for _ in 0..2 {
-        client.send(&mut stream, &create_watch("a"))?;
-        let rejection = client.receive(&mut stream)?.context("the stream has ended")?;
-        assert!(rejection.created && rejection.canceled);
+    let mut streams = [client.open()?, client.open_with(&[("token", "forged")])?];
+    let reasons = [
+        "InvalidArgument desc = etcdserver: user name is empty",
+        "Unauthenticated desc = etcdserver: invalid auth token",
+    ];
+    for index in [0, 0, 1] {
+        client.send(&mut streams[index], &create_watch("a"))?;
+        let rejection = client.receive(&mut streams[index])?.context("the stream has ended")?;
+        assert!(rejection.created && rejection.canceled && rejection.header.is_some());
         assert_eq!(
-            rejection.cancel_reason,
-            "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"
+            (rejection.watch_id, rejection.cancel_reason),
+            (-1, format!("rpc error: code = {}", reasons[index]))
         );
     }
     let long = AuthenticateRequest { name: "root".into(), password: "x".repeat(20_000) };
     assert_eq!(client.call(&long).map_err(|status| status.code), Err(Code::RESOURCE_EXHAUSTED));
     kill_process(gateway.pid(), Signal::TERM)?;
-    assert_eq!(client.receive(&mut stream), Err(Status::STOPPED));
+    assert_eq!(client.receive(&mut streams[0]), Err(Status::STOPPED));
     Ok(())
 }
 
@@ -226,6 +230,18 @@ fn user_can_do_only_what_the_file_permits_through_any_gateway() -> Result<()> {
         "{log}"
     );
     assert!(!log.contains("secret") && !log.contains(&rest), "{log}");
+    Ok(())
+}
+
+#[test]
+fn access_file_that_is_private_or_has_no_hashes_causes_no_warning() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    for (text, mode) in [(user("a", ""), 0o640), ("[[user]]\nname = 'a'".to_owned(), 0o644)] {
+        let file = AccessFile::new(&text)?;
+        fs::set_permissions(file.path(), Permissions::from_mode(mode))?;
+        let mut gateway = Gateway::start_with(&cluster, &["--access", &file.path()])?;
+        assert!(!gateway.wait_for_log("--access does not protect the nodes")?.contains("chmod"));
+    }
     Ok(())
 }
 

@@ -158,7 +158,9 @@ mod tests {
         let mut leases = Leases::default();
         leases.insert(CALL, LEASE, TTL, at(0));
         assert_eq!((leases.next_call(at(999)), leases.next_call(at(1_000))), (None, Some((CALL, LEASE))));
+        assert!(leases.is_renewing() && leases.is_renewal(CALL));
         leases.on_finished(CALL, at(1_000), Err(Error::NoLeader));
+        assert_eq!(leases.next_updated(), Some(CALL));
         assert_eq!((leases.status(CALL).deadline, leases.next_due()), (at(2_850), at(1_050)));
         leases.next_call(at(1_050)).unwrap();
         leases.on_finished(CALL, at(1_050), Ok(RENEWED));

@@ -10,7 +10,7 @@ use crate::wire::client::{
     Operation, Outcome, Put, Range, RangeResult, Relation, ResponseBody, SortTarget, StoreError, Txn,
     TxnResult,
 };
-use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::wire::{MAX_KEY_BYTES, MAX_RESPONSE_BYTES, MAX_VALUE_BYTES};
 
 const KEYS: u32 = 20_000;
 
@@ -405,4 +405,86 @@ fn limited_read_stops_once_its_result_is_too_large() {
     let page = driver.state.range_counted(&everything(), 1024, &mut work_bytes);
     assert_eq!(page, Err(StoreError::ResultTooLarge));
     assert!(work_bytes < 8 << 10, "{work_bytes}");
+}
+
+#[test]
+fn range_of_the_empty_key_is_rejected() {
+    assert_eq!(Driver::new().state.range(&get("")), Err(StoreError::EmptyKey));
+}
+
+#[test]
+fn limits_of_the_history_are_set_independently_and_are_in_its_digest() {
+    let mut driver = Driver::new();
+    let digest = driver.state.changes().digest();
+    driver.run(Operation::SetHistoryLimit { max_bytes: 9_000 });
+    driver.run(Operation::SetHistoryAge { max_age_ms: 100 });
+    assert_eq!((driver.state.history().max_bytes, driver.state.history().max_age_ms), (9_000, 100));
+    assert_ne!(driver.state.changes().digest(), digest);
+
+    // Each entry takes 1 ms, so half of the age has passed since the revision after the horizon.
+    (0..80).for_each(|_| _ = driver.put("k", ""));
+    driver.run(Operation::SetHistoryLimit { max_bytes: u64::MAX });
+    assert_eq!(driver.state.changes().horizon().0, driver.state.revision().0 - 50);
+}
+
+#[test]
+fn history_counts_the_overhead_of_a_revision_once() {
+    let (mut apart, mut together, keys) = (Driver::new(), Driver::new(), ["a", "b", "c"]);
+    keys.into_iter().for_each(|key| _ = apart.put(key, ""));
+    together.txn(keys.map(|key| Put::new(key, "")).into_iter().fold(Txn::default(), Txn::then));
+    assert_eq!(apart.state.changes().bytes(), together.state.changes().bytes() + 2 * 40);
+}
+
+#[test]
+fn compacted_changes_are_retained_until_they_are_released() {
+    let mut driver = Driver::new();
+    ["a", "b", "c", "d", "e"].into_iter().for_each(|key| _ = driver.put(key, ""));
+    let change_bytes = driver.state.changes().bytes() / 5;
+    driver.compact(Revision(5));
+    for (released, first, count) in [(2, 2, 3), (3, 3, 2), (6, 5, 0)] {
+        driver.state.release_history(Revision(released));
+        let history = driver.state.changes();
+        assert!(history.retains(Revision(first)) && !history.retains(Revision(first - 1)));
+        assert_eq!(history.retained_bytes(), count * change_bytes);
+    }
+}
+
+#[test]
+fn changes_of_an_unfinished_revision_are_never_released() {
+    let mut driver = filled();
+    let (write, next) = (driver.next_write(delete_all()), driver.state.revision().next());
+    assert_eq!(driver.begin(&write), Applied::InProgress);
+    driver.state.keyspace.history.take_before((next, 0));
+    driver.state.resume(u64::MAX);
+    assert_eq!(driver.events(next).len(), KEYS as usize);
+}
+
+#[test]
+fn released_chunks_are_dropped() {
+    let mut driver = filled();
+    assert!(driver.state.changes().chunks_after(Revision(0)) > 2);
+    driver.compact(driver.state.revision());
+    driver.state.release_history(driver.state.revision());
+    assert!(driver.state.changes().chunks_after(Revision(0)) <= 2);
+}
+
+#[test]
+fn result_that_exceeds_a_response_only_by_its_overhead_is_an_outline() {
+    let mut driver = Driver::new();
+    ["a", "b", "c"].into_iter().for_each(|key| _ = driver.put(key, vec![0; 1_000_000]));
+    let missing = MAX_RESPONSE_BYTES - driver.state.range(&everything()).unwrap().payload_bytes();
+    driver.put("c", vec![0; 1_000_000 + missing]);
+    assert!(matches!(driver.txn(Txn::default().then(everything())), Outcome::Outline(_)));
+}
+
+#[test]
+fn retry_gets_an_outline_once_its_large_revision_is_dropped() {
+    let mut driver = Driver::new();
+    ["a", "b"].into_iter().for_each(|key| _ = driver.put(key, vec![0; 1_200_000]));
+    let delete = DeleteRange::new(KeyRange::prefix("")).with_previous(true);
+    let write = driver.next_write(Operation::Txn(Txn::default().then(delete)));
+    assert!(matches!(driver.apply(&write), Applied::Written { outcome: Outcome::Txn(_), .. }));
+    driver.run(Operation::SetHistoryLimit { max_bytes: 1 });
+    driver.state.release_history(driver.state.revision().next());
+    assert!(matches!(driver.apply(&write), Applied::Written { outcome: Outcome::Outline(_), .. }));
 }

@@ -9,6 +9,7 @@ use crate::wire::client::{
     Command, KeyValue, MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Operation,
     Outcome, Put, Range, RequestError, StoreError, Txn,
 };
+use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 const OWNER: u64 = 7;
 const SOURCE: u64 = 0xE7CD;
@@ -186,6 +187,8 @@ fn step_that_is_too_large_is_rejected() {
         let write = driver.next_write(Operation::Follow { owner: OWNER, step });
         assert!(matches!(driver.apply(&write), Applied::Rejected(RequestError::TooLarge(_))));
     }
+    let largest = KeyValue { value: vec![0; MAX_VALUE_BYTES].into(), ..put(&"k".repeat(MAX_KEY_BYTES), 11) };
+    driver.step(changes(10, &[largest], false));
 }
 
 #[test]
@@ -257,11 +260,12 @@ fn large_revision_is_applied_over_several_calls() {
 fn restart_discards_keys_leases_history_and_staged_changes() {
     let mut driver = Driver::in_stage(Following);
     driver.step(changes(10, &[leased("b", 11), put("c", 12)], true));
+    driver.run(Operation::SetLeaseLimit { max_leases: 9 });
     driver.state.take_discarded();
     driver.step(Restart { revision: Revision(20) });
     assert!(driver.state.is_copying() && driver.state.take_discarded().is_some());
     driver.restart();
-    assert_eq!(driver.state.stored_bytes(), 0);
+    assert_eq!((driver.state.stored_bytes(), driver.state.leases().limit()), (0, 9));
     assert_eq!(
         (driver.state.oldest_revision(), driver.state.changes().watchable()),
         (Revision(20), Revision(21))
@@ -302,10 +306,11 @@ fn leases_expire_only_one_ttl_after_the_end() {
 fn leases_can_be_granted_after_a_source_with_more_than_the_limit() {
     let mut driver = Driver::in_stage(Switching);
     driver.run(Operation::SetLeaseLimit { max_leases: 1 });
-    driver.step(SetLeases(vec![(LEASE, 1_000), (LeaseId(2), 1_000)]));
+    driver.step(SetLeases((1..=3).map(|id| (LeaseId(id), 1_000)).collect()));
     driver.step(Enter(Sealed));
     driver.step(Enter(Ended));
-    assert!(matches!(driver.run(Operation::grant_lease(LeaseId(3), 1_000)), Outcome::LeaseGranted { .. }));
+    assert!(matches!(driver.run(Operation::grant_lease(LeaseId(4), 1_000)), Outcome::LeaseGranted { .. }));
+    assert_eq!(driver.state.leases().limit(), 6);
 }
 
 #[test]
@@ -344,6 +349,9 @@ fn quota_rejects_only_steps_that_grow_the_data() {
     ] {
         assert_eq!(driver.send(OWNER, step), exceeded);
     }
+    driver.step(SetLeases(vec![(LEASE, 0)]));
+    driver.step(changes(10, &[delete("absent", 11)], true));
+    assert_eq!(driver.state.live_bytes(), quota_bytes);
     driver.step(changes(10, &[put("a", 11)], false));
     // One delete makes space for one put, however many parts repeat it.
     driver.step(changes(11, &[delete("a", 12), put("b", 12)], true));

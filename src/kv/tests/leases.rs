@@ -4,7 +4,7 @@ use super::*;
 
 use crate::types::LeaseId;
 use crate::types::account::Caller;
-use crate::wire::client::{MAX_LEASE_TTL_MS, Put, StoreError, Txn};
+use crate::wire::client::{DeleteRange, KeyRange, MAX_LEASE_TTL_MS, Put, StoreError, Txn};
 
 const LEASE: LeaseId = LeaseId(7);
 
@@ -195,4 +195,38 @@ fn digest_covers_lease_deadlines() {
         applier.machine.digest()
     };
     assert_ne!(digest_after_renewing(LEASE), digest_after_renewing(LeaseId(8)));
+}
+
+#[test]
+fn range_delete_detaches_each_key_from_its_own_lease_and_returns_its_bytes() {
+    let mut applier = Applier::new();
+    [LEASE, LeaseId(8)].into_iter().for_each(|id| drop(applier.grant(id, 500)));
+    for (key, id) in [("a1", 7), ("a2", 8), ("a3", 8), ("a4", 7), ("b", 7)] {
+        applier.attach(LeaseId(id), key);
+    }
+    applier.outcome(Operation::Txn(Txn::default().then(DeleteRange::new(KeyRange::prefix("a")))));
+    assert_eq!((applier.attached(LEASE), applier.attached(LeaseId(8))), (vec!["b".into()], vec![]));
+    assert_eq!(applier.machine.leases().attached_bytes(), 1 + 80);
+}
+
+#[test]
+fn lease_from_a_snapshot_needs_a_valid_and_unused_id() {
+    let mut applier = Applier::new();
+    applier.grant(LEASE, 500);
+    let mut lease = *applier.machine.leases().get(LEASE).unwrap();
+    for (id, expected) in [(LEASE, false), (LeaseId::NONE, false), (LeaseId(8), true)] {
+        lease.id = id;
+        assert_eq!(applier.machine.leases.insert(lease), expected);
+    }
+}
+
+#[test]
+fn size_of_the_leases_in_a_snapshot_is_predicted() {
+    let mut applier = Applier::new();
+    (1..=3).for_each(|id| drop(applier.grant(LeaseId(id), 500)));
+    let bytes =
+        |machine: &StateMachine| SnapshotWriter::new(machine.clone()).next_slice(usize::MAX).unwrap().len();
+    let (with_leases, predicted) =
+        (bytes(&applier.machine), applier.machine.leases.take_all().snapshot_bytes());
+    assert_eq!((with_leases - bytes(&applier.machine)) as u64, predicted);
 }

@@ -1,7 +1,7 @@
 //! Tests which writes the quota rejects, and how the history shares it.
 
-use super::driver::Driver;
-use crate::kv::Applied;
+use super::driver::{Driver, everything};
+use crate::kv::{Applied, quota_bytes_of};
 use crate::types::{ClusterTime, LeaseId};
 use crate::wire::client::{
     Command, DeleteRange, KeyRange, Operation, Outcome, Put, StorageLimits, StoreError, Txn,
@@ -88,11 +88,15 @@ fn leases_leave_half_of_the_quota_and_return_all_that_they_took() {
     while let Outcome::LeaseGranted { .. } = driver.run(Operation::grant_lease(LeaseId(count + 1), 60_000)) {
         count += 1;
     }
-    assert!((QUOTA / 4..=QUOTA / 2).contains(&driver.state.live_bytes()));
+    let lease_bytes = driver.state.live_bytes();
+    assert!((QUOTA / 4..=QUOTA / 2).contains(&lease_bytes));
     for (key, id) in [("a", 1), ("b", 1), ("a", 2)] {
         driver.txn(Txn::default().then(Put::new(key, "value").with_lease(LeaseId(id))));
     }
-    assert_eq!(driver.state.key_count(), 2);
+    let pairs = driver.state.range(&everything()).unwrap().pairs;
+    let pair_bytes: u64 = pairs.iter().map(quota_bytes_of).sum();
+    assert_eq!((pairs.len(), driver.state.live_bytes()), (2, lease_bytes + pair_bytes));
+    driver.restart();
     (1..=count).for_each(|id| _ = driver.run(Operation::RevokeLease { id: LeaseId(id) }));
     assert_eq!(driver.state.live_bytes(), 0);
 }

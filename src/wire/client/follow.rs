@@ -198,3 +198,18 @@ layout! {
         6 => Enter(stage),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn detached_step_does_not_keep_the_buffer_that_it_arrived_in() {
+        let buffer = Bytes::from(vec![0; 100]);
+        let mut step = FollowStep::Copy(vec![KeyValue::new(buffer.slice(..1), buffer.slice(1..2))]);
+        step.detach();
+        assert!(buffer.is_unique());
+    }
+}

@@ -1,6 +1,7 @@
 //! Tests that leases end neither early nor never, through elections, pauses, outages and full logs.
 
 use kvstore::types::LeaseId;
+use kvstore::wire::MAX_RESPONSE_BYTES;
 use kvstore::wire::client::{LeaseInfo, Put, StoreError, Txn};
 
 use super::*;
@@ -393,4 +394,51 @@ fn lease_with_100_000_keys_expires_in_one_revision_over_many_turns() {
     }
     assert!(turns > 5, "the expiry took only {turns} turns");
     assert_eq!(world.node(0).state().revision(), before.next());
+}
+
+#[test]
+fn idle_leader_sleeps_until_a_lease_is_due() {
+    let mut world = World::leased(1, 555);
+    let (granted, mut wakes) = (world.now, 0);
+    while world.has_leased_key() {
+        let soonest = world.now + Duration::from_millis(1);
+        world.now = world.node(0).next_wake().expect("a timer is armed").max(soonest);
+        world.settle();
+        wakes += 1;
+        assert!(wakes < 200);
+    }
+    assert_eq!(world.now.since(granted), Duration::from_millis(556));
+}
+
+#[test]
+fn expiries_are_proposed_together_and_only_once() {
+    let mut world = World::leased(3, 500);
+    (0..2).for_each(|_| drop(world.commit(Operation::grant_lease(LeaseId::NONE, 500))));
+    world.pass(500);
+    let before = world.node(0).raft().log().last_index().0;
+    world.cut_off.insert(0);
+    world.pass(20);
+    assert_eq!(world.node(0).raft().log().last_index().0, before + 3);
+}
+
+#[test]
+fn waiting_renewal_is_counted_and_gets_a_response_when_its_node_exits() {
+    let mut world = World::leased(3, 500);
+    world.cut_off.insert(0);
+    world.ask(0, CALL, renew(LEASE));
+    world.settle();
+    assert_eq!(world.usage(0, "waiting_renewals"), 1);
+    world.nodes[0].as_mut().unwrap().dismiss_clients(&mut world.network);
+    assert!(matches!(world.response(CALL).unwrap().1.body, ResponseBody::Error(_)));
+}
+
+#[test]
+fn keys_of_a_lease_are_listed_in_pages_of_one_response() {
+    let mut world = World::leased(1, 500);
+    for batch in 0..8 {
+        world.commit(attach(LEASE, (0..100).map(|key| format!("{batch}{key:04095}"))));
+    }
+    let request = RequestBody::LeaseInfo { id: LEASE, keys_from: Some(Bytes::new()) };
+    let ResponseBody::Lease(Some(info)) = world.exchange(0, request) else { panic!("no lease") };
+    assert_eq!((info.keys.len(), info.more), (MAX_RESPONSE_BYTES / (4_096 + size_of::<Bytes>()), true));
 }

@@ -101,6 +101,11 @@ fn history_gives_way_to_a_disk_and_grows_again_afterwards() {
     let status = world.status(0);
     assert!(status.disk.reserve_bytes < free, "writes are accepted again: {status:?}");
     assert!((whole / 4..whole / 2).contains(&world.node(0).state().changes().bytes()));
+    let last = world.node(0).durable_index();
+    world.pass(250);
+    assert!(
+        world.node(0).state().storage_limits().history_bytes < whole && world.node(0).durable_index() == last
+    );
     world.free[0].set(1 << 30);
     world.pass(150);
     assert!(overwrite(&mut world) > whole);
@@ -135,4 +140,30 @@ fn voter_that_is_low_on_memory_stops_puts_until_it_recovers_or_keys_are_deleted(
     assert!(is_rejected(world.put_kib(24, "small", 0)));
     world.write_at_leader(25, write(25, delete_prefix("")));
     (26..29).for_each(|sequence| assert_eq!(world.put_kib(sequence, "small", 0), written(false)));
+}
+
+#[test]
+fn idle_leader_proposes_a_lower_quota_once() {
+    let mut world = World::with_max_data_mib(&[4, 4, 4]);
+    let before = world.node(0).durable_index();
+    world.kill(2);
+    world.free[2].max_data_bytes.set(2 * MIB);
+    world.restart(2);
+    // The entry cannot commit, so every check finds the old quota.
+    for _ in 0..400 {
+        world.now += Duration::from_millis(1);
+        (0..3).for_each(|node| world.turn(node));
+        world.network.queue.retain(|(.., message)| !matches!(message, Message::AppendEntries(_)));
+        world.deliver_all();
+    }
+    assert_eq!(world.node(0).durable_index(), before.next());
+}
+
+#[test]
+fn full_disk_that_blocks_no_write_does_not_limit_the_history() {
+    let mut world = World::bootstrapped(3);
+    (1..=4).for_each(|sequence| assert_eq!(world.put_kib(sequence, "key", 600), written(false)));
+    world.free[2].set(0);
+    world.pass(450);
+    assert_eq!(world.node(0).state().storage_limits().history_bytes, u64::MAX);
 }

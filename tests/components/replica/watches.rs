@@ -635,7 +635,11 @@ fn node_that_is_cut_off_ends_its_watches() {
         world.cut_off.insert(node);
         world.pass(1_000);
         assert_eq!(world.received(WATCH).error, Some(RequestError::NoLeader), "node {node}");
-        assert_eq!(world.usage(node, "watches"), 0);
+        assert_eq!((world.usage(node, "watches"), world.node(node).watch_counters().ended), (0, 1));
+        world.cut_off.clear();
+        world.pass(500);
+        world.open_watch(node, WATCH, watch("a", 0));
+        assert_eq!(world.received(WATCH).error, None, "an old failure does not end a new watch");
     }
 }
 
@@ -706,4 +710,56 @@ fn one_identity_cannot_use_up_the_limit_and_a_closed_connection_releases_its_sha
     world.node(0).on_client_gone(CLIENT);
     world.settle();
     assert_eq!((world.usage(0, "watches"), world.usage(0, "watch_key_bytes")), (1, 8_000));
+    world.node(0).on_client_hello(CLIENT, Some("kvstore://prod/user/mallory".parse().unwrap()));
+    world.open_watch(0, 9_001, watch(&prefix, 0));
+}
+
+#[test]
+fn many_changes_of_one_turn_are_each_sent_once() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch("a", 0));
+    (0..200).for_each(|_| world.propose(put_of("a", "")));
+    world.settle();
+    assert_eq!(world.received(WATCH).revisions(), Vec::from_iter(2..202));
+    assert_eq!(world.node(0).watch_counters().events, 200);
+}
+
+#[test]
+fn credit_for_an_idle_watch_does_not_end_it_after_a_compaction() {
+    let mut world = World::bootstrapped(1);
+    world.open_watch(0, WATCH, watch("a", 0));
+    (0..3).for_each(|_| _ = world.change(put_of("b", "")));
+    world.change(compact(4));
+    world.pass(5_300);
+    world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: 1 });
+    world.settle();
+    assert_eq!(world.received(WATCH).error, None);
+}
+
+#[test]
+fn hundreds_of_idle_watches_get_their_progress_together_and_are_ended_together() {
+    let mut world = World::bootstrapped(1);
+    (10..210).for_each(|id| world.ask(0, id, watch("a", 0)));
+    world.open_watch(0, OTHER_WATCH, watch_with("b", 0, 0));
+    world.change(put_of("b", ""));
+    while world.response(10).is_some() {}
+    while world.received(10).frames.is_empty() {
+        world.pass(1);
+    }
+    assert!(matches!(world.response(209).unwrap().1.body, ResponseBody::WatchCreated { .. }));
+    assert_eq!(world.received(209).frames, [(0, 2)]);
+    world.node(0).on_client_gone(CLIENT);
+    world.settle();
+    assert_eq!(world.usage(0, "watches"), 0);
+}
+
+#[test]
+fn progress_request_waits_for_a_backlog_that_the_watch_has_credit_for() {
+    let mut world = World::bootstrapped(1);
+    (0..40).for_each(|_| _ = world.change(put_of("a", &"x".repeat(100_000))));
+    world.open_watch(0, WATCH, watch_with("a", 1, 0));
+    // A request does not wait beyond a notice, so let the first one pass.
+    world.pass(10);
+    world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: u32::MAX });
+    assert_eq!(world.request_progress(0), Some(41));
 }

@@ -457,4 +457,26 @@ mod tests {
             assert_eq!(costs.chain(own_cost).map(|cost| 1 << cost).sum::<u32>(), 1 << 10);
         }
     }
+
+    #[test]
+    fn known_password_overtakes_a_check_and_a_failure_sets_the_next_turn() {
+        let mut fixture = Fixture::new();
+        fixture.add(0, 0, "a", "right");
+        assert_eq!((fixture.run(0), fixture.logins.next_turn()), (vec![(0, true)], Instant::MAX));
+        for (number, password) in [(1, "wrong"), (2, "wrong"), (3, "right")] {
+            fixture.add(number, number, "a", password);
+        }
+        assert_eq!(fixture.run(1), [(3, true), (1, false), (2, false)]);
+        assert_eq!(fixture.logins.next_turn(), Instant::ZERO + FAILURE_PAUSE * 2);
+    }
+
+    #[test]
+    fn cancelled_logins_are_no_longer_counted_for_their_connection() {
+        let mut fixture = Fixture::new();
+        (0..2).for_each(|number| _ = fixture.add(number, 1, "a", "wrong"));
+        for (number, left) in [(0, Some(&1)), (1, None)] {
+            fixture.logins.cancel(Instant::ZERO, call(number));
+            assert_eq!(fixture.logins.waiting[&Account(1)].counts.get(&0), left);
+        }
+    }
 }

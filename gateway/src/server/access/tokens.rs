@@ -143,6 +143,15 @@ mod tests {
     }
 
     #[test]
+    fn new_login_does_not_expire_a_token_that_is_in_use() {
+        let mut tokens = tokens(USER);
+        let [old, new] = [0, 300].map(|seconds| tokens.issue("a.b", LOGIN + seconds));
+        for (token, seconds) in [(&old, 200), (&new, 300), (&old, 400)] {
+            assert_eq!(accept(&mut tokens, token, seconds), Ok(()));
+        }
+    }
+
+    #[test]
     fn only_a_header_that_cannot_be_a_token_is_discarded() {
         let name = "n".repeat(users::MAX_NAME_BYTES);
         let longest = format!("Bearer {}", tokens(USER).issue(&name, u64::MAX));

@@ -193,3 +193,23 @@ impl ListenerTls for EtcdTls {
         Expiries { serving: self.certificate.get().expiry().1, cas: cas.collect() }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_certificate_with_its_key_enables_tls() {
+        let check = |certificate: bool, key: bool| {
+            let [cert_file, key_file] = [certificate, key].map(|is_set| is_set.then(PathBuf::new));
+            let (trusted_ca_file, client_cert_auth, client_crl_file) = (None, None, None);
+            EtcdTlsFlags { cert_file, key_file, trusted_ca_file, client_cert_auth, client_crl_file }
+                .check()
+                .ok()
+        };
+        assert_eq!(
+            [check(false, false), check(true, false), check(true, true)],
+            [Some(false), None, Some(true)]
+        );
+    }
+}

@@ -194,3 +194,94 @@ impl Scope {
             && covers_end
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use kvstore::client::nonblocking::Registration;
+    use mio::{Poll, Token};
+
+    use super::*;
+    use crate::api::Method;
+    use crate::call::Encoding;
+
+    const CALLS: [CallKey; 2] = [CallKey { connection: 0, number: 1 }, CallKey { connection: 0, number: 2 }];
+
+    fn scope(keys: KeyRange, with_previous: bool) -> Scope {
+        Scope { revision: Revision(9), keys, with_previous }
+    }
+
+    /// Returns large revisions whose limit one fetch of the keys from `b` to `d` has used up.
+    fn fetched(events: Result<Rc<Vec<Event>>, Error>) -> LargeRevisions {
+        let (mut large, scope) = (LargeRevisions::new(100), scope(KeyRange::between("b", "d"), false));
+        large.holdings.add(Caller::NONE, 100);
+        large.fetched.push(Fetched { scope, events, bytes: 100, caller: Caller::NONE, unused_since: None });
+        large
+    }
+
+    #[test]
+    fn scope_covers_only_its_revision_its_keys_and_previous_pairs_if_it_has_them() {
+        let outer = scope(KeyRange::between("b", "d"), false);
+        for (inner, expected) in [
+            (scope(KeyRange::between("b", "c"), false), true),
+            (scope(KeyRange::between("b", "e"), false), false),
+            (scope(KeyRange::between("a", "c"), false), false),
+            (scope(KeyRange::key("c"), true), false),
+            (Scope { revision: Revision(8), ..scope(KeyRange::key("c"), false) }, false),
+        ] {
+            assert_eq!(outer.covers(&inner), expected, "{:?}", inner.keys);
+        }
+    }
+
+    #[test]
+    fn error_is_reused_only_for_the_same_keys_and_a_fetch_needs_free_memory() {
+        let registry = Arc::new(Poll::new().unwrap().registry().try_clone().unwrap());
+        let registration = Registration { registry, first_token: Token(0) };
+        let mut driver = Driver::with_seed(&["127.0.0.1:1".to_owned()], None, registration, 1).unwrap();
+        let head = CallHead {
+            method: Method::Watch,
+            encoding: Encoding::Grpc,
+            identity: None,
+            common_name: None,
+            token: None,
+            caller: Caller::NONE,
+            deadline: None,
+            requires_leader: false,
+            accepts_progress: false,
+        };
+        let mut get = |large: &mut LargeRevisions, end: &'static str| {
+            let keys = KeyRange::between("b", end);
+            let filter = EventFilter { keys, with_previous: false, omits_puts: false, omits_deletes: false };
+            large.get(Revision(9), &filter, &head, &mut driver).map(|events| events.is_ok())
+        };
+        assert_eq!(get(&mut fetched(Ok(Rc::default())), "c"), Some(true));
+        let mut large = fetched(Err(Error::TimedOut));
+        assert_eq!([get(&mut large, "d"), get(&mut large, "c")], [Some(false), None]);
+        assert!(large.fetch.is_none());
+        large.max_bytes = 1_000;
+        assert!(get(&mut large, "c").is_none() && large.fetch.is_some());
+        large.cancel_fetch(&mut driver);
+        assert!(large.fetch.is_none());
+    }
+
+    #[test]
+    fn copy_is_dropped_once_it_has_lingered_and_no_stream_looks_for_it() {
+        let in_use = Rc::default();
+        let mut large = fetched(Ok(Rc::clone(&in_use)));
+        let is_kept = |large: &mut LargeRevisions, millis| {
+            large.drop_unused(Instant::from_millis(millis));
+            !large.is_empty()
+        };
+        assert!(is_kept(&mut large, 0) && is_kept(&mut large, 5_000));
+        drop(in_use);
+        assert!(is_kept(&mut large, 6_000) && is_kept(&mut large, 6_999));
+        large.enqueue(CALLS[0]);
+        assert!(large.has_ready() && is_kept(&mut large, 7_000));
+        large.remove(CALLS[0]);
+        CALLS.into_iter().for_each(|call| large.block(call));
+        large.remove(CALLS[0]);
+        assert!(!large.has_ready() && !is_kept(&mut large, 7_000));
+        assert_eq!([large.next_ready(), large.next_ready()], [Some(CALLS[1]), None]);
+    }
+}

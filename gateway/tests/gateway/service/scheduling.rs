@@ -2,6 +2,7 @@
 //! decide when a caller has capacity and which inputs arrive in the same turn.
 
 mod locks;
+mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use kv_gateway::api::{
     Code, Compare, LeaseKeepAliveRequest, LockRequest, PutRequest, RangeRequest, RangeResponse,
     RangeStreamRequest, Request, Response, Rpc, SnapshotRequest, Status, TxnRequest,
 };
-use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output};
+use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output, SharedResponse};
 use kv_gateway::service::{Service, ServiceConfig, Tuning};
 use kv_gateway::shares::Limits;
 use kvstore::client::Client;
@@ -42,6 +43,10 @@ struct Callers {
     are_reading: bool,
     /// Whether the calls without capacity are said to wait for their own responses.
     are_full: bool,
+    /// Whether other connections are said to hold all memory for responses.
+    are_others_full: bool,
+    /// The number of large revisions that were sent from a shared copy.
+    shared: usize,
 }
 
 impl Output for Callers {
@@ -49,11 +54,20 @@ impl Output for Callers {
         self.responses.entry(call).or_default().push(response);
     }
 
+    fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
+        self.shared += 1;
+        responses.into_iter().for_each(|response| self.send(call, response.into()));
+    }
+
     fn finish(&mut self, call: CallKey, result: Result<(), Status>) {
         self.ended.push((call, result));
     }
 
     fn has_capacity(&mut self, call: CallKey) -> bool {
+        self.has_own_capacity(call) && !self.are_others_full
+    }
+
+    fn has_own_capacity(&mut self, call: CallKey) -> bool {
         match self.capacity.get_mut(&call) {
             Some(0) => _ = self.blocked.insert(call),
             Some(left) => *left -= 1,
@@ -98,6 +112,10 @@ impl Fixture {
     }
 
     fn with_limits(limits: &[&str]) -> Result<Self> {
+        Self::with(limits, Tuning::default())
+    }
+
+    fn with(limits: &[&str], tuning: Tuning) -> Result<Self> {
         let (cluster, poll, clock) = (bootstrapped(1)?, Poll::new()?, Clock::start());
         let registration =
             Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
@@ -106,7 +124,7 @@ impl Fixture {
             tls: None,
             advertise: Vec::new(),
             limits: Limits::parse(limits.iter().copied())?,
-            tuning: Tuning::default(),
+            tuning,
         };
         let (service, native) =
             (Service::new(config, registration, rand::random(), clock.now())?, cluster.client()?);
@@ -499,6 +517,38 @@ fn calls_wait_for_their_deadline_unless_they_require_a_leader() -> Result<()> {
     fixture.cluster.signal(0, Signal::CONT)?;
     fixture.wait_for(patient)??;
     assert!(fixture.service.is_ready(fixture.clock.now()));
+    Ok(())
+}
+
+#[test]
+fn idle_streams_let_the_service_sleep_and_end_only_at_their_deadline_or_without_a_required_leader()
+-> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let watch = fixture.watch([])?;
+    assert!(!fixture.service.is_idle());
+    fixture.input(watch, Input::Cancelled);
+    let renew = |fixture: &mut Fixture| fixture.call(LeaseKeepAliveRequest { id: 1 });
+    let patient = renew(&mut fixture);
+    assert!(!fixture.service.is_idle());
+    fixture.requires_leader = true;
+    let (requiring, watch) = (renew(&mut fixture), fixture.watch([])?);
+    (fixture.timeout, fixture.requires_leader) = (Duration::from_millis(200), false);
+    let hurried = renew(&mut fixture);
+    assert!(fixture.wait_for(hurried)?.is_err());
+    fixture.run_until(|fixture| fixture.callers.responses.contains_key(&requiring))?;
+    let now = fixture.clock.now();
+    assert!((0..10).any(|_| fixture.service.turn(now, &mut fixture.callers) > now));
+
+    stop(&fixture.cluster, 0)?;
+    assert_eq!(
+        [fixture.wait_for(requiring)?, fixture.wait_for(watch)?],
+        [const { Err(Status::NO_LEADER) }; 2]
+    );
+    let late_patient = renew(&mut fixture);
+    fixture.requires_leader = true;
+    let late = renew(&mut fixture);
+    let results = [patient, late_patient, late].map(|stream| fixture.result(stream));
+    assert_eq!(results, [None, None, Some(Err(Status::NO_LEADER))]);
     Ok(())
 }
 

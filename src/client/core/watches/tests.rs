@@ -265,3 +265,51 @@ fn progress_notice_completes_a_revision_but_does_not_pass_changes_that_were_not_
     assert_eq!(script.take(), [(11, 1)]);
     assert_eq!(script.watches.status(WATCH).revision, Some(Revision(30)));
 }
+
+#[test]
+fn status_follows_the_buffer_the_credit_and_a_partial_revision() {
+    let mut script = Script::streaming(0);
+    let bytes = event(11, 1).payload_bytes() as u64;
+    script.events(A, &[11, 12], 1, 11);
+    assert_eq!(Vec::from_iter(script.watches.partial()), [(WATCH, Revision(12), 2 * bytes)]);
+    let rest = u32::try_from(u64::from(WINDOW_BYTES) - 3 * bytes + 1).unwrap();
+    assert!(script.watches.status(WATCH).has_credit);
+    script.events(A, &[12], rest, 12);
+    assert!(!script.watches.status(WATCH).has_credit && script.watches.partial().next().is_none());
+    assert!(!script.watches.has_requests());
+    script.take();
+    assert!(script.watches.has_requests());
+    script.progress(0, 12);
+    assert_eq!(script.watches.horizon(), Revision::FIRST);
+}
+
+#[test]
+fn stream_is_known_and_its_silence_counts_from_its_creation() {
+    let mut script = Script::streaming(0);
+    let caller = Some(Arc::new("kvstore://prod/user/alice".parse().unwrap()));
+    script.watches.set_caller(WATCH, caller.clone());
+    let watches = &script.watches;
+    assert!(
+        !watches.is_empty() && watches.contains(WATCH) && watches.has_stream(A) && !watches.has_stream(B)
+    );
+    assert_eq!((watches.caller(WATCH), watches.next_due()), (caller, script.now + SILENCE_LIMIT));
+}
+
+#[test]
+fn loss_of_another_link_drops_no_request() {
+    let mut script = Script::streaming(0);
+    script.watches.request_progress(WATCH);
+    script.watches.on_link_lost(B.link);
+    assert_eq!(script.sent(), [RequestBody::WatchProgress]);
+    script.watches.on_link_lost(B.link);
+    script.progress(SENT_ID, 30);
+    assert!(!script.watches.status(WATCH).awaits_progress);
+}
+
+#[test]
+fn unread_event_does_not_keep_the_buffer_that_it_arrived_in() {
+    let (mut script, event) = (Script::streaming(0), event(11, 100));
+    let received = event.pair.value.clone();
+    script.watches.on_frame(A, ResponseBody::Events { events: vec![event], complete: Revision(11) });
+    assert!(received.is_unique());
+}
