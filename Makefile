@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
 
-.PHONY: all deb dist test planted demo soak fuzz compare capacity conformance moves growth ci clean
+.PHONY: all deb dist test planted mutants demo soak fuzz compare capacity conformance moves growth ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/testing.md).
 SOAK_SECONDS ?= 600
@@ -27,6 +27,10 @@ test:
 # `make planted NAME=figure_8` runs only one.
 planted:
 	tests/planted/run $(NAME)
+
+# Runs the tests against the mutants of the files in tests/mutants/scope.toml. See docs/testing.md.
+mutants:
+	tests/mutants/run
 
 demo: all
 	./build/kvstore demo
