@@ -472,7 +472,8 @@ fn released_chunks_are_dropped() {
 fn result_that_exceeds_a_response_only_by_its_overhead_is_an_outline() {
     let mut driver = Driver::new();
     ["a", "b", "c"].into_iter().for_each(|key| _ = driver.put(key, vec![0; 1_000_000]));
-    let missing = MAX_RESPONSE_BYTES - driver.state.range(&everything()).unwrap().payload_bytes();
+    let pair_bytes = driver.state.range(&get("a")).unwrap().pairs[0].payload_bytes();
+    let missing = MAX_RESPONSE_BYTES - RangeResult::default().payload_bytes() - 3 * pair_bytes;
     driver.put("c", vec![0; 1_000_000 + missing]);
     assert!(matches!(driver.txn(Txn::default().then(everything())), Outcome::Outline(_)));
 }

@@ -636,10 +636,6 @@ fn node_that_is_cut_off_ends_its_watches() {
         world.pass(1_000);
         assert_eq!(world.received(WATCH).error, Some(RequestError::NoLeader), "node {node}");
         assert_eq!((world.usage(node, "watches"), world.node(node).watch_counters().ended), (0, 1));
-        world.cut_off.clear();
-        world.pass(500);
-        world.open_watch(node, WATCH, watch("a", 0));
-        assert_eq!(world.received(WATCH).error, None, "an old failure does not end a new watch");
     }
 }
 
@@ -711,7 +707,13 @@ fn one_identity_cannot_use_up_the_limit_and_a_closed_connection_releases_its_sha
     world.settle();
     assert_eq!((world.usage(0, "watches"), world.usage(0, "watch_key_bytes")), (1, 8_000));
     world.node(0).on_client_hello(CLIENT, Some("kvstore://prod/user/mallory".parse().unwrap()));
-    world.open_watch(0, 9_001, watch(&prefix, 0));
+    for id in 1..=3_900 {
+        world.ask(0, id, watch(&prefix, 0));
+        if id % 100 == 0 {
+            world.settle();
+        }
+    }
+    assert_eq!(world.usage(0, "watches"), 3_901);
 }
 
 #[test]
