@@ -30,6 +30,7 @@ planted:
 
 # Runs the tests against the mutants of the files in tests/mutants/scope.toml. See docs/testing.md.
 mutants:
+	rm -f $${CARGO_TARGET_DIR:-target}/mutants/state.json
 	tests/mutants/run
 
 demo: all

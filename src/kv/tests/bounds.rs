@@ -405,6 +405,10 @@ fn limited_read_stops_once_its_result_is_too_large() {
     let page = driver.state.range_counted(&everything(), 1024, &mut work_bytes);
     assert_eq!(page, Err(StoreError::ResultTooLarge));
     assert!(work_bytes < 8 << 10, "{work_bytes}");
+
+    driver.put("half", vec![0; 600]);
+    let twice = Txn::default().then(get("half")).then(get("half"));
+    assert!(matches!(driver.state.read_counted(&twice, 1024, &mut 0), Ok(ResponseBody::Outline(_))));
 }
 
 #[test]

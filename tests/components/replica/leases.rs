@@ -442,3 +442,16 @@ fn keys_of_a_lease_are_listed_in_pages_of_one_response() {
     let ResponseBody::Lease(Some(info)) = world.exchange(0, request) else { panic!("no lease") };
     assert_eq!((info.keys.len(), info.more), (MAX_RESPONSE_BYTES / (4_096 + size_of::<Bytes>()), true));
 }
+
+#[test]
+fn former_leader_does_not_exit_while_a_renewal_waits() {
+    let mut world = World::leased(3, 5_000);
+    world.cut_off.insert(0);
+    world.ask(0, CALL, renew(LEASE));
+    while world.node(0).raft().is_leader() {
+        world.pass(1);
+    }
+    let now = world.now;
+    world.node(0).begin_leadership_transfer(now);
+    assert_eq!((world.usage(0, "waiting_renewals"), world.node(0).may_exit(now)), (1, false));
+}

@@ -43,7 +43,16 @@ impl Fixture {
         self.callers.responses.get(&stream).is_some_and(|responses| !responses.is_empty())
     }
 
+    /// Reports the input that arrived while the service had no turn. Otherwise the node would seem unresponsive.
+    fn poll_now(&mut self) -> Result<()> {
+        let mut events = Events::with_capacity(16);
+        self.poll.poll(&mut events, Some(Duration::ZERO))?;
+        events.iter().for_each(|event| self.service.on_event(event.token(), readiness(event)));
+        Ok(())
+    }
+
     fn next(&mut self, stream: CallKey) -> Result<WatchResponse> {
+        self.poll_now()?;
         self.run_until(|fixture| fixture.has_response(stream))?;
         match self.callers.responses.entry(stream).or_default().remove(0) {
             Response::Watch(response) => Ok(response),
@@ -103,6 +112,7 @@ fn write_right_after_the_node_has_created_a_watch_is_reported() -> Result<()> {
     let mut fixture = Fixture::start()?;
     let stream = fixture.watch([WatchCreateRequest { key: "other".into(), ..Default::default() }])?;
     fixture.request(stream, WatchRequest { create_request: Some(create(5)), ..WatchRequest::default() });
+    fixture.poll_now()?;
     fixture.service.turn(fixture.clock.now(), &mut fixture.callers);
     eventually("the second watch", || (fixture.node_watches() == 2).then_some(()))?;
     fixture.native.put("k", "")?;
@@ -161,6 +171,25 @@ fn cancellation_goes_first_and_discards_only_the_unread_changes_of_its_watch() -
     assert_eq!(fixture.drain(stream)?, [(5, 0), (6, 2)]);
     fixture.input(abandoned, Input::Cancelled);
     fixture.run_until(|fixture| fixture.node_watches() == 1)?;
+    fixture.shut_down()
+}
+
+#[test]
+fn watch_without_changes_can_be_cancelled_after_a_stall_or_a_progress_request() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let stream = fixture.watch([create(5)])?;
+    fixture.request(stream, WatchRequest { create_request: Some(create(6)), ..WatchRequest::default() });
+    fixture.stall(stream);
+    assert!(fixture.next(stream)?.created);
+    fixture.request(stream, cancel(6));
+    fixture.unblock(stream);
+    assert!(fixture.next(stream)?.canceled);
+
+    fixture.native.put("other", "")?;
+    let progress_request = Some(WatchProgressRequest {});
+    fixture.request(stream, WatchRequest { progress_request, ..WatchRequest::default() });
+    fixture.request(stream, cancel(5));
+    assert_eq!([fixture.next(stream)?.watch_id, fixture.next(stream)?.watch_id], [-1, 5]);
     fixture.shut_down()
 }
 
