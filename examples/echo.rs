@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 
-use kvstore::net::{self, Stream, TcpSocket};
-use kvstore::time::{Clock, Duration};
-use kvstore::timer_wheel::{TimerKey, TimerWheel};
+use kvstore_core::time::{Clock, Duration};
+use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
+use kvstore_net::{self as net, Stream, TcpSocket};
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token};
 

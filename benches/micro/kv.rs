@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
 use kvstore::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
-use kvstore::types::{ClientId, ClusterTime, Sequence};
-use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use kvstore::wire::client::{Command, KeyRange, Operation, Range, Write};
+use kvstore_core::types::{ClientId, ClusterTime, Sequence};
+use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
+use kvstore_core::wire::client::{Command, KeyRange, Operation, Range, Write};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BinaryHeap, HashMap};
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion};
-use kvstore::time::{Duration, Instant};
-use kvstore::timer_wheel::{TimerKey, TimerWheel};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

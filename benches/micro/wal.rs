@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
-use kvstore::storage::{Batch, FileDisk, Storage, StorageOptions};
-use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
-use kvstore::wire::entry::{Configuration, Entry, HardState, Member, Payload};
+use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::entry::{Configuration, Entry, HardState, Member, Payload};
+use kvstore_storage::{Batch, FileDisk, Storage, StorageOptions};
 use tempfile::TempDir;
 
 /// About the size of an encoded put with a 64-byte value.

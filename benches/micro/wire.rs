@@ -4,12 +4,12 @@ use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};
 use criterion::{Criterion, Throughput};
-use kvstore::types::{ClientId, ClusterTime, LogIndex, Sequence, Term};
-use kvstore::wire::client::{Command, Operation, Request, RequestBody, Write};
-use kvstore::wire::entry::{Entry, Payload};
-use kvstore::wire::frame::{self, FrameKind};
-use kvstore::wire::peer::{AppendEntries, Message};
-use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
+use kvstore_core::types::{ClientId, ClusterTime, LogIndex, Sequence, Term};
+use kvstore_core::wire::client::{Command, Operation, Request, RequestBody, Write};
+use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_core::wire::peer::{AppendEntries, Message};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 
 pub(crate) fn run() {
     let mut criterion = Criterion::default().configure_from_args();

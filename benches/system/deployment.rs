@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
-use kvstore::local_cluster::{Cluster, TIMEOUT, list_of_others};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::footprint::Footprint;

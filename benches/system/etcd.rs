@@ -4,7 +4,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Port, free_ports};
+use kvstore_support::local_cluster::{Port, free_ports};
 use rustix::process::Pid;
 use serde_json::Value;
 use tempfile::TempDir;

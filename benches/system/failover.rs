@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use kvstore::local_cluster::cleanup::{prepare, prepare_with_links};
-use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
-use kvstore::local_cluster::{Cluster, list_of_others};
+use kvstore_support::local_cluster::cleanup::{prepare, prepare_with_links};
+use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
+use kvstore_support::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use testkit::footprint::Footprint;
 use testkit::percentile::percentile;

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
-use kvstore::local_cluster::{Cluster, list_of_others};
-use kvstore::tls::{Credential, Tls};
+use kvstore_net::tls::{Credential, Tls};
+use kvstore_support::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;

@@ -1,6 +1,10 @@
 //! Applies log entries to the state machine, in one call or spread over several.
 
 use bytes::Bytes;
+use kvstore_core::types::account::Account;
+use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
+use kvstore_core::wire::client::properties::Effect;
+use kvstore_core::wire::client::{Command, Operation, Outcome, StoreError, Write};
 
 use super::keyspace::{Budget, HistoryLimits};
 use super::lease::Payer;
@@ -8,10 +12,6 @@ use super::sessions::{Receipt, SessionCheck, Summary};
 use super::store::Pair;
 use super::txn::{self, Plan, Step};
 use super::{Applied, StateMachine, check_write};
-use crate::types::account::Account;
-use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
-use crate::wire::client::properties::Effect;
-use crate::wire::client::{Command, Operation, Outcome, StoreError, Write};
 
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
 const SESSION_WORK_BYTES: u64 = 4 << 10;

@@ -1,13 +1,13 @@
 //! Builds a state machine from the keys and leases of another store, with their revisions unchanged.
 
+use kvstore_core::types::{LeaseId, LogIndex, Revision};
+use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
+use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use thiserror::Error;
 
 use super::lease::Payer;
 use super::store::Pair;
 use super::{SessionLimits, StateMachine};
-use crate::types::{LeaseId, LogIndex, Revision};
-use crate::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
-use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 /// The reason why a key or a lease cannot be added to a [`StateBuilder`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]

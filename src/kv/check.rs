@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use bytes::Bytes;
-
-use super::store::{Span, Spans};
-use crate::types::{ClientId, Sequence};
-use crate::wire::client::{
+use kvstore_core::types::{ClientId, Sequence};
+use kvstore_core::wire::client::{
     KeyRange, MAX_BOUND_BYTES, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Op, Operation, Range, RangeEnd,
     RequestError, StoreError, Txn, Write,
 };
-use crate::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+use kvstore_core::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+
+use super::store::{Span, Spans};
 
 /// Validates a write without looking at the state.
 ///

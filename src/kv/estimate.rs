@@ -7,17 +7,18 @@
 //! Two costs are left out, because the limits on bytes cover them. One is the request's own keys and values. The
 //! other is freeing the values that it replaces or deletes, each of which was sent once and is freed once.
 
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::MAX_VALUE_BYTES;
+use kvstore_core::wire::client::properties::Subject;
+use kvstore_core::wire::client::{
+    CompareTarget, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Op, Operation, Range, RangeEnd, RequestBody, SortTarget,
+    Txn, Write,
+};
+
 use super::StateMachine;
 use super::keyspace::{CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, MAX_EXAMINED, SKIPPED_VALUE_BYTES};
 use super::store::{PAIR_WORK_BYTES, Pair};
 use super::txn::fixed_work_bytes;
-use crate::types::{LeaseId, Revision};
-use crate::wire::MAX_VALUE_BYTES;
-use crate::wire::client::properties::Subject;
-use crate::wire::client::{
-    CompareTarget, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Op, Operation, Range, RangeEnd, RequestBody, SortTarget,
-    Txn, Write,
-};
 
 /// One estimate reads the sizes of at most this many pairs. Beyond that, it takes samples.
 const MAX_MEASURED_PAIRS: usize = 512;

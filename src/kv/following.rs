@@ -9,6 +9,11 @@
 
 use std::sync::Arc;
 
+use kvstore_core::time::Duration;
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{
+    FollowStage, FollowStep, Following, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, StoreError,
+};
 use smallvec::smallvec;
 
 use super::StateMachine;
@@ -17,11 +22,6 @@ use super::lease::Payer;
 use super::sessions::Summary;
 use super::store::{Pair, Store};
 use super::txn::{Plan, Step};
-use crate::time::Duration;
-use crate::types::{LeaseId, Revision};
-use crate::wire::client::{
-    FollowStage, FollowStep, Following, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, StoreError,
-};
 
 /// The TTL of a lease until the owner sets the real one.
 const PROVISIONAL_TTL_MS: u64 = 60_000;

@@ -13,22 +13,18 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use kvstore_core::time::Duration;
+use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex};
+use kvstore_core::wire::client::quota::attachment_bytes;
+use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, ResourceUsage, StoreError};
+use kvstore_core::wire::layout::layout;
 
 use super::store::{Hash64, Keyed, Leaves, Tree};
-use crate::time::Duration;
-use crate::types::account::{Account, Caller};
-use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex};
-use crate::wire::client::{DEFAULT_MAX_LEASES, ResourceUsage, StoreError};
-use crate::wire::layout::layout;
 
 /// The hash seeds (domains) for the digest of a lease and for generated lease ids.
 const LEASE_DOMAIN: u64 = 20;
 const LEASE_ID_DOMAIN: u64 = 21;
-
-/// Returns what attaching `key` to a lease counts towards the quota, in bytes: a copy of the key, and its place in a tree.
-pub(super) fn attachment_bytes(key: &[u8]) -> u64 {
-    key.len() as u64 + 80
-}
 
 /// One lease, as it is stored in memory and in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -52,32 +52,28 @@ mod txn;
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
+use apply::Unfinished;
 pub use builder::{BuildError, StateBuilder};
+use bytes::Bytes;
 pub use check::{check_txn, check_write};
 pub use etcd_snapshot::{
-    ETCD_CHECKSUM_BYTES, ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, EtcdSnapshotWriter,
-    is_etcd_snapshot,
+    ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, EtcdSnapshotWriter, is_etcd_snapshot,
 };
+use keyspace::{Budget, Keyspace};
 pub use keyspace::{Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
-pub use lease::{LeaseRecord, Leases};
-pub use quota::quota_bytes_of;
-pub use sessions::{Quota, SessionLimits};
-pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
-pub(crate) use txn::oldest_read;
-
-use crate::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
-use crate::wire::client::{
+use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
+use kvstore_core::wire::client::{
     Following, HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage,
     ResponseBody, SessionInfo, StorageLimits, StoreError, Txn, Write,
 };
-use crate::wire::layout::to_bytes;
-use apply::Unfinished;
-use keyspace::{Budget, Keyspace};
+use kvstore_core::wire::layout::to_bytes;
+pub use lease::{LeaseRecord, Leases};
+pub use sessions::{Quota, SessionLimits};
 use sessions::{Sessions, Summary};
+pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
 use store::{Hash64, Store};
 use txn::Plan;
+pub(crate) use txn::oldest_read;
 
 /// The seed for the digest of the whole state. Each kind of hashed object has a different seed (domain).
 const STATE_DOMAIN: u64 = 5;
@@ -238,7 +234,7 @@ impl StateMachine {
 
     /// Returns the first page of `range`, with the exact number of keys in the whole range.
     ///
-    /// The page stays within the response limits of [`crate::wire::client`], unless a single pair exceeds
+    /// The page stays within the response limits of [`kvstore_core::wire::client`], unless a single pair exceeds
     /// them. It is empty only if no pair matches, or only the count was requested.
     ///
     /// # Errors

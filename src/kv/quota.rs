@@ -9,13 +9,14 @@
 
 use std::collections::BTreeSet;
 
+use kvstore_core::types::LeaseId;
+use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
+use kvstore_core::wire::client::quota;
+use kvstore_core::wire::client::{FollowStep, StorageLimits, StoreError};
+
 use super::StateMachine;
-use super::lease::attachment_bytes;
 use super::store::Pair;
 use super::txn::{Plan, Step};
-use crate::types::LeaseId;
-use crate::wire::MAX_CLIENT_FRAME_BYTES;
-use crate::wire::client::{FollowStep, KeyValue, StorageLimits, StoreError};
 
 /// What a lease counts: its record, its deadline, and its shares of the lease table.
 const LEASE_BYTES: u64 = 192;
@@ -124,13 +125,6 @@ impl StateMachine {
     }
 }
 
-/// Returns what `pair` counts towards the quota, in bytes.
-#[must_use]
-pub fn quota_bytes_of(pair: &KeyValue) -> u64 {
-    pair_bytes(Pair::of(pair))
-}
-
 fn pair_bytes(pair: Pair<'_>) -> u64 {
-    let attached_bytes = if pair.lease == LeaseId::NONE { 0 } else { attachment_bytes(pair.key) };
-    pair.stored_bytes() + attached_bytes
+    quota::pair_bytes(pair.key, pair.value, pair.lease)
 }

@@ -36,16 +36,16 @@
 //! early.
 
 use bytes::Bytes;
+use kvstore_core::types::{ClusterTime, LogIndex, Revision};
+use kvstore_core::wire::client::SESSION_WINDOW;
+use kvstore_core::wire::layout::{put, take};
+use kvstore_core::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 use thiserror::Error;
 
 use super::keyspace::HistoryLimits;
 use super::sessions::{MAX_TRACE_BYTES, SessionLeaves, SessionLimits, SessionState, Sessions};
 use super::store::{KeyValues, Leaf, Leaves, Pair, SharedLeaf, SharedValue, Store};
 use super::{History, LeaseRecord, StateMachine};
-use crate::types::{ClusterTime, LogIndex, Revision};
-use crate::wire::client::SESSION_WINDOW;
-use crate::wire::layout::{put, take};
-use crate::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 
 /// The version of the snapshot's state format.
 const VERSION: u32 = 6;

@@ -95,9 +95,10 @@ const fn at_most(share: u64, max: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
+
     use super::*;
     use crate::kv::SessionLimits;
-    use crate::wire::MAX_CLIENT_FRAME_BYTES;
 
     /// The memory of a session that has written once.
     const SESSION_BYTES: u64 = 280;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::histogram::Histogram;
-use crate::raft::Cause;
-use crate::time::{Duration, Instant};
-use crate::types::LogIndex;
+use kvstore_core::raft::Cause;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LogIndex;
+use kvstore_support::histogram::Histogram;
 
 /// The maximum number of event loop turns for which the proposal time is kept, to measure commit latency.
 /// Beyond this limit, new entries are timed as if they were proposed in the last recorded turn.

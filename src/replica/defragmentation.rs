@@ -4,8 +4,9 @@
 //! stored data has halved, the node copies what is left to new allocations, which are adjacent. That copies at most one
 //! byte for each byte that was freed.
 
+use kvstore_core::time::{Duration, Instant};
+
 use crate::kv::StateMachine;
-use crate::time::{Duration, Instant};
 
 /// The stored data must have shrunk by at least this many bytes.
 const MIN_FREED_BYTES: u64 = 32 << 20;

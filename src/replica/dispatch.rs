@@ -4,6 +4,20 @@
 //! Each handler either responds, passes the request to the part of the replica where it waits, or returns the
 //! error to send to the client.
 
+use kvstore_core::raft::ProposeError;
+use kvstore_core::time::Instant;
+use kvstore_core::timer_wheel::TimerKey;
+use kvstore_core::types::{ClientId, LeaseId, LogIndex, Revision};
+use kvstore_core::wire::MAX_RESPONSE_BYTES;
+use kvstore_core::wire::client::properties::{Flag, Properties, Route, Timing};
+use kvstore_core::wire::client::{
+    Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RequestBody, RequestError, ResponseBody,
+    StoreError, Txn, UnresponsiveLeader, Write,
+};
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::peer::RelayRequest;
+use kvstore_storage::Disk;
+
 use super::membership::is_joining;
 use super::requests::{Pacer, PendingRequest};
 use super::snapshots::FileId;
@@ -11,19 +25,6 @@ use super::transport::{Header, Transport, Waiter, busy};
 use super::watches::NewWatch;
 use super::{Replica, leases};
 use crate::kv::{self, Recorded};
-use crate::raft::ProposeError;
-use crate::storage::Disk;
-use crate::time::Instant;
-use crate::timer_wheel::TimerKey;
-use crate::types::{ClientId, LeaseId, LogIndex, Revision};
-use crate::wire::MAX_RESPONSE_BYTES;
-use crate::wire::client::properties::{Flag, Properties, Route, Timing};
-use crate::wire::client::{
-    Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RequestBody, RequestError, ResponseBody,
-    StoreError, Txn, UnresponsiveLeader, Write,
-};
-use crate::wire::entry::Member;
-use crate::wire::peer::RelayRequest;
 
 /// The maximum number of reads that one call to `respond_to_reads` serves. The rest wait for the next call,
 /// which keeps each turn of the event loop short.

@@ -1,9 +1,10 @@
 //! The effects of one turn of the event loop, in the order that makes them safe and fast.
 
+use kvstore_core::raft::Ready;
+use kvstore_core::time::Instant;
+use kvstore_storage::{Batch, Disk, WriteError};
+
 use super::{LONG_TURN_BYTES, MAX_APPLY_ENTRIES, Replica, Transport, send};
-use crate::raft::Ready;
-use crate::storage::{Batch, Disk, WriteError};
-use crate::time::Instant;
 
 /// The values that the steps of one turn share.
 struct Turn {

@@ -1,11 +1,12 @@
 //! Logs one line for each change of Raft role. Scripts and tests depend on the wording of these lines.
 
+use kvstore_core::raft::{Cause, Raft, RaftEvent, Timeline};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::Term;
+use kvstore_core::wire::entry::Member;
+
 use super::counters::Counters;
 use super::membership::Membership;
-use crate::raft::{Cause, Raft, RaftEvent, Timeline};
-use crate::time::{Duration, Instant};
-use crate::types::Term;
-use crate::wire::entry::Member;
 
 /// The minimum interval between log lines about protocol violations.
 const WARNING_PERIOD: Duration = Duration::from_secs(1);

@@ -48,33 +48,33 @@ mod watches;
 
 pub use budget::{Budget, QueueLimit};
 pub use counters::Counters;
-pub use recovered::{StateError, check_commands, state_of, whole_state};
-pub use snapshots::SnapshotOptions;
-pub use transport::{ClientConnection, Transport};
-pub use watches::WatchCounters;
-
-use crate::kv::{Applied, SessionLimits, StateMachine};
-use crate::raft::{self, Envelope, Raft};
-use crate::storage::{self, Disk, Recovered, Storage, WriteError};
-use crate::time::{Duration, Instant};
-use crate::types::identity::Identity;
-use crate::types::{BootNumber, LogIndex, Term};
-use crate::wire::client::{Command, Request, ResponseBody};
-use crate::wire::cluster_version::VersionRange;
-use crate::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
-use crate::wire::peer::{AppendEntries, JoinRequest, Message};
 use defragmentation::Defragmentation;
 use event_log::EventLog;
+use kvstore_core::raft::{self, Envelope, Raft};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::identity::Identity;
+use kvstore_core::types::{BootNumber, LogIndex, Term};
+use kvstore_core::wire::client::{Command, Request, ResponseBody};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
+use kvstore_core::wire::peer::{AppendEntries, JoinRequest, Message};
+use kvstore_storage::{self as storage, Disk, Recovered, Storage, WriteError};
 use leases::LeaseKeeper;
 use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
+pub use recovered::{StateError, check_commands, state_of, whole_state};
 use relay::Relay;
 use requests::{Pacer, Requests};
 use retention::{Circumstances, Retention};
+pub use snapshots::SnapshotOptions;
 use snapshots::Snapshots;
 use space::Space;
 use time::{ClusterClock, Deadlines, ReplicaTimer, SessionExpiry, Timers};
 use transport::Responses;
+pub use transport::{ClientConnection, Transport};
+pub use watches::WatchCounters;
 use watches::Watches;
+
+use crate::kv::{Applied, SessionLimits, StateMachine};
 
 /// The settings for creating a replica.
 #[derive(Clone, Debug)]

@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvstore_core::raft::{Raft, RaftEvent};
+use kvstore_core::time::Instant;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers};
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
+use kvstore_core::wire::hello::ServerHello;
+use kvstore_storage::Disk;
+
 use super::membership::seen_members;
 use super::{Counters, Replica, WatchCounters};
 use crate::kv::StateMachine;
-use crate::raft::{Raft, RaftEvent};
-use crate::storage::Disk;
-use crate::time::Instant;
-use crate::types::LogIndex;
-use crate::wire::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers};
-use crate::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
-use crate::wire::hello::ServerHello;
 
 impl<D: Disk> Replica<D> {
     /// Returns the Raft state.

@@ -1,14 +1,14 @@
 //! Rebuilds the state machine from the snapshot and log on disk.
 
 use bytes::Bytes;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::DecodeError;
+use kvstore_core::wire::client::Command;
+use kvstore_core::wire::entry::{Entry, Payload, Snapshot};
+use kvstore_storage::RecoveredSnapshot;
 use thiserror::Error;
 
 use crate::kv::{SessionLimits, SnapshotError, SnapshotReader, StateMachine};
-use crate::storage::RecoveredSnapshot;
-use crate::types::LogIndex;
-use crate::wire::DecodeError;
-use crate::wire::client::Command;
-use crate::wire::entry::{Entry, Payload, Snapshot};
 
 /// Data on disk that passed its checksum, but that this program cannot decode.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -3,14 +3,14 @@
 use std::io;
 use std::sync::Arc;
 
-use super::metrics;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::worker::Wake;
+use kvstore_net::tls::CredentialFiles;
+use kvstore_net::{Resolver, TcpSocket};
+use kvstore_storage::Disk;
+use kvstore_support::Renewal;
+
 use super::node::Node;
-use super::tls::Renewal;
-use crate::net::{Resolver, TcpSocket};
-use crate::storage::Disk;
-use crate::time::{Duration, Instant};
-use crate::tls::CredentialFiles;
-use crate::worker::Wake;
 
 /// The minimum interval between measurements of the process's memory.
 const MEMORY_PERIOD: Duration = Duration::from_millis(100);
@@ -69,7 +69,9 @@ impl Background {
     pub(super) fn measure_memory<D: Disk>(&mut self, now: Instant, node: &mut Node<D, TcpSocket>) {
         if now >= self.measure_at {
             self.measure_at = now + MEMORY_PERIOD;
-            metrics::anonymous_bytes().into_iter().for_each(|bytes| node.on_memory_measured(bytes));
+            kvstore_support::process::anonymous_bytes()
+                .into_iter()
+                .for_each(|bytes| node.on_memory_measured(bytes));
         }
     }
 }

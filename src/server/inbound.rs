@@ -2,15 +2,16 @@
 
 use std::collections::VecDeque;
 
+use kvstore_core::types::identity::Identity;
+use kvstore_core::types::{BootNumber, LogIndex};
+use kvstore_core::wire::client::Request;
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Member};
+use kvstore_core::wire::peer::{JoinRequest, Message};
+use kvstore_net::ConnectionId;
+
 use super::http::HttpRoute;
-use crate::net::ConnectionId;
 use crate::replica::ClientConnection;
-use crate::types::identity::Identity;
-use crate::types::{BootNumber, LogIndex};
-use crate::wire::client::Request;
-use crate::wire::cluster_version::VersionRange;
-use crate::wire::entry::{Configuration, Member};
-use crate::wire::peer::{JoinRequest, Message};
 
 /// Events that the node has not handled yet, in the order in which they happened.
 pub(super) type Inbox = VecDeque<Inbound>;

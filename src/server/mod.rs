@@ -29,7 +29,7 @@
 //! | `inbound` | the events that the message bus delivers to the node |
 //! | [`http`] | HTTP connections and the pages that they request |
 //! | [`conn`] | all sockets, with their queues, timers and limits |
-//! | `tls` | the node's credential, and which certificates are accepted |
+//! | `encryption` | the node's credential, and which certificates are accepted |
 //! | `metrics` | counters, election steps, and the Prometheus text |
 //!
 //! `node` and the modules below it receive readiness and the time as arguments, so the simulator runs the
@@ -38,6 +38,7 @@
 mod background;
 mod clients;
 pub mod conn;
+mod encryption;
 pub mod http;
 mod inbound;
 pub mod message_bus;
@@ -45,27 +46,23 @@ mod metrics;
 pub mod node;
 pub mod peers;
 mod startup;
-mod tls;
 mod turns;
 
 use std::io;
 use std::sync::Arc;
 
+use kvstore_core::time::{Clock, Duration, Instant};
+use kvstore_core::worker::Wake;
+use kvstore_net::{self as net, ConnectionId, ListenerKind, TcpSocket};
+use kvstore_storage::{Disk, Recovered, Storage};
 use log::{info, warn};
 use mio::{Events, Interest, Poll, Token, Waker};
 use signal_hook_mio::v1_0::Signals;
 
 use self::background::Background;
 use self::config::ServerConfig;
-pub use self::conn::RateLimitedLog;
-pub use self::metrics::Exposition;
 use self::node::Node;
 pub use self::startup::{Ports, RunError, StartError, config, prepare_process, take_ports};
-pub use self::tls::{REMINDER_PERIOD, Reloader, Renewal};
-use crate::net::{self, ConnectionId, ListenerKind, TcpSocket};
-use crate::storage::{Disk, Recovered, Storage};
-use crate::time::{Clock, Duration, Instant};
-use crate::worker::Wake;
 
 /// The poll token for signals. No connection or listener uses this value.
 const SIGNALS: Token = Token(usize::MAX - 1);

@@ -3,17 +3,18 @@
 //! Polling, the clock and signals are left to the caller, so that the simulator can run the same node with
 //! simulated sockets, disk and time.
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::hello::VotersAt;
+use kvstore_net::Socket;
+use kvstore_storage::{Disk, WriteError};
+
 use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
 use super::metrics::{NetworkMetrics, NodeRef, StepKind};
 use super::peers::MembershipView;
 use super::turns::Turns;
-use crate::net::Socket;
 use crate::replica::{Replica, Transport};
-use crate::storage::{Disk, WriteError};
-use crate::time::{Duration, Instant};
-use crate::types::LogIndex;
-use crate::wire::hello::VotersAt;
 
 /// The read budget that all clients share in one turn. The last read may exceed it, and remaining input waits
 /// for the next turn. Under heavy load, this budget determines how long a turn takes, and so how long a

@@ -1,16 +1,16 @@
 use std::io::Write;
 use std::net::TcpStream;
 
+use kvstore_core::types::{Incarnation, NodeId};
+use kvstore_core::wire::Writer;
+use kvstore_core::wire::client::{Request, RequestBody};
+use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_storage::{FileDisk, StorageOptions};
 use tempfile::TempDir;
 
 use super::config::Flags;
 use super::*;
 use crate::replica::Transport;
-use crate::storage::{FileDisk, StorageOptions};
-use crate::types::{Incarnation, NodeId};
-use crate::wire::Writer;
-use crate::wire::client::{Request, RequestBody};
-use crate::wire::frame::{self, FrameKind};
 
 /// More clients than 1,024, a common limit on the number of events per poll.
 const CLIENTS: usize = 1_100;

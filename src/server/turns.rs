@@ -1,9 +1,8 @@
 //! Measures how long turns take, and detects stalls of the event loop.
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_support::histogram::Histogram;
 use log::warn;
-
-use crate::histogram::Histogram;
-use crate::time::{Duration, Instant};
 
 /// Long turns are logged at most this often.
 const LINE_PERIOD: Duration = Duration::from_secs(1);

@@ -1,9 +1,9 @@
 //! The library never sends a request that a node cannot decode.
 
 use kvstore::client::{Client, Error, KeyRange, Options, Put, Range, StoreError, Txn, WatchOptions};
-use kvstore::types::NodeId;
-use kvstore::wire::client::MemberChange;
-use kvstore::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::client::MemberChange;
+use kvstore_core::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
 
 use crate::fake_node::Store;
 

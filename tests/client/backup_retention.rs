@@ -8,11 +8,11 @@ use std::path::Path;
 use std::process::Command;
 
 use kvstore::kv::{SessionLimits, SnapshotWriter, StateMachine};
-use kvstore::storage::{SnapshotCheck, encode_backup};
-use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
-use kvstore::wire::client::{RequestBody, ResponseBody};
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{Configuration, Member, Snapshot};
+use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::client::{RequestBody, ResponseBody};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Member, Snapshot};
+use kvstore_storage::{SnapshotCheck, encode_backup};
 use tempfile::{TempDir, tempdir};
 use testkit::setup::{ChildGuard, ProcessOutput, run};
 

@@ -3,9 +3,9 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 
-use kvstore::types::{LogIndex, Term};
-use kvstore::wire::client::{RequestBody, RequestError, ResponseBody};
-use kvstore::wire::entry::SnapshotId;
+use kvstore_core::types::{LogIndex, Term};
+use kvstore_core::wire::client::{RequestBody, RequestError, ResponseBody};
+use kvstore_core::wire::entry::SnapshotId;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::command_line::{command, line};

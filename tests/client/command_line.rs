@@ -5,9 +5,9 @@ use std::io::{Seek, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::process::{Command, Output, Stdio};
 
-use kvstore::types::{LogIndex, Term};
-use kvstore::wire::client::{RequestBody, RequestError, ResponseBody};
-use kvstore::wire::entry::SnapshotId;
+use kvstore_core::types::{LogIndex, Term};
+use kvstore_core::wire::client::{RequestBody, RequestError, ResponseBody};
+use kvstore_core::wire::entry::SnapshotId;
 
 use crate::fake_node::{FakeNode, Reaction, Store, address_of, bound, reject, written};
 

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use kvstore::client::{Client, Deadline, Error, KeyValue, LeaseId, Options, Revision};
-use kvstore::wire::client::{
+use kvstore_core::wire::client::{
     OpResult, Operation, Outcome, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, TxnResult,
 };
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvstore::client::{Client, Error, Options};
-use kvstore::wire::client::ResponseBody;
+use kvstore_core::wire::client::ResponseBody;
 use socket2::{Domain, Socket, Type};
 use testkit::stalls::StallWatch;
 

@@ -5,9 +5,9 @@ use std::thread;
 use std::time::Duration;
 
 use kvstore::client::{Client, Error, Options};
-use kvstore::types::{ClientId, NodeId, Sequence, Term};
-use kvstore::wire::client::{Operation, Request, RequestBody, RequestError, UnresponsiveLeader, Write};
-use kvstore::wire::hello::MemberAddress;
+use kvstore_core::types::{ClientId, NodeId, Sequence, Term};
+use kvstore_core::wire::client::{Operation, Request, RequestBody, RequestError, UnresponsiveLeader, Write};
+use kvstore_core::wire::hello::MemberAddress;
 use testkit::stalls::StallWatch;
 
 use crate::fake_node::{FakeNode, Reaction, address, listener, reject, written};

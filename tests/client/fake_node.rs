@@ -9,15 +9,15 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use bytes::{Bytes, BytesMut};
-use kvstore::types::{ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
-use kvstore::wire::client::{
+use kvstore_core::types::{ClientId, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
+use kvstore_core::wire::client::{
     DiskStatus, KeyValue, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, QuotaStatus, Range, RangeEnd,
     RangeResult, Request, RequestBody, RequestError, Response, ResponseBody, RoleName, SecurityStatus,
     SessionInfo, Write,
 };
-use kvstore::wire::frame::{self, Frame, FrameKind};
-use kvstore::wire::hello::{MemberAddress, ServerHello};
-use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
+use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::hello::{MemberAddress, ServerHello};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use socket2::{Domain, Socket, Type};
 
 /// What a node does with a request.

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use kvstore::wire::client::RequestBody;
+use kvstore_core::wire::client::RequestBody;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 use crate::command_line::{command, run};

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use kvstore::client::{Client, Error, Options, UnknownReason};
-use kvstore::types::{Incarnation, LogIndex, NodeId, Term};
-use kvstore::wire::client::{
+use kvstore_core::types::{Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::client::{
     MemberChange, MemberInfo, MemberList, Request, RequestBody, RequestError, ResponseBody, SeenMembers,
 };
-use kvstore::wire::entry::{MemberRecord, MemberRole};
+use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 
 use crate::command_line::line;
 use crate::fake_node::{FakeNode, Reaction, reject};

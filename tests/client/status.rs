@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use kvstore::types::{ClusterId, LogIndex, NodeId, Term};
-use kvstore::wire::client::{NodeStatus, RequestBody, RequestError, ResponseBody, RoleName};
-use kvstore::wire::hello::MemberAddress;
+use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term};
+use kvstore_core::wire::client::{NodeStatus, RequestBody, RequestError, ResponseBody, RoleName};
+use kvstore_core::wire::hello::MemberAddress;
 use testkit::stalls::StallWatch;
 
 use crate::command_line::line;

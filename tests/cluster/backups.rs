@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, Options};
-use kvstore::local_cluster::{Cluster, TIMEOUT};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run};
 

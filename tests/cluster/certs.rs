@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::tls::{Credential, Revoked};
+use kvstore_net::tls::{Credential, Revoked};
 use tempfile::TempDir;
 use testkit::setup::{ProcessOutput, as_another, program, run};
 use testkit::{is_installed, skip};

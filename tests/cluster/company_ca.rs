@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, Options};
-use kvstore::local_cluster::{Cluster, TIMEOUT, list_of_others};
-use kvstore::tls::Credential;
+use kvstore_net::tls::Credential;
+use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::is_installed;

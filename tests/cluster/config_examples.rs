@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
-use kvstore::tls::Credential;
+use kvstore_net::tls::Credential;
+use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use tempfile::TempDir;
 use testkit::is_installed;
 use testkit::setup::{ChildGuard, bootstrapped, eventually};

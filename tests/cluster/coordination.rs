@@ -9,8 +9,8 @@ use kvstore::client::{
     Changes, Client, ClientId, ClientName, Compare, Deadline, Error, EventKind, KeyRange, KeyValue, NodeId,
     Put, Range, Relation, Revision, Sequence, SortTarget, StoreError, Txn, WatchOptions, Watcher, WriteId,
 };
-use kvstore::local_cluster::{Cluster, TIMEOUT};
-use kvstore::wire::client::{MemberChange, RoleName};
+use kvstore_core::wire::client::{MemberChange, RoleName};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, client_of, eventually, running, stop};
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{TIMEOUT, has_ended};
+use kvstore_support::local_cluster::{TIMEOUT, has_ended};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::setup::{ChildGuard, ProcessOutput, eventually, program, run};

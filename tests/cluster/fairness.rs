@@ -6,12 +6,12 @@ use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
 use bytes::BytesMut;
-use kvstore::local_cluster::{Cluster, TIMEOUT};
-use kvstore::tls::{Credential, Tls};
-use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
-use kvstore::wire::client::{Operation, RequestBody, RequestError, Response, ResponseBody, Write};
-use kvstore::wire::frame::{self, Frame};
-use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
+use kvstore_core::types::{ClientId, ClientName, ClusterTime, Sequence};
+use kvstore_core::wire::client::{Operation, RequestBody, RequestError, Response, ResponseBody, Write};
+use kvstore_core::wire::frame::{self, Frame};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
+use kvstore_net::tls::{Credential, Tls};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 
 use crate::permissions::{kv_as, secured};

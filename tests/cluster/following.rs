@@ -2,8 +2,8 @@
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Error, Operation, Revision, StoreError};
-use kvstore::local_cluster::TIMEOUT;
-use kvstore::wire::client::{FollowStage, FollowStep};
+use kvstore_core::wire::client::{FollowStage, FollowStep};
+use kvstore_support::local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, client_of, kv};
 

@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use kvstore::client::{
     AsyncClient, Client, Deadline, Error, KeyRange, Options, Put, Range, Stream, Txn, WatchOptions,
 };
-use kvstore::local_cluster::{Cluster, TIMEOUT};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, eventually, running, stop};
 

@@ -7,12 +7,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
-use kvstore::local_cluster::Cluster;
-use kvstore::wire::client::{Request, Response, ResponseBody};
-use kvstore::wire::frame::{self, Frame, FrameKind};
-use kvstore::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
-use kvstore::wire::peer::Message;
-use kvstore::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
+use kvstore_core::wire::client::{Request, Response, ResponseBody};
+use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
+use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
+use kvstore_support::local_cluster::Cluster;
 use serde_json::Value;
 use testkit::setup::{prepared_with, program, run};
 

@@ -10,10 +10,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvstore::local_cluster::Cluster;
-use kvstore::storage::{Batch, FileDisk, Storage, StorageEvent, StorageOptions};
-use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
-use kvstore::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
+use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
+use kvstore_storage::{Batch, FileDisk, Storage, StorageEvent, StorageOptions};
+use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, as_another, bootstrapped, eventually, kv, prepared, program, run};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Deadline;
-use kvstore::local_cluster::{Cluster, TIMEOUT, has_ended};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT, has_ended};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use testkit::is_installed;
 use testkit::setup::{bootstrapped, eventually, kv, run, running, stop};

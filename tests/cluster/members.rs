@@ -6,8 +6,8 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{KeyRange, WatchOptions};
-use kvstore::local_cluster::{Cluster, free_ports, list_of_others};
-use kvstore::wire::client::RoleName;
+use kvstore_core::wire::client::RoleName;
+use kvstore_support::local_cluster::{Cluster, free_ports, list_of_others};
 use rustix::process::Signal;
 use testkit::setup::{CALM, ProcessOutput, eventually, kv, program, run, stop, voters, with_options};
 
@@ -159,7 +159,7 @@ fn idle_and_watching_clients_follow_a_cluster_whose_members_were_all_replaced() 
     change(&cluster, 1, "remove 1 --force --wait")?;
     cluster.wait_for_exit(0)?;
     let revision = idle.put("key", "new")?.revision;
-    let changes = watcher.next_timeout(kvstore::local_cluster::TIMEOUT)?;
+    let changes = watcher.next_timeout(kvstore_support::local_cluster::TIMEOUT)?;
     assert_eq!(changes.map(|changes| changes.revision), Some(revision));
     Ok(())
 }

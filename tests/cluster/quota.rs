@@ -10,7 +10,7 @@ use std::{env, fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, LeaseId, Put, StoreError, Txn};
-use kvstore::local_cluster::Cluster;
+use kvstore_support::local_cluster::Cluster;
 use testkit::footprint::Footprint;
 use testkit::setup::{CALM, client_of, kv, kv_client, prepared_with};
 

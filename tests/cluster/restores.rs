@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Cluster, TIMEOUT};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, client_of, kv, kv_client, prepared, program, run};
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore::local_cluster::{Cluster, TIMEOUT};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 use testkit::setup::{

@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, Options};
-use kvstore::local_cluster::{Cluster, TIMEOUT, list_of_others};
-use kvstore::tls::{Credential, Revoked};
+use kvstore_net::tls::{Credential, Revoked};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::setup::{

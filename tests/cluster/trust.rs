@@ -8,12 +8,12 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
 use kvstore::client::{Client, Options};
-use kvstore::local_cluster::{Cluster, TIMEOUT, list_of_others};
-use kvstore::tls::{Credential, Tls};
-use kvstore::types::{BootNumber, LogIndex, NodeId};
-use kvstore::wire::frame::{self, FrameKind};
-use kvstore::wire::hello::{PeerHello, Reject, RejectReason};
-use kvstore::wire::{MAX_HELLO_BYTES, Reader};
+use kvstore_core::types::{BootNumber, LogIndex, NodeId};
+use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
+use kvstore_core::wire::{MAX_HELLO_BYTES, Reader};
+use kvstore_net::tls::{Credential, Tls};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use testkit::setup::{CALM, bootstrapped, eventually, kv, program, voters, with_options};
 
 use crate::raw::frame;

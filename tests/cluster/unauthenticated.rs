@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::Cluster;
-use kvstore::types::{ClientId, ClusterTime};
+use kvstore_core::types::{ClientId, ClusterTime};
+use kvstore_support::local_cluster::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::setup::{ChildGuard, bootstrapped, kv, run};

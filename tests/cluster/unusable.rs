@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::Cluster;
+use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, as_another, bootstrapped, kv, kv_client, prepared, program, run};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, KeyRange, Options, Range};
-use kvstore::local_cluster::{Cluster, TIMEOUT};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use testkit::setup::eventually;
 
 /// Keys and values that were acknowledged.

@@ -10,7 +10,7 @@ use kvstore::client::{
     Sequence, SortTarget, StoreError, Term, Txn, TxnResult,
 };
 use kvstore::kv::{Applied, StateBuilder, StateMachine};
-use kvstore::wire::client::{Command, Write};
+use kvstore_core::wire::client::{Command, Write};
 
 const SORTS: [SortTarget; 5] =
     [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod, SortTarget::Value];
@@ -164,7 +164,6 @@ fn outline(result: &TxnResult) -> TxnResult {
         OpResult::Put { .. } => OpResult::Put { previous: None },
         &OpResult::Delete { deleted, .. } => OpResult::Delete { deleted, previous: Vec::new() },
         OpResult::Txn(nested) => OpResult::Txn(outline(nested)),
-        other => panic!("{other:?}"),
     });
     TxnResult::new(result.succeeded, results.collect())
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use kvstore::storage::Disk;
+use kvstore_storage::Disk;
 use testkit::sim_disk::{End, Fault, SimDisk, SimFile};
 
 fn written(disk: &mut SimDisk, content: &[u8]) -> SimFile {

@@ -11,17 +11,17 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use kvstore::kv::SessionLimits;
-use kvstore::raft::Config;
 use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
-use kvstore::storage::{self, Disk, FileDisk, FinishedJob, Job, Storage, WriteError};
-use kvstore::time::{Duration, Instant};
-use kvstore::types::{
+use kvstore_core::raft::Config;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
-use kvstore::wire::client::{Operation, Request, RequestBody, Response, Write};
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{Configuration, Entry, Member, Payload};
-use kvstore::wire::peer::*;
+use kvstore_core::wire::client::{Operation, Request, RequestBody, Response, Write};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload};
+use kvstore_core::wire::peer::*;
+use kvstore_storage::{self as storage, Disk, FileDisk, FinishedJob, Job, Storage, WriteError};
 use tempfile::TempDir;
 
 /// An observable effect of a turn.

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
+use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::is_installed;

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use kvstore::local_cluster::{TIMEOUT, free_ports};
+use kvstore_support::local_cluster::{TIMEOUT, free_ports};
 use testkit::setup::{ProcessOutput, as_another, certify, eventually, prepared, program, run};
 
 use crate::guide::CLIENT_TIMEOUT;

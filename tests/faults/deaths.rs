@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvstore::client::Client;
-use kvstore::local_cluster::proxy::LinkConditions;
+use kvstore_support::local_cluster::proxy::LinkConditions;
 use rustix::process::Signal;
 use testkit::setup::{eventually, program, run};
 

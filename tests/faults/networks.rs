@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvstore::local_cluster::proxy::LinkConditions;
+use kvstore_support::local_cluster::proxy::LinkConditions;
 use rand::RngExt;
 use testkit::setup::{CALM, eventually};
 

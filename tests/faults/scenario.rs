@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
-use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
-use kvstore::local_cluster::{Cluster, TIMEOUT, place_of};
-use kvstore::wire::client::{KeyRange, Range, RoleName};
+use kvstore_core::wire::client::{KeyRange, Range, RoleName};
+use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT, place_of};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};

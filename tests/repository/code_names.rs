@@ -150,7 +150,9 @@ impl<'a> Code<'a> {
     /// Returns whether `name` has no meaning without a link. The messages of the two protocols need none.
     fn is_ambiguous(&self, name: &str) -> bool {
         self.types.get(name).is_some_and(|count| *count > 1)
-            && !self.has_in(name, |path| path.starts_with("src/wire") || path.starts_with("gateway/src/api"))
+            && !self.has_in(name, |path| {
+                path.starts_with("crates/core/src/wire") || path.starts_with("crates/gateway/src/api")
+            })
     }
 
     /// Returns what is wrong with `name`, which links to the Rust file `target` if there is one.

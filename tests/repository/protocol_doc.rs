@@ -5,14 +5,14 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use kvstore::types::{
+use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, Revision, Sequence, Term,
 };
-use kvstore::wire::client::*;
-use kvstore::wire::entry::SnapshotId;
-use kvstore::wire::frame::{self, FrameKind};
-use kvstore::wire::hello::{MemberAddress, Reject, RejectReason, ServerHello};
-use kvstore::wire::{
+use kvstore_core::wire::client::*;
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_core::wire::hello::{MemberAddress, Reject, RejectReason, ServerHello};
+use kvstore_core::wire::{
     MAX_ADDRESS_BYTES, MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_KEY_BYTES, MAX_MEMBERS,
     MAX_REQUEST_BYTES, MAX_VALUE_BYTES, Reader, Writer,
 };
@@ -322,7 +322,7 @@ fn each_error_code_is_listed_as_definite_or_unknown() {
 #[test]
 fn each_documented_limit_matches_the_code() {
     let sessions = kvstore::kv::SessionLimits::STANDARD;
-    let cluster_time = |duration: kvstore::time::Duration| {
+    let cluster_time = |duration: kvstore_core::time::Duration| {
         format!("{} ms of cluster time", grouped(usize::try_from(duration.as_millis()).expect("minutes")))
     };
     for (limit, value) in [

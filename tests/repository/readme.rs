@@ -12,7 +12,7 @@ fn readme_has_at_most_150_lines() {
 
 #[test]
 fn file_sizes_in_the_readme_are_within_a_fifth_of_the_real_ones() {
-    // Each size follows a link, as in `[frame.rs](src/wire/frame.rs) (250)`.
+    // Each size follows a link, as in `[frame.rs](crates/core/src/wire/frame.rs) (250)`.
     let sizes = README.split("](").filter_map(|rest| {
         let (path, rest) = rest.split_once(')')?;
         Some((path, rest.strip_prefix(" (")?.split_once(')')?.0.parse::<usize>().ok()?))

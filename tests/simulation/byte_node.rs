@@ -6,19 +6,19 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use kvstore::net::{ConnectionId, Readiness};
 use kvstore::replica::Replica;
 use kvstore::server::conn::Limits;
 use kvstore::server::message_bus::{Encryption, MessageBus};
 use kvstore::server::node::{Node, membership};
 use kvstore::server::peers::PeerEntry;
 use kvstore::server::peers::{LocalIdentity, Peers};
-use kvstore::storage::{Recovered, WriteError};
-use kvstore::time::{Duration, Instant};
-use kvstore::wire::client::Response;
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::frame::FrameKind;
-use kvstore::wire::peer::Message;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::client::Response;
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::frame::FrameKind;
+use kvstore_core::wire::peer::Message;
+use kvstore_net::{ConnectionId, Readiness};
+use kvstore_storage::{Recovered, WriteError};
 use testkit::sim_disk::SimDisk;
 
 use super::checker::violated;
@@ -212,6 +212,6 @@ fn report(
         node.bus_mut().on_event(id, readiness);
     }
     if is_listener_ready {
-        node.bus_mut().on_listener_ready(kvstore::net::ListenerKind::Main);
+        node.bus_mut().on_listener_ready(kvstore_net::ListenerKind::Main);
     }
 }

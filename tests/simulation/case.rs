@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use kvstore::time::Duration;
+use kvstore_core::time::Duration;
 
 use super::pipe_plan::Mode;
 use super::plan::{DueFault, Plan};

@@ -9,14 +9,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvstore::raft::Raft;
-use kvstore::raft::invariants::{self, InvariantState};
 use kvstore::replica::Replica;
-use kvstore::storage::Recovered;
-use kvstore::types::{BootNumber, LogIndex, Term};
-use kvstore::wire::client::{Command, ResponseBody, RoleName};
-use kvstore::wire::entry::{Entry, HardState, Member, Payload};
-use kvstore::wire::peer::{AppendResult, InstallResult, Message};
+use kvstore_core::raft::Raft;
+use kvstore_core::raft::invariants::{self, InvariantState};
+use kvstore_core::types::{BootNumber, LogIndex, Term};
+use kvstore_core::wire::client::{Command, ResponseBody, RoleName};
+use kvstore_core::wire::entry::{Entry, HardState, Member, Payload};
+use kvstore_core::wire::peer::{AppendResult, InstallResult, Message};
+use kvstore_storage::Recovered;
 use testkit::sim_disk::SimDisk;
 
 use super::membership::Membership;
@@ -497,7 +497,7 @@ impl Checker {
 
 fn check_log_limit(node: Member, raft: &Raft) {
     // The leader accepts an entry whenever it is below the limit, so it may exceed the limit by one entry.
-    let slack = kvstore::wire::entry::MAX_ENTRY_BYTES;
+    let slack = kvstore_core::wire::entry::MAX_ENTRY_BYTES;
     let used = raft.log().uncommitted_bytes();
     // After a restart it may also inherit any number of entries that it does not yet know to be committed. It must
     // then accept no write, but still appends lease renewals and expiries.

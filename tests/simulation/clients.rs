@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use kvstore::client::WriteId;
 use kvstore::client::dispatcher::{Dispatcher, LinkId};
-use kvstore::time::{Duration, Instant};
-use kvstore::types::{ClientId, ClientName, Sequence};
-use kvstore::wire::client::Operation;
-use kvstore::wire::entry::SnapshotId;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{ClientId, ClientName, Sequence};
+use kvstore_core::wire::client::Operation;
+use kvstore_core::wire::entry::SnapshotId;
 
 use super::coordination::Coordinator;
 use super::node::{Connection, address, id_of};

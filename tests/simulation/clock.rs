@@ -1,6 +1,6 @@
 //! Simulated node clocks. Each has a different origin and runs slightly fast or slow.
 
-use kvstore::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant};
 
 /// A node's monotonic clock, as a function of the world's time.
 ///

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvstore::client::Error;
 use kvstore::client::dispatcher::Completion;
 use kvstore::kv::StateMachine;
-use kvstore::types::{LeaseId, Revision};
-use kvstore::wire::client::FollowStage::{self, Copying, Ended, Following, Sealed, Switching};
-use kvstore::wire::client::{
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::FollowStage::{self, Copying, Ended, Following, Sealed, Switching};
+use kvstore_core::wire::client::{
     FollowStep, KeyRange, KeyValue, Operation, Outcome, Range, RequestBody, StoreError,
 };
 

@@ -3,8 +3,8 @@
 use kvstore::replica::Replica;
 use kvstore::server::node::membership;
 use kvstore::server::peers::MembershipView;
-use kvstore::types::{BootNumber, ClusterId, LogIndex};
-use kvstore::wire::entry::{Configuration, Member, MemberRecord};
+use kvstore_core::types::{BootNumber, ClusterId, LogIndex};
+use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
 use testkit::sim_disk::SimDisk;
 
 use super::node::index_of;

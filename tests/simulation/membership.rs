@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvstore::raft::{Log, Raft};
-use kvstore::time::Duration;
-use kvstore::types::LogIndex;
-use kvstore::wire::entry::{Configuration, Member};
-use kvstore::wire::peer::Message;
+use kvstore_core::raft::{Log, Raft};
+use kvstore_core::time::Duration;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::entry::{Configuration, Member};
+use kvstore_core::wire::peer::Message;
 
 use super::checker::violated;
 use super::pipe_plan::Mode;

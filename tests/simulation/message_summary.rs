@@ -1,6 +1,6 @@
 //! One-line summaries of Raft messages for the simulation trace.
 
-use kvstore::wire::peer::{AppendResult, Message};
+use kvstore_core::wire::peer::{AppendResult, Message};
 
 /// Formats a message's name and fields, without the content of its entries.
 pub(crate) fn of_message(message: &Message) -> String {

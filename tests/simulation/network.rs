@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvstore::time::{Duration, Instant};
-use kvstore::wire::peer::Message;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::peer::Message;
 
 use super::node::Connection;
 use super::pipes::Pipes;

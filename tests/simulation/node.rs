@@ -7,19 +7,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore::raft;
 use kvstore::replica::{Replica, ReplicaOptions, SnapshotOptions};
 use kvstore::server::conn::Limits;
-use kvstore::storage::{self, OpenError, Recovered, Storage, WriteError};
-use kvstore::time::{Duration, Instant};
-use kvstore::types::{BootNumber, Incarnation, LogIndex, NodeId};
-use kvstore::wire::Writer;
-use kvstore::wire::client::Response;
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{Entry, HighWaterMark, Member, Payload};
-use kvstore::wire::hello::ServerHello;
-use kvstore::wire::peer::Message;
-use kvstore::worker::Wake;
+use kvstore_core::raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
+use kvstore_core::wire::Writer;
+use kvstore_core::wire::client::Response;
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Entry, HighWaterMark, Member, Payload};
+use kvstore_core::wire::hello::ServerHello;
+use kvstore_core::wire::peer::Message;
+use kvstore_core::worker::Wake;
+use kvstore_storage::{self as storage, OpenError, Recovered, Storage, WriteError};
 use testkit::sim_disk::{End, SimDisk};
 
 use super::byte_node::{ByteNode, Surroundings};

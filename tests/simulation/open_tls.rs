@@ -7,8 +7,9 @@
 use std::sync::LazyLock;
 
 use bytes::{Buf, BytesMut};
-use kvstore::tls::{Credential, Revoked};
-use kvstore::types::NodeId;
+use kvstore_core::types::NodeId;
+use kvstore_net::test_util::TestCa;
+use kvstore_net::tls::{Credential, Revoked};
 use rustls::crypto::cipher::{
     AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter, MessageEncrypter,
     OutboundOpaqueMessage, OutboundPlainMessage, PrefixedPayload, Tls13AeadAlgorithm,
@@ -19,7 +20,6 @@ use rustls::{
     CipherSuiteCommon, ConnectionTrafficSecrets, ContentType, Error, ProtocolVersion, SupportedCipherSuite,
     Tls13CipherSuite,
 };
-use testkit::ca::TestCa;
 
 /// The most nodes that a simulated cluster ever has.
 const NODES: u64 = 16;

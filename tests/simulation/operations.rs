@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvstore::client::dispatcher::Completion;
 use kvstore::client::{Error, WriteId};
-use kvstore::time::Instant;
-use kvstore::types::{ClientId, NodeId, Revision, Sequence};
-use kvstore::wire::client::{
+use kvstore_core::time::Instant;
+use kvstore_core::types::{ClientId, NodeId, Revision, Sequence};
+use kvstore_core::wire::client::{
     KeyRange, Operation, Outcome, Range, RequestBody, ResponseBody, StoreError, Write,
 };
-use kvstore::wire::entry::SnapshotId;
+use kvstore_core::wire::entry::SnapshotId;
 
 use super::checker::violated;
 use super::reference::Reference;

@@ -2,7 +2,7 @@
 
 use kvstore::replica::{Budget, SnapshotOptions};
 use kvstore::server::conn::Limits;
-use kvstore::wire::MAX_MEMBERS;
+use kvstore_core::wire::MAX_MEMBERS;
 
 use super::plan::{NetworkConditions, NodeLimits};
 use super::rng::Rng;

@@ -17,17 +17,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use kvstore::net::{ConnectionId, Readiness};
+use kvstore_net::{ConnectionId, Readiness};
 use testkit::sim_disk::SimDisk;
-
-use super::addresses::AddressBook;
-use super::node::Connection;
-use super::pipe_plan::{PipePlan, SocketFault};
-use super::rng::Rng;
 
 pub(crate) use self::flights::{Delivery, Piece};
 use self::watch::FrameTap;
 pub(crate) use self::watch::SentFrame;
+use super::addresses::AddressBook;
+use super::node::Connection;
+use super::pipe_plan::{PipePlan, SocketFault};
+use super::rng::Rng;
 
 /// A shared handle to all simulated connections and listeners.
 #[derive(Clone)]
@@ -129,7 +128,7 @@ pub(super) struct Flow {
     pub(super) is_stalled: bool,
     /// Undelivered data: its end offset, and whether it includes the FIN.
     pub(super) held: Option<(u64, bool)>,
-    pub(super) last_arrival: kvstore::time::Instant,
+    pub(super) last_arrival: kvstore_core::time::Instant,
 }
 
 /// A socket operation of a process, which the world turns into packets.
@@ -283,7 +282,7 @@ impl Pipes {
         let mut state = self.state();
         for flow in state.pipes.values_mut().flat_map(|pipe| &mut pipe.flows) {
             flow.is_stalled = false;
-            flow.last_arrival = kvstore::time::Instant::ZERO;
+            flow.last_arrival = kvstore_core::time::Instant::ZERO;
             if flow.launched > flow.arrived {
                 let (_, fin) = flow.held.unwrap_or_default();
                 flow.held = Some((flow.launched, fin));

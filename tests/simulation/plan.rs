@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use kvstore::kv::{Quota, SessionLimits};
-use kvstore::raft::Config;
 use kvstore::replica::SnapshotOptions;
-use kvstore::time::{Duration, Instant};
-use kvstore::wire::entry::Member;
+use kvstore_core::raft::Config;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::entry::Member;
 
 use super::pipe_plan::{Mode, PipePlan, for_streams};
 use super::rng::Rng;

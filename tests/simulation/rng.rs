@@ -3,7 +3,7 @@
 //! It is implemented here so that a dependency update cannot change what a seed does. Each purpose has a
 //! separate stream, so adding a draw in one place does not affect the others.
 
-use kvstore::time::Duration;
+use kvstore_core::time::Duration;
 
 /// One stream of random numbers.
 #[derive(Clone, Debug)]

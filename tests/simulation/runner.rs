@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 use std::time::Instant as RealTime;
 
-use kvstore::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant};
 
 use super::case::Case;
 use super::pipe_plan::Mode;

@@ -1,6 +1,6 @@
 //! Reads the simulator's environment variables: `SIM_*` and `WIDE_SEEDS`.
 
-use kvstore::time::Duration;
+use kvstore_core::time::Duration;
 
 use super::case::{Numbers, Reduction};
 use super::pipe_plan::Mode;

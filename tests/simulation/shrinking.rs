@@ -6,7 +6,7 @@
 
 use std::time::{Duration as RealDuration, Instant as RealTime};
 
-use kvstore::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant};
 
 use super::case::{Case, Numbers};
 use super::plan::{DueFault, Plan};

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use kvstore::net::{ConnectionId, ListenerKind, Socket, SocketIo};
+use kvstore_net::{ConnectionId, ListenerKind, Socket, SocketIo};
 
 use super::node::Connection;
 use super::pipes::Pipes;

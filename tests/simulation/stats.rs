@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvstore::time::Duration;
+use kvstore_core::time::Duration;
 
 use super::coordination::Counts;
 use super::following::Milestone;

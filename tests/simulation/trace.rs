@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use kvstore::time::Instant;
+use kvstore_core::time::Instant;
 
 use super::mirror::hash_on;
 use super::plan::DueFault;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use kvstore::raft::Raft;
-use kvstore::wire::entry::{Member, SnapshotId};
-use kvstore::wire::peer::{InstallSnapshot, Message};
+use kvstore_core::raft::Raft;
+use kvstore_core::wire::entry::{Member, SnapshotId};
+use kvstore_core::wire::peer::{InstallSnapshot, Message};
 
 /// Counts of snapshot events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! followers would otherwise never see the shorter messages that another version or batch limit may produce.
 
 use bytes::Bytes;
-use kvstore::wire::peer::{AppendEntries, Message};
+use kvstore_core::wire::peer::{AppendEntries, Message};
 
 use super::node::encoded;
 use super::rng::Rng;

@@ -29,10 +29,10 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use bytes::Bytes;
 use kvstore::client::dispatcher::LinkId;
-use kvstore::storage::JobKind;
-use kvstore::time::{Duration, Instant};
-use kvstore::wire::client::{Request, Response};
-use kvstore::wire::hello::ServerHello;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::client::{Request, Response};
+use kvstore_core::wire::hello::ServerHello;
+use kvstore_storage::JobKind;
 use testkit::sim_disk::{End, SimDisk};
 
 use super::checker::Checker;

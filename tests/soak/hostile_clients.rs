@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use kvstore::client::{Client, connection};
-use kvstore::wire::client::{Request, RequestBody};
-use kvstore::wire::frame::{self, FrameKind};
-use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
+use kvstore_core::wire::client::{Request, RequestBody};
+use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use rand::RngExt;
 use socket2::SockRef;
 

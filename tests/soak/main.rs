@@ -14,15 +14,14 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::Cluster;
-use kvstore::local_cluster::cleanup::prepare_with_links;
-use kvstore::local_cluster::proxy::Mesh;
-use kvstore::local_cluster::stall_detector::StallDetector;
-use testkit::setup::program;
-use testkit::skip;
-
+use kvstore_support::local_cluster::Cluster;
+use kvstore_support::local_cluster::cleanup::prepare_with_links;
+use kvstore_support::local_cluster::proxy::Mesh;
+use kvstore_support::local_cluster::stall_detector::StallDetector;
 use load::{Requests, Shared, keep_busy, probe};
 use phase::{PhaseReport, Soak, SoakPhase};
+use testkit::setup::program;
+use testkit::skip;
 
 const NODES: usize = 3;
 /// The number of load clients. Each has one request in flight.

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
-use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
-use kvstore::local_cluster::{Cluster, place_of};
+use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
+use kvstore_support::local_cluster::{Cluster, place_of};
 use rustix::process::Signal;
 use testkit::footprint::Footprint;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use kvstore::client::nonblocking::{CallId, Completion, Driver, Registration, TOKENS_PER_DRIVER};
 use kvstore::client::{Dispatcher, Error};
-use kvstore::time::{Clock, Instant};
+use kvstore_core::time::{Clock, Instant};
 use mio::{Events, Poll, Registry, Token};
 
 /// Client drivers that share one poll. They are numbered from 0.

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kvstore::client::{KeyRange, WatchOptions};
-use kvstore::local_cluster::TIMEOUT;
+use kvstore_support::local_cluster::TIMEOUT;
 use testkit::setup::raise_descriptor_limit;
 
 use super::drivers::Drivers;

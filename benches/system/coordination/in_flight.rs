@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use kvstore::client::{Bytes, Operation};
-use kvstore::local_cluster::TIMEOUT;
+use kvstore_support::local_cluster::TIMEOUT;
 use rustix::process::Signal;
 
 use super::drivers::Drivers;

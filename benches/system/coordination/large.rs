@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::{
     Client, Error, KeyRange, LeaseId, Put, Range, Revision, StoreError, Txn, WatchOptions,
 };
-use kvstore::local_cluster::TIMEOUT;
+use kvstore_support::local_cluster::TIMEOUT;
 
 use super::{Plan, VALUE};
 use crate::deployment::Deployment;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::client::nonblocking::CallId;
 use kvstore::client::{Error, EventKind, KeyRange, LeaseId, Operation, Outcome, StoreError, WatchOptions};
-use kvstore::local_cluster::{TIMEOUT, place_of};
-use kvstore::time::Instant;
-use kvstore::wire::client::{RequestBody, ResponseBody};
+use kvstore_core::time::Instant;
+use kvstore_core::wire::client::{RequestBody, ResponseBody};
+use kvstore_support::local_cluster::{TIMEOUT, place_of};
 
 use super::drivers::Drivers;
 use super::{Plan, VALUE};

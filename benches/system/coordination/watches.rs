@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, KeyRange, WatchOptions, Watcher};
-use kvstore::local_cluster::TIMEOUT;
+use kvstore_support::local_cluster::TIMEOUT;
 use rustix::process::Signal;
 
 use super::{Plan, VALUE};

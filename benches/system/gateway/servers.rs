@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::local_cluster::{Cluster, Port, free_ports, list_of_others};
+use kvstore_support::local_cluster::{Cluster, Port, free_ports, list_of_others};
 use rustix::process::Pid;
 
 use crate::etcd::Etcd;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use kvstore::client::{AsyncClient, Deadline, Error, KeyRange, Options, WatchOptions};
+use kvstore_client::{AsyncClient, Deadline, Error, KeyRange, Options, WatchOptions};
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 

@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 use std::{slice, thread};
 
 use kvstore::client::{Client, Reply};
-use kvstore::terminal::{ProgressReporter, print_error, with_hint};
-use kvstore::types::{Incarnation, LogIndex, NodeId};
-use kvstore::wire::client::{MemberChange, MemberList};
-use kvstore::wire::entry::{Goal, MemberRole};
+use kvstore_core::types::{Incarnation, LogIndex, NodeId};
+use kvstore_core::wire::client::{MemberChange, MemberList};
+use kvstore_core::wire::entry::{Goal, MemberRole};
+use kvstore_support::terminal::{ProgressReporter, print_error, with_hint};
 
 use crate::Failure;
 
@@ -129,10 +129,10 @@ impl TrackedChange<'_> {
 
 #[cfg(test)]
 mod tests {
-    use kvstore::types::{Revision, Term};
-    use kvstore::wire::client::MemberInfo;
-    use kvstore::wire::client::SeenMembers;
-    use kvstore::wire::entry::MemberRecord;
+    use kvstore_core::types::{Revision, Term};
+    use kvstore_core::wire::client::MemberInfo;
+    use kvstore_core::wire::client::SeenMembers;
+    use kvstore_core::wire::entry::MemberRecord;
 
     use super::*;
 

@@ -27,11 +27,11 @@ use std::process::ExitCode;
 use arguments::{Arguments, asks_for_json};
 use clap::error::ErrorKind;
 use kvstore::client;
-use kvstore::storage::{BackupError, SnapshotFileError};
-use kvstore::terminal::{
+use kvstore_core::types::{LeaseId, NodeId};
+use kvstore_storage::{BackupError, SnapshotFileError};
+use kvstore_support::terminal::{
     ignore_broken_pipe, ignore_file_size_signal, one_line, pid_one, print_help, with_hint,
 };
-use kvstore::types::{LeaseId, NodeId};
 use output::Output;
 
 /// The reason a command failed.

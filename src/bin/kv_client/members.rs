@@ -5,12 +5,12 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use kvstore::client::{Client, Error, NodeView, Reply};
-use kvstore::terminal::write_table;
-use kvstore::types::NodeId;
-use kvstore::wire::address;
-use kvstore::wire::client::{MemberChange, MemberInfo, MemberList};
-use kvstore::wire::cluster_version::Release;
-use kvstore::wire::entry::{Goal, MemberRole};
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::address;
+use kvstore_core::wire::client::{MemberChange, MemberInfo, MemberList};
+use kvstore_core::wire::cluster_version::Release;
+use kvstore_core::wire::entry::{Goal, MemberRole};
+use kvstore_support::terminal::write_table;
 use serde_json::{Value, json};
 
 use crate::Failure;

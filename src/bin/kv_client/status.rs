@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use kvstore::client::NodeView;
-use kvstore::terminal::{print_error, write_table};
-use kvstore::tls::{NOTICE_SECONDS, day};
-use kvstore::types::{ClusterId, LogIndex, NodeId, Term, in_words};
-use kvstore::wire::client::{NodeStatus, RoleName};
+use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term, in_words};
+use kvstore_core::wire::client::{NodeStatus, RoleName};
+use kvstore_net::tls::{NOTICE_SECONDS, day};
+use kvstore_support::terminal::{print_error, write_table};
 use serde_json::{Value, json};
 
 use crate::arguments::seconds_left;

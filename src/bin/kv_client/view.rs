@@ -16,9 +16,9 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use kvstore::http1::{self, Head, Responder, Response};
-use kvstore::terminal::{ignore_broken_pipe, stdout};
-use kvstore::tls::{Credential, Tls};
+use kvstore_net::tls::{Credential, Tls};
+use kvstore_support::http1::{self, Head, Responder, Response};
+use kvstore_support::terminal::{ignore_broken_pipe, stdout};
 
 use crate::Failure;
 

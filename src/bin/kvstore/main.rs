@@ -20,18 +20,18 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use kvstore::local_cluster::cleanup::end_with;
 use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
-use kvstore::storage::{FileDisk, Storage, StorageOptions, has_joined};
-use kvstore::terminal::allocator::{self, Allocator};
-use kvstore::terminal::log_writer::{self, write_with_timeout};
-use kvstore::terminal::{
+use kvstore_core::types::Incarnation;
+use kvstore_core::wire::address;
+use kvstore_storage::{FileDisk, Storage, StorageOptions, has_joined};
+use kvstore_support::local_cluster::cleanup::end_with;
+use kvstore_support::terminal::allocator::{self, Allocator};
+use kvstore_support::terminal::log_writer::{self, write_with_timeout};
+use kvstore_support::terminal::{
     GenerateFlags, Invocation, Variables, announce_ready, ignore_broken_pipe, ignore_file_size_signal,
     one_line, pid_one, print_error, print_help, stderr, stdout,
 };
-use kvstore::types::Incarnation;
-use kvstore::wire::address;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use kvstore::terminal::{print_error, stdout};
-use kvstore::{http1, net};
+use kvstore_net as net;
+use kvstore_support::http1;
+use kvstore_support::terminal::{print_error, stdout};
 
 use crate::after_printing;
 

@@ -14,15 +14,15 @@ use clap::{Arg, ArgMatches, Args, Command, CommandFactory};
 use kvstore::kv::{SessionLimits, SnapshotWriter, StateMachine};
 use kvstore::replica::whole_state;
 use kvstore::server::config::{Flags, ServerConfig};
-use kvstore::storage::{
+use kvstore_core::types::{ClusterId, Incarnation, Revision, Term};
+use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Member, Snapshot};
+use kvstore_storage::{
     BackupError, Damage, FileDisk, Loss, OpenError, RestoreError, Salvaged, StorageOptions, inspect, restore,
     salvage,
 };
-use kvstore::terminal::{ProgressReporter, ignore_broken_pipe, print_error, shell_word, stdout};
-use kvstore::types::{ClusterId, Incarnation, Revision, Term};
-use kvstore::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{Configuration, Member, Snapshot};
+use kvstore_support::terminal::{ProgressReporter, ignore_broken_pipe, print_error, shell_word, stdout};
 
 use crate::inspect::{BackupFile, STDIN_PATH, rejection, watch_reading};
 use crate::{Cli, wrong_usage};

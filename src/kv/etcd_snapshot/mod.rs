@@ -16,18 +16,15 @@ mod bolt;
 mod reader;
 mod writer;
 
-use bytes::Bytes;
-use thiserror::Error;
-
 pub use bolt::{MAGIC_END as ETCD_MAGIC_END, has_magic as is_etcd_snapshot};
+use bytes::Bytes;
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::ETCD_CHECKSUM_BYTES;
 pub use reader::EtcdSnapshot;
+use thiserror::Error;
 pub use writer::EtcdSnapshotWriter;
 
 use super::BuildError;
-use crate::types::Revision;
-
-/// The size of the SHA-256 at the end of a snapshot, in bytes.
-pub const ETCD_CHECKSUM_BYTES: u64 = 32;
 
 const KEY_BUCKET: &[u8] = b"key";
 const LEASE_BUCKET: &[u8] = b"lease";

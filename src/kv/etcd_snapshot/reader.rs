@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
 
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
@@ -16,8 +18,6 @@ use super::{
     parse_revision_key,
 };
 use crate::kv::{BuildError, StateBuilder, StateMachine};
-use crate::types::{LeaseId, Revision};
-use crate::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 
 /// The number of bytes that are read at a time to verify the checksum.
 const SLICE_BYTES: usize = 256 << 10;

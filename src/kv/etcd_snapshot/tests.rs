@@ -2,14 +2,14 @@
 
 use std::io::Cursor;
 
+use kvstore_core::types::LeaseId;
+use kvstore_core::wire::MAX_VALUE_BYTES;
+use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 use prost::Message;
 
 use super::bolt::{BoltWriter, Bucket, meta_checksum};
 use super::*;
 use crate::kv::{StateBuilder, StateMachine};
-use crate::types::LeaseId;
-use crate::wire::MAX_VALUE_BYTES;
-use crate::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 
 type Entry = (Vec<u8>, Vec<u8>);
 

@@ -1,6 +1,7 @@
 //! Encodes the keys and leases of a state as a snapshot that etcd can restore.
 
 use bytes::Bytes;
+use kvstore_core::types::Revision;
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
@@ -11,7 +12,6 @@ use super::{
 };
 use crate::kv::store::Store;
 use crate::kv::{Leases, StateMachine};
-use crate::types::Revision;
 
 /// The buckets that etcd expects, and for which kvstore has no data.
 const EMPTY_BUCKETS: [&[u8]; 7] =

@@ -4,10 +4,10 @@
 //! deletes the key). Long values are shared with the store and with the neighbouring changes of the same key.
 
 use bytes::Bytes;
+use kvstore_core::types::{ClusterTime, Revision};
+use kvstore_core::wire::client::{Event, EventKind, KeyRange, RangeEnd};
 
 use crate::kv::store::{KeyValues, Leaf, Pair, shrink};
-use crate::types::{ClusterTime, Revision};
-use crate::wire::client::{Event, EventKind, KeyRange, RangeEnd};
 
 /// A chunk is full at this many changes. Fewer would make more chunks for a read of the past to search, and more would
 /// make inserting into the index slow.

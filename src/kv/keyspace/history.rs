@@ -10,10 +10,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use kvstore_core::types::{ClusterTime, Revision};
+use kvstore_core::wire::client::HistoryInfo;
+
 use super::chunk::{Change, Chunk, Mark, Position, Sums, Tail};
 use crate::kv::store::{Hash64, Hashed, Pair, SharedValue};
-use crate::types::{ClusterTime, Revision};
-use crate::wire::client::HistoryInfo;
 
 /// How long a revision can still be read after the next one, unless the cluster sets another time. Kubernetes
 /// compacts every five minutes, to the revision of five minutes ago.

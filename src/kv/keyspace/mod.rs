@@ -8,12 +8,12 @@ mod view;
 pub use chunk::Change;
 pub(super) use history::HistoryLimits;
 pub use history::{DEFAULT_HISTORY_AGE_MS, History};
+use kvstore_core::types::{ClusterTime, LeaseId, Revision};
+use kvstore_core::wire::client::{Range, RangeResult, StoreError};
 pub use view::MAX_EXAMINED;
 pub(super) use view::{Budget, CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, PageLimits, SKIPPED_VALUE_BYTES, View};
 
 use super::store::{Pair, Store};
-use crate::types::{ClusterTime, LeaseId, Revision};
-use crate::wire::client::{Range, RangeResult, StoreError};
 
 /// The keys and their history. A clone shares their memory, and does not see later changes.
 ///

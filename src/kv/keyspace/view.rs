@@ -8,13 +8,14 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::{
+    ITEM_BYTES, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Range, RangeEnd, RangeResult, SortTarget, StoreError,
+};
+
 use super::Keyspace;
 use super::chunk::Kind;
 use crate::kv::store::Pair;
-use crate::types::Revision;
-use crate::wire::client::{
-    ITEM_BYTES, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Range, RangeEnd, RangeResult, SortTarget, StoreError,
-};
 
 /// The maximum number of keys and changes that one request may examine, in all of its compares and ranges. It
 /// keeps a request well below an election timeout. Like the session limits, it must be the same on all nodes.

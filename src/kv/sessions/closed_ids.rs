@@ -5,10 +5,11 @@
 //! longer if the quota allows. If an id is newer than every forgotten id, the node knows for certain whether
 //! that id ever had a session.
 
+use kvstore_core::types::{ClientId, ClusterTime};
+use kvstore_core::wire::layout::layout;
+
 use super::ledger::Holder;
 use crate::kv::store::{Hash64, Keyed, Leaves, Tree};
-use crate::types::{ClientId, ClusterTime};
-use crate::wire::layout::layout;
 
 /// Hash seeds (domains) that keep the hashes in this module distinct from those of other kinds of object.
 const CLOSED_DOMAIN: u64 = 6;

@@ -2,9 +2,10 @@
 //!
 //! The ledger is derived from the sessions, so it is not part of snapshots or digests.
 
+use kvstore_core::types::account::Account;
+use kvstore_core::wire::layout::layout;
+
 use crate::kv::store::{Hash64, Keyed, Tree};
-use crate::types::account::Account;
-use crate::wire::layout::layout;
 
 /// The client identity whose share of the quota a session uses: the sender of the session's last applied
 /// write.

@@ -1,8 +1,8 @@
 //! Limits on the number, size and lifetime of sessions.
 
-use crate::time::Duration;
-use crate::types::{ClientId, ClusterTime};
-use crate::wire::client::{SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW};
+use kvstore_core::time::Duration;
+use kvstore_core::types::{ClientId, ClusterTime};
+use kvstore_core::wire::client::{SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW};
 
 /// A smaller quota on stored data leaves sessions as much memory as this one, in bytes.
 const MIN_DATA_BYTES: u64 = 64 << 20;

@@ -48,19 +48,19 @@ mod session;
 
 use std::sync::Arc;
 
+use closed_ids::{ClosedId, ClosedIds, EphemeralId};
+use kvstore_core::time::Duration;
+use kvstore_core::types::account::Account;
+use kvstore_core::types::{ClientId, ClusterTime};
+use kvstore_core::wire::client::properties::Effect;
+use kvstore_core::wire::client::{RequestError, ResourceUsage, SessionInfo, Write};
+use ledger::{Holder, Holding, Ledger, Resource};
 pub use limits::{Quota, SessionLimits};
 pub(super) use receipt::{MAX_TRACE_BYTES, Receipt, Summary};
 pub(super) use session::SessionState;
+use session::{Totals, WriteStatus, kept_bytes};
 
 use super::store::{Keyed, Leaves, Tree};
-use crate::time::Duration;
-use crate::types::account::Account;
-use crate::types::{ClientId, ClusterTime};
-use crate::wire::client::properties::Effect;
-use crate::wire::client::{RequestError, ResourceUsage, SessionInfo, Write};
-use closed_ids::{ClosedId, ClosedIds, EphemeralId};
-use ledger::{Holder, Holding, Ledger, Resource};
-use session::{Totals, WriteStatus, kept_bytes};
 
 /// The maximum number of sessions that one `ExpireSessions` entry removes, which keeps each turn of the event
 /// loop short. If more have expired, the leader proposes another entry immediately. Like [`SessionLimits`],

@@ -1,12 +1,12 @@
 //! What a session keeps of an applied write, so that a retry gets the same response.
 
 use bytes::Bytes;
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{MAX_MISMATCH_BYTES, MAX_TXN_ITEMS, StoreError};
+use kvstore_core::wire::layout::{Field, layout, to_bytes};
+use kvstore_core::wire::{DecodeError, Reader, Writer};
 
 use crate::kv::store::Hash64;
-use crate::types::{LeaseId, Revision};
-use crate::wire::client::{MAX_MISMATCH_BYTES, MAX_TXN_ITEMS, StoreError};
-use crate::wire::layout::{Field, layout, to_bytes};
-use crate::wire::{DecodeError, Reader, Writer};
 
 /// The maximum size of the value that a summary keeps, in bytes.
 const MAX_KEPT_BYTES: usize = MAX_MISMATCH_BYTES;
@@ -22,7 +22,7 @@ pub(crate) struct Receipt {
     pub(crate) summary: Summary,
 }
 
-/// A write's [`Outcome`](crate::wire::client::Outcome), without the pairs that a transaction returns.
+/// A write's [`Outcome`](kvstore_core::wire::client::Outcome), without the pairs that a transaction returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Summary {
     Done,

@@ -3,13 +3,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use kvstore_core::types::{ClientId, ClusterTime, Revision, Sequence};
+use kvstore_core::wire::client::{Operation, SessionInfo, Write};
+use kvstore_core::wire::layout::{layout, put, take, to_bytes};
+use kvstore_core::wire::{DecodeError, Reader, Writer};
+
 use super::ledger::Holder;
 use super::receipt::{Receipt, Summary};
 use crate::kv::store::{Hash64, Keyed};
-use crate::types::{ClientId, ClusterTime, Revision, Sequence};
-use crate::wire::client::{Operation, SessionInfo, Write};
-use crate::wire::layout::{layout, put, take, to_bytes};
-use crate::wire::{DecodeError, Reader, Writer};
 
 /// The bytes that one recorded result counts towards the quota, excluding a mismatched value or a
 /// transaction's trace. This equals the size of a `WriteRecord` in memory.
@@ -312,8 +313,9 @@ fn hash_client(hash: Hash64, client: &ClientId) -> Hash64 {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::types::account::Account;
+
     use super::*;
-    use crate::types::account::Account;
 
     #[test]
     fn acknowledged_results_release_their_memory() {

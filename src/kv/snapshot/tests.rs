@@ -1,6 +1,7 @@
+use kvstore_core::types::{ClientId, ClientName, Sequence};
+use kvstore_core::wire::client::{Command, Operation, Write};
+
 use super::*;
-use crate::types::{ClientId, ClientName, Sequence};
-use crate::wire::client::{Command, Operation, Write};
 
 fn key(number: u64) -> Bytes {
     Bytes::from(format!("key {number:05}"))
@@ -123,8 +124,8 @@ fn truncated_or_extended_snapshot_is_rejected() {
 fn client_can_read_the_revision_without_decoding_the_state() {
     let state = example(30);
     let bytes = encoded(&state, usize::MAX).concat();
-    assert_eq!(crate::wire::entry::revision_of_state(&bytes), Some(state.revision()));
-    assert_eq!(crate::wire::entry::revision_of_state(&bytes[..20]), None);
+    assert_eq!(kvstore_core::wire::entry::revision_of_state(&bytes), Some(state.revision()));
+    assert_eq!(kvstore_core::wire::entry::revision_of_state(&bytes[..20]), None);
 }
 
 #[test]

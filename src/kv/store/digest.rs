@@ -71,8 +71,9 @@ impl Hash64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
+
+    use super::*;
 
     #[test]
     fn hash_of_known_input_is_part_of_the_format() {

@@ -10,12 +10,11 @@ use std::ops::{Bound, Range};
 
 pub(super) use digest::Hash64;
 pub(super) use key_values::{KeyValues, shrink};
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{KeyRange, RangeEnd};
 pub(super) use pair::{Hashed, Pair, SharedValue, put_varint, take_varint};
 pub(super) use span::{Span, Spans};
 pub(super) use tree::{Keyed, Leaf, Leaves, SharedLeaf, Tree};
-
-use crate::types::{LeaseId, Revision};
-use crate::wire::client::{KeyRange, RangeEnd};
 
 /// The cost of finding, adding or removing a pair of any size, in the unit of [`Store::work_bytes`].
 pub(super) const PAIR_WORK_BYTES: u64 = 1 << 10;
@@ -247,9 +246,11 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use proptest::prelude::*;
     use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
 
     type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 

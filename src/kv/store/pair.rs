@@ -12,22 +12,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::KeyValue;
+use kvstore_core::wire::client::quota::{self, SHARED_BYTES};
 use smallvec::SmallVec;
 
 use super::Hash64;
-use crate::types::{LeaseId, Revision};
-use crate::wire::client::KeyValue;
 
 /// The hash seed (domain) that keeps the hashes of key-value pairs distinct from those of other objects.
 const PAIR_DOMAIN: u64 = 1;
-/// The smallest value that is shared. Copies of a shorter one take less memory than sharing it does.
-pub(crate) const SHARED_BYTES: usize = 64;
-/// What a pair counts as stored besides its key and value: its metadata, and its place in a leaf or in the history.
-const PAIR_OVERHEAD_BYTES: u64 = 48;
-/// What a shared value counts besides its bytes: its header, and the allocator's rounding of small sizes.
-const SHARED_OVERHEAD_BYTES: u64 = 64;
-/// The part of a key beyond this size counts twice. Few such keys fit in a leaf, so most are also copied to a branch.
-const LONG_KEY_BYTES: usize = 512;
 
 /// A value with its hash, so that replacing or deleting it does not read its bytes.
 ///
@@ -129,8 +122,7 @@ impl<'a> Pair<'a> {
 
     /// Returns what the pair counts as stored, in bytes. It is close to the memory that the pair uses.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        let sharing = if self.value.len() >= SHARED_BYTES { SHARED_OVERHEAD_BYTES } else { 0 };
-        PAIR_OVERHEAD_BYTES + sharing + (self.len() + self.key.len().saturating_sub(LONG_KEY_BYTES)) as u64
+        quota::stored_bytes(self.key, self.value)
     }
 
     /// Returns the size of the pair's encoding, in bytes.

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-
-use crate::wire::client::{KeyRange, RangeEnd};
+use kvstore_core::wire::client::{KeyRange, RangeEnd};
 
 /// The keys from `start` up to but excluding `end`. An `end` of `None` is after every key.
 #[derive(Clone, Debug, PartialEq, Eq)]

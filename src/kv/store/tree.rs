@@ -554,9 +554,11 @@ impl<T: Keyed> Tree<Vec<T>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use proptest::prelude::*;
     use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
 
     impl Keyed for (u16, u32) {
         type Key = u16;

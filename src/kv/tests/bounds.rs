@@ -1,16 +1,16 @@
 //! Tests that work, results and the history stay within their limits.
 
 use bytes::Bytes;
-
-use super::driver::{Driver, everything, get};
-use crate::kv::{Applied, DEFAULT_HISTORY_AGE_MS, MAX_EXAMINED};
-use crate::types::{ClusterId, ClusterTime, LeaseId, Revision};
-use crate::wire::client::{
+use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, Revision};
+use kvstore_core::wire::client::{
     Command, Compare, CompareTarget, DeleteRange, KeyRange, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, OpResult,
     Operation, Outcome, Put, Range, RangeResult, Relation, ResponseBody, SortTarget, StoreError, Txn,
     TxnResult,
 };
-use crate::wire::{MAX_KEY_BYTES, MAX_RESPONSE_BYTES, MAX_VALUE_BYTES};
+use kvstore_core::wire::{MAX_KEY_BYTES, MAX_RESPONSE_BYTES, MAX_VALUE_BYTES};
+
+use super::driver::{Driver, everything, get};
+use crate::kv::{Applied, DEFAULT_HISTORY_AGE_MS, MAX_EXAMINED};
 
 const KEYS: u32 = 20_000;
 

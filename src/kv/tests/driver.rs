@@ -1,11 +1,11 @@
 //! A single client of a state machine, for tests of keys, history and transactions.
 
 use bytes::Bytes;
+use kvstore_core::types::{ClusterTime, Revision};
+use kvstore_core::wire::client::{Command, Event, KeyRange, Operation, Outcome, Range, Txn, Write};
 
 use super::{named, write};
 use crate::kv::{Applied, SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
-use crate::types::{ClusterTime, Revision};
-use crate::wire::client::{Command, Event, KeyRange, Operation, Outcome, Range, Txn, Write};
 
 /// Numbers writes and log entries. The cluster time advances by 1 ms per entry.
 pub(super) struct Driver {

@@ -1,15 +1,16 @@
 //! Tests which steps a following store accepts, and what they do to its keys, leases, history and snapshots.
 
-use super::driver::{Driver, everything};
-use crate::kv::{Applied, DEFAULT_HISTORY_AGE_MS};
-use crate::types::{ClusterId, ClusterTime, LeaseId, Revision};
-use crate::wire::client::FollowStage::{self, Copying, Ended, Following, Sealed, Switching};
-use crate::wire::client::FollowStep::{self, Enter, Restart, SetLeases};
-use crate::wire::client::{
+use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, Revision};
+use kvstore_core::wire::client::FollowStage::{self, Copying, Ended, Following, Sealed, Switching};
+use kvstore_core::wire::client::FollowStep::{self, Enter, Restart, SetLeases};
+use kvstore_core::wire::client::{
     Command, KeyValue, MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Operation,
     Outcome, Put, Range, RequestError, StoreError, Txn,
 };
-use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+
+use super::driver::{Driver, everything};
+use crate::kv::{Applied, DEFAULT_HISTORY_AGE_MS};
 
 const OWNER: u64 = 7;
 const SOURCE: u64 = 0xE7CD;

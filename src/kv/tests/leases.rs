@@ -1,10 +1,10 @@
 //! Tests of leases in the state machine.
 
-use super::*;
+use kvstore_core::types::LeaseId;
+use kvstore_core::types::account::Caller;
+use kvstore_core::wire::client::{DeleteRange, KeyRange, MAX_LEASE_TTL_MS, Put, StoreError, Txn};
 
-use crate::types::LeaseId;
-use crate::types::account::Caller;
-use crate::wire::client::{DeleteRange, KeyRange, MAX_LEASE_TTL_MS, Put, StoreError, Txn};
+use super::*;
 
 const LEASE: LeaseId = LeaseId(7);
 

@@ -377,13 +377,13 @@ fn resources_show_usage_and_limit_of_both_session_kinds() {
 
 #[test]
 fn largest_session_list_fits_in_one_response() {
-    use crate::wire::MAX_CLIENT_FRAME_BYTES;
-    use crate::wire::client::{Response, ResponseBody};
+    use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
+    use kvstore_core::wire::client::{Response, ResponseBody};
     let name = ClientName::new(&[7; ClientName::MAX_BYTES]).unwrap();
     let info = SessionInfo { name, last_sequence: Sequence(1), kept_results: 1, last_write: Revision(1) };
     let body = ResponseBody::Sessions(vec![info; SessionLimits::STANDARD.named.sessions]);
-    let mut out = crate::wire::Writer::new();
-    Response { id: 1, revision: Revision(1), index: LogIndex(50), term: crate::types::Term(3), body }
+    let mut out = kvstore_core::wire::Writer::new();
+    Response { id: 1, revision: Revision(1), index: LogIndex(50), term: kvstore_core::types::Term(3), body }
         .encode(&mut out);
     assert!(out.len() <= MAX_CLIENT_FRAME_BYTES as usize, "{}", out.len());
 }

@@ -1,14 +1,15 @@
 //! Tests of every response that a session can give, and property tests over random command sequences.
 
-use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvstore_core::time::Duration;
+use kvstore_core::types::account::Account;
+use kvstore_core::types::{ClientId, ClientName, Sequence};
+use kvstore_core::wire::client::{Command, Operation};
+use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use proptest::prelude::*;
+
 use super::*;
-use crate::time::Duration;
-use crate::types::account::Account;
-use crate::types::{ClientId, ClientName, Sequence};
-use crate::wire::client::{Command, Operation};
-use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 mod accounts;
 mod bounds;

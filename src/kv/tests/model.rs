@@ -1,19 +1,20 @@
 //! Compares the state machine with a plain model, using random requests, retries, snapshots and restores.
 
-use proptest::prelude::*;
-use proptest::sample::{Index, select};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::driver::Driver;
-use crate::kv::{Applied, Recorded};
-use crate::types::{ClusterId, LeaseId, Revision};
-use crate::wire::client::{
+use bytes::Bytes;
+use kvstore_core::types::{ClusterId, LeaseId, Revision};
+use kvstore_core::wire::client::{
     Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult, Operation,
     Outcome, Put, Range, RangeResult, Relation, RequestError, ResponseBody, RevisionBounds, SortTarget,
     StoreError, Txn, TxnResult, Write,
 };
-use bytes::Bytes;
+use proptest::prelude::*;
+use proptest::sample::{Index, select};
+
+use super::driver::Driver;
+use crate::kv::{Applied, Recorded};
 
 type Pairs = BTreeMap<Bytes, KeyValue>;
 

@@ -1,11 +1,13 @@
 //! Tests which writes the quota rejects, and how the history shares it.
 
-use super::driver::{Driver, everything};
-use crate::kv::{Applied, quota_bytes_of};
-use crate::types::{ClusterTime, LeaseId};
-use crate::wire::client::{
+use kvstore_core::types::{ClusterTime, LeaseId};
+use kvstore_core::wire::client::quota;
+use kvstore_core::wire::client::{
     Command, DeleteRange, KeyRange, Operation, Outcome, Put, StorageLimits, StoreError, Txn,
 };
+
+use super::driver::{Driver, everything};
+use crate::kv::Applied;
 
 const QUOTA: u64 = 64 << 10;
 const LEASE: LeaseId = LeaseId(1);
@@ -94,7 +96,8 @@ fn leases_leave_half_of_the_quota_and_return_all_that_they_took() {
         driver.txn(Txn::default().then(Put::new(key, "value").with_lease(LeaseId(id))));
     }
     let pairs = driver.state.range(&everything()).unwrap().pairs;
-    let pair_bytes: u64 = pairs.iter().map(quota_bytes_of).sum();
+    let pair_bytes: u64 =
+        pairs.iter().map(|pair| quota::pair_bytes(&pair.key, &pair.value, pair.lease)).sum();
     assert_eq!((pairs.len(), driver.state.live_bytes()), (2, lease_bytes + pair_bytes));
     driver.restart();
     (1..=count).for_each(|id| _ = driver.run(Operation::RevokeLease { id: LeaseId(id) }));

@@ -1,14 +1,15 @@
 //! Bugs that other implementations of etcd's data model have shipped, and edge cases of that model.
 
-use super::driver::{Driver, everything, get};
-use crate::kv::keyspace::Budget;
-use crate::kv::{check_txn, txn};
-use crate::types::{ClusterId, LeaseId, Revision};
-use crate::wire::MAX_REQUEST_BYTES;
-use crate::wire::client::{
+use kvstore_core::types::{ClusterId, LeaseId, Revision};
+use kvstore_core::wire::MAX_REQUEST_BYTES;
+use kvstore_core::wire::client::{
     Compare, DeleteRange, EventKind, KeyRange, MAX_TXN_ITEMS, Op, OpResult, Operation, Outcome, Put, Range,
     Relation, RequestError, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
 };
+
+use super::driver::{Driver, everything, get};
+use crate::kv::keyspace::Budget;
+use crate::kv::{check_txn, txn};
 
 /// Returns the values that each range of a transaction found.
 fn values(outcome: Outcome) -> Vec<Vec<bytes::Bytes>> {

@@ -9,12 +9,12 @@
 mod plan;
 mod results;
 
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::{Op, Txn};
 pub(super) use plan::{Plan, Step};
 pub(super) use results::{outcome, results};
 
 use super::store::PAIR_WORK_BYTES;
-use crate::types::Revision;
-use crate::wire::client::{Op, Txn};
 
 /// Returns the work of validating `txn` and looking up its ranges, in the unit of `StateMachine::work_bytes`.
 /// It arises even if the transaction is rejected or finds no key.

@@ -3,6 +3,10 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use kvstore_core::types::{ClientId, LeaseId, Revision};
+use kvstore_core::wire::client::{
+    Compare, CompareTarget, FollowStep, Op, Put, RangeEnd, Relation, StoreError, Txn,
+};
 use smallvec::SmallVec;
 
 use crate::kv::Leases;
@@ -11,8 +15,6 @@ use crate::kv::keyspace::{Budget, Keyspace};
 use crate::kv::lease::Payer;
 use crate::kv::sessions::Summary;
 use crate::kv::store::{Pair, Span, Spans, put_varint};
-use crate::types::{ClientId, LeaseId, Revision};
-use crate::wire::client::{Compare, CompareTarget, FollowStep, Op, Put, RangeEnd, Relation, StoreError, Txn};
 
 /// One change to the state. Performing it cannot fail.
 #[derive(Clone, Debug)]

@@ -1,13 +1,14 @@
 //! Computes the results of an executed transaction from its receipt and the history.
 
+use kvstore_core::types::Revision;
+use kvstore_core::wire::MAX_RESPONSE_BYTES;
+use kvstore_core::wire::client::{
+    KeyRange, KeyValue, Op, OpResult, Operation, Outcome, Range, RangeResult, StoreError, Txn, TxnResult,
+};
+
 use crate::kv::keyspace::{Budget, Change, Keyspace, PageLimits, View};
 use crate::kv::sessions::{Receipt, Summary};
 use crate::kv::store::{Pair, take_varint};
-use crate::types::Revision;
-use crate::wire::MAX_RESPONSE_BYTES;
-use crate::wire::client::{
-    KeyRange, KeyValue, Op, OpResult, Operation, Outcome, Range, RangeResult, StoreError, Txn, TxnResult,
-};
 
 /// The pairs of a result do not fit in a response, take too long to read, or are no longer in the history.
 struct Unavailable;

@@ -16,18 +16,18 @@
 mod reads;
 mod renewals;
 
+use kvstore_core::raft::Raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Term};
+use kvstore_core::wire::client::{Command, RequestError, ResponseBody, StoreError};
 pub(super) use reads::{lease_info, list_leases};
+use renewals::Renewals;
 
 use super::requests::{MAX_UNAPPLIED_BYTES, PendingRequest};
 use super::space::Space;
 use super::time::{ClusterClock, LeaseState};
 use super::transport::Waiter;
 use crate::kv::StateMachine;
-use crate::raft::Raft;
-use crate::time::{Duration, Instant};
-use crate::types::{ClusterTime, LeaseId, LogIndex, Term};
-use crate::wire::client::{Command, RequestError, ResponseBody, StoreError};
-use renewals::Renewals;
 
 /// The shortest and longest time that a leader leaves the log without a new timestamp while leases exist.
 const MIN_TIMESTAMP_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,12 +1,12 @@
 //! The responses to `LeaseInfo` and `ListLeases`.
 
 use bytes::Bytes;
+use kvstore_core::types::identity::Identity;
+use kvstore_core::types::{ClusterTime, LeaseId};
+use kvstore_core::wire::MAX_RESPONSE_BYTES;
+use kvstore_core::wire::client::{LeaseInfo, RequestError, ResponseBody, StoreError};
 
 use crate::kv::Leases;
-use crate::types::identity::Identity;
-use crate::types::{ClusterTime, LeaseId};
-use crate::wire::MAX_RESPONSE_BYTES;
-use crate::wire::client::{LeaseInfo, RequestError, ResponseBody, StoreError};
 
 /// Describes a lease at the cluster time `now`, with one page of its keys if `keys_from` is set. Each identity in
 /// `caller` must then be permitted to read all keys of the lease. Adds the size of the listed keys to `work_bytes`.

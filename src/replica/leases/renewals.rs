@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 
-use crate::raft::Raft;
+use kvstore_core::raft::Raft;
+use kvstore_core::types::account::Usage;
+use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Term};
+use kvstore_core::wire::client::{Command, RequestError};
+
 use crate::replica::transport::{Waiter, busy};
-use crate::types::account::Usage;
-use crate::types::{ClusterTime, LeaseId, LogIndex, Term};
-use crate::wire::client::{Command, RequestError};
 
 /// The renewals in one log entry, in the order of the entry's lease ids.
 type Batch = Vec<(Waiter, LeaseId)>;

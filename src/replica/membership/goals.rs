@@ -3,14 +3,15 @@
 
 use std::collections::BTreeMap;
 
+use kvstore_core::raft::Log;
+use kvstore_core::types::{LogIndex, NodeId, in_words, nodes_in_words};
+use kvstore_core::wire::MAX_MEMBERS;
+use kvstore_core::wire::address::parse_reachable;
+use kvstore_core::wire::client::MemberChange;
+use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
+
 use super::member_list::few;
 use super::next_step::{ClusterFacts, is_voter, with_addresses, with_record, with_records};
-use crate::raft::Log;
-use crate::types::{LogIndex, NodeId, in_words, nodes_in_words};
-use crate::wire::MAX_MEMBERS;
-use crate::wire::address::parse_reachable;
-use crate::wire::client::MemberChange;
-use crate::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
 
 /// The effect of a membership command.
 #[derive(Clone, Debug, PartialEq, Eq)]

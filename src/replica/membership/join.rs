@@ -15,12 +15,13 @@
 
 use std::collections::BTreeMap;
 
+use kvstore_core::raft::Raft;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::entry::{Configuration, JoinRecord, Member};
+use kvstore_core::wire::peer::JoinAccept;
+use kvstore_storage::{Batch, Disk, Storage, WriteError};
+
 use super::members::Members;
-use crate::raft::Raft;
-use crate::storage::{Batch, Disk, Storage, WriteError};
-use crate::types::LogIndex;
-use crate::wire::entry::{Configuration, JoinRecord, Member};
-use crate::wire::peer::JoinAccept;
 
 /// How many removed members a node remembers. Beyond this limit it forgets the earliest removal.
 const MAX_REMOVED: usize = 256;

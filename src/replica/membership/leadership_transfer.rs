@@ -1,12 +1,13 @@
 //! Leadership transfer (Raft thesis 3.10), at a client's request or because this node is shutting down.
 
+use kvstore_core::raft::{Raft, TransferError};
+use kvstore_core::time::Instant;
+use kvstore_core::types::{NodeId, Term};
+use kvstore_core::wire::client::{RequestError, ResponseBody};
+use kvstore_core::wire::entry::{Member, MemberRecord, MemberRole};
+
 use super::Membership;
-use crate::raft::{Raft, TransferError};
 use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
-use crate::time::Instant;
-use crate::types::{NodeId, Term};
-use crate::wire::client::{RequestError, ResponseBody};
-use crate::wire::entry::{Member, MemberRecord, MemberRole};
 
 /// The maximum number of clients that can wait for a leadership transfer. Further requests are rejected as
 /// busy.

@@ -1,17 +1,18 @@
 //! Builds the text that operators see: the output of `member list`, and the result of each membership
 //! command.
 
+use kvstore_core::raft::Raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{NodeId, mebibytes, nodes_in_words};
+use kvstore_core::wire::client::{MemberChange, MemberInfo, MemberList, SeenMembers};
+use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
+use kvstore_core::wire::peer::{DiskSpace, SpaceLevel};
+
 use super::goals::plan;
 use super::members::Members;
 use super::next_step::{ClusterFacts, held_up_by};
 use super::upgrade::describe_cluster_version;
-use crate::raft::Raft;
 use crate::replica::space::Space;
-use crate::time::{Duration, Instant};
-use crate::types::{NodeId, mebibytes, nodes_in_words};
-use crate::wire::client::{MemberChange, MemberInfo, MemberList, SeenMembers};
-use crate::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
-use crate::wire::peer::{DiskSpace, SpaceLevel};
 
 /// The maximum number of addresses in the `--peers` option suggested for a new node. One live peer is enough,
 /// and a full list might not fit in a response.

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::raft::Raft;
-use crate::time::Instant;
-use crate::types::{BootNumber, LogIndex};
-use crate::wire::cluster_version::VersionRange;
-use crate::wire::entry::{HighWaterMark, Member, MemberRecord};
-use crate::wire::hello::MemberAddress;
-use crate::wire::peer::PeerStatus;
+use kvstore_core::raft::Raft;
+use kvstore_core::time::Instant;
+use kvstore_core::types::{BootNumber, LogIndex};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{HighWaterMark, Member, MemberRecord};
+use kvstore_core::wire::hello::MemberAddress;
+use kvstore_core::wire::peer::PeerStatus;
 
 /// What this node has learned about the members over its peer connections. This does not determine who is a
 /// member; only the configuration does.
@@ -214,8 +214,9 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::types::{Incarnation, NodeId};
+
     use super::*;
-    use crate::types::{Incarnation, NodeId};
 
     fn member(id: u64) -> Member {
         Member { id: NodeId(id), incarnation: Incarnation(id) }

@@ -21,26 +21,26 @@ mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) use join::Removal;
-pub(super) use leadership_transfer::LeadershipTransfers;
-pub(super) use member_list::seen_members;
-
-use super::space::Space;
-use super::transport::{ClientConnection, Transport, Waiter};
-use crate::raft::Raft;
-use crate::storage::{Batch, Disk, Storage, WriteError};
-use crate::time::{Duration, Instant};
-use crate::types::{BootNumber, LogIndex};
-use crate::wire::client::{MemberChange, MemberList, RequestError, SeenMembers};
-use crate::wire::cluster_version::VersionRange;
-use crate::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member, MemberRole};
-use crate::wire::hello::MemberAddress;
-use crate::wire::peer::{JoinAccept, JoinRequest, PeerStatus};
 use join::JoinState;
+pub(super) use join::Removal;
+use kvstore_core::raft::Raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{BootNumber, LogIndex};
+use kvstore_core::wire::client::{MemberChange, MemberList, RequestError, SeenMembers};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member, MemberRole};
+use kvstore_core::wire::hello::MemberAddress;
+use kvstore_core::wire::peer::{JoinAccept, JoinRequest, PeerStatus};
+use kvstore_storage::{Batch, Disk, Storage, WriteError};
+pub(super) use leadership_transfer::LeadershipTransfers;
 use member_list::member_list;
+pub(super) use member_list::seen_members;
 use members::Members;
 use peer_status::Announcements;
 use reconfiguration::Reconfiguration;
+
+use super::space::Space;
+use super::transport::{ClientConnection, Transport, Waiter};
 
 /// This process's identity, address, boot number and supported cluster versions, as announced to the other
 /// members.

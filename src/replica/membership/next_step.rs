@@ -10,10 +10,11 @@
 
 use std::collections::BTreeMap;
 
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
+use kvstore_core::wire::peer::JoinRequest;
+
 use super::upgrade::{Program, Upgrade, note_versions, raise_cluster_version};
-use crate::types::NodeId;
-use crate::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
-use crate::wire::peer::JoinRequest;
 
 /// The leader's view of the cluster, apart from the configuration.
 #[derive(Clone, Debug)]

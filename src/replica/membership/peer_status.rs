@@ -13,14 +13,15 @@
 
 use std::collections::BTreeSet;
 
+use kvstore_core::raft::Raft;
+use kvstore_core::time::Instant;
+use kvstore_core::types::BootNumber;
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
+use kvstore_core::wire::peer::{Capacity, DiskSpace, JoinRequest, Message, PeerStatus, SpaceLevel};
+
 use super::members::Members;
-use crate::raft::Raft;
 use crate::replica::space::Space;
 use crate::replica::transport::Transport;
-use crate::time::Instant;
-use crate::types::BootNumber;
-use crate::wire::entry::{Configuration, HighWaterMark, Member};
-use crate::wire::peer::{Capacity, DiskSpace, JoinRequest, Message, PeerStatus, SpaceLevel};
 
 /// An unchanged status is sent again after this many heartbeat intervals.
 const REPEATED_AFTER_HEARTBEATS: u32 = 10;

@@ -6,20 +6,21 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use kvstore_core::raft::{ChangeError, Raft};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::wire::client::{MemberChange, RequestError};
+use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
+use kvstore_core::wire::entry::{Goal, Member, MemberRecord};
+use kvstore_core::wire::peer::{JoinRequest, Message, SpaceLevel};
+
 use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};
 use super::members::Members;
 use super::next_step::{ClusterFacts, MemberFacts, MembershipStep, next_step};
 use super::upgrade::{Program, Upgrade};
-use crate::raft::{ChangeError, Raft};
 use crate::replica::space::Space;
 use crate::replica::transport::{ClientConnection, Transport, Waiter};
-use crate::time::{Duration, Instant};
-use crate::types::{LogIndex, NodeId};
-use crate::wire::client::{MemberChange, RequestError};
-use crate::wire::cluster_version::{Release, VersionRange, after};
-use crate::wire::entry::{Goal, Member, MemberRecord};
-use crate::wire::peer::{JoinRequest, Message, SpaceLevel};
 
 /// A member counts as up to date if it has every log entry that the leader appended more than this long ago.
 const CURRENT: Duration = Duration::from_secs(1);

@@ -3,11 +3,12 @@
 //! Once the version is raised, older releases can no longer take part. So every member must first run the new
 //! release without interruption for a while, which gives the operator time to notice a problem and roll back.
 
+use kvstore_core::time::Duration;
+use kvstore_core::types::{NodeId, nodes_in_words};
+use kvstore_core::wire::cluster_version::{Release, VersionRange};
+use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
+
 use super::next_step::{ClusterFacts, MembershipStep, with_record};
-use crate::time::Duration;
-use crate::types::{NodeId, nodes_in_words};
-use crate::wire::cluster_version::{Release, VersionRange};
-use crate::wire::entry::{Configuration, Member, MemberRecord};
 
 /// The cluster versions that a connected member supports, and how long it has been running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,10 +108,11 @@ pub(super) fn describe_cluster_version(now: &Configuration, facts: &ClusterFacts
 mod tests {
     use std::collections::BTreeMap;
 
+    use kvstore_core::types::{ClusterId, Incarnation, NodeId};
+    use kvstore_core::wire::entry::MemberRole;
+
     use super::*;
     use crate::replica::membership::next_step::{MemberFacts, next_step};
-    use crate::types::{ClusterId, Incarnation, NodeId};
-    use crate::wire::entry::MemberRole;
 
     const OLD: VersionRange = VersionRange { lowest: 1, highest: 1 };
     const NEW: VersionRange = VersionRange { lowest: 1, highest: 2 };

@@ -16,16 +16,17 @@ mod outbox;
 
 use std::collections::BTreeMap;
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::BootNumber;
+use kvstore_core::types::account::{Account, Usage};
+use kvstore_core::wire::client::{Request, RequestError, Response, ResponseBody};
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::peer::{Message, RelayRequest, RelayResponse};
+use outbox::Outbox;
+
 use super::QueueLimit;
 use super::requests::PendingRequest;
 use super::transport::{ClientConnection, Responses, Transport, Waiter, busy};
-use crate::time::{Duration, Instant};
-use crate::types::BootNumber;
-use crate::types::account::{Account, Usage};
-use crate::wire::client::{Request, RequestError, Response, ResponseBody};
-use crate::wire::entry::Member;
-use crate::wire::peer::{Message, RelayRequest, RelayResponse};
-use outbox::Outbox;
 
 /// How long a follower awaits the leader's response. The client has sent other attempts long before that.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

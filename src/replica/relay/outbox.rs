@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use kvstore_core::types::account::{Account, Usage};
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::layout::to_bytes;
+use kvstore_core::wire::peer::Message;
+
 use crate::replica::transport::Transport;
-use crate::types::account::{Account, Usage};
-use crate::wire::entry::Member;
-use crate::wire::layout::to_bytes;
-use crate::wire::peer::Message;
 
 /// A message of at most this many bytes never waits, so large values cannot delay a renewal. The limit on the
 /// number of relayed requests keeps these messages to 4 MiB per link.

@@ -1,8 +1,8 @@
 //! Back-pressure for when the leader's uncommitted entries reach their size limit. The server first stops
 //! reading from clients. After 150 ms without a commit, it reads again and replies `Busy`.
 
-use crate::time::{Duration, Instant};
-use crate::types::LogIndex;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LogIndex;
 
 /// How long requests stay unread while the uncommitted log is full and nothing commits. This is well below
 /// client timeouts and well above the sync time of a healthy disk.

@@ -20,25 +20,25 @@ mod writes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use back_pressure::BackPressure;
+use kvstore_core::raft::{Log, ProposeError, Raft, ReadState};
+use kvstore_core::time::Instant;
+use kvstore_core::timer_wheel::TimerKey;
+use kvstore_core::types::account::Account;
+use kvstore_core::types::identity::Identity;
+use kvstore_core::types::{ClusterTime, LogIndex, Revision, Term};
+use kvstore_core::wire::client::{Command, Request, RequestError, ResponseBody, Write};
+use kvstore_core::wire::entry::Member;
 pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
+use parking::Parking;
 pub(super) use pending::PendingRequest;
+use reads::Reads;
+use writes::{Waiters, Writes};
 
 use super::Budget;
 use super::time::Timers;
 use super::transport::{ClientConnection, Header, Responses, Waiter, busy};
 use crate::kv::Applied;
-use crate::raft::{Log, ProposeError, Raft, ReadState};
-use crate::time::Instant;
-use crate::timer_wheel::TimerKey;
-use crate::types::account::Account;
-use crate::types::identity::Identity;
-use crate::types::{ClusterTime, LogIndex, Revision, Term};
-use crate::wire::client::{Command, Request, RequestError, ResponseBody, Write};
-use crate::wire::entry::Member;
-use back_pressure::BackPressure;
-use parking::Parking;
-use reads::Reads;
-use writes::{Waiters, Writes};
 
 /// The largest result that is copied for every attempt of a write that waits for the same entry.
 const MAX_COPIED_BYTES: usize = 1 << 10;

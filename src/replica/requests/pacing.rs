@@ -11,14 +11,15 @@
 
 use std::collections::VecDeque;
 
+use kvstore_core::raft::{Log, Raft};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::client::RequestError;
+
 use super::fair_queue::{EXPENSIVE_BYTES, FairQueue};
 use super::pending::{Backlog, PendingRequest};
-use crate::raft::{Log, Raft};
 use crate::replica::QueueLimit;
 use crate::replica::transport::{ClientConnection, busy};
-use crate::time::{Duration, Instant};
-use crate::types::LogIndex;
-use crate::wire::client::RequestError;
 
 /// A write with at most this much estimated work is never paced. It costs as much as 16 puts.
 const MAX_CHEAP_BYTES: u64 = 32 << 10;

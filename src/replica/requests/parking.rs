@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use kvstore_core::timer_wheel::TimerKey;
 use slab::Slab;
 
 use super::pending::{Backlog, PendingRequest};
 use crate::replica::QueueLimit;
 use crate::replica::transport::ClientConnection;
-use crate::timer_wheel::TimerKey;
 
 /// The requests that wait until a leader is known.
 ///

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::Revision;
+use kvstore_core::types::account::{Account, Usage};
+use kvstore_core::types::identity::Identity;
+use kvstore_core::wire::client::properties::Subject;
+use kvstore_core::wire::client::{Operation, RangeEnd, Request, RequestBody};
+
 use super::fair_queue::EXPENSIVE_BYTES;
 use crate::replica::QueueLimit;
 use crate::replica::transport::{ClientConnection, Waiter};
-use crate::time::{Duration, Instant};
-use crate::types::Revision;
-use crate::types::account::{Account, Usage};
-use crate::types::identity::Identity;
-use crate::wire::client::properties::Subject;
-use crate::wire::client::{Operation, RangeEnd, Request, RequestBody};
 
 /// The maximum time that a request waits for a leader. After that, the client is better off trying another
 /// node.

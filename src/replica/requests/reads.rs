@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use kvstore_core::raft::ReadState;
+use kvstore_core::types::LogIndex;
+
 use super::fair_queue::FairQueue;
 use super::pending::{Backlog, PendingRequest};
-use crate::raft::ReadState;
 use crate::replica::QueueLimit;
 use crate::replica::transport::ClientConnection;
-use crate::types::LogIndex;
 
 /// The pending reads. Retried transactions, and all retried writes of named sessions, also wait here before
 /// their recorded result is returned.

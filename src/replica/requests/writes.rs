@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use kvstore_core::raft::Log;
+use kvstore_core::types::account::Account;
+use kvstore_core::types::{ClientId, LogIndex, Term};
+use kvstore_core::wire::client::{Command, Write};
+use kvstore_core::wire::entry::{Entry, Payload};
 use smallvec::{SmallVec, smallvec};
 
 use super::pending::Backlog;
-use crate::raft::Log;
 use crate::replica::transport::Waiter;
-use crate::types::account::Account;
-use crate::types::{ClientId, LogIndex, Term};
-use crate::wire::client::{Command, Write};
-use crate::wire::entry::{Entry, Payload};
 
 /// The clients that wait for one entry. Usually there is exactly one.
 pub(crate) type Waiters = SmallVec<[Waiter; 1]>;
@@ -203,9 +203,10 @@ fn command_of(entry: &Entry) -> Option<Command> {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::types::{ClusterTime, Sequence};
+    use kvstore_core::wire::client::Operation;
+
     use super::*;
-    use crate::types::{ClusterTime, Sequence};
-    use crate::wire::client::Operation;
 
     #[test]
     fn new_leader_indexes_only_the_end_of_a_long_unapplied_log() {

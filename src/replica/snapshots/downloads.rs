@@ -10,15 +10,16 @@
 use std::ops::Range;
 use std::sync::mpsc::Receiver;
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::NodeId;
+use kvstore_core::types::account::Account;
+use kvstore_core::wire::client::{ExportId, RequestError};
+use kvstore_core::wire::entry::Snapshot;
+use kvstore_storage::{Disk, Storage};
+
 use super::encoders::{Encoder, FileId};
 use crate::kv::StateMachine;
 use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
-use crate::storage::{Disk, Storage};
-use crate::time::{Duration, Instant};
-use crate::types::NodeId;
-use crate::types::account::Account;
-use crate::wire::client::{ExportId, RequestError};
-use crate::wire::entry::Snapshot;
 
 /// The maximum number of concurrent backups, and also of concurrent exports.
 const MAX_DOWNLOADS: usize = 4;

@@ -1,12 +1,12 @@
 //! Encodes a clone of the state as a file to download, one chunk at a time. All of this runs on a background thread.
 
 use bytes::Bytes;
+use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
+use kvstore_core::wire::client::{ExportId, ResponseBody};
+use kvstore_core::wire::entry::{Snapshot, SnapshotId};
+use kvstore_storage::encode_backup;
 
 use crate::kv::{EtcdSnapshotWriter, SnapshotWriter, StateMachine};
-use crate::storage::encode_backup;
-use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use crate::wire::client::{ExportId, ResponseBody};
-use crate::wire::entry::{Snapshot, SnapshotId};
 
 /// One job measures this much of a backup. All downloads share a thread, so a longer job would delay their chunks.
 const MEASURED_BYTES_PER_JOB: u64 = 4 << 20;

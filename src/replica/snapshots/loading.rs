@@ -14,15 +14,16 @@
 
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 
+use kvstore_core::raft::Raft;
+use kvstore_core::time::Instant;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::peer::InstallResult;
+use kvstore_storage::{Disk, Storage, WriteError};
+
 use super::receiving::ReceivedSnapshot;
 use super::{SnapshotWork, Snapshots};
 use crate::kv::{SnapshotReader, StateMachine};
-use crate::raft::Raft;
 use crate::replica::recovered::whole_state;
-use crate::storage::{Disk, Storage, WriteError};
-use crate::time::Instant;
-use crate::types::LogIndex;
-use crate::wire::peer::InstallResult;
 
 /// A received snapshot that is becoming the node's state.
 pub(super) struct Loading {

@@ -18,22 +18,23 @@ mod sending;
 use std::collections::VecDeque;
 use std::sync::mpsc::Receiver;
 
-use super::space::{Space, timeout};
-use super::transport::{ClientConnection, Responder, Transport, Waiter, busy};
-use crate::kv::{SessionLimits, StateMachine};
-use crate::raft::{Raft, SnapshotInput};
-use crate::storage::{Disk, Storage, WriteError};
-use crate::time::{Duration, Instant};
-use crate::types::{LogIndex, NodeId};
-use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use crate::wire::client::{RequestError, ResponseBody};
-use crate::wire::entry::{Entry, Member, SnapshotId};
-use crate::wire::peer::InstallSnapshot;
 use downloads::Downloads;
 pub(super) use encoders::FileId;
+use kvstore_core::raft::{Raft, SnapshotInput};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
+use kvstore_core::wire::client::{RequestError, ResponseBody};
+use kvstore_core::wire::entry::{Entry, Member, SnapshotId};
+use kvstore_core::wire::peer::InstallSnapshot;
+use kvstore_storage::{Disk, Storage, WriteError};
 use loading::Loading;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
+
+use super::space::{Space, timeout};
+use super::transport::{ClientConnection, Responder, Transport, Waiter, busy};
+use crate::kv::{SessionLimits, StateMachine};
 
 /// The maximum number of clients that can wait for a snapshot. Further requests are rejected as busy.
 const MAX_WAITERS: usize = 64;

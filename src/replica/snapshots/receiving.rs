@@ -9,16 +9,16 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
+use kvstore_core::raft::Raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::entry::{Member, SnapshotId};
+use kvstore_core::wire::peer::{InstallResult, InstallSnapshot};
+use kvstore_storage::{Disk, SnapshotFileError, Storage};
 
 use super::loading::Loading;
 use super::{SnapshotWork, Snapshots};
 use crate::kv::SnapshotReader;
-use crate::raft::Raft;
 use crate::replica::transport::Responder;
-use crate::storage::{Disk, SnapshotFileError, Storage};
-use crate::time::{Duration, Instant};
-use crate::wire::entry::{Member, SnapshotId};
-use crate::wire::peer::{InstallResult, InstallSnapshot};
 
 /// How long an unusable snapshot is ignored. The leader keeps offering it, but retrying is pointless until
 /// the leader takes a new snapshot or this node is upgraded.

@@ -1,6 +1,6 @@
 //! Sends the leader's snapshot, chunk by chunk, to followers that need compacted log entries.
 //!
-//! Chunks are pipelined within the same [window](crate::raft::SnapshotReceiver) as entries, so heartbeats are
+//! Chunks are pipelined within the same [window](kvstore_core::raft::SnapshotReceiver) as entries, so heartbeats are
 //! not delayed. The follower processes chunks in order and acknowledges each. A chunk can be lost if the link
 //! reconnects, the follower restarts, or its queue is full. The follower then reports the offset that it
 //! expects, and the leader rewinds to it. If no response arrives, the leader probes with an empty chunk, so
@@ -10,12 +10,13 @@
 
 use std::collections::btree_map::{BTreeMap, Entry};
 
-use crate::raft::{Raft, SnapshotReceiver};
+use kvstore_core::raft::{Raft, SnapshotReceiver};
+use kvstore_core::time::Instant;
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
+use kvstore_storage::{Disk, OpenSnapshot, Storage, WriteError};
+
 use crate::replica::transport::Transport;
-use crate::storage::{Disk, OpenSnapshot, Storage, WriteError};
-use crate::time::Instant;
-use crate::wire::entry::Member;
-use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
 
 /// The transfer of a snapshot to one follower.
 ///

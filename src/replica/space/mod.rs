@@ -16,18 +16,19 @@
 mod peer_reports;
 mod quota;
 
-use crate::kv::StateMachine;
-use crate::raft::Raft;
-use crate::storage::{Disk, Storage};
-use crate::time::{Duration, Instant};
-use crate::types::{NodeId, mebibytes};
-use crate::wire::MAX_CLIENT_FRAME_BYTES;
-use crate::wire::client::properties::Effect;
-use crate::wire::client::{DiskStatus, Operation, RequestError};
-use crate::wire::entry::Member;
-use crate::wire::peer::{DiskSpace, PeerStatus, SpaceLevel};
+use kvstore_core::raft::Raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{NodeId, mebibytes};
+use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
+use kvstore_core::wire::client::properties::Effect;
+use kvstore_core::wire::client::{DiskStatus, Operation, RequestError};
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::peer::{DiskSpace, PeerStatus, SpaceLevel};
+use kvstore_storage::{Disk, Storage};
 use peer_reports::PeerReports;
 use quota::QuotaState;
+
+use crate::kv::StateMachine;
 
 /// The minimum interval between measurements of free disk space.
 const PERIOD: Duration = Duration::from_millis(100);

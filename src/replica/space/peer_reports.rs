@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::time::{Duration, Instant};
-use crate::wire::entry::Member;
-use crate::wire::peer::{Capacity, DiskSpace};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::peer::{Capacity, DiskSpace};
 
 /// The last report of each peer that is connected, or was connected recently.
 #[derive(Debug, Default)]
@@ -60,8 +60,9 @@ impl PeerReports {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::types::{Incarnation, NodeId};
+
     use super::*;
-    use crate::types::{Incarnation, NodeId};
 
     #[test]
     fn disk_report_is_forgotten_after_a_long_disconnect() {

@@ -10,15 +10,16 @@
 //! The quota cannot see fragmentation, or the old versions that snapshots and exports keep alive. So a node also
 //! reports when it is **low on memory**, and the leader then rejects writes that carry data.
 
+use kvstore_core::raft::Raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{LogIndex, Term, mebibytes};
+use kvstore_core::wire::client::{Command, QuotaStatus, StorageLimits};
+use kvstore_core::wire::entry::{Configuration, Member};
+use kvstore_core::wire::peer::{Capacity, SpaceLevel};
+
 use super::Space;
 use crate::kv::StateMachine;
-use crate::raft::Raft;
 use crate::replica::time::ClusterClock;
-use crate::time::{Duration, Instant};
-use crate::types::{LogIndex, Term, mebibytes};
-use crate::wire::client::{Command, QuotaStatus, StorageLimits};
-use crate::wire::entry::{Configuration, Member};
-use crate::wire::peer::{Capacity, SpaceLevel};
 
 /// A node is low on memory once it uses this percentage of its limit. The rest is for the kernel's buffers, and for
 /// the writes that the leader accepts until it receives the report.

@@ -1,8 +1,8 @@
 //! Cluster time: the clock that expires sessions and leases. It stops while the cluster cannot commit.
 
-use crate::raft::Raft;
-use crate::time::{Duration, Instant};
-use crate::types::ClusterTime;
+use kvstore_core::raft::Raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::ClusterTime;
 
 /// The leader's source of cluster time: the timestamp of its no-op entry, plus the time elapsed since it
 /// applied that entry, except for the time during which it was stalled.

@@ -1,10 +1,11 @@
 //! Decides when the leader proposes to expire sessions.
 
+use kvstore_core::raft::Raft;
+use kvstore_core::time::Instant;
+use kvstore_core::wire::client::Command;
+
 use super::cluster_clock::ClusterClock;
 use crate::kv::StateMachine;
-use crate::raft::Raft;
-use crate::time::Instant;
-use crate::wire::client::Command;
 
 /// Paces the leader's `ExpireSessions` proposals.
 #[derive(Debug)]

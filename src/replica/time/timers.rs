@@ -1,7 +1,7 @@
 //! The timers that wake a replica.
 
-use crate::time::Instant;
-use crate::timer_wheel::{TimerKey, TimerWheel};
+use kvstore_core::time::Instant;
+use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 
 /// The purpose of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,12 +2,11 @@
 
 mod responses;
 
+use kvstore_core::time::Instant;
+use kvstore_core::wire::client::{ResourceUsage, Response, SecurityStatus};
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::peer::Message;
 pub(super) use responses::{Header, Responder, Responses, Waiter, busy};
-
-use crate::time::Instant;
-use crate::wire::client::{ResourceUsage, Response, SecurityStatus};
-use crate::wire::entry::Member;
-use crate::wire::peer::Message;
 
 /// An opaque id for a client connection, assigned by the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,9 +1,10 @@
 //! Responses that are ready to be sent.
 
+use kvstore_core::types::account::Account;
+use kvstore_core::types::{LogIndex, Revision, Term};
+use kvstore_core::wire::client::{RequestError, Response, ResponseBody};
+
 use super::{ClientConnection, Transport};
-use crate::types::account::Account;
-use crate::types::{LogIndex, Revision, Term};
-use crate::wire::client::{RequestError, Response, ResponseBody};
 
 /// Identifies a request that is waiting for its response, and the account (client identity) whose limits it
 /// counts towards.

@@ -1,9 +1,10 @@
 //! One watch: its position in the history, and how it reads the next frame of events from there.
 
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::{Event, ResponseBody};
+
 use super::index::Interval;
 use crate::kv::{Change, History};
-use crate::types::Revision;
-use crate::wire::client::{Event, ResponseBody};
 
 /// The maximum size of the events in one frame. A larger event gets a frame to itself.
 const FRAME_BYTES: usize = 128 << 10;

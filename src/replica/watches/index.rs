@@ -8,8 +8,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-
-use crate::wire::client::{KeyRange, RangeEnd};
+use kvstore_core::wire::client::{KeyRange, RangeEnd};
 
 /// A key range in the one form that the tree compares: from `start` up to, but excluding, `end`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

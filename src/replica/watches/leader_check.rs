@@ -5,9 +5,9 @@
 //! So the node regularly requests a read index, as for a linearizable read, and checks that its commit index
 //! gets there. The requests also make the leader send each commit to this node immediately.
 
-use crate::raft::{Raft, ReadState};
-use crate::time::Instant;
-use crate::types::LogIndex;
+use kvstore_core::raft::{Raft, ReadState};
+use kvstore_core::time::Instant;
+use kvstore_core::types::LogIndex;
 
 /// The batch number of the check's read index requests. The batches of client reads count up from 1.
 const BATCH: u64 = u64::MAX;

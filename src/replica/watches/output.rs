@@ -1,7 +1,8 @@
 //! Sends the frames of watches, and counts the work that they take.
 
+use kvstore_core::wire::client::ResponseBody;
+
 use crate::replica::transport::{ClientConnection, Header, Transport};
-use crate::wire::client::ResponseBody;
 
 /// The work of serving a watch once, or of sending one frame. The unit of work is examining one change.
 pub(super) const STEP_WORK: usize = 32;

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvstore_core::types::Revision;
+use kvstore_core::types::account::Account;
+use kvstore_core::wire::client::{RequestError, ResponseBody};
+
 use super::cursor::{Cursor, FrameSize, Position};
 use super::output::Output;
 use super::round_robin::RoundRobin;
 use crate::replica::transport::{ClientConnection, Transport};
-use crate::types::Revision;
-use crate::types::account::Account;
-use crate::wire::client::{RequestError, ResponseBody};
 
 /// A progress notice covers all watches of a connection, so one lagging watch keeps it from advancing. Once per
 /// this many such notices, or sooner if the history's horizon passes them, the node then sends each idle watch its

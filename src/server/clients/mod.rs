@@ -26,6 +26,19 @@ mod wait_queue;
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::account::Account;
+use kvstore_core::types::identity::Identity;
+use kvstore_core::types::{LogIndex, Revision, Term};
+use kvstore_core::wire::client::properties::Flag;
+use kvstore_core::wire::client::{
+    Outcome, Request, RequestDecodeError, RequestError, Response, ResponseBody, StoreError,
+};
+use kvstore_core::wire::frame::{self, FrameKind, HEADER_BYTES};
+use kvstore_core::wire::hello::{ClientHello, Reject};
+use kvstore_core::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, Writer};
+use kvstore_net::tls::MAX_RECORD_BYTES;
+use kvstore_net::{ConnectionId, Socket, Stream};
 
 use self::shares::AccountShares;
 use self::stream_window::StreamWindow;
@@ -36,20 +49,7 @@ use super::conn::{
 };
 use super::inbound::{Inbound, Inbox};
 use super::metrics::RequestCounts;
-use crate::net::{ConnectionId, Socket, Stream};
 use crate::replica::{Budget, ClientConnection};
-use crate::time::{Duration, Instant};
-use crate::tls::MAX_RECORD_BYTES;
-use crate::types::account::Account;
-use crate::types::identity::Identity;
-use crate::types::{LogIndex, Revision, Term};
-use crate::wire::client::properties::Flag;
-use crate::wire::client::{
-    Outcome, Request, RequestDecodeError, RequestError, Response, ResponseBody, StoreError,
-};
-use crate::wire::frame::{self, FrameKind, HEADER_BYTES};
-use crate::wire::hello::{ClientHello, Reject};
-use crate::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, Writer};
 
 /// A client without watches that sends no request for this long is disconnected. The client library
 /// reconnects for its next request.

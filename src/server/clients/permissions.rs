@@ -1,10 +1,10 @@
 //! Authorization of client requests. Permissions are part of the client's certificate, so checking them needs
 //! neither a leader nor replicated state.
 
-use crate::types::ClientId;
-use crate::types::identity::{Identity, Permission, Principal};
-use crate::wire::client::properties::Subject;
-use crate::wire::client::{KeyRange, Op, Operation, RequestBody, RequestError, Txn, Write};
+use kvstore_core::types::ClientId;
+use kvstore_core::types::identity::{Identity, Permission, Principal};
+use kvstore_core::wire::client::properties::Subject;
+use kvstore_core::wire::client::{KeyRange, Op, Operation, RequestBody, RequestError, Txn, Write};
 
 /// The empty prefix, which every key starts with.
 const ALL_KEYS: &[u8] = b"";
@@ -143,12 +143,12 @@ fn granted(identity: &Identity) -> &[Permission<'_>] {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-
-    use super::*;
-    use crate::types::{ClientName, ClusterTime, LeaseId, LogIndex, NodeId, Revision, Sequence, Term};
-    use crate::wire::client::{
+    use kvstore_core::types::{ClientName, ClusterTime, LeaseId, LogIndex, NodeId, Revision, Sequence, Term};
+    use kvstore_core::wire::client::{
         Compare, DeleteRange, ExportStep, MemberChange, Put, Range, RangeEnd, Relation, SeenMembers,
     };
+
+    use super::*;
 
     fn write(client: ClientId, operation: Operation) -> RequestBody {
         RequestBody::Write(Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation })
@@ -229,7 +229,7 @@ mod tests {
                 4,
                 logged(Operation::Follow {
                     owner: 1,
-                    step: crate::wire::client::FollowStep::Copy(Vec::new()),
+                    step: kvstore_core::wire::client::FollowStep::Copy(Vec::new()),
                 }),
             ),
         ]

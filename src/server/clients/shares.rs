@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::net::ConnectionId;
-use crate::types::account::Account;
+use kvstore_core::types::account::Account;
+use kvstore_net::ConnectionId;
 
 /// Each connection's share of one resource. Finding the largest share takes logarithmic time, so the event
 /// loop does not stall when it has to evict some of a large number of connections.

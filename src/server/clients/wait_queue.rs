@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::net::ConnectionId;
+use kvstore_net::ConnectionId;
 
 /// A FIFO queue that holds each connection at most once. Removing any of them takes logarithmic time.
 ///

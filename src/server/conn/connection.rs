@@ -2,14 +2,13 @@
 
 use std::io;
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::timer_wheel::TimerKey;
+use kvstore_core::wire::frame::FrameError;
+use kvstore_core::wire::hello::Reject;
+use kvstore_net::tls::TlsError;
+use kvstore_net::{self as net, ConnectionId, Socket, Stream};
 use thiserror::Error;
-
-use crate::net::{self, ConnectionId, Socket, Stream};
-use crate::time::{Duration, Instant};
-use crate::timer_wheel::TimerKey;
-use crate::tls::TlsError;
-use crate::wire::frame::FrameError;
-use crate::wire::hello::Reject;
 
 /// How long an incomplete request may take to arrive, and how long queued output may make no progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,11 +13,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::net::ConnectionId;
+use kvstore_core::types::account::{Account, Usage};
+use kvstore_core::wire::MAX_MEMBERS;
+use kvstore_core::wire::hello::DialBack;
+use kvstore_net::ConnectionId;
+
 use crate::replica::Budget;
-use crate::types::account::{Account, Usage};
-use crate::wire::MAX_MEMBERS;
-use crate::wire::hello::DialBack;
 
 /// File descriptors reserved for everything except connections: log files, the poll, signals, the listener,
 /// the standard streams and a few spares.

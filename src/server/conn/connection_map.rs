@@ -1,6 +1,6 @@
 //! State that a protocol keeps for each of its connections.
 
-use crate::net::ConnectionId;
+use kvstore_net::ConnectionId;
 
 /// A map keyed by connection ID. It is backed by an array for speed, because every request needs several
 /// lookups.

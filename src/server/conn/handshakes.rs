@@ -5,11 +5,12 @@
 //! at least one step. The newest go first, because under overload most older ones belong to clients that have
 //! given up.
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_net::tls::Tls;
+use kvstore_net::{ConnectionId, Socket};
+
 use super::{CloseCause, ConnectionKind, Connections};
-use crate::net::{ConnectionId, Socket};
 use crate::server::metrics::HandshakeEnd;
-use crate::time::{Duration, Instant};
-use crate::tls::Tls;
 
 /// The maximum number of TLS handshake steps per turn. They take about 3 ms on a slow machine.
 pub(crate) const STEPS_PER_TURN: usize = 8;

@@ -13,7 +13,6 @@ mod connection_map;
 mod connections;
 mod decode;
 pub(super) mod handshakes;
-mod rate_limited_log;
 
 pub(super) use self::connection::{CloseCause, ConnectionKind, ConnectionSlot, Priority};
 pub use self::connection_limits::Limits;
@@ -22,4 +21,3 @@ pub(super) use self::connection_map::ConnectionMap;
 pub(super) use self::connections::EVICTIONS_PER_TURN;
 pub(super) use self::connections::{ConnectionTimer, Connections, HANDSHAKE_TIMEOUT};
 pub(super) use self::decode::{decode_all, malformed};
-pub use self::rate_limited_log::RateLimitedLog;

@@ -3,12 +3,13 @@
 //!
 //! A *viewer* is a connection that receives the endless stream of server-sent events for the live view.
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_net::{ConnectionId, ListenerKind, Socket};
+use kvstore_support::http1::{MAX_HEAD_BYTES, Responder, Response};
+
 use super::protocol::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin};
-use crate::http1::{MAX_HEAD_BYTES, Responder, Response};
-use crate::net::{ConnectionId, ListenerKind, Socket};
 use crate::server::conn::{CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, Connections, Priority};
 use crate::server::metrics::ElectionSteps;
-use crate::time::{Duration, Instant};
 
 /// The time allowed for a request head to arrive, counted from its first byte.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);

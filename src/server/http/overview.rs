@@ -1,14 +1,14 @@
 //! Builds the summary of a node's state that is sent periodically to the live view in the browser.
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::client::{NodeStatus, ResourceUsage, RoleName};
+use kvstore_core::wire::entry::{MemberRecord, MemberRole};
+use kvstore_core::wire::hello::MemberAddress;
+use kvstore_storage::Disk;
 use serde_json::{Value, json};
 
 use crate::server::metrics::NodeRef;
-use crate::storage::Disk;
-use crate::time::{Duration, Instant};
-use crate::types::LogIndex;
-use crate::wire::client::{NodeStatus, ResourceUsage, RoleName};
-use crate::wire::entry::{MemberRecord, MemberRole};
-use crate::wire::hello::MemberAddress;
 
 /// The number of most recent log entries whose terms are sent to the view.
 const LAST_ENTRIES: u64 = 24;

@@ -1,18 +1,18 @@
 //! Builds the response for each HTTP route from the node's state.
 
 use bytes::Bytes;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::client::RoleName;
+use kvstore_core::wire::hello::MemberAddress;
+use kvstore_core::wire::peer::Message;
+use kvstore_storage::Disk;
+use kvstore_support::http1;
 
 use super::overview;
 use super::protocol::{HttpResponse, HttpRoute, Viewer};
-use crate::http1;
 use crate::replica::Replica;
 use crate::server::metrics::{NodeRef, is_joining, prometheus};
-use crate::storage::Disk;
-use crate::time::{Duration, Instant};
-use crate::types::LogIndex;
-use crate::wire::client::RoleName;
-use crate::wire::hello::MemberAddress;
-use crate::wire::peer::Message;
 
 /// The HTML page of the live cluster view. It contacts only cluster members and never interprets their data
 /// as HTML.
@@ -190,17 +190,17 @@ pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::raft::Config;
+    use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
+    use kvstore_core::wire::client::Response;
+    use kvstore_core::wire::entry::{Configuration, Entry, Goal, Member, MemberRecord, MemberRole, Payload};
+    use kvstore_core::wire::peer::{AppendEntries, JoinAccept};
+    use kvstore_storage::{FileDisk, Storage};
     use tempfile::TempDir;
 
     use super::*;
     use crate::kv::SessionLimits;
-    use crate::raft::Config;
     use crate::replica::{ClientConnection, ReplicaOptions, SnapshotOptions, Transport};
-    use crate::storage::{FileDisk, Storage};
-    use crate::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
-    use crate::wire::client::Response;
-    use crate::wire::entry::{Configuration, Entry, Goal, Member, MemberRecord, MemberRole, Payload};
-    use crate::wire::peer::{AppendEntries, JoinAccept};
 
     const NOW: Instant = Instant::ZERO;
 
@@ -216,13 +216,13 @@ mod tests {
     fn follower(directory: &TempDir) -> Replica<FileDisk> {
         let disk = FileDisk::open(directory.path()).unwrap();
         let options =
-            crate::storage::StorageOptions { sync: false, ..crate::storage::StorageOptions::default() };
+            kvstore_storage::StorageOptions { sync: false, ..kvstore_storage::StorageOptions::default() };
         let (storage, recovered) = Storage::open(disk, NodeId(2), options, Incarnation(2)).unwrap();
         let options = ReplicaOptions {
             address: "b:2".to_owned(),
             raft: Config::new(Member::default(), 1),
             sessions: SessionLimits::STANDARD,
-            versions: crate::wire::cluster_version::VersionRange::SUPPORTED,
+            versions: kvstore_core::wire::cluster_version::VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,

@@ -4,11 +4,10 @@
 //! content. No page reveals a key, a value or a client name, and no request changes any state.
 
 use bytes::{Bytes, BytesMut};
-
-use crate::http1::{Body, Head, Responder, Response};
-use crate::net::ListenerKind;
-use crate::types::BootNumber;
-use crate::wire::Writer;
+use kvstore_core::types::BootNumber;
+use kvstore_core::wire::Writer;
+use kvstore_net::ListenerKind;
+use kvstore_support::http1::{Body, Head, Responder, Response};
 
 /// The headers of every response.
 const HEADERS: [(&str, &str); 3] =

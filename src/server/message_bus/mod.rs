@@ -20,11 +20,24 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
+use kvstore_core::time::Instant;
+use kvstore_core::timer_wheel::TimerKey;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::client::{ResourceUsage, Response, SecurityStatus};
+use kvstore_core::wire::entry::{HighWaterMark, Member};
+use kvstore_core::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
+use kvstore_core::wire::hello::{Reject, RejectReason, ServerHello};
+use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
+use kvstore_net::tls::{Credential, Tls};
+use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket};
+
 use super::clients::Clients;
 use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
 use super::conn::{
     CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits, Priority, malformed,
 };
+pub use super::encryption::Encryption;
 use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES};
 pub use super::inbound::Inbound;
 use super::inbound::Inbox;
@@ -32,19 +45,7 @@ use super::metrics::{
     ElectionSteps, HandshakeCounts, HandshakeEnd, NetworkMetrics, RequestCounts, RoundTrips,
 };
 use super::peers::{Links, MembershipView, Peers};
-pub use super::tls::Encryption;
-use crate::net::{ConnectionId, ListenerKind, Readiness, Socket};
 use crate::replica::{ClientConnection, Transport};
-use crate::time::Instant;
-use crate::timer_wheel::TimerKey;
-use crate::tls::{Credential, Tls};
-use crate::types::LogIndex;
-use crate::wire::client::{ResourceUsage, Response, SecurityStatus};
-use crate::wire::entry::{HighWaterMark, Member};
-use crate::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
-use crate::wire::hello::{Reject, RejectReason, ServerHello};
-use crate::wire::peer::Message;
-use crate::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
 
 const HELLO_BUDGET: ReadBudget = ReadBudget { bytes: MAX_HELLO_BYTES as usize + HEADER_BYTES, frames: 1 };
 const CLIENT_BUDGET: ReadBudget = ReadBudget { bytes: 64 << 10, frames: 128 };

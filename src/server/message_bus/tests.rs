@@ -1,32 +1,32 @@
 use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
+use kvstore_core::time::Duration;
+use kvstore_core::types::BootNumber;
+use kvstore_core::types::NodeId;
+use kvstore_core::types::{ClusterId, Incarnation, LogIndex, Revision, Term};
+use kvstore_core::wire::Writer;
+use kvstore_core::wire::client::Request;
+use kvstore_core::wire::client::{Outcome, RequestBody, RequestError, ResponseBody};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::Configuration;
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::frame::Frame;
+use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_core::wire::peer::{Heartbeat, TimeoutNow};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader};
+use kvstore_net::SocketIo;
+use kvstore_net::test_util::TestCa;
+use kvstore_net::tls::{Credential, Revoked};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use testkit::ca::TestCa;
+use testkit::memory_network::{Host, MemorySocket, Network};
 
 use super::*;
-use crate::net::SocketIo;
-use crate::net::memory::{Host, MemorySocket, Network};
 use crate::replica::Budget;
 use crate::server::peers::LocalIdentity;
 use crate::server::peers::PeerEntry;
 use crate::server::peers::tests::{member, membership_of};
-use crate::time::Duration;
-use crate::tls::{Credential, Revoked};
-use crate::types::BootNumber;
-use crate::types::NodeId;
-use crate::types::{ClusterId, Incarnation, LogIndex, Revision, Term};
-use crate::wire::Writer;
-use crate::wire::client::Request;
-use crate::wire::client::{Outcome, RequestBody, RequestError, ResponseBody};
-use crate::wire::cluster_version::VersionRange;
-use crate::wire::entry::Configuration;
-use crate::wire::entry::Member;
-use crate::wire::frame::Frame;
-use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
-use crate::wire::peer::{Heartbeat, TimeoutNow};
-use crate::wire::{MAX_CLIENT_FRAME_BYTES, Reader};
 
 mod clients;
 mod forged;
@@ -295,7 +295,11 @@ fn response(id: u64, bytes: usize) -> Response {
 }
 
 fn heartbeat(round: u64) -> Message {
-    Message::Heartbeat(Heartbeat { term: crate::types::Term(1), commit: crate::types::LogIndex(1), round })
+    Message::Heartbeat(Heartbeat {
+        term: kvstore_core::types::Term(1),
+        commit: kvstore_core::types::LogIndex(1),
+        round,
+    })
 }
 
 #[test]
@@ -306,7 +310,10 @@ fn link_is_closed_when_its_output_exceeds_the_limit() {
     for _ in 0..17 {
         world.node(1).bus.connections.queue(link, FrameKind::Message, |out| out.put(&bytes));
     }
-    world.node(1).bus.send(member(2), &Message::TimeoutNow(TimeoutNow { term: crate::types::Term(1) }));
+    world
+        .node(1)
+        .bus
+        .send(member(2), &Message::TimeoutNow(TimeoutNow { term: kvstore_core::types::Term(1) }));
     world.node(1).bus.flush();
     let inbound: Vec<Inbound> = std::iter::from_fn(|| world.node(1).bus.next_inbound()).collect();
     assert_eq!(inbound[0], Inbound::LinkDown(member(2)));

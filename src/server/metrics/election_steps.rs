@@ -4,12 +4,11 @@
 use std::cell::OnceCell;
 use std::collections::VecDeque;
 
+use kvstore_core::raft::{Cause, RaftEvent};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{BootNumber, NodeId, Term};
+use kvstore_core::wire::peer::Message;
 use serde_json::json;
-
-use crate::raft::{Cause, RaftEvent};
-use crate::time::{Duration, Instant};
-use crate::types::{BootNumber, NodeId, Term};
-use crate::wire::peer::Message;
 
 /// The number of most recent steps to keep.
 const KEPT: usize = 512;

@@ -4,14 +4,10 @@
 //! of the server that updates it. A [`NodeRef`] borrows them all, and [`prometheus`] formats them.
 
 mod election_steps;
-mod exposition;
-mod process;
 pub(super) mod prometheus;
 mod traffic;
 mod view;
 
 pub(super) use self::election_steps::{Direction, ElectionSteps, StepKind};
-pub use self::exposition::Exposition;
-pub(super) use self::process::{anonymous_bytes, has_huge_pages, memory_limit_bytes};
 pub(super) use self::traffic::{HandshakeCounts, HandshakeEnd, RequestCounts, RoundTrips};
 pub(super) use self::view::{NetworkMetrics, NodeRef, is_joining};

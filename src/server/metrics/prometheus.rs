@@ -3,13 +3,14 @@
 //! `docs/metrics.md` documents each metric, and a test checks that the two match. Every label value creates a
 //! time series, so labels have few possible values and never contain a client name.
 
-use super::Exposition;
+use kvstore_core::time::Duration;
+use kvstore_core::wire::client::{NodeStatus, RoleName};
+use kvstore_core::wire::entry::{Configuration, Member};
+use kvstore_net::tls::unix_now;
+use kvstore_storage::Disk;
+use kvstore_support::Exposition;
+
 use super::{NodeRef, is_joining};
-use crate::storage::Disk;
-use crate::time::Duration;
-use crate::tls::unix_now;
-use crate::wire::client::{NodeStatus, RoleName};
-use crate::wire::entry::{Configuration, Member};
 
 /// The content type of `/metrics`. Prometheus 3 rejects a response without a known content type.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";

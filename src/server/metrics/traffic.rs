@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::time::{Duration, Instant};
-use crate::types::NodeId;
-use crate::wire::client::properties::{Effect, Subject};
-use crate::wire::client::{
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::client::properties::{Effect, Subject};
+use kvstore_core::wire::client::{
     Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, Write,
 };
-use crate::wire::peer::{Heartbeat, HeartbeatResponse};
+use kvstore_core::wire::peer::{Heartbeat, HeartbeatResponse};
 
 /// The values of the `kind` label on requests.
 const KINDS: [&str; 7] = ["write", "get", "scan", "txn", "lease", "watch", "other"];
@@ -149,8 +149,9 @@ impl RoundTrips {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::types::{LogIndex, Term};
+
     use super::*;
-    use crate::types::{LogIndex, Term};
 
     #[test]
     fn round_trip_times_one_heartbeat_round_at_a_time() {

@@ -1,12 +1,13 @@
 //! Read-only access to a node, for the metrics and the HTTP pages.
 
+use kvstore_core::time::Instant;
+use kvstore_core::wire::client::NodeStatus;
+use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
+use kvstore_storage::Disk;
+use kvstore_support::histogram::Histogram;
+
 use super::{ElectionSteps, HandshakeCounts, RequestCounts, RoundTrips};
-use crate::histogram::Histogram;
 use crate::replica::{Replica, Transport};
-use crate::storage::Disk;
-use crate::time::Instant;
-use crate::wire::client::NodeStatus;
-use crate::wire::entry::{Configuration, Goal, Member, MemberRole};
 
 /// The network measurements that the message bus provides. The bus depends on this module, so using it
 /// through a trait avoids an import cycle.

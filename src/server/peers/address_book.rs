@@ -21,6 +21,12 @@
 
 use std::ops::{Index, IndexMut, Range};
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::MAX_MEMBERS;
+use kvstore_core::wire::entry::{Configuration, Member};
+use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_net::ConnectionId;
 use rand::rngs::StdRng;
 
 use super::addresses::{LOOK_UP_PAUSE, ProbeResult};
@@ -28,12 +34,6 @@ use super::bootstrap::PeerReport;
 use super::cluster_view::ClusterView;
 use super::dialler::{Dial, Dialler, MAX_PAUSE};
 use super::{Effect, PeerEntry};
-use crate::net::ConnectionId;
-use crate::time::{Duration, Instant};
-use crate::types::NodeId;
-use crate::wire::MAX_MEMBERS;
-use crate::wire::entry::{Configuration, Member};
-use crate::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
 
 /// The maximum size to which the address book grows. It holds `--peers`, the members' addresses, and
 /// addresses that moved nodes advertise.

@@ -7,8 +7,8 @@
 
 use std::net::SocketAddr;
 
-use crate::time::{Duration, Instant};
-use crate::wire::entry::Member;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::entry::Member;
 
 /// The minimum time between DNS lookups of one name. A node that is down is dialled more often than this.
 pub(super) const LOOK_UP_PAUSE: Duration = Duration::from_millis(500);

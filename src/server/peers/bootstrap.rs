@@ -19,10 +19,11 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use kvstore_core::types::{ClusterId, NodeId, in_words};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::Member;
+
 use super::dialler::DialError;
-use crate::types::{ClusterId, NodeId, in_words};
-use crate::wire::cluster_version::VersionRange;
-use crate::wire::entry::Member;
 
 /// The bootstrap state that a node in `--peers` reported when this node dialled it. The report is discarded
 /// when the connection to that node is lost.
@@ -273,8 +274,9 @@ fn other_set(met: &BTreeSet<Member>, entries: &[PeerListEntry<'_>]) -> Option<Wa
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::types::Incarnation;
+
     use super::*;
-    use crate::types::Incarnation;
 
     fn member(id: u64) -> Member {
         Member { id: NodeId(id), incarnation: Incarnation(id * 100) }

@@ -14,15 +14,16 @@
 
 use std::collections::BTreeMap;
 
+use kvstore_core::time::Instant;
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_net::ConnectionId;
+
 use super::address_book::{AddressBook, AlternateAddresses};
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
 use super::link_table::LinkTable;
-use crate::net::ConnectionId;
-use crate::time::Instant;
-use crate::types::NodeId;
-use crate::wire::entry::Member;
-use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 /// An incoming connection that claims to be a node and is not verified yet.
 #[derive(Debug)]

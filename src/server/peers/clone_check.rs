@@ -4,11 +4,12 @@
 //! Before it leads, the only voter therefore checks that no node with its identity is running at an address
 //! in `--peers` or at its previous address in the log.
 
+use kvstore_core::time::{Duration, Instant};
+
 use super::address_book::AddressBook;
 use super::addresses::ProbeResult;
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
-use crate::time::{Duration, Instant};
 
 /// How long a cluster's only voter waits before it may lead, if its previous address or an address in
 /// `--peers` does not respond. A node with the same identity could be running there.

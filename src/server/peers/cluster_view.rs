@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{HighWaterMark, Member, RollbackEvidence};
+use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
+
 use super::membership::MembershipView;
-use crate::types::{BootNumber, Incarnation, LogIndex, NodeId};
-use crate::wire::cluster_version::VersionRange;
-use crate::wire::entry::{HighWaterMark, Member, RollbackEvidence};
-use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 /// The facts about this node that it sends to other nodes in its hello.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,11 +3,12 @@
 
 use std::net::SocketAddr;
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::hello::DialNumber;
+
 use super::addresses::{Addresses, ProbeResult};
 use super::dialler::MAX_PAUSE;
-use crate::time::{Duration, Instant};
-use crate::wire::entry::Member;
-use crate::wire::hello::DialNumber;
 
 #[derive(Debug, Default)]
 enum DialBackState {

@@ -13,6 +13,11 @@
 
 use std::net::SocketAddr;
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::hello::{DialBack, DialNumber, PeerHello};
+use kvstore_net::ConnectionId;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -20,11 +25,6 @@ use super::PeerEntry;
 use super::addresses::{Addresses, ProbeResult};
 use super::bootstrap::PeerReport;
 use super::dial_back::DialBackQueue;
-use crate::net::ConnectionId;
-use crate::time::{Duration, Instant};
-use crate::types::NodeId;
-use crate::wire::entry::Member;
-use crate::wire::hello::{DialBack, DialNumber, PeerHello};
 
 /// The timeout for a TCP connect. The operating system's default is minutes.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
@@ -582,11 +582,11 @@ impl Dialler {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::types::Incarnation;
+    use kvstore_core::wire::cluster_version::VersionRange;
     use rand::SeedableRng;
 
     use super::*;
-    use crate::types::Incarnation;
-    use crate::wire::cluster_version::VersionRange;
 
     const MEMBER: Member = Member { id: NodeId(2), incarnation: Incarnation(1) };
     const HEARTBEAT: Duration = Duration::from_millis(30);

@@ -3,18 +3,18 @@
 
 use std::net::SocketAddr;
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject};
+use kvstore_core::wire::peer::JoinRequest;
+use kvstore_net::ConnectionId;
 use rand::RngExt;
 
 use super::address_book::AlternateAddresses;
 use super::addresses::ProbeResult;
 use super::dialler::{Dial, DialFailure, MAX_PAUSE, min_pause};
 use super::{Effect, Peers, claims};
-use crate::net::ConnectionId;
-use crate::time::{Duration, Instant};
-use crate::types::NodeId;
-use crate::wire::entry::Member;
-use crate::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject};
-use crate::wire::peer::JoinRequest;
 
 /// How often to check whether an address that needs no dial now needs one. An example is an extra address in
 /// `--peers` while all members are connected.

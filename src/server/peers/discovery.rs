@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
+use kvstore_core::types::{ClusterId, LogIndex};
+use kvstore_core::wire::entry::{Configuration, Member};
+use kvstore_core::wire::hello::PeerHello;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::address_book::AddressBook;
 use super::bootstrap::{self, BootstrapNode, Decision, Veto, WaitReason};
 use super::cluster_view::ClusterView;
-use crate::types::{ClusterId, LogIndex};
-use crate::wire::entry::{Configuration, Member};
-use crate::wire::hello::PeerHello;
 
 /// How long a new node waits before it may bootstrap, as a multiple of the longest redial pause.
 ///

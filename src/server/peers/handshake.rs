@@ -1,16 +1,17 @@
 //! How [`Peers`] handles the hellos on a connection to another node, and the rejection or closing of that
 //! connection.
 
+use kvstore_core::time::Instant;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_net::ConnectionId;
+
 use super::addresses::ProbeResult;
 use super::dialler::min_pause;
 use super::dialling::LOCAL_NAME_LOOKUP_PERIOD;
 use super::link_table::EstablishedConnection;
 use super::{Effect, Peers, link_rules, rejections};
-use crate::net::ConnectionId;
-use crate::time::Instant;
-use crate::types::LogIndex;
-use crate::wire::entry::Member;
-use crate::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 
 // Handling hellos.
 impl Peers {

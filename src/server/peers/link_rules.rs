@@ -1,13 +1,14 @@
 //! The rules for which nodes may connect to this node as peers, and the rejections sent to those that may
 //! not.
 
+use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
+
 use super::address_book::AddressBook;
 use super::clone_check::CloneCheck;
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
-use crate::types::{LogIndex, NodeId};
-use crate::wire::entry::Member;
-use crate::wire::hello::{PeerHello, Reject, RejectReason};
 
 /// Checks that the sender of `hello` may connect as a peer. `entry` is the address book entry that this node
 /// dialled, if any.

@@ -4,16 +4,17 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{BootNumber, LogIndex, NodeId};
+use kvstore_core::wire::entry::{HighWaterMark, Member};
+use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
+use kvstore_core::wire::peer::JoinAccept;
+use kvstore_net::ConnectionId;
+
 use super::address_book::AddressBook;
 use super::cluster_view::ClusterView;
 use super::membership::MembershipView;
 use super::{Effect, link_rules};
-use crate::net::ConnectionId;
-use crate::time::{Duration, Instant};
-use crate::types::{BootNumber, LogIndex, NodeId};
-use crate::wire::entry::{HighWaterMark, Member};
-use crate::wire::hello::{PeerHello, Reject, RejectReason};
-use crate::wire::peer::JoinAccept;
 
 /// Two connections to one node count as simultaneous dials if their handshakes finish within this time of
 /// each other.

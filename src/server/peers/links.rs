@@ -5,12 +5,20 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::timer_wheel::TimerKey;
+use kvstore_core::types::{LogIndex, Term};
+use kvstore_core::wire::DecodeError;
+use kvstore_core::wire::entry::{HighWaterMark, Member};
+use kvstore_core::wire::frame::FrameKind;
+use kvstore_core::wire::hello::{Confirmation, DialBack, PeerHello, Reject};
+use kvstore_core::wire::peer::Message;
+use kvstore_net::{ConnectionId, Socket};
 use log::{debug, info};
 
 use super::dialler::{DIAL_TIMEOUT, DialFailure, MAX_PAUSE};
 use super::plain_fallback::PlainFallback;
 use super::{Effect, MembershipView, Peers};
-use crate::net::{ConnectionId, Socket};
 use crate::replica::check_commands;
 use crate::server::conn::{
     CloseCause, ConnectionKind, ConnectionTimer, Connections, HANDSHAKE_TIMEOUT, Priority, decode_all,
@@ -18,14 +26,6 @@ use crate::server::conn::{
 };
 use crate::server::inbound::{Inbound, Inbox};
 use crate::server::metrics::{Direction, ElectionSteps, RoundTrips, StepKind};
-use crate::time::{Duration, Instant};
-use crate::timer_wheel::TimerKey;
-use crate::types::{LogIndex, Term};
-use crate::wire::DecodeError;
-use crate::wire::entry::{HighWaterMark, Member};
-use crate::wire::frame::FrameKind;
-use crate::wire::hello::{Confirmation, DialBack, PeerHello, Reject};
-use crate::wire::peer::Message;
 
 /// The minimum time without input before a member counts as unresponsive, however short the heartbeat
 /// interval is.

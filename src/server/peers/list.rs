@@ -1,10 +1,9 @@
 //! The `--peers` list. For a node in a cluster, it only supplies extra addresses to try; the log decides who
 //! the members are.
 
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::entry::Configuration;
 use log::warn;
-
-use crate::types::NodeId;
-use crate::wire::entry::Configuration;
 
 /// One entry of `--peers`.
 #[derive(Clone, Debug, PartialEq, Eq)]

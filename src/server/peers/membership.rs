@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::types::{LogIndex, NodeId};
-use crate::wire::entry::{Configuration, JoinRecord, Member, MemberRecord};
-use crate::wire::hello::VotersAt;
+use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::wire::entry::{Configuration, JoinRecord, Member, MemberRecord};
+use kvstore_core::wire::hello::VotersAt;
 
 /// The members of the cluster according to this node's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

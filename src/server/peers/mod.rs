@@ -41,6 +41,13 @@ mod rejections;
 
 use std::collections::BTreeSet;
 
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{BootNumber, LogIndex, NodeId};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
+use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject};
+use kvstore_core::wire::peer::{JoinAccept, JoinRequest};
+use kvstore_net::ConnectionId;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -57,13 +64,6 @@ use self::link_table::LinkTable;
 pub(super) use self::links::Links;
 pub use self::list::{PeerEntry, warn_of_list};
 pub use self::membership::MembershipView;
-use crate::net::ConnectionId;
-use crate::time::{Duration, Instant};
-use crate::types::{BootNumber, LogIndex, NodeId};
-use crate::wire::cluster_version::VersionRange;
-use crate::wire::entry::{Configuration, HighWaterMark, Member};
-use crate::wire::hello::{DialNumber, PeerHello, Reject};
-use crate::wire::peer::{JoinAccept, JoinRequest};
 
 /// An action that [`Peers`] asks its caller to perform, or an event for the replica. Effects must be handled
 /// in order.

@@ -12,9 +12,10 @@
 //! ([`MembershipView::removed`](super::MembershipView::removed)). A node's absence from the configuration
 //! proves nothing, because the data directory may predate that node.
 
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
+
 use super::cluster_view::ClusterView;
-use crate::types::LogIndex;
-use crate::wire::hello::{PeerHello, Reject, RejectReason};
 
 /// Returns whether `rejection` must carry the sender's hello. That is the case if it reports a removal or an
 /// outdated data directory, because the receiver verifies the sender before acting on those.

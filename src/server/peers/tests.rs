@@ -1,11 +1,12 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use kvstore_core::types::{ClusterId, Incarnation};
+use kvstore_core::wire::entry::JoinRecord;
+use kvstore_core::wire::hello::{Confirmation, DialBack, RejectReason};
+
 use super::dialler::DialFailure;
 use super::*;
-use crate::types::{ClusterId, Incarnation};
-use crate::wire::entry::JoinRecord;
-use crate::wire::hello::{Confirmation, DialBack, RejectReason};
 
 mod bootstrap;
 mod invited;
@@ -144,9 +145,9 @@ fn connect_and_confirm(peers: &mut Peers, now: Instant, number: u32, hello: Peer
     Ok(())
 }
 
-fn dial_back_of(node: u64, advertise: &str, dials: &[DialNumber]) -> crate::wire::hello::DialBack {
+fn dial_back_of(node: u64, advertise: &str, dials: &[DialNumber]) -> kvstore_core::wire::hello::DialBack {
     let advertise = advertise.to_owned();
-    crate::wire::hello::DialBack { node: NodeId(node), advertise, dials: dials.to_vec() }
+    kvstore_core::wire::hello::DialBack { node: NodeId(node), advertise, dials: dials.to_vec() }
 }
 
 fn up(id: u64, boot: u64) -> Effect {
@@ -727,7 +728,7 @@ fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
 
 #[test]
 fn voters_contradict_only_a_committed_log_or_that_of_the_only_voter() {
-    let at = |index, ids: &[u64]| crate::wire::hello::VotersAt {
+    let at = |index, ids: &[u64]| kvstore_core::wire::hello::VotersAt {
         index: LogIndex(index),
         voters: ids.iter().copied().map(member).collect(),
     };

@@ -1,5 +1,10 @@
 //! Assembles a node from its configuration, its ports and its recovered data.
 
+use kvstore_core::raft;
+use kvstore_core::time::Clock;
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_net::{self as net, TcpDriver, TcpSocket};
+use kvstore_storage::{Disk, Recovered, Storage};
 use log::{info, warn};
 use mio::Registry;
 use rand::rngs::StdRng;
@@ -8,17 +13,12 @@ use rand::{RngExt, SeedableRng};
 use super::config::{self, ServerConfig};
 use super::error::StartError;
 use super::listen_address::Ports;
-use crate::net::{self, TcpDriver, TcpSocket};
-use crate::raft;
 use crate::replica::{self, Budget, Replica};
 use crate::server::conn::Limits;
 use crate::server::message_bus::MessageBus;
-use crate::server::metrics::{self, ElectionSteps};
+use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
 use crate::server::peers::{self, LocalIdentity, Peers};
-use crate::storage::{Disk, Recovered, Storage};
-use crate::time::Clock;
-use crate::wire::cluster_version::VersionRange;
 
 /// Loads the replica, and creates the message bus that takes over `ports` and registers them with `registry`.
 pub(in crate::server) fn create_node<D: Disk>(
@@ -76,7 +76,7 @@ fn warn_of_memory(config: &ServerConfig) {
             config.max_data_bytes, config.memory_bytes
         );
     }
-    if !metrics::has_huge_pages() {
+    if !kvstore_support::process::has_huge_pages() {
         info!("transparent huge pages are off, which slows failover with much data; see docs/failover.md");
     }
 }
@@ -89,7 +89,7 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
             heartbeat: config.timing.heartbeat,
             election_min: config.timing.election_min,
             election_max: config.timing.election_max,
-            ..raft::Config::new(crate::wire::entry::Member::default(), seed)
+            ..raft::Config::new(kvstore_core::wire::entry::Member::default(), seed)
         },
         sessions: crate::kv::SessionLimits::STANDARD,
         versions: VersionRange::SUPPORTED,

@@ -6,14 +6,14 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use kvstore_core::time::Duration;
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::{MAX_MEMBERS, address};
+use kvstore_support::process::memory_limit_bytes;
 use thiserror::Error;
 
 use crate::replica::Budget;
-use crate::server::metrics::memory_limit_bytes;
 use crate::server::peers::PeerEntry;
-use crate::time::Duration;
-use crate::types::NodeId;
-use crate::wire::{MAX_MEMBERS, address};
 
 /// The default address to listen on.
 pub const DEFAULT_HOST: &str = "127.0.0.1";

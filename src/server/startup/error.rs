@@ -3,12 +3,12 @@
 use std::io;
 use std::path::Path;
 
+use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_net::tls::CredentialError;
+use kvstore_storage::{Recovered, WriteError};
 use thiserror::Error;
 
 use crate::replica;
-use crate::storage::{Recovered, WriteError};
-use crate::tls::CredentialError;
-use crate::types::{LogIndex, NodeId};
 
 /// An error that prevents a node from starting. Each message says what the operator can do about it.
 #[derive(Debug, Error)]

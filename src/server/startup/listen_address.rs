@@ -4,14 +4,15 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use kvstore_core::types::NodeId;
+use kvstore_net::tls::{CredentialFiles, is_split_credential};
+use kvstore_net::{self as net, ListenerKind, Port, resolve};
+
 use super::config::ServerConfig;
 use super::error::StartError;
 use super::loading::LoadingResponder;
-use crate::net::{self, ListenerKind, Port, resolve};
 use crate::server::conn::Limits;
-use crate::server::tls::Encryption;
-use crate::tls::{CredentialFiles, is_split_credential};
-use crate::types::NodeId;
+use crate::server::encryption::Encryption;
 
 /// The node's bound ports (the main port and the optional `--http` port) and the TLS settings for them.
 #[derive(Debug)]

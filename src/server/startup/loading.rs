@@ -14,20 +14,20 @@ use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
+use kvstore_core::time::{Clock, Instant};
+use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_core::worker::Worker;
+use kvstore_net::tls;
+use kvstore_net::{ListenerKind, Port, Readiness, Socket, Stream, TcpSocket};
+use kvstore_support::http1::{MAX_HEAD_BYTES, Responder};
 use log::warn;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use crate::http1::{MAX_HEAD_BYTES, Responder};
-use crate::net::{ListenerKind, Port, Readiness, Socket, Stream, TcpSocket};
 use crate::server::conn::HANDSHAKE_TIMEOUT;
+use crate::server::encryption::Encryption;
 use crate::server::http::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin, yes_or_no};
-use crate::server::tls::Encryption;
-use crate::time::{Clock, Instant};
-use crate::tls;
-use crate::wire::frame::{self, FrameKind};
-use crate::wire::hello::{Reject, RejectReason};
-use crate::worker::Worker;
 
 /// Serves the node's ports on a worker thread while the data directory loads. Dropping this value makes the
 /// worker release its listeners, but the worker still responds on connections that it has already accepted.

@@ -4,13 +4,13 @@ use std::io::{self, IsTerminal};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use kvstore_net as net;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::flag;
 use signal_hook_mio::v1_0::Signals;
 
 use super::config::ServerConfig;
 use super::error::StartError;
-use crate::net;
 use crate::server::conn::Limits;
 
 /// The exit status when a second SIGTERM or SIGINT forces an immediate exit.

@@ -1,11 +1,11 @@
 //! Sends garbage, invalid frames, and valid frames split at many offsets.
 
 use anyhow::{Context, Result, ensure};
-use kvstore::types::{ClientId, ClientName};
-use kvstore::wire::client::{RequestBody, ResponseBody};
-use kvstore::wire::frame::{Frame, FrameKind, HEADER_BYTES};
-use kvstore::wire::hello::{Reject, RejectReason};
-use kvstore::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, Reader};
+use kvstore_core::types::{ClientId, ClientName};
+use kvstore_core::wire::client::{RequestBody, ResponseBody};
+use kvstore_core::wire::frame::{Frame, FrameKind, HEADER_BYTES};
+use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, Reader};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

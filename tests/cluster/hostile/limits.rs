@@ -59,7 +59,7 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
     let kinds =
         crowd.iter_mut().map(|raw| Ok(raw.next()?.map(|frame| frame.kind))).collect::<Result<Vec<_>>>()?;
     let connected =
-        kinds.iter().filter(|kind| **kind == Some(kvstore::wire::frame::FrameKind::ServerHello)).count();
+        kinds.iter().filter(|kind| **kind == Some(kvstore_core::wire::frame::FrameKind::ServerHello)).count();
     ensure!((5..64).contains(&connected), "{connected} of 200 clients were accepted");
 
     // A restarted peer can still connect, although clients have used up their share of the descriptors.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::types::{ClientId, ClientName};
-use kvstore::wire::client::{RequestBody, RequestError, ResponseBody};
+use kvstore_core::types::{ClientId, ClientName};
+use kvstore_core::wire::client::{RequestBody, RequestError, ResponseBody};
 use rustix::process::Signal;
 use testkit::setup::{PATIENT, eventually, kv, stop};
 

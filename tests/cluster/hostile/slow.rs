@@ -5,9 +5,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::wire::MAX_CLIENT_FRAME_BYTES;
-use kvstore::wire::client::{Response, ResponseBody};
-use kvstore::wire::frame::FrameKind;
+use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
+use kvstore_core::wire::client::{Response, ResponseBody};
+use kvstore_core::wire::frame::FrameKind;
 use testkit::setup::eventually;
 
 use super::{Target, processor_time};
@@ -122,7 +122,8 @@ fn client_that_reads_late_gets_all_responses_within_the_request_limit() -> Resul
     ensure!(limit < WRITES, "the limit of {limit} pending requests is too high for this test");
     target.withstands(|| {
         let (mut raw, server_hello) = Raw::client(target.port())?;
-        let client = |nonce| kvstore::types::ClientId::Ephemeral { born: server_hello.cluster_time, nonce };
+        let client =
+            |nonce| kvstore_core::types::ClientId::Ephemeral { born: server_hello.cluster_time, nonce };
         let puts: Vec<u8> = (0..WRITES).flat_map(|id| put(id, client(id), "k", b"v")).collect();
         raw.send(&puts)?;
         let (waiting, _) = target.resource("client_requests")?;
@@ -149,7 +150,7 @@ fn half_close_ends_the_connection_without_spinning() -> Result<()> {
             raw.rest().context("half closed")?;
         }
         let (mut raw, _) = Raw::client(target.port())?;
-        raw.send(&request(1, kvstore::wire::client::RequestBody::Status))?;
+        raw.send(&request(1, kvstore_core::wire::client::RequestBody::Status))?;
         raw.close_half()?;
         raw.rest().context("half closed after a request")?;
         Ok(())
@@ -177,7 +178,7 @@ fn reset_in_each_state_of_the_protocol_is_cleaned_up() -> Result<()> {
             raw.reset()?;
             let (mut raw, server_hello) = Raw::client(target.port())?;
             let client =
-                kvstore::types::ClientId::Ephemeral { born: server_hello.cluster_time, nonce: round };
+                kvstore_core::types::ClientId::Ephemeral { born: server_hello.cluster_time, nonce: round };
             let write = put(1, client, "reset", b"v");
             raw.send(&write[..20])?;
             raw.reset()?;

@@ -1,8 +1,8 @@
 //! Tests backups and exports: what they contain, how many may run concurrently, and when they end.
 
-use kvstore::storage::SnapshotCheck;
-use kvstore::wire::client::ExportStep;
-use kvstore::wire::entry::SnapshotId;
+use kvstore_core::wire::client::ExportStep;
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_storage::SnapshotCheck;
 
 use super::taking_snapshots::TINY;
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests that the log stays out of memory, and that followers catch up from the leader's disk.
 
-use kvstore::types::LogIndex;
+use kvstore_core::types::LogIndex;
 
 use super::taking_snapshots::TINY;
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests leadership transfers that succeed, that fail, and whose outcome is unknown.
 
-use kvstore::wire::peer::{PreVoteResponse, RequestVoteResponse};
+use kvstore_core::wire::peer::{PreVoteResponse, RequestVoteResponse};
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Tests that leases end neither early nor never, through elections, pauses, outages and full logs.
 
-use kvstore::types::LeaseId;
-use kvstore::wire::MAX_RESPONSE_BYTES;
-use kvstore::wire::client::{LeaseInfo, Put, StoreError, Txn};
+use kvstore_core::types::LeaseId;
+use kvstore_core::wire::MAX_RESPONSE_BYTES;
+use kvstore_core::wire::client::{LeaseInfo, Put, StoreError, Txn};
 
 use super::*;
 

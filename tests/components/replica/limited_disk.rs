@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
-use kvstore::storage::{Disk, FileDisk, FinishedJob, Job};
+use kvstore_storage::{Disk, FileDisk, FinishedJob, Job};
 
 /// A shared handle to a disk's free space, which is initially 1 TiB.
 pub(crate) type Free = Rc<FreeBytes>;

@@ -1,8 +1,8 @@
 //! Tests a follower that has given up its state in order to load a snapshot.
 
 use kvstore::kv::SnapshotWriter;
-use kvstore::storage::{SnapshotCheck, encode_backup};
-use kvstore::wire::peer::InstallSnapshot;
+use kvstore_core::wire::peer::InstallSnapshot;
+use kvstore_storage::{SnapshotCheck, encode_backup};
 
 use super::taking_snapshots::TINY;
 use super::*;

@@ -7,20 +7,20 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kvstore::kv::SessionLimits;
-use kvstore::raft::Config;
 use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
-use kvstore::storage::{self, Recovered, Storage};
-use kvstore::time::{Duration, Instant};
-use kvstore::types::{
+use kvstore_core::raft::Config;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
-use kvstore::wire::client::{
+use kvstore_core::wire::client::{
     KeyRange, Operation, Outcome, Put, Range, Request, RequestBody, RequestError, ResourceUsage, Response,
     ResponseBody, Txn, UnresponsiveLeader, Write,
 };
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{Configuration, Member, RollbackEvidence};
-use kvstore::wire::peer::{Heartbeat, JoinAccept, Message};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Member, RollbackEvidence};
+use kvstore_core::wire::peer::{Heartbeat, JoinAccept, Message};
+use kvstore_storage::{self as storage, Recovered, Storage};
 use limited_disk::{Free, LimitedDisk};
 use tempfile::TempDir;
 
@@ -227,7 +227,7 @@ impl World {
         for _ in 0..1_000 {
             for node in self.running() {
                 self.turn(node);
-                kvstore::raft::invariants::check(self.node(node).raft());
+                kvstore_core::raft::invariants::check(self.node(node).raft());
             }
             if self.network.queue.is_empty() && self.running().iter().all(|node| !self.has_work(*node)) {
                 return;

@@ -1,8 +1,8 @@
 //! Tests that requests which cost far more than their size delay neither other requests nor a restart. The tests
 //! count work and log entries, and never measure time.
 
-use kvstore::types::{LeaseId, Revision};
-use kvstore::wire::client::{Compare, CompareTarget, KeyRange, Put, Range, Relation, SortTarget, Txn};
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{Compare, CompareTarget, KeyRange, Put, Range, Relation, SortTarget, Txn};
 
 use super::ranges::{delete_prefix, write};
 use super::*;

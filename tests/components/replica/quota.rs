@@ -1,7 +1,7 @@
 //! Tests how the leader fits the stored data to the voters' memory and disks.
 
-use kvstore::wire::client::{MemberChange, StoreError};
-use kvstore::wire::peer::JoinRequest;
+use kvstore_core::wire::client::{MemberChange, StoreError};
+use kvstore_core::wire::peer::JoinRequest;
 
 use super::ranges::{delete_prefix, write};
 use super::*;

@@ -5,9 +5,8 @@ use std::ops::ControlFlow;
 
 use kvstore::client::Reply;
 use kvstore::client::nonblocking::{Completion, Pager};
-use kvstore::types::Revision;
-
-use kvstore::wire::client::{
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::{
     Compare, CompareTarget, DeleteRange, KeyRange, OpResult, Put, Range, RangeResult, Relation, SortTarget,
     StoreError, Txn, TxnResult,
 };

@@ -1,9 +1,9 @@
 //! Tests a node that was removed and added again with the same data directory, and that then receives a
 //! lagging member's report of the old removal.
 
-use kvstore::types::{ClusterId, ClusterTime, LogIndex, Term};
-use kvstore::wire::entry::{Configuration, Entry, Payload};
-use kvstore::wire::peer::{AppendEntries, JoinAccept, Message};
+use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, Term};
+use kvstore_core::wire::entry::{Configuration, Entry, Payload};
+use kvstore_core::wire::peer::{AppendEntries, JoinAccept, Message};
 
 use super::{World, cluster_of, follower_bootstrapped_late, member};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use kvstore::types::{BootNumber, LeaseId};
-use kvstore::wire::client::{KeyRange, Put, Range, StoreError, Txn};
-use kvstore::wire::peer::{AppendEntriesResponse, AppendResult, RelayRequest};
+use kvstore_core::types::{BootNumber, LeaseId};
+use kvstore_core::wire::client::{KeyRange, Put, Range, StoreError, Txn};
+use kvstore_core::wire::peer::{AppendEntriesResponse, AppendResult, RelayRequest};
 
 use super::*;
 

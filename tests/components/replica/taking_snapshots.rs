@@ -2,10 +2,10 @@
 
 use kvstore::kv::{SessionLimits, SnapshotWriter};
 use kvstore::replica::state_of;
-use kvstore::storage::{Batch, FileDisk, StorageEvent};
-use kvstore::types::{ClusterTime, LogIndex};
-use kvstore::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
-use kvstore::wire::peer::{AppendEntries, InstallResult, InstallSnapshot, InstallSnapshotResponse};
+use kvstore_core::types::{ClusterTime, LogIndex};
+use kvstore_core::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
+use kvstore_core::wire::peer::{AppendEntries, InstallResult, InstallSnapshot, InstallSnapshotResponse};
+use kvstore_storage::{Batch, FileDisk, StorageEvent};
 
 use super::*;
 

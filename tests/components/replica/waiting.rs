@@ -1,10 +1,10 @@
 //! Tests requests that wait for a leader or a commit: how long they wait, and that they are cleaned up.
 
-use kvstore::storage::FileDisk;
-use kvstore::wire::client::{KeyRange, NodeStatus, Range};
-use kvstore::wire::entry::{Entry, Payload};
-use kvstore::wire::hello::MemberAddress;
-use kvstore::wire::peer::{AppendEntries, AppendEntriesResponse, AppendResult};
+use kvstore_core::wire::client::{KeyRange, NodeStatus, Range};
+use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_core::wire::hello::MemberAddress;
+use kvstore_core::wire::peer::{AppendEntries, AppendEntriesResponse, AppendResult};
+use kvstore_storage::FileDisk;
 
 use super::*;
 

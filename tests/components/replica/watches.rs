@@ -1,8 +1,8 @@
 //! Tests the node's side of watches. The numbers in comments such as "etcd#15220" name bugs that other stores
 //! shipped.
 
-use kvstore::types::{LeaseId, Revision};
-use kvstore::wire::client::{DeleteRange, Event, EventKind, KeyRange, Op, Put, StoreError, Txn};
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{DeleteRange, Event, EventKind, KeyRange, Op, Put, StoreError, Txn};
 
 use super::taking_snapshots::IMPATIENT;
 use super::*;

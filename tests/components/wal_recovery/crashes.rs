@@ -1,6 +1,6 @@
 //! Tests recovery after a crash or an I/O error at every disk operation.
 
-use kvstore::storage::OpenError;
+use kvstore_storage::OpenError;
 use testkit::sim_disk::{End, Fault};
 
 use super::script::{Ended, Node};

@@ -3,10 +3,10 @@
 
 use std::ops::Range;
 
-use kvstore::storage::{Batch, Disk, OpenError, Storage};
-use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
-use kvstore::wire::cluster_version::{Release, VersionRange};
-use kvstore::wire::entry::{Configuration, Entry, Payload};
+use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::cluster_version::{Release, VersionRange};
+use kvstore_core::wire::entry::{Configuration, Entry, Payload};
+use kvstore_storage::{Batch, Disk, OpenError, Storage};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::{End, Fault, SimDisk};
@@ -193,7 +193,7 @@ fn segment_of_an_older_copy_is_rejected() {
     while node.disk.names().iter().all(|name| name != "0000000004.wal") {
         next += 1;
         let entry = command(next, recovered.hard_state.term.0, 900);
-        let batch = kvstore::storage::Batch { entries: &[entry], ..Default::default() };
+        let batch = kvstore_storage::Batch { entries: &[entry], ..Default::default() };
         storage.persist(&batch).unwrap();
     }
     assert_eq!(outcome_with(&node, LAST, older.content(LAST)), Outcome::Damaged);

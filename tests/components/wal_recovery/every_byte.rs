@@ -7,9 +7,9 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use kvstore::storage::{OpenError, Recovered, Storage, StorageEvent};
-use kvstore::types::{Incarnation, LogIndex, Term};
-use kvstore::wire::entry::HardState;
+use kvstore_core::types::{Incarnation, LogIndex, Term};
+use kvstore_core::wire::entry::HardState;
+use kvstore_storage::{OpenError, Recovered, Storage, StorageEvent};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::memory_disk::Memory;

@@ -5,13 +5,13 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 
-use kvstore::storage::{Disk, FileDisk, OpenError, Storage, StorageOptions};
-use kvstore::types::{BootNumber, Incarnation, NodeId};
-use kvstore::worker::Wake;
+use kvstore_core::types::{BootNumber, Incarnation, NodeId};
+use kvstore_core::worker::Wake;
+use kvstore_storage::{Disk, FileDisk, OpenError, Storage, StorageOptions};
 
 use super::script::{Model, NODE, SMALL, script};
 
-fn open(path: &Path) -> Result<(Storage<FileDisk>, kvstore::storage::Recovered), OpenError> {
+fn open(path: &Path) -> Result<(Storage<FileDisk>, kvstore_storage::Recovered), OpenError> {
     Storage::open(FileDisk::open(path)?, NODE, SMALL, Incarnation(5))
 }
 

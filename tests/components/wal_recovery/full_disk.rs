@@ -1,9 +1,9 @@
 //! Tests a disk that fills up while a snapshot or spare is written: the unfinished file is removed and the
 //! log stays writable.
 
-use kvstore::storage::{Storage, StorageEvent, WriteError};
-use kvstore::types::{Incarnation, Term};
-use kvstore::wire::entry::SnapshotId;
+use kvstore_core::types::{Incarnation, Term};
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_storage::{Storage, StorageEvent, WriteError};
 use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::script::{NODE, SMALL, Turn, bootstrap, command};

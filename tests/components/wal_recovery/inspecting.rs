@@ -1,8 +1,8 @@
 //! Tests that `inspect` predicts what a start does with any damaged directory, and that it modifies nothing.
 
-use kvstore::storage::{Batch, FileUse, Inspection, OpenError, Recovered, Storage, inspect};
-use kvstore::types::{BootNumber, ClusterId, Incarnation, LogIndex, Term};
-use kvstore::wire::entry::JoinRecord;
+use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, Term};
+use kvstore_core::wire::entry::JoinRecord;
+use kvstore_storage::{Batch, FileUse, Inspection, OpenError, Recovered, Storage, inspect};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::{End, Fault, SimDisk};

@@ -3,11 +3,11 @@
 use std::os::unix::fs::PermissionsExt;
 
 use bytes::Bytes;
-use kvstore::storage::{
+use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, Term};
+use kvstore_core::wire::entry::{Configuration, HardState, Member, Snapshot, SnapshotId};
+use kvstore_storage::{
     BackupError, BackupWriter, FileDisk, OpenError, RestoreError, Storage, read_backup, restore,
 };
-use kvstore::types::{ClusterId, ClusterTime, Incarnation, LogIndex, Term};
-use kvstore::wire::entry::{Configuration, HardState, Member, Snapshot, SnapshotId};
 use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::inspecting::inspected;
@@ -31,7 +31,7 @@ fn backup() -> (SnapshotId, Vec<u8>) {
     (id, disk.content(&name))
 }
 
-fn write<D: kvstore::storage::Disk>(
+fn write<D: kvstore_storage::Disk>(
     mut writer: BackupWriter<D>,
     bytes: &[u8],
 ) -> Result<(Snapshot, SnapshotId), BackupError> {

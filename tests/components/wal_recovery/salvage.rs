@@ -1,8 +1,8 @@
 //! Salvaging a damaged directory: the result is complete, or it reports a loss.
 
-use kvstore::storage::{Salvaged, Storage, salvage};
-use kvstore::types::{Incarnation, LogIndex, Term};
-use kvstore::wire::entry::{Entry, HardState};
+use kvstore_core::types::{Incarnation, LogIndex, Term};
+use kvstore_core::wire::entry::{Entry, HardState};
+use kvstore_storage::{Salvaged, Storage, salvage};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::SimDisk;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvstore::storage::{Batch, OpenError, Recovered, Storage, StorageOptions};
-use kvstore::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload};
+use kvstore_core::types::{BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload};
+use kvstore_storage::{Batch, OpenError, Recovered, Storage, StorageOptions};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::SimDisk;
@@ -197,7 +197,7 @@ impl Node {
     pub(crate) fn write(
         &mut self,
         storage: &mut Storage<SimDisk>,
-    ) -> Result<(), kvstore::storage::WriteError> {
+    ) -> Result<(), kvstore_storage::WriteError> {
         while self.acknowledged < self.turns.len() {
             self.begun = self.acknowledged + 1;
             storage.persist(&self.turns[self.acknowledged].batch())?;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore::storage::{
+use kvstore_core::types::{ClusterTime, Incarnation, LogIndex, Term};
+use kvstore_core::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
+use kvstore_core::worker::Wake;
+use kvstore_storage::{
     BackupError, FileDisk, JobKind, OpenError, OpenSnapshot, Recovered, Storage, StorageEvent,
     StorageOptions, WriteError, read_backup,
 };
-use kvstore::types::{ClusterTime, Incarnation, LogIndex, Term};
-use kvstore::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
-use kvstore::worker::Wake;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 use testkit::sim_disk::{End, Fault, SimDisk, SimFile};

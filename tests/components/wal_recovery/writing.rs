@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use kvstore::storage::{Batch, JobKind, Storage, StorageOptions};
-use kvstore::types::{BootNumber, Incarnation, Term};
-use kvstore::wire::entry::{HardState, HighWaterMark};
-use kvstore::worker::Wake;
+use kvstore_core::types::{BootNumber, Incarnation, Term};
+use kvstore_core::wire::entry::{HardState, HighWaterMark};
+use kvstore_core::worker::Wake;
+use kvstore_storage::{Batch, JobKind, Storage, StorageOptions};
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus as Rng;

@@ -4,20 +4,22 @@
 //! The checksums were computed by an independent implementation of CRC-32C.
 
 use bytes::{Bytes, BytesMut};
-use kvstore::types::account::Account;
-use kvstore::types::{
+use kvstore_core::types::account::Account;
+use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId,
     Revision, Sequence, Term,
 };
-use kvstore::wire::Writer;
-use kvstore::wire::client::*;
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload, SnapshotId};
-use kvstore::wire::frame::{self, Frame, FrameKind};
-use kvstore::wire::hello::{
+use kvstore_core::wire::Writer;
+use kvstore_core::wire::client::*;
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{
+    Configuration, Entry, HardState, HighWaterMark, Member, Payload, SnapshotId,
+};
+use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::hello::{
     Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Reject, ServerHello,
 };
-use kvstore::wire::peer::*;
+use kvstore_core::wire::peer::*;
 
 use super::Format;
 
@@ -53,7 +55,7 @@ fn assert_frame<F: Format>(kind: FrameKind, value: &F, listing: &str) {
 fn frame_of_a_client_hello_is_a_bare_header() {
     assert_frame(
         FrameKind::ClientHello,
-        &kvstore::wire::hello::ClientHello,
+        &kvstore_core::wire::hello::ClientHello,
         "4B 56  magic
          01  version
          02  kind: client hello

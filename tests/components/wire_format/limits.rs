@@ -1,18 +1,18 @@
 //! Tests lengths and counts at and beyond their limits, and that the largest values fit in their frames.
 
 use bytes::Bytes;
-use kvstore::types::{
+use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision,
     Sequence, Term,
 };
-use kvstore::wire::client::*;
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, SnapshotId};
-use kvstore::wire::hello::{
+use kvstore_core::wire::client::*;
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, SnapshotId};
+use kvstore_core::wire::hello::{
     ClientHello, DialBack, DialNumber, MemberAddress, PeerHello, Reject, RejectReason, ServerHello,
 };
-use kvstore::wire::peer::{AppendEntries, InstallSnapshot, Message};
-use kvstore::wire::{self, DecodeError, Reader, Writer};
+use kvstore_core::wire::peer::{AppendEntries, InstallSnapshot, Message};
+use kvstore_core::wire::{self, DecodeError, Reader, Writer};
 
 use super::{Format, assert_decodes_to_itself};
 

@@ -1,4 +1,4 @@
-//! Tests the guarantees of `kvstore::wire`: each value round-trips, any other input is rejected or is the
+//! Tests the guarantees of `kvstore_core::wire`: each value round-trips, any other input is rejected or is the
 //! only encoding of another value, decoding never panics, and the bytes match the golden listings.
 
 mod golden;
@@ -9,12 +9,12 @@ mod transactions;
 mod values;
 
 use bytes::Bytes;
-use kvstore::types::{ClusterTime, LogIndex, Term};
-use kvstore::wire::client::{Command, Outcome, Request, Response};
-use kvstore::wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
-use kvstore::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
-use kvstore::wire::peer::Message;
-use kvstore::wire::{DecodeError, Reader, Writer};
+use kvstore_core::types::{ClusterTime, LogIndex, Term};
+use kvstore_core::wire::client::{Command, Outcome, Request, Response};
+use kvstore_core::wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
+use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
+use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::{DecodeError, Reader, Writer};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;

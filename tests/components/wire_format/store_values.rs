@@ -1,8 +1,8 @@
 //! Proptest strategies for ranges, transactions, leases, watches and the following state.
 
-use kvstore::types::account::{Account, Caller};
-use kvstore::types::{ClusterTime, LeaseId, Revision};
-use kvstore::wire::client::*;
+use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::types::{ClusterTime, LeaseId, Revision};
+use kvstore_core::wire::client::*;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;

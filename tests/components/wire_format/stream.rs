@@ -1,8 +1,8 @@
 //! Tests that a stream yields the same frames however it is split, and no frames after the first corruption.
 
 use bytes::BytesMut;
-use kvstore::wire::Writer;
-use kvstore::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::Writer;
+use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;

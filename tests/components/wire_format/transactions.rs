@@ -1,10 +1,10 @@
 //! Tests the limits on transactions, and that every valid request and response fits its frame.
 
 use bytes::Bytes;
-use kvstore::types::{LogIndex, Revision, Term};
-use kvstore::wire::client::*;
-use kvstore::wire::entry::{ENTRY_HEADER_BYTES, MAX_ENTRY_BYTES};
-use kvstore::wire::{
+use kvstore_core::types::{LogIndex, Revision, Term};
+use kvstore_core::wire::client::*;
+use kvstore_core::wire::entry::{ENTRY_HEADER_BYTES, MAX_ENTRY_BYTES};
+use kvstore_core::wire::{
     DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_KEY_BYTES, MAX_PEER_FRAME_BYTES, MAX_REQUEST_BYTES,
     MAX_RESPONSE_BYTES, MAX_VALUE_BYTES,
 };

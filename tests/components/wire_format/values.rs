@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore::types::account::Account;
-use kvstore::types::{
+use kvstore_core::types::account::Account;
+use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision,
     Sequence, Term,
 };
-use kvstore::wire::client::*;
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, SnapshotId};
-use kvstore::wire::hello::{
+use kvstore_core::wire::client::*;
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload, SnapshotId};
+use kvstore_core::wire::hello::{
     Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Reject, RejectReason, ServerHello,
 };
-use kvstore::wire::peer::*;
+use kvstore_core::wire::peer::*;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -413,7 +413,7 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
 pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
     let numbers = (any::<Option<u128>>(), 1..=u64::MAX, any::<(u64, u64, u64, u64)>());
     let voters = (any::<u64>(), vec(member(), 0..5))
-        .prop_map(|(index, voters)| kvstore::wire::hello::VotersAt { index: LogIndex(index), voters });
+        .prop_map(|(index, voters)| kvstore_core::wire::hello::VotersAt { index: LogIndex(index), voters });
     (numbers, text(), vec(member(), 0..5), proptest::option::of(voters), any::<(u64, bool, u32, u32)>())
         .prop_map(
             |(

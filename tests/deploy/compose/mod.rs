@@ -14,6 +14,7 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
+use project::Project;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::is_installed;
@@ -21,7 +22,6 @@ use testkit::setup::eventually;
 
 use crate::guide::{self, CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
 use crate::sandbox::{self, ContainerSpec, Mount, output_of, repository_path};
-use project::Project;
 
 const GUIDE: &str = include_str!("../../../docs/deploy/container.md");
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
-use kvstore::local_cluster::{Port, free_ports};
+use kvstore_support::local_cluster::{Port, free_ports};
 use serde_json::json;
 use tempfile::TempDir;
 use testkit::kubernetes::{TOKEN, apiserver_command};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use kvstore::client::Error;
 use kvstore::client::dispatcher::{CallId, Completion, LinkId};
-use kvstore::time::{Duration, Instant};
-use kvstore::types::LeaseId;
-use kvstore::wire::client::{Operation, Outcome, RequestBody, ResponseBody, StoreError};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LeaseId;
+use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody, StoreError};
 
 use super::{Counter, Counts, Guarantees, Locker, Model, Requests, Watcher};
 use crate::operations::Asked;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use kvstore::time::{Duration, Instant};
-use kvstore::types::{LeaseId, Revision};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{LeaseId, Revision};
 
 use super::Model;
 use crate::checker::violated;

@@ -2,9 +2,9 @@
 
 use kvstore::client::dispatcher::{CallId, Completion, Contender, Dispatcher, LockRequest, Standing};
 use kvstore::client::{Bytes, Error};
-use kvstore::time::{Duration, Instant};
-use kvstore::types::LeaseId;
-use kvstore::wire::client::{Operation, Outcome, ResponseBody};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LeaseId;
+use kvstore_core::wire::client::{Operation, Outcome, ResponseBody};
 
 use super::{Counter, Counts, Guarantees, Requests};
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvstore::kv::StateMachine;
-use kvstore::time::Duration;
-use kvstore::types::{ClusterTime, LeaseId, Revision};
-use kvstore::wire::client::{
+use kvstore_core::time::Duration;
+use kvstore_core::types::{ClusterTime, LeaseId, Revision};
+use kvstore_core::wire::client::{
     Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult, Operation,
     Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody, SortTarget, StoreError, Txn,
     TxnResult,
@@ -219,7 +219,6 @@ impl Model {
                 })
             }
             Op::Txn(nested) => self.run(nested, before, revision).map(OpResult::Txn),
-            _ => unreachable!("the workload does not send {op:?}"),
         });
         Ok(TxnResult::new(succeeded, results.collect::<Result<_, _>>()?))
     }
@@ -289,7 +288,6 @@ fn holds_for(compare: &Compare, pair: &KeyValue) -> bool {
         CompareTarget::Create(revision) => pair.create_revision.cmp(revision),
         CompareTarget::Mod(revision) => pair.mod_revision.cmp(revision),
         CompareTarget::Lease(lease) => pair.lease.cmp(lease),
-        _ => unreachable!("the workload does not send {compare:?}"),
     };
     matches!(
         (compare.relation, order),

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use kvstore::client::WatchOptions;
-use kvstore::types::{LeaseId, Revision};
-use kvstore::wire::client::{
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{
     Compare, DeleteRange, KeyRange, Op, Operation, Put, Range, Relation, RequestBody, Txn,
 };
 

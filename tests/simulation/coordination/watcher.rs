@@ -2,8 +2,8 @@
 
 use kvstore::client::dispatcher::{Dispatcher, WatchId};
 use kvstore::client::{Changes, Error, WatchOptions};
-use kvstore::types::Revision;
-use kvstore::wire::client::{Event, KeyRange, RequestBody, StoreError};
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::{Event, KeyRange, RequestBody, StoreError};
 
 use super::{Counter, Counts, Model};
 use crate::checker::violated;

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 
-use kvstore::net::{ConnectionId, Readiness};
+use kvstore_net::{ConnectionId, Readiness};
 
 use super::{Action, ActionKind, Dial, End, Pipe, State};
 use crate::node::Connection;

@@ -1,6 +1,6 @@
 //! Delivery of simulated packets, and their effect on connections.
 
-use kvstore::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant};
 
 use super::{Dial, ListenerState, Pipes};
 use crate::addresses::refuses_when_vacant;

@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use kvstore::net::ConnectionId;
-use kvstore::types::{BootNumber, Term};
-use kvstore::wire::Reader;
-use kvstore::wire::entry::Member;
-use kvstore::wire::frame::{self, Frame, FrameKind};
-use kvstore::wire::hello::PeerHello;
-use kvstore::wire::peer::Message;
+use kvstore_core::types::{BootNumber, Term};
+use kvstore_core::wire::Reader;
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::hello::PeerHello;
+use kvstore_core::wire::peer::Message;
+use kvstore_net::ConnectionId;
 
 use super::{Pipe, Pipes, State};
 use crate::node::Connection;

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use kvstore::kv::SnapshotReader;
-use kvstore::storage::{BackupError, read_backup};
-use kvstore::wire::entry::SnapshotId;
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_storage::{BackupError, read_backup};
 use testkit::sim_disk::SimDisk;
 
 use super::World;

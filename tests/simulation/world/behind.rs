@@ -4,7 +4,7 @@
 //! transfer soon exceed what the log normally retains.
 
 use kvstore::replica::SnapshotOptions;
-use kvstore::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant};
 use testkit::sim_disk::End;
 
 use super::{SimEvent, World};

@@ -5,9 +5,9 @@ use std::io;
 
 use kvstore::client::connection::{NodeConnection as Talk, ServerFrame};
 use kvstore::client::dispatcher::LinkId;
-use kvstore::net::{Readiness, Stream};
-use kvstore::time::Duration;
-use kvstore::wire::client::{Request, Response, ResponseBody};
+use kvstore_core::time::Duration;
+use kvstore_core::wire::client::{Request, Response, ResponseBody};
+use kvstore_net::{Readiness, Stream};
 
 use super::World;
 use crate::checker::violated;

@@ -2,9 +2,9 @@
 
 use kvstore::client::dispatcher::{Action, Completion, LinkId};
 use kvstore::client::{Error, WriteId};
-use kvstore::time::{Duration, Instant};
-use kvstore::types::ClientId;
-use kvstore::wire::client::{Operation, Outcome, Request, RequestBody, Response, ResponseBody};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::ClientId;
+use kvstore_core::wire::client::{Operation, Outcome, Request, RequestBody, Response, ResponseBody};
 
 use super::{ClientEnd, Phase, SimEvent, ToClient, World};
 use crate::clients::ClientLink;

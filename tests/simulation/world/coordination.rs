@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use kvstore::client::Error;
 use kvstore::client::dispatcher::{CallId, Completion, LinkId};
-use kvstore::time::Duration;
-use kvstore::types::Revision;
-use kvstore::wire::client::{Operation, Request, RequestBody, Response, ResponseBody};
+use kvstore_core::time::Duration;
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::{Operation, Request, RequestBody, Response, ResponseBody};
 
 use super::{Phase, SimEvent, World};
 use crate::checker::violated;

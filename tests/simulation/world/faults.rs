@@ -1,7 +1,7 @@
 //! Schedules faults and injects them.
 
-use kvstore::time::{Duration, Instant};
-use kvstore::wire::client::{Request, RequestBody, RoleName};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::client::{Request, RequestBody, RoleName};
 use testkit::sim_disk::{self, End};
 
 use super::{Phase, SimEvent, World};
@@ -270,7 +270,7 @@ impl World {
     pub(super) fn leader(&self) -> Option<usize> {
         let raft = |node: &usize| Some(self.nodes[*node].process.as_ref()?.replica().raft());
         let leads = |node: &usize| raft(node).is_some_and(|raft| raft.role_name() == RoleName::Leader);
-        (0..self.plan.nodes).filter(leads).max_by_key(|node| raft(node).map(kvstore::raft::Raft::term))
+        (0..self.plan.nodes).filter(leads).max_by_key(|node| raft(node).map(kvstore_core::raft::Raft::term))
     }
 
     /// Cuts the links of some nodes one by one, and opens them in another order.

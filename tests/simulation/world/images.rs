@@ -1,9 +1,9 @@
 //! Checks disk images: what a node would recover after a power cut or a flipped bit.
 
 use kvstore::kv::{SessionLimits, SnapshotReader, StateMachine};
-use kvstore::storage::{self, OpenError, Recovered, Storage};
-use kvstore::types::LogIndex;
-use kvstore::wire::entry::Member;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::entry::Member;
+use kvstore_storage::{self as storage, OpenError, Recovered, Storage};
 use testkit::sim_disk::End;
 
 use super::World;

@@ -17,10 +17,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use kvstore::time::Duration;
-use kvstore::types::{BootNumber, ClientId, ClientName, Sequence};
-use kvstore::wire::client::{MemberChange, Operation, Request, RequestBody, Write};
-use kvstore::wire::entry::{Configuration, Member, MemberRecord};
+use kvstore_core::time::Duration;
+use kvstore_core::types::{BootNumber, ClientId, ClientName, Sequence};
+use kvstore_core::wire::client::{MemberChange, Operation, Request, RequestBody, Write};
+use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
 use testkit::sim_disk::{End, SimDisk};
 
 use super::{SimEvent, World};

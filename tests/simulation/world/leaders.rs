@@ -1,10 +1,10 @@
 //! Checks that a follower never treats a live leader as dead, or campaigns while the leader's messages wait
 //! unread.
 
-use kvstore::raft::{Cause, Raft};
-use kvstore::types::Term;
-use kvstore::wire::entry::Member;
-use kvstore::wire::peer::Message;
+use kvstore_core::raft::{Cause, Raft};
+use kvstore_core::types::Term;
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::peer::Message;
 
 use super::World;
 use crate::checker::violated;

@@ -1,9 +1,9 @@
 //! Links between nodes in message mode, and network partitions in both modes.
 
 use bytes::Bytes;
-use kvstore::time::{Duration, Instant};
-use kvstore::wire::entry::Member;
-use kvstore::wire::peer::Message;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::peer::Message;
 
 use super::{SimEvent, World};
 use crate::handshake::Hello;

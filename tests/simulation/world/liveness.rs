@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use kvstore::client::Error;
 use kvstore::client::dispatcher::Completion;
-use kvstore::raft::Raft;
 use kvstore::replica::{ClientConnection, Replica};
-use kvstore::time::{Duration, Instant};
-use kvstore::types::{LogIndex, NodeId, Term};
-use kvstore::wire::client::{Request, RequestBody, ResponseBody, RoleName, StoreError};
+use kvstore_core::raft::Raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{LogIndex, NodeId, Term};
+use kvstore_core::wire::client::{Request, RequestBody, ResponseBody, RoleName, StoreError};
 use testkit::sim_disk::{self, End, SimDisk};
 
 use super::{Phase, SimEvent, World};
@@ -387,9 +387,9 @@ fn ask_replica(replica: &mut Replica<SimDisk>, now: Instant, request: Request) -
 }
 
 impl kvstore::replica::Transport for ResponseSink {
-    fn send(&mut self, _: kvstore::wire::entry::Member, _: &kvstore::wire::peer::Message) {}
+    fn send(&mut self, _: kvstore_core::wire::entry::Member, _: &kvstore_core::wire::peer::Message) {}
 
-    fn reply(&mut self, client: ClientConnection, response: &kvstore::wire::client::Response) {
+    fn reply(&mut self, client: ClientConnection, response: &kvstore_core::wire::client::Response) {
         if client == ClientConnection(0) {
             self.0 = Some(response.body.clone());
         }

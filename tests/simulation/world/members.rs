@@ -1,11 +1,11 @@
 //! Simulated membership changes: operator commands, replacement machines and permanently lost disks.
 
 use kvstore::server::node::membership;
-use kvstore::time::{Duration, Instant};
-use kvstore::types::NodeId;
-use kvstore::wire::client::{MemberChange, Request, RequestBody};
-use kvstore::wire::cluster_version::VersionRange;
-use kvstore::wire::entry::{Configuration, MemberRecord, MemberRole};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::client::{MemberChange, Request, RequestBody};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, MemberRecord, MemberRole};
 use testkit::sim_disk::{End, SimDisk};
 
 use super::{Phase, SimEvent, World};

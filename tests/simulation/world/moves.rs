@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use kvstore::time::{Duration, Instant};
-use kvstore::wire::client::MemberChange;
-use kvstore::wire::entry::{Configuration, MemberRecord};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::client::MemberChange;
+use kvstore_core::wire::entry::{Configuration, MemberRecord};
 use testkit::sim_disk::End;
 
 use super::pipes::FaultEnd;

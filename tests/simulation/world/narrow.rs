@@ -5,8 +5,8 @@
 //! heartbeats queue behind it. The leader's timeout is long enough that it does not step down.
 
 use kvstore::replica::SnapshotOptions;
-use kvstore::time::{Duration, Instant};
-use kvstore::types::Term;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::Term;
 
 use super::World;
 use crate::operations::Ending;

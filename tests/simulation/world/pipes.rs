@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kvstore::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant};
 
 use super::{SimEvent, World, gateway};
 use crate::node::Connection;

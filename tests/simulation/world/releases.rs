@@ -3,7 +3,7 @@
 //! The old release is this program restricted to cluster version 0. So this tests when the cluster version is
 //! raised and which nodes are rejected. `tests/faults/upgrades.rs` tests real format differences.
 
-use kvstore::wire::cluster_version::VersionRange;
+use kvstore_core::wire::cluster_version::VersionRange;
 
 use super::{SimEvent, World};
 use crate::checker::violated;

@@ -1,9 +1,9 @@
 //! The life cycle of simulated processes: starting, running turns and exiting.
 
-use kvstore::storage::{JobKind, OpenError};
-use kvstore::time::{Duration, Instant};
-use kvstore::types::ClusterId;
-use kvstore::wire::entry::Configuration;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::ClusterId;
+use kvstore_core::wire::entry::Configuration;
+use kvstore_storage::{JobKind, OpenError};
 use testkit::sim_disk::End;
 
 use super::{Phase, SimEvent, ToClient, World};

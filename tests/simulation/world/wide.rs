@@ -3,10 +3,10 @@
 //! The cluster runs in byte mode without faults, with equal latency between all sites and one writing client.
 //! Each measurement is compared with the minimum that the protocol's round trips allow.
 
-use kvstore::raft::Raft;
 use kvstore::replica::SnapshotOptions;
-use kvstore::time::{Duration, Instant};
-use kvstore::wire::client::RoleName;
+use kvstore_core::raft::Raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::client::RoleName;
 use testkit::sim_disk::End;
 
 use super::World;

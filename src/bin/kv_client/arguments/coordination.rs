@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use kvstore::types::LeaseId;
+use kvstore_core::types::LeaseId;
 
 /// The options of `put` that attach the key to a lease.
 #[derive(Debug, Args)]

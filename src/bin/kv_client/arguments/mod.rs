@@ -14,16 +14,16 @@ use std::time::{Duration, SystemTime};
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments};
 use kvstore::client::{Error, Options, WriteId};
-use kvstore::terminal::{
+use kvstore_core::types::{ClientId, ClientName, ClusterTime, Sequence};
+use kvstore_core::wire::client::Txn;
+use kvstore_net::tls::{Credential, Expiry, NOTICE_SECONDS, day};
+use kvstore_support::terminal::{
     ENDPOINTS_VARIABLE, GenerateFlags, Part, TLS_VARIABLE, find_nodes, part_of_list, print_error,
 };
-use kvstore::tls::{Credential, Expiry, NOTICE_SECONDS, day};
-use kvstore::types::{ClientId, ClientName, ClusterTime, Sequence};
-use kvstore::wire::client::Txn;
 
 use crate::bench::arguments::BenchArguments;
-use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments};
 
 /// The prefix of an ephemeral session's id, which is followed by 32 hexadecimal digits.
 const EPHEMERAL_PREFIX: &str = "library:";
@@ -572,8 +572,9 @@ fn parse_ephemeral_id(text: &str) -> Option<ClientId> {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_support::terminal::one_line;
+
     use super::*;
-    use kvstore::terminal::one_line;
 
     #[test]
     fn command_line_is_consistent() {

@@ -11,13 +11,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kvstore::client::{BackupChunk, Bytes, Client, Reply};
-use kvstore::storage::{BackupError, BackupWriter, FileDisk, SnapshotCheck};
-use kvstore::terminal::{ProgressReporter, print_error, stdout, with_hint};
-use kvstore::types::{NodeId, Revision};
-use kvstore::wire::entry::{Snapshot, SnapshotId, revision_of_state};
+use kvstore_core::types::{NodeId, Revision};
+use kvstore_core::wire::entry::{Snapshot, SnapshotId, revision_of_state};
+use kvstore_storage::{BackupError, BackupWriter, FileDisk, SnapshotCheck};
+use kvstore_support::terminal::{ProgressReporter, print_error, stdout, with_hint};
+use partial_file::PartialFile;
 
 use crate::Failure;
-use partial_file::PartialFile;
 
 /// How many times a backup download may start over before it fails. A node cancels a download if several
 /// together need too much memory.
@@ -182,7 +182,7 @@ impl PartialBackup {
 
 const STDOUT: &str = "standard output";
 
-fn damaged(cause: kvstore::storage::SnapshotFileError) -> BackupError {
+fn damaged(cause: kvstore_storage::SnapshotFileError) -> BackupError {
     BackupError::Content { path: STDOUT.to_owned(), cause }
 }
 

@@ -19,10 +19,10 @@ use std::time::SystemTime;
 
 use kvstore::client::{Client, Reply};
 use kvstore::kv::{SessionLimits, SnapshotReader};
-use kvstore::storage::{BackupError, Disk, FileDisk, read_backup};
-use kvstore::terminal::print_error;
-use kvstore::tls::day;
-use kvstore::types::ClusterId;
+use kvstore_core::types::ClusterId;
+use kvstore_net::tls::day;
+use kvstore_storage::{BackupError, Disk, FileDisk, read_backup};
+use kvstore_support::terminal::print_error;
 use rustix::fs::{Advice, fadvise};
 
 use super::{Summary, Target};

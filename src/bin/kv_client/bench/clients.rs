@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvstore::client::nonblocking::{CallId, Completion, Driver, Registration, TOKENS_PER_DRIVER};
 use kvstore::client::{Dispatcher, Error, Options};
-use kvstore::time::{Clock, Duration, Instant};
-use kvstore::types::NodeId;
+use kvstore_core::time::{Clock, Duration, Instant};
+use kvstore_core::types::NodeId;
 use mio::{Registry, Token};
 
 use super::measurements::{Interval, Measurements};

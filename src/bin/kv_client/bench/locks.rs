@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use kvstore::client::{Client, Deadline, Error, Lock, Options, Outcome};
-use kvstore::time::{Clock, Duration};
+use kvstore_core::time::{Clock, Duration};
 
 use super::arguments::BenchArguments;
 use super::measurements::Measurements;

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
 use kvstore::client::Error;
-use kvstore::terminal::error_word;
-use kvstore::time::{Duration, Instant};
-use kvstore::wire::client::Outcome;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::client::Outcome;
 
 /// The largest latency that the histogram can hold. Longer ones are clamped to it.
 const LONGEST: Duration = Duration::from_secs(3_600);
@@ -135,7 +134,7 @@ impl Measurements {
     pub(super) fn on_error(&mut self, error: Error) {
         match error {
             Error::Unknown { .. } => self.unknown += 1,
-            _ => *self.errors.entry(error_word(&error)).or_default() += 1,
+            _ => *self.errors.entry(error.code()).or_default() += 1,
         }
         self.first_error.get_or_insert(error);
     }

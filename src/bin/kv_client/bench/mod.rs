@@ -24,19 +24,19 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kvstore::client::{Client, Error, Options};
-use kvstore::net;
-use kvstore::terminal::{ignore_broken_pipe, pid_one, print_error, stdout};
-use kvstore::time::Duration;
-use signal_hook::consts::{SIGINT, SIGTERM};
-
-use crate::Failure;
 use arguments::{BenchArguments, Op};
 use clients::{Clients, Concurrency, Load};
+use kvstore::client::{Client, Error, Options};
+use kvstore_core::time::Duration;
+use kvstore_net as net;
+use kvstore_support::terminal::{ignore_broken_pipe, pid_one, print_error, stdout};
 use measurements::{Interval, Measurements};
 use pace::{Pace, StopCondition};
+use signal_hook::consts::{SIGINT, SIGTERM};
 use watchers::Watchers;
 use workload::{Task, Workload};
+
+use crate::Failure;
 
 /// The benchmark stops if no request succeeds for this many times the request timeout, because the cluster is
 /// then probably down.
@@ -161,7 +161,7 @@ impl Bench<'_> {
         &mut self,
         (rate, until): (Option<u64>, StopCondition),
         next: &mut dyn FnMut(&mut Workload) -> Task,
-        on_interval: &mut dyn FnMut(&Interval, Option<kvstore::types::NodeId>),
+        on_interval: &mut dyn FnMut(&Interval, Option<kvstore_core::types::NodeId>),
     ) -> Result<(Measurements, u64), Failure> {
         let now = self.clients.now();
         let (mut pace, mut measurements) = (Pace::new(now, rate, until), Measurements::new(now));

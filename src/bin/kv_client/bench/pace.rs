@@ -1,6 +1,6 @@
 //! Decides when each benchmark request is due, and when the run ends.
 
-use kvstore::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant};
 
 /// The condition that ends a run.
 #[derive(Clone, Copy, Debug)]

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvstore::client::{Client, Error, Options, WatchOptions, Watcher};
-use kvstore::types::Revision;
-use kvstore::wire::client::KeyRange;
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::KeyRange;
 
 use super::measurements::Latencies;
 use super::{connect_blocking, no_poll};

@@ -6,9 +6,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kvstore::client::{Error, Reply, WatchOptions, WriteId};
-use kvstore::terminal::ignore_broken_pipe;
-use kvstore::types::{LeaseId, Revision};
-use kvstore::wire::client::{KeyRange, Operation, Put, StoreError, Txn, TxnResult};
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{KeyRange, Operation, Put, StoreError, Txn, TxnResult};
+use kvstore_support::terminal::ignore_broken_pipe;
 
 use super::contact::{Contact, REPORT_AFTER};
 use super::{DONE, NO, Runner, done, ended};

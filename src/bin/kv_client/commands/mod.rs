@@ -10,15 +10,16 @@ use std::thread;
 use std::time::Instant;
 
 use clap::CommandFactory;
+use coordination::is_closed;
 use kvstore::client::dispatcher::ENDPOINT_CHECK_TIMEOUT;
 use kvstore::client::{Client, Comparison, Error, Options, Reply};
-use kvstore::storage::BackupError;
-use kvstore::terminal::{ProgressReporter, ignore_broken_pipe, print_error, stdin, with_hint};
-use kvstore::types::{NodeId, Revision};
-use kvstore::wire::MAX_VALUE_BYTES;
-use kvstore::wire::client::{
+use kvstore_core::types::{NodeId, Revision};
+use kvstore_core::wire::MAX_VALUE_BYTES;
+use kvstore_core::wire::client::{
     DeleteRange, KeyRange, MemberChange, OpResult, Operation, Outcome, Put, Range, Txn,
 };
+use kvstore_storage::BackupError;
+use kvstore_support::terminal::{ProgressReporter, ignore_broken_pipe, print_error, stdin, with_hint};
 
 use crate::Failure;
 use crate::arguments::coordination::PutLease;
@@ -32,7 +33,6 @@ use crate::members;
 use crate::output::Output;
 use crate::status::ClusterStatus;
 use crate::view;
-use coordination::is_closed;
 
 /// The exit status for a negative result, such as a missing key or a mismatch.
 const NO: u8 = 1;

@@ -22,12 +22,12 @@ use std::time::Duration;
 use std::{env, fs, io, thread};
 
 use kvstore::client::{Client, Deadline, Error, Lock};
-use kvstore::terminal::{pid_one, print_error, shell_word, with_hint};
+use kvstore_support::terminal::{pid_one, print_error, shell_word, with_hint};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::iterator::Signals;
+use supervisor::Ending;
 
 use crate::Failure;
-use supervisor::Ending;
 
 /// The signals that `kv_client` passes on to the command.
 const FORWARDED: [Signal; 9] = [

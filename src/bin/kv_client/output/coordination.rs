@@ -4,8 +4,8 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use kvstore::client::Reply;
-use kvstore::types::LeaseId;
-use kvstore::wire::client::{
+use kvstore_core::types::LeaseId;
+use kvstore_core::wire::client::{
     Event, EventKind, HistoryInfo, KeyValue, LeaseInfo, OpResult, Outcome, TxnResult,
 };
 use serde_json::{Value, json};
@@ -115,7 +115,6 @@ fn operation_name(result: &OpResult) -> &'static str {
         OpResult::Put { .. } => "put",
         OpResult::Delete { .. } => "delete",
         OpResult::Txn(_) => "txn",
-        _ => "other",
     }
 }
 

@@ -12,10 +12,10 @@ use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
 use kvstore::client::{Error, Reply, WriteId};
-use kvstore::terminal::{error_word, print_error, shell_word, stderr, stdout, write_table};
-use kvstore::types::{ClientId, LeaseId};
-use kvstore::wire::client::{KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError};
-use kvstore::wire::entry::SnapshotId;
+use kvstore_core::types::{ClientId, LeaseId};
+use kvstore_core::wire::client::{KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError};
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_support::terminal::{print_error, shell_word, stderr, stdout, write_table};
 use serde_json::{Map, Value, json};
 
 use crate::Failure;
@@ -219,11 +219,11 @@ impl Output {
     pub(crate) fn failure(&mut self, failure: &Failure) -> u8 {
         let (status, word) = match failure {
             Failure::Client(error) | Failure::Node { error, .. } | Failure::ChangeUnknown(error) => {
-                (exit_status(error), error_word(error))
+                (exit_status(error), error.code())
             }
-            Failure::LeasedPutUnknown { error, .. } => (exit_status(error), error_word(error)),
+            Failure::LeasedPutUnknown { error, .. } => (exit_status(error), error.code()),
             Failure::Preparation { error, .. } => {
-                (4, if error.is_definite() { error_word(error) } else { "timed_out" })
+                (4, if error.is_definite() { error.code() } else { "timed_out" })
             }
             Failure::LockHeld(_) => (1, "lock_held"),
             Failure::LockLost(_) => (3, "lock_lost"),

@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use kvstore::tls::{Certificate, Revoked};
+use kvstore_net::tls::{Certificate, Revoked};
 use tempfile::{Builder, NamedTempFile};
 
 use super::ca::{ClusterCa, NewCertificate};

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-use kvstore::tls::Certificate;
-use kvstore::types::identity::{Identity, Permission, Principal};
+use kvstore_core::types::identity::{Identity, Permission, Principal};
+use kvstore_net::tls::Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 

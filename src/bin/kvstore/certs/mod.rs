@@ -11,17 +11,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use clap::{Args, Subcommand};
-use kvstore::terminal::{Part, part_of_list, print_error, stdout, write_table};
-use kvstore::tls::{Certificate, NOTICE_SECONDS, Revoked, day};
-use kvstore::types::NodeId;
-use kvstore::types::identity::{Identity, IdentityError, Permission, Principal};
-use kvstore::wire::address;
-
-use crate::{after_printing, wrong_usage};
 use ca::{ClusterCa, LONG_LIFE, NODE_NAME};
+use clap::{Args, Subcommand};
 use folder::{CA_FILE_NAME, CertsDirectory, PUBLIC_CA_FILE_NAME};
 use issued::{IssuedCertificate, name_of, now};
+use kvstore_core::types::NodeId;
+use kvstore_core::types::identity::{Identity, IdentityError, Permission, Principal};
+use kvstore_core::wire::address;
+use kvstore_net::tls::{Certificate, NOTICE_SECONDS, Revoked, day};
+use kvstore_support::terminal::{Part, part_of_list, print_error, stdout, write_table};
+
+use crate::{after_printing, wrong_usage};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// File names that are reserved and cannot be used as user names.

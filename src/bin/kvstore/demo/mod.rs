@@ -20,8 +20,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Args;
-use kvstore::local_cluster::{cleanup, stall_detector};
-use kvstore::terminal::{chain_with_hint, print_error, stdout};
+use kvstore_support::local_cluster::{cleanup, stall_detector};
+use kvstore_support::terminal::{chain_with_hint, print_error, stdout};
 use thiserror::Error;
 
 /// The arguments of `kvstore demo`.

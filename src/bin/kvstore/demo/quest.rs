@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvstore::client::{Client, WriteId};
-use kvstore::local_cluster::cleanup::prepare;
-use kvstore::local_cluster::stall_detector::StallDetector;
-use kvstore::local_cluster::{Cluster, list_of_others, place_of};
-use kvstore::types::{ClientId, ClientName, Sequence};
-use kvstore::wire::client::Operation;
+use kvstore_core::types::{ClientId, ClientName, Sequence};
+use kvstore_core::wire::client::Operation;
+use kvstore_support::local_cluster::cleanup::prepare;
+use kvstore_support::local_cluster::stall_detector::StallDetector;
+use kvstore_support::local_cluster::{Cluster, list_of_others, place_of};
 use rustix::process::Signal;
 
 use super::coordination::{WRITES, survive_leader_kill};

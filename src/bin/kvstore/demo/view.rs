@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use kvstore::client::{Client, Options};
-use kvstore::local_cluster::Cluster;
-use kvstore::local_cluster::cleanup::prepare_with_links;
-use kvstore::local_cluster::proxy::{LinkConditions, Mesh};
 use kvstore::server::config::DEFAULT_HEARTBEAT_MS;
-use kvstore::terminal::{chain_with_hint, stdin};
+use kvstore_support::local_cluster::Cluster;
+use kvstore_support::local_cluster::cleanup::prepare_with_links;
+use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
+use kvstore_support::terminal::{chain_with_hint, stdin};
 use rustix::process::Signal;
 
 use super::current_program;

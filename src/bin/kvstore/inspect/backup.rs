@@ -8,11 +8,11 @@ use kvstore::kv::{
     ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, SessionLimits, SnapshotError, SnapshotReader,
     StateMachine, is_etcd_snapshot,
 };
-use kvstore::storage::{BackupError, FileDisk, OpenError, RestoreError, SnapshotCheck, read_backup};
-use kvstore::terminal::{stdin, write_table};
-use kvstore::types::Term;
-use kvstore::wire::client::SessionInfo;
-use kvstore::wire::entry::{Snapshot, SnapshotId};
+use kvstore_core::types::Term;
+use kvstore_core::wire::client::SessionInfo;
+use kvstore_core::wire::entry::{Snapshot, SnapshotId};
+use kvstore_storage::{BackupError, FileDisk, OpenError, RestoreError, SnapshotCheck, read_backup};
+use kvstore_support::terminal::{stdin, write_table};
 use serde_json::{Value, json};
 
 use super::etcd_snapshot;

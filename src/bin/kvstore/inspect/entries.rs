@@ -2,12 +2,12 @@
 
 use std::str::FromStr;
 
-use kvstore::types::{LeaseId, LogIndex, in_words};
-use kvstore::wire::client::{
+use kvstore_core::types::{LeaseId, LogIndex, in_words};
+use kvstore_core::wire::client::{
     Command, Compare, CompareTarget, FollowStep, KeyRange, Op, Operation, RangeEnd, Relation, StorageLimits,
     Txn, Write,
 };
-use kvstore::wire::entry::{Entry, Payload};
+use kvstore_core::wire::entry::{Entry, Payload};
 use serde_json::{Value, json};
 
 /// The maximum number of bytes of a key or value that is printed. Longer ones are truncated.
@@ -119,7 +119,6 @@ fn operation(write: &Write) -> (&'static str, String) {
         Operation::Follow { owner, step } => ("follow", format!("owner {owner:x}: {}", follow_step(step))),
         Operation::SetHistoryAge { max_age_ms } => ("history age", format!("{max_age_ms} ms")),
         Operation::SetHistoryLimit { max_bytes } => ("history limit", format!("{max_bytes} bytes")),
-        other => ("write", format!("{other:?}")),
     }
 }
 
@@ -146,14 +145,12 @@ fn compare(compare: &Compare) -> String {
         CompareTarget::Create(revision) => ("create", revision.to_string()),
         CompareTarget::Mod(revision) => ("mod", revision.to_string()),
         CompareTarget::Lease(lease) => ("lease", lease.to_string()),
-        _ => return format!("{compare:?}"),
     };
     let relation = match compare.relation {
         Relation::Equal => "=",
         Relation::NotEqual => "!=",
         Relation::Less => "<",
         Relation::Greater => ">",
-        _ => return format!("{compare:?}"),
     };
     format!("{field}({}) {relation} {operand}", key_range(&compare.keys))
 }
@@ -172,7 +169,6 @@ fn op(op: &Op) -> String {
         }
         Op::Delete(delete) => format!("delete {}", key_range(&delete.keys)),
         Op::Txn(nested) => format!("({})", transaction(nested)),
-        other => format!("{other:?}"),
     }
 }
 
@@ -193,7 +189,7 @@ fn shown(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use kvstore::wire::client::{DeleteRange, Put, Range};
+    use kvstore_core::wire::client::{DeleteRange, Put, Range};
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use kvstore::kv::EtcdSnapshot;
-use kvstore::terminal::write_table;
+use kvstore_support::terminal::write_table;
 use serde_json::{Value, json};
 
 pub(super) fn json(EtcdSnapshot { state, file_bytes, warnings, .. }: &EtcdSnapshot, path: &Path) -> Value {

@@ -7,24 +7,23 @@ mod etcd_snapshot;
 mod progress;
 mod report;
 
-pub(crate) use backup::{BackupFile, STDIN_PATH, rejection};
-pub(crate) use progress::watch_reading;
-
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+pub(crate) use backup::{BackupFile, STDIN_PATH, rejection};
 use clap::Args;
+use entries::Span;
 use kvstore::kv::{SessionLimits, StateMachine};
 use kvstore::replica::{check_commands, state_of};
 use kvstore::server::StartError;
-use kvstore::storage::{FileDisk, FileUse, Inspection, OpenError, RecoveredSnapshot, inspect};
-use kvstore::terminal::{print_error, stdout};
-
-use crate::after_printing;
-use entries::Span;
+use kvstore_storage::{FileDisk, FileUse, Inspection, OpenError, RecoveredSnapshot, inspect};
+use kvstore_support::terminal::{print_error, stdout};
+pub(crate) use progress::watch_reading;
 use report::Report;
 use serde_json::json;
+
+use crate::after_printing;
 
 /// The arguments of `kvstore inspect`.
 #[derive(Debug, Args)]

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use kvstore::terminal::ProgressReporter;
+use kvstore_support::terminal::ProgressReporter;
 
 /// Starts printing how many MiB this process has read, if reading takes long. Printing stops when the
 /// returned reporter is dropped.

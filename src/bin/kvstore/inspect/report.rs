@@ -6,11 +6,11 @@ use std::path::Path;
 
 use kvstore::kv::{SessionLimits, StateMachine};
 use kvstore::replica::whole_state;
-use kvstore::storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport};
-use kvstore::terminal::write_table;
-use kvstore::types::{ClientId, ClusterId, Incarnation};
-use kvstore::wire::client::{Command, Operation};
-use kvstore::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
+use kvstore_core::types::{ClientId, ClusterId, Incarnation};
+use kvstore_core::wire::client::{Command, Operation};
+use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
+use kvstore_storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport};
+use kvstore_support::terminal::write_table;
 use serde_json::{Value, json};
 
 use super::Findings;

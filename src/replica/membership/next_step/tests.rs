@@ -1,9 +1,10 @@
+use kvstore_core::time::Duration;
+use kvstore_core::types::{ClusterId, Incarnation};
+use kvstore_core::wire::client::MemberChange;
+use kvstore_core::wire::cluster_version::VersionRange;
+
 use super::*;
 use crate::replica::membership::goals::{ChangePlan, plan};
-use crate::time::Duration;
-use crate::types::{ClusterId, Incarnation};
-use crate::wire::client::MemberChange;
-use crate::wire::cluster_version::VersionRange;
 
 mod advice;
 

@@ -4,15 +4,16 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use kvstore_core::types::NodeId;
+use kvstore_core::types::account::Account;
+use kvstore_core::types::identity::Identity;
+use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_net::tls::{self, Certificate, Credential, Tls};
+use kvstore_net::{ConnectionId, Socket};
+
 use super::Connections;
-use crate::net::{ConnectionId, Socket};
 use crate::server::conn::{CloseCause, ConnectionKind, ConnectionSlot};
-use crate::server::tls::Encryption;
-use crate::tls::{self, Certificate, Credential, Tls};
-use crate::types::NodeId;
-use crate::types::account::Account;
-use crate::types::identity::Identity;
-use crate::wire::hello::{Reject, RejectReason};
+use crate::server::encryption::Encryption;
 
 /// The maximum number of connections closed per turn because their certificate is no longer accepted. Each
 /// close needs a write, and tens of thousands of connections may be affected.

@@ -3,17 +3,17 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
+use kvstore_core::time::Duration;
+use kvstore_core::types::account::Account;
+use kvstore_core::wire::frame::{FrameError, FrameKind};
+use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_net::tls::TlsError;
+use kvstore_net::{self as net, ConnectionId, ListenerKind, Socket, Stream};
 use log::debug;
 
 use super::{ConnectionTimer, Connections};
-use crate::net::{self, ConnectionId, ListenerKind, Socket, Stream};
 use crate::server::conn::{CloseCause, ConnectionKind, ConnectionSlot, Priority, malformed};
 use crate::server::metrics::HandshakeEnd;
-use crate::time::Duration;
-use crate::tls::TlsError;
-use crate::types::account::Account;
-use crate::wire::frame::{FrameError, FrameKind};
-use crate::wire::hello::{Reject, RejectReason};
 
 /// How long a new connection has to complete its handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);

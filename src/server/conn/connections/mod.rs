@@ -10,6 +10,13 @@ mod lifecycle;
 use std::collections::VecDeque;
 use std::io;
 
+use kvstore_core::time::Instant;
+use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
+use kvstore_core::wire::Writer;
+use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_net::tls::Tls;
+use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, Stream};
+use kvstore_support::RateLimitedLog;
 use slab::Slab;
 
 #[cfg(test)]
@@ -18,15 +25,8 @@ use self::certificates::Unwanted;
 pub(crate) use self::lifecycle::HANDSHAKE_TIMEOUT;
 use super::connection::{CloseCause, ConnectionKind, ConnectionSlot, Priority};
 use super::connection_limits::{ConnectionLimits, Limits};
-use super::rate_limited_log::RateLimitedLog;
-use crate::net::{ConnectionId, ListenerKind, Readiness, Socket, Stream};
+use crate::server::encryption::Encryption;
 use crate::server::metrics::{HandshakeCounts, HandshakeEnd};
-use crate::server::tls::Encryption;
-use crate::time::Instant;
-use crate::timer_wheel::{TimerKey, TimerWheel};
-use crate::tls::Tls;
-use crate::wire::Writer;
-use crate::wire::frame::{self, FrameKind};
 
 /// The size of the read buffer. All connections share it, so that an idle connection needs no buffer.
 const SCRATCH_BYTES: usize = 256 << 10;
@@ -365,8 +365,9 @@ impl<S: Socket> Connections<S> {
 mod tests {
     use std::net::SocketAddr;
 
+    use kvstore_net::test_util::ScriptedSocket;
+
     use super::*;
-    use crate::net::scripted::ScriptedSocket;
 
     const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9001);
 

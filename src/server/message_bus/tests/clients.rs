@@ -1,11 +1,12 @@
 //! Tests for client connections: the handshake, requests, rejections and limits.
 
+use kvstore_core::types::account::Account;
+use kvstore_core::types::{ClusterTime, LogIndex, Term};
+use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_core::wire::peer::AppendEntries;
+
 use super::*;
 use crate::server::clients::SOFT_OUTPUT_BYTES;
-use crate::types::account::Account;
-use crate::types::{ClusterTime, LogIndex, Term};
-use crate::wire::entry::{Entry, Payload};
-use crate::wire::peer::AppendEntries;
 
 /// The ID of an imaginary client, used to fill the shared memory pools.
 const ELSEWHERE: ConnectionId = ConnectionId { generation: u32::MAX, slot: u32::MAX };
@@ -800,7 +801,7 @@ fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower(
         let Some(Inbound::ClientHello(name, identity)) = world.inbound(1).pop() else {
             panic!("expected a client hello")
         };
-        (client, name, crate::types::account::Account::of(identity.as_ref()))
+        (client, name, kvstore_core::types::account::Account::of(identity.as_ref()))
     };
     let (mut alice, ..) = connect("alice", b"K");
     let (_mallory, name, account) = connect("mallory", b"K");

@@ -43,7 +43,7 @@ fn read(client: &mut TestClient) -> String {
 
 fn note_step(world: &mut World) {
     let now = world.now;
-    world.node(1).bus.steps.note(now, StepKind::Snapshot, None, crate::types::Term(7));
+    world.node(1).bus.steps.note(now, StepKind::Snapshot, None, kvstore_core::types::Term(7));
 }
 
 #[test]

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use kvstore_core::wire::peer::JoinAccept;
+
 use super::*;
-use crate::wire::peer::JoinAccept;
 
 #[test]
 fn nodes_started_in_sequence_are_bootstrapped_by_the_lowest_id() {

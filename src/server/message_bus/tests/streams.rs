@@ -1,7 +1,8 @@
 //! Tests that back-pressure works with frames that finish no request, and requests that get no response.
 
+use kvstore_core::wire::client::{Event, EventKind, KeyValue};
+
 use super::*;
-use crate::wire::client::{Event, EventKind, KeyValue};
 
 fn frame_of(id: u64, body: ResponseBody) -> Response {
     Response { body, ..response(id, 0) }

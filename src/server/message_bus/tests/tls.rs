@@ -1,11 +1,12 @@
 //! Tests for TLS connections, and for plain-text connections to a node that requires TLS.
 
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::frame::FrameError;
+use kvstore_net::Stream;
+use kvstore_net::tls::Tls;
+
 use super::*;
-use crate::net::Stream;
 use crate::server::conn::EVICTIONS_PER_TURN;
-use crate::tls::Tls;
-use crate::wire::cluster_version::VersionRange;
-use crate::wire::frame::FrameError;
 
 const ALICE: &str = "kvstore://prod/user/alice?can=read";
 
@@ -106,7 +107,7 @@ fn nodes_with_certificates_link_and_messages_pass() {
         world
             .node(from)
             .bus
-            .send(member(to), &Message::TimeoutNow(TimeoutNow { term: crate::types::Term(7) }));
+            .send(member(to), &Message::TimeoutNow(TimeoutNow { term: kvstore_core::types::Term(7) }));
         world.node(from).bus.flush();
         world.settle();
         assert!(matches!(world.inbound(to)[..], [Inbound::Message(sender, _)] if sender == member(from)));

@@ -1,8 +1,9 @@
 //! Tests that an invited node's join request is passed on only after the node has responded at its advertised
 //! address.
 
+use kvstore_core::wire::entry::{MemberRecord, MemberRole};
+
 use super::*;
-use crate::wire::entry::{MemberRecord, MemberRole};
 
 /// The address book entry for the address that node 2 advertises.
 const CLAIMED: usize = 0;

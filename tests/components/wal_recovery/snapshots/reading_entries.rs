@@ -1,6 +1,6 @@
 //! Tests reading entries back from the segments.
 
-use kvstore::storage::Disk;
+use kvstore_storage::Disk;
 
 use super::*;
 

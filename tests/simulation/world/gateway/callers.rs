@@ -7,9 +7,9 @@ use kv_gateway::api::{
     WatchCreateRequest, WatchRequest,
 };
 use kv_gateway::call::{CallHead, CallKey, Encoding, Input};
-use kvstore::time::{Duration, Instant};
-use kvstore::types::{LeaseId, Revision, account};
-use kvstore::wire::MAX_VALUE_BYTES;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{LeaseId, Revision, account};
+use kvstore_core::wire::MAX_VALUE_BYTES;
 
 use super::locks::Locker;
 use super::process::Output;

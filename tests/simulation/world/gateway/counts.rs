@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kvstore::time::Duration;
+use kvstore_core::time::Duration;
 
 use super::episodes::Fault;
 

@@ -3,8 +3,8 @@
 //! An *episode* is one fault under one load, followed by [`RECOVERY`] without either. Each run also has a *quiet
 //! period* between two episodes, in which nothing is written for about the lifetime of a session.
 
-use kvstore::time::{Duration, Instant};
-use kvstore::wire::MAX_VALUE_BYTES;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::MAX_VALUE_BYTES;
 use testkit::sim_disk::End;
 
 use super::callers::{Activity, Greedy, TTL};

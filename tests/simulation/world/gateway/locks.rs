@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use kv_gateway::api::{CampaignRequest, CampaignResponse, LeaderKey, ResignRequest};
 use kv_gateway::call::CallKey;
-use kvstore::time::Duration;
-use kvstore::types::{LeaseId, Revision};
-use kvstore::wire::client::{EventKind, KeyValue};
+use kvstore_core::time::Duration;
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{EventKind, KeyValue};
 
 use super::callers::Activity;
 use super::{CALLERS, Counter, Run};

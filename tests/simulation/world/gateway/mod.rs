@@ -14,7 +14,7 @@ mod rules;
 use std::collections::BTreeMap;
 
 use kv_gateway::call::{CallKey, Input};
-use kvstore::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant};
 
 use self::callers::{Activity, Call, Caller, Greedy};
 use self::counts::Counter;

@@ -11,8 +11,8 @@ use kv_gateway::call::{self, CallKey, Input};
 use kv_gateway::service::{Service, ServiceConfig, Tuning};
 use kv_gateway::shares::Limits;
 use kvstore::client::nonblocking::{ClientSocket, Network, Registration};
-use kvstore::net::{ConnectionId, SocketIo};
-use kvstore::time::Instant;
+use kvstore_core::time::Instant;
+use kvstore_net::{ConnectionId, SocketIo};
 use mio::Token;
 use mio::net::UnixStream;
 

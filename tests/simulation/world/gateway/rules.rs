@@ -8,9 +8,9 @@ use kv_gateway::api::{
     ResponseHeader, Status, WatchResponse,
 };
 use kv_gateway::call::CallKey;
-use kvstore::time::{Duration, Instant};
-use kvstore::types::Revision;
-use kvstore::wire::client::{Event, KeyValue};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::{Event, KeyValue};
 
 use super::callers::{Call, Lease, PREFIX, TTL};
 use super::{CALLERS, Counter, Run};

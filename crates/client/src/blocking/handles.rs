@@ -1,0 +1,168 @@
+//! The blocking forms of watchers, leases, locks, observers and scans.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{Compare, KeyValue, RangeResult};
+
+use super::Client;
+use crate::core::{Changes, Error, Reply};
+use crate::operations::{AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher};
+
+/// A blocking iterator over the changes to a range of keys, from [`Client::watch`]. See [`AsyncWatcher`].
+#[derive(Debug)]
+#[must_use = "dropping a watcher cancels the watch"]
+pub struct Watcher(pub(super) AsyncWatcher);
+
+impl Watcher {
+    /// Waits up to `timeout` for the next revision. See [`AsyncWatcher::next_timeout`].
+    pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Changes>, Error> {
+        Arc::clone(self.0.client.shared()).block_on(self.0.next_timeout(timeout))
+    }
+
+    /// Returns the revision up to which all changes have been returned. See [`AsyncWatcher::revision`].
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.0.revision()
+    }
+
+    /// Returns whether a node is serving the watch. See [`AsyncWatcher::is_connected`].
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.0.is_connected()
+    }
+
+    /// Asks the node how far the watch has come. See [`AsyncWatcher::progress`].
+    pub fn progress(&mut self) -> Result<Revision, Error> {
+        Arc::clone(self.0.client.shared()).block_on(self.0.progress())
+    }
+}
+
+impl Iterator for Watcher {
+    type Item = Result<Changes, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        Arc::clone(self.0.client.shared()).block_on(self.0.next())
+    }
+}
+
+/// A lease that renews itself, from [`Client::lease`]. Dropping it revokes the lease, without waiting. See
+/// [`AsyncLease`].
+#[derive(Debug)]
+#[must_use = "dropping a lease revokes it"]
+pub struct Lease(pub(super) AsyncLease);
+
+impl Lease {
+    /// Returns the id with which keys are attached to this lease. See [`AsyncLease::id`].
+    #[must_use]
+    pub fn id(&self) -> LeaseId {
+        self.0.id()
+    }
+
+    /// Returns the time before which the lease cannot expire. See [`AsyncLease::deadline`].
+    #[must_use]
+    pub fn deadline(&self) -> Instant {
+        self.0.deadline()
+    }
+
+    /// Waits up to `timeout` for the lease to end, and returns whether it has.
+    /// See [`AsyncLease::wait_ended`].
+    #[must_use]
+    pub fn wait_ended(&self, timeout: Duration) -> bool {
+        self.0.client.shared().block_on(self.0.wait_ended(timeout))
+    }
+
+    /// Revokes the lease, and waits for the result. See [`AsyncLease::revoke`].
+    pub fn revoke(self) -> Result<(), Error> {
+        Arc::clone(self.0.client.shared()).block_on(self.0.revoke())
+    }
+}
+
+/// A lock that this client holds, or an election that it has won. Dropping it releases the lock, without waiting.
+/// See [`AsyncLock`] for how to use it safely.
+#[derive(Debug)]
+#[must_use = "dropping a lock releases it"]
+pub struct Lock(pub(super) AsyncLock);
+
+impl Lock {
+    /// Returns the fencing token. See [`AsyncLock::token`].
+    #[must_use]
+    pub fn token(&self) -> Revision {
+        self.0.token()
+    }
+
+    /// Returns the key that represents this holder. See [`AsyncLock::key`].
+    #[must_use]
+    pub fn key(&self) -> &Bytes {
+        self.0.key()
+    }
+
+    /// Returns the id of the holder's lease. See [`AsyncLock::lease`].
+    #[must_use]
+    pub fn lease(&self) -> LeaseId {
+        self.0.lease()
+    }
+
+    /// Returns a condition that is true only while this lock is held. See [`AsyncLock::is_held`].
+    #[must_use]
+    pub fn is_held(&self) -> Compare {
+        self.0.is_held()
+    }
+
+    /// Returns when the lock counts as lost unless it is renewed. See [`AsyncLock::deadline`].
+    #[must_use]
+    pub fn deadline(&self) -> Instant {
+        self.0.deadline()
+    }
+
+    /// Returns whether the lock is lost. See [`AsyncLock::is_lost`].
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.0.is_lost()
+    }
+
+    /// Waits up to `timeout` for the lock to be lost, and returns whether it is.
+    /// See [`AsyncLock::wait_lost`].
+    #[must_use]
+    pub fn wait_lost(&self, timeout: Duration) -> bool {
+        self.0.lease.client.shared().block_on(self.0.wait_lost(timeout))
+    }
+
+    /// Releases the lock, and waits for the result. See [`AsyncLock::release`].
+    pub fn release(self) -> Result<(), Error> {
+        Arc::clone(self.0.lease.client.shared()).block_on(self.0.release())
+    }
+}
+
+/// A blocking iterator over the leaders of an election, from [`Client::observe`]. See [`AsyncObserver`].
+#[derive(Debug)]
+pub struct Observer {
+    pub(super) client: Client,
+    pub(super) leaders: AsyncObserver,
+}
+
+impl Iterator for Observer {
+    type Item = Result<KeyValue, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.client.block_on(self.leaders.next())
+    }
+}
+
+/// A blocking iterator over the pages of a range, from [`Client::scan`]. It ends after the first error.
+#[derive(Debug)]
+#[must_use = "a scan reads nothing until it is iterated"]
+pub struct Scan<'a> {
+    pub(super) client: &'a Client,
+    pub(super) pages: AsyncScan,
+}
+
+impl Iterator for Scan<'_> {
+    type Item = Result<Reply<RangeResult>, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.client.block_on(self.pages.next())
+    }
+}

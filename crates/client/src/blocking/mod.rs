@@ -1,0 +1,214 @@
+//! The blocking [`Client`]. Each call runs a future of [`AsyncClient`] on the calling thread.
+
+mod handles;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvstore_core::types::{ClientId, LeaseId, NodeId, Revision};
+use kvstore_core::wire::client::{
+    Following, HistoryInfo, KeyRange, KeyValue, LeaseInfo, MemberChange, MemberList, NodeStatus, Operation,
+    Outcome, Range, RangeResult, SessionInfo, Txn, TxnResult,
+};
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_core::wire::hello::MemberAddress;
+use kvstore_net::tls::Credential;
+
+pub use self::handles::{Lease, Lock, Observer, Scan, Watcher};
+use super::core::{Error, Reply, WatchOptions, WriteId};
+use super::operations::{AsyncClient, BackupChunk, Comparison, Deadline, NodeView, Options};
+use super::shared::Mode;
+
+/// Defines methods that block on the [`AsyncClient`] method of the same name. `-> T` stands for
+/// `-> Result<Reply<T>, Error>`.
+macro_rules! blocking_calls {
+    ($($(#[$attribute:meta])* fn $name:ident($($argument:ident: $type:ty),*) -> $value:ty;)*) => {$(
+        $(#[$attribute])*
+        #[doc = concat!("See [`AsyncClient::", stringify!($name), "`].")]
+        pub fn $name(&self, $($argument: $type),*) -> Result<Reply<$value>, Error> {
+            self.block_on(self.0.$name($($argument),*))
+        }
+    )*};
+}
+
+/// A blocking client for one cluster. [`AsyncClient`] documents the limits and errors of each call.
+///
+/// Any number of threads can use a client at the same time, by reference or through clones. A calling thread polls
+/// the sockets itself, so a call costs no switch to another thread. A background thread starts only when there
+/// are leases to renew, watches to serve or a member list to keep current.
+#[derive(Clone, Debug)]
+pub struct Client(AsyncClient);
+
+impl Client {
+    /// Creates a client without blocking. See [`AsyncClient::connect`].
+    pub fn connect(options: Options) -> Result<Self, Error> {
+        AsyncClient::new(options, Mode::Blocking).map(Self)
+    }
+
+    /// Returns a clone that has this time limit for each call. See [`AsyncClient::with_timeout`].
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self(self.0.with_timeout(timeout))
+    }
+
+    /// Sets the time limit for each later call. See [`AsyncClient::set_timeout`].
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.0.set_timeout(timeout);
+    }
+
+    /// Uses `credential` from now on. See [`AsyncClient::set_tls`].
+    pub fn set_tls(&self, credential: Credential) {
+        self.0.set_tls(credential);
+    }
+
+    /// Sets how often the client asks for the current members. See [`AsyncClient::set_member_refresh`].
+    pub fn set_member_refresh(&self, interval: Duration) {
+        self.0.set_member_refresh(interval);
+    }
+
+    /// Sets a callback that reports why a call is slow. See [`AsyncClient::on_retryable_error`].
+    pub fn on_retryable_error(&mut self, error_callback: fn(&Error)) {
+        self.0.on_retryable_error(error_callback);
+    }
+
+    blocking_calls! {
+        /// Sets `key` to `value`.
+        fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> ();
+        /// Deletes `key`, and returns whether it existed.
+        fn delete(key: impl AsRef<[u8]>) -> bool;
+        /// Sets `key` to `new` if its value is `expected`.
+        fn compare_and_set(key: impl AsRef<[u8]>, expected: Option<&[u8]>, new: impl AsRef<[u8]>) -> Comparison;
+        /// Closes the session of `client`, and returns whether it existed.
+        fn close_session(client: ClientId) -> bool;
+        /// Applies `operation`, and returns its outcome.
+        fn write(operation: Operation) -> Outcome;
+        /// Applies `operation` under an id that the caller chooses.
+        fn write_as(identity: WriteId, operation: Operation) -> Outcome;
+        /// Returns the value of `key`.
+        fn get(key: impl AsRef<[u8]>) -> Option<Bytes>;
+        /// Returns a value of `key` that may be out of date.
+        fn get_stale(key: impl AsRef<[u8]>) -> Option<Bytes>;
+        /// Returns the value of `key` with its revisions, version and lease.
+        fn get_pair(key: impl AsRef<[u8]>) -> Option<KeyValue>;
+        /// Returns a pair that may be out of date.
+        fn get_pair_stale(key: impl AsRef<[u8]>) -> Option<KeyValue>;
+        /// Returns all pairs that `range` selects.
+        fn range(range: Range) -> RangeResult;
+        /// Returns pairs that may be out of date.
+        fn range_stale(range: Range) -> RangeResult;
+        /// Deletes `keys`, and returns how many there were.
+        fn delete_range(keys: KeyRange) -> u64;
+        /// Runs `txn` atomically.
+        fn txn(txn: Txn) -> TxnResult;
+        /// Runs the read-only `txn` on a state that may be out of date.
+        fn txn_stale(txn: Txn) -> TxnResult;
+        /// Runs `txn` under an id that the caller chooses.
+        fn txn_as(identity: WriteId, txn: Txn) -> TxnResult;
+        /// Drops the history below `revision`.
+        fn compact(revision: Revision) -> ();
+        /// Returns the oldest revision, and the size and age of the history.
+        fn history() -> HistoryInfo;
+        /// Sets how long a revision stays in the history.
+        fn set_history_age(max_age: Duration) -> ();
+        /// Limits the history to `max_bytes`.
+        fn set_history_limit(max_bytes: u64) -> ();
+        /// Grants a lease that the caller must renew.
+        fn grant_lease(ttl: Duration) -> LeaseId;
+        /// Sets `key` to `value` until `lease` ends.
+        fn put_with_lease(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lease: LeaseId) -> ();
+        /// Renews a lease once, and returns its TTL.
+        fn renew_lease(id: LeaseId) -> Duration;
+        /// Ends a lease, and deletes its keys.
+        fn revoke_lease(id: LeaseId) -> ();
+        /// Returns the TTL and remaining time of a lease.
+        fn lease_info(id: LeaseId, keys: bool) -> Option<LeaseInfo>;
+        /// Lists the ids of all leases.
+        fn leases() -> Vec<LeaseId>;
+        #[doc(hidden)]
+        fn transfer(to: NodeId) -> ();
+        #[doc(hidden)]
+        fn sessions() -> Vec<SessionInfo>;
+        #[doc(hidden)]
+        fn following() -> Option<Following>;
+        #[doc(hidden)]
+        fn status() -> NodeStatus;
+        #[doc(hidden)]
+        fn members() -> MemberList;
+        #[doc(hidden)]
+        fn change_members(change: &MemberChange) -> String;
+        #[doc(hidden)]
+        fn take_snapshot() -> SnapshotId;
+        #[doc(hidden)]
+        fn backup(snapshot: Option<SnapshotId>, offset: u64) -> BackupChunk;
+        #[doc(hidden)]
+        fn record_backup() -> ();
+    }
+
+    /// Reads a range one page at a time. See [`AsyncClient::scan`].
+    pub fn scan(&self, range: Range) -> Scan<'_> {
+        Scan { client: self, pages: self.0.scan(range) }
+    }
+
+    /// Starts watching `keys`. See [`AsyncClient::watch`].
+    pub fn watch(&self, keys: KeyRange, options: WatchOptions) -> Result<Watcher, Error> {
+        self.block_on(self.0.watch(keys, options)).map(Watcher)
+    }
+
+    /// Grants a lease that renews itself. See [`AsyncClient::lease`].
+    pub fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
+        self.block_on(self.0.lease(ttl)).map(Lease)
+    }
+
+    /// Waits for the lock `name` until `deadline`, which another thread can cancel.
+    /// See [`AsyncClient::lock`].
+    pub fn lock(&self, name: impl AsRef<[u8]>, ttl: Duration, deadline: &Deadline) -> Result<Lock, Error> {
+        self.block_on(self.0.lock(name, ttl, deadline)).map(Lock)
+    }
+
+    /// Takes the lock `name` if it is free. See [`AsyncClient::try_lock`].
+    pub fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>, Error> {
+        Ok(self.block_on(self.0.try_lock(name, ttl))?.map(Lock))
+    }
+
+    /// Waits to be elected leader of `name`. See [`AsyncClient::campaign`].
+    pub fn campaign(
+        &self,
+        name: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> Result<Lock, Error> {
+        self.block_on(self.0.campaign(name, value, ttl, deadline)).map(Lock)
+    }
+
+    /// Waits to be elected with an existing lease. See [`AsyncClient::campaign_with`].
+    pub fn campaign_with(
+        &self,
+        lease: Lease,
+        name: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        deadline: &Deadline,
+    ) -> Result<Lock, Error> {
+        self.block_on(self.0.campaign_with(lease.0, name, value, deadline)).map(Lock)
+    }
+
+    /// Returns an iterator over the leaders of the election `name`. See [`AsyncClient::observe`].
+    pub fn observe(&self, name: impl AsRef<[u8]>) -> Result<Observer, Error> {
+        Ok(Observer { client: self.clone(), leaders: self.block_on(self.0.observe(name))? })
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn known_nodes(&self) -> Vec<MemberAddress> {
+        self.0.known_nodes()
+    }
+
+    #[doc(hidden)]
+    pub fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
+        self.block_on(self.0.cluster_status())
+    }
+
+    fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.0.shared().block_on(future)
+    }
+}

@@ -1,0 +1,325 @@
+//! Tracks the attempts of one request, and decides whether a failed request may have been applied.
+//!
+//! A request can have several attempts in flight. The first table shows which attempts may have reached a
+//! node's log.
+//!
+//! | state of the attempt | may be in a log |
+//! |---|---|
+//! | not completely written to the socket | no |
+//! | rejected with any error except `LeadershipLost` | no, and never will be |
+//! | rejected with `LeadershipLost` | yes |
+//! | its connection was lost or abandoned | yes |
+//! | still waiting for a response | yes |
+//!
+//! A follower that relays an attempt responds with the leader's response, or with `LeadershipLost` if that does
+//! not arrive. So the same rules hold for relayed attempts.
+//!
+//! The second table shows what the response to one attempt means for a write, depending on the *other*
+//! attempts. A write's id is "generated" if the dispatcher assigned it. It is "given" if the caller supplied
+//! it, in which case another process may have sent the write before.
+//!
+//! | response | no other attempt may be in a log | another attempt may be |
+//! |---|---|---|
+//! | `Written` | success | success |
+//! | `NotLeader`, `NoLeader`, `NoCluster`, `LeadershipLost` | retry | retry |
+//! | `Busy` | retry after a longer pause | the same |
+//! | `TooLarge`, `Malformed`, `TransferFailed`, `NoSpace`, `Members`, `MembersMoved`, `Forbidden` | definite error | unknown |
+//! | `SequenceReused` | definite error | the same |
+//! | `SessionExpired`, unused id, generated | retry once in a new session, then definite error | the same |
+//! | `SessionExpired`, unused id, given | definite error | the same |
+//! | `SessionExpired` otherwise, generated | retry once in a new session, then definite error | the same if the attempts in flight are rejected too, otherwise unknown |
+//! | `SessionExpired` otherwise, given | unknown | unknown |
+//! | `OutcomeForgotten`, generated | definite error | unknown |
+//! | `OutcomeForgotten`, given | unknown | unknown |
+//! | none before the deadline | definite: the last error, or "no node reachable" | unknown |
+//!
+//! `SequenceReused` holds for all attempts. A sequence number has only one result, and this one belongs to a
+//! different write, so no attempt of this write was or will be applied. `Forbidden` does not hold for all
+//! attempts: after `Client::set_tls`, connections may use certificates with different permissions.
+//!
+//! Retrying in a new session after `SessionExpired` changes the write's id. That is safe because no attempt
+//! under the old id was applied, and an expired id can never open a session again. If the id was unused, this
+//! is known for all attempts. Otherwise it is known only for those that got a response.
+//!
+//! Reads and status requests have no side effects, so the middle column always applies to them. A backup can
+//! be served by any node, so it fails with `NoSpace` only after every node has returned that error.
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{NodeId, Term};
+use kvstore_core::wire::client::{RequestError, UnresponsiveLeader};
+
+use super::error::{Error, UnknownReason, WriteId};
+use super::known_nodes::LinkId;
+
+/// The source of a write's client id and sequence number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NamedBy {
+    /// The dispatcher generated them.
+    Dispatcher,
+    /// The caller supplied them.
+    Caller,
+    /// The request is not a write, so it has neither.
+    Unnamed,
+}
+
+/// What the dispatcher does after a node rejects one attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum RetryDecision {
+    /// Retry on another node, or on the same node once all nodes have been tried.
+    RetryNow,
+    /// Retry after a pause that lets the node drain its queue.
+    RetryLater,
+    /// Retry in a new session.
+    Renew,
+    /// Wait for the other attempts, and retry in a new session if none of them can have been applied.
+    RenewIfAllRejected,
+    /// Fail the request with this error.
+    Fail(Error),
+}
+
+/// One transmission of a request that is waiting for its response.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Attempt {
+    pub(super) request: u64,
+    pub(super) link: LinkId,
+    pub(super) sent_at: Instant,
+    /// Whether the attempt went to the node that the client considered the leader.
+    pub(super) to_leader: bool,
+    /// The leader that the attempt reported as unresponsive, if any.
+    pub(super) reported: Option<UnresponsiveLeader>,
+    /// The term of the newest known leader when the attempt was sent.
+    pub(super) leader_term: Term,
+    /// How long the node may take to respond, once it has responded to the requests before this one.
+    pub(super) hedge_delay: Duration,
+    /// When the attempt becomes overdue (its hedge delay expires), so that the request is also sent to other
+    /// nodes.
+    pub(super) hedge_at: Instant,
+    /// When the client closes the connection for lack of a response. Any bytes sent or received on it
+    /// postpone this time.
+    pub(super) give_up_at: Instant,
+    /// Whether `hedge_at` has passed without a response, so that other nodes are tried too.
+    pub(super) overdue: bool,
+}
+
+impl Attempt {
+    /// Returns the leader that produced a response with this `term`, if the node relayed the attempt. A node that
+    /// serves such an attempt itself has been elected since, so it responds with a later term.
+    pub(super) fn relayed_to(&self, term: Term) -> Option<NodeId> {
+        self.reported.filter(|leader| leader.relay && term <= leader.term).map(|leader| leader.id)
+    }
+}
+
+/// The attempts of one request.
+#[derive(Debug, Default)]
+pub(super) struct Attempts {
+    in_flight: Vec<Attempt>,
+    /// The number of attempts sent so far.
+    sent: u32,
+    /// Whether an attempt that is no longer in flight may be in a node's log.
+    perhaps_logged: bool,
+}
+
+impl Attempts {
+    pub(super) fn on_sent(&mut self, attempt: Attempt) {
+        self.sent += 1;
+        self.in_flight.push(attempt);
+    }
+
+    /// Removes an attempt that was not completely written, so no node can have received it. Returns `false`
+    /// if the attempt is not in flight.
+    pub(super) fn on_not_sent(&mut self, request: u64, link: LinkId) -> bool {
+        let was_ours = self.take(request, link).is_some();
+        self.sent -= u32::from(was_ours);
+        was_ours
+    }
+
+    /// Removes and returns the attempt that got a response on `link`, or returns `None` if it is not in
+    /// flight.
+    pub(super) fn on_answered(
+        &mut self,
+        request: u64,
+        link: LinkId,
+        response_is_definite: bool,
+    ) -> Option<Attempt> {
+        let attempt = self.take(request, link)?;
+        self.perhaps_logged |= !response_is_definite;
+        Some(attempt)
+    }
+
+    /// Removes the attempts that were in flight on a lost connection, and returns whether there were any. The
+    /// node may have received them, so they may still be applied.
+    pub(super) fn on_link_lost(&mut self, link: LinkId) -> bool {
+        let before = self.in_flight.len();
+        self.in_flight.retain(|attempt| attempt.link != link);
+        let lost_any = self.in_flight.len() < before;
+        self.perhaps_logged |= lost_any;
+        lost_any
+    }
+
+    pub(super) fn is_in_flight(&self, request: u64) -> bool {
+        self.in_flight.iter().any(|attempt| attempt.request == request)
+    }
+
+    pub(super) fn in_flight(&self) -> &[Attempt] {
+        &self.in_flight
+    }
+
+    pub(super) fn in_flight_mut(&mut self) -> &mut [Attempt] {
+        &mut self.in_flight
+    }
+
+    /// Forgets all attempts, once it is certain that none of them was or will be applied.
+    pub(super) fn on_all_void(&mut self) {
+        self.in_flight.clear();
+        self.perhaps_logged = false;
+    }
+
+    /// Returns whether an attempt is in flight and not yet overdue, so that it is too early to try other
+    /// nodes.
+    pub(super) fn is_within_hedge_delay(&self) -> bool {
+        self.in_flight.iter().any(|attempt| !attempt.overdue)
+    }
+
+    /// Returns the earliest time at which an attempt becomes overdue or its connection is abandoned.
+    pub(super) fn next_due(&self) -> Instant {
+        let due = |attempt: &Attempt| if attempt.overdue { attempt.give_up_at } else { attempt.hedge_at };
+        self.in_flight.iter().map(due).min().unwrap_or(Instant::MAX)
+    }
+
+    pub(super) fn sent(&self) -> u32 {
+        self.sent
+    }
+
+    /// Returns whether any attempt may be in a node's log, now or later.
+    pub(super) fn perhaps_applied(&self) -> bool {
+        self.perhaps_logged || !self.in_flight.is_empty()
+    }
+
+    fn take(&mut self, request: u64, link: LinkId) -> Option<Attempt> {
+        let is_it = |attempt: &Attempt| (attempt.request, attempt.link) == (request, link);
+        let index = self.in_flight.iter().position(is_it)?;
+        Some(self.in_flight.remove(index))
+    }
+}
+
+/// Decides whether to retry or fail a request after a node rejected one attempt, following the table in the
+/// module docs. `doubt` is whether another attempt of the request may be in a node's log.
+pub(super) fn meaning_of(
+    rejection: &RequestError,
+    named_by: NamedBy,
+    doubt: bool,
+    renewed: bool,
+    identity: Option<&WriteId>,
+) -> RetryDecision {
+    let unknown = |reason| RetryDecision::Fail(Error::Unknown { identity: identity.cloned(), reason });
+    let definite = |error: Error| match doubt {
+        true => unknown(UnknownReason::LaterRejection(error.to_string())),
+        false => RetryDecision::Fail(error),
+    };
+    let may_renew = named_by == NamedBy::Dispatcher && !renewed;
+    let doubt_of_session = doubt || named_by == NamedBy::Caller;
+    match rejection {
+        RequestError::NotLeader { .. }
+        | RequestError::NoLeader
+        | RequestError::NoCluster(_)
+        | RequestError::LeadershipLost => RetryDecision::RetryNow,
+        RequestError::Busy(_) => RetryDecision::RetryLater,
+        RequestError::TooLarge(message) => definite(Error::TooLarge(message.clone())),
+        RequestError::Malformed(message) => definite(Error::Malformed(message.clone())),
+        RequestError::TransferFailed(message) => definite(Error::TransferFailed(message.clone())),
+        RequestError::NoSpace(message) => definite(Error::NoSpace(message.clone())),
+        RequestError::Members(message) => definite(Error::Members(message.clone())),
+        RequestError::MembersMoved => definite(Error::MembersMoved),
+        RequestError::Forbidden(message) => definite(Error::Forbidden(message.clone())),
+        RequestError::Store(error) => definite(Error::Store(*error)),
+        RequestError::SequenceReused => RetryDecision::Fail(Error::SequenceReused),
+        RequestError::SessionExpired { unused: false, .. } if doubt && may_renew => {
+            RetryDecision::RenewIfAllRejected
+        }
+        RequestError::SessionExpired { unused: false, .. } if doubt_of_session => {
+            unknown(UnknownReason::SessionExpired)
+        }
+        RequestError::SessionExpired { .. } if may_renew => RetryDecision::Renew,
+        RequestError::SessionExpired { .. } => RetryDecision::Fail(Error::SessionExpired),
+        RequestError::OutcomeForgotten if doubt_of_session => unknown(UnknownReason::OutcomeForgotten),
+        RequestError::OutcomeForgotten => RetryDecision::Fail(Error::OutcomeForgotten),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore_core::types::ClusterTime;
+
+    use super::*;
+
+    /// Returns a short label for the retry decision that `meaning_of` makes.
+    fn row(rejection: &RequestError, named_by: NamedBy, doubt: bool, renewed: bool) -> &'static str {
+        match meaning_of(rejection, named_by, doubt, renewed, None) {
+            RetryDecision::RetryNow => "ask on",
+            RetryDecision::RetryLater => "ask later",
+            RetryDecision::Renew => "renew",
+            RetryDecision::RenewIfAllRejected => "wait",
+            RetryDecision::Fail(error) if error.is_definite() => "definite",
+            RetryDecision::Fail(_) => "unknown",
+        }
+    }
+
+    #[test]
+    fn retry_decisions_match_the_documented_table() {
+        use NamedBy::{Caller, Dispatcher};
+        let message = String::new;
+        // The four expected decisions are for: a dispatcher-generated write id, the same while another
+        // attempt may be in a log, a caller-supplied id, and the same while another attempt may be in a log.
+        let expired = |unused| RequestError::SessionExpired { cluster_time: ClusterTime(1), unused };
+        let rows: [(RequestError, [&str; 4]); 14] = [
+            (RequestError::NotLeader { term: Term(1), leader: None }, ["ask on"; 4]),
+            (RequestError::NoLeader, ["ask on"; 4]),
+            (RequestError::NoCluster(message()), ["ask on"; 4]),
+            (RequestError::LeadershipLost, ["ask on"; 4]),
+            (RequestError::Busy(message()), ["ask later"; 4]),
+            (RequestError::TooLarge(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::Malformed(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::TransferFailed(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::NoSpace(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::Forbidden(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::SequenceReused, ["definite"; 4]),
+            (expired(true), ["renew", "renew", "definite", "definite"]),
+            (expired(false), ["renew", "wait", "unknown", "unknown"]),
+            (RequestError::OutcomeForgotten, ["definite", "unknown", "unknown", "unknown"]),
+        ];
+        for (error, expected) in rows {
+            let cases = [(Dispatcher, false), (Dispatcher, true), (Caller, false), (Caller, true)];
+            let said = cases.map(|(named_by, doubt)| row(&error, named_by, doubt, false));
+            assert_eq!(said, expected, "{error:?}");
+        }
+        assert_eq!(row(&expired(false), Dispatcher, false, true), "definite");
+        assert_eq!(row(&expired(true), Dispatcher, true, true), "definite");
+    }
+
+    #[test]
+    fn attempt_may_be_applied_unless_rejected_or_unsent() {
+        let attempt = |request| Attempt {
+            request,
+            link: LinkId(request),
+            sent_at: Instant::ZERO,
+            to_leader: true,
+            reported: None,
+            leader_term: Term(1),
+            hedge_delay: Duration::ZERO,
+            hedge_at: Instant::ZERO,
+            give_up_at: Instant::ZERO,
+            overdue: false,
+        };
+        let after = |what: fn(&mut Attempts)| {
+            let mut attempts = Attempts::default();
+            attempts.on_sent(attempt(1));
+            what(&mut attempts);
+            attempts.perhaps_applied()
+        };
+        assert!(after(|_| {}), "the attempt is still in flight");
+        assert!(!after(|attempts| assert!(attempts.on_not_sent(1, LinkId(1)))));
+        assert!(!after(|attempts| assert!(attempts.on_answered(1, LinkId(1), true).is_some())));
+        assert!(after(|attempts| assert!(attempts.on_answered(1, LinkId(1), false).is_some())));
+        assert!(after(|attempts| assert!(attempts.on_link_lost(LinkId(1)))));
+    }
+}

@@ -1,0 +1,126 @@
+//! The calls that a dispatcher makes by itself: lease renewals, refreshes of the member list, and leader
+//! probes.
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LeaseId;
+use kvstore_core::wire::client::{RequestBody, ResponseBody};
+
+use super::call::{Call, CallId, Pending};
+use super::{Dispatcher, LEADER_HEDGE_DELAY};
+use crate::core::leases::LeaseStatus;
+
+/// The timeout of each renewal, refresh and probe. Another one follows if it fails.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The schedule for asking a node for the current members.
+///
+/// A server hello lists them too, but a connection can last for months. If all members are replaced in that
+/// time, a client that relied on the hello would have no address left when the connection ends.
+#[derive(Debug)]
+pub(super) struct MemberRefresh {
+    interval: Duration,
+    /// When the latest refresh began, or else the first server hello arrived.
+    last: Option<Instant>,
+    is_running: bool,
+}
+
+impl MemberRefresh {
+    pub(super) const NEVER: Self = Self { interval: Duration::MAX, last: None, is_running: false };
+
+    pub(super) fn on_connected(&mut self, now: Instant) {
+        self.last.get_or_insert(now);
+    }
+
+    fn next_due(&self) -> Instant {
+        self.last.filter(|_| !self.is_running).map_or(Instant::MAX, |last| last + self.interval)
+    }
+}
+
+impl Dispatcher {
+    /// Makes the dispatcher ask for the current members once per `interval`, from its first connection on. By
+    /// default it never does.
+    pub fn set_member_refresh(&mut self, interval: Duration) {
+        self.member_refresh.interval = interval;
+    }
+
+    /// Returns whether the dispatcher must be driven even while no caller is waiting for a result. A node
+    /// does not wait long for the client hello, so a dial that outlasts its call must still be completed. A
+    /// watch must notice that its node has failed.
+    #[must_use]
+    pub fn has_background_work(&self) -> bool {
+        self.known.is_dialling()
+            || !self.watches.is_empty()
+            || self.leases.is_renewing()
+            || self.member_refresh.is_running
+    }
+
+    /// Returns when the next lease renewal or refresh of the member list is due.
+    pub(crate) fn next_background_call(&self) -> Instant {
+        self.leases.next_due().min(self.member_refresh.next_due())
+    }
+
+    /// Starts renewing a lease whose grant was first sent at `sent`. The returned id identifies the lease to
+    /// the methods below, until [`forget_lease`](Self::forget_lease).
+    pub fn keep_lease(&mut self, id: LeaseId, ttl: Duration, sent: Instant) -> CallId {
+        let call = self.calls.take_id();
+        self.leases.insert(call, id, ttl, sent);
+        call
+    }
+
+    /// Returns the deadline and the state of the renewals of a lease.
+    #[must_use]
+    pub fn lease_status(&self, lease: CallId) -> &LeaseStatus {
+        self.leases.status(lease)
+    }
+
+    /// Returns a lease whose status has changed.
+    pub(crate) fn next_updated_lease(&mut self) -> Option<CallId> {
+        self.leases.next_updated()
+    }
+
+    /// Stops renewing a lease, and keeps its status.
+    pub(super) fn stop_renewing(&mut self, lease: CallId) {
+        self.cancel(lease);
+        self.leases.stop(lease);
+    }
+
+    /// Stops renewing a lease, and discards its status.
+    pub fn forget_lease(&mut self, lease: CallId) {
+        self.cancel(lease);
+        self.leases.remove(lease);
+    }
+
+    /// Starts the renewals and the refresh that are due.
+    pub(super) fn begin_background_calls(&mut self, now: Instant) {
+        while let Some((call, id)) = self.leases.next_call(now) {
+            self.begin_as(call, now, now + CALL_TIMEOUT, RequestBody::RenewLease { id });
+        }
+        if self.member_refresh.next_due() <= now {
+            (self.member_refresh.last, self.member_refresh.is_running) = (Some(now), true);
+            self.begin_call(now, now + CALL_TIMEOUT, Call::MemberRefresh, None);
+        }
+    }
+
+    /// Starts a leader probe if `pending` is due one and none is running. The probe has no payload, so it is hedged
+    /// without waiting for a large transfer, and a redirect to a new leader wakes every call.
+    pub(super) fn probe_for_leader(&mut self, pending: &mut Pending, now: Instant) {
+        if !pending.attempts.is_within_hedge_delay() {
+            pending.probe_at = Instant::MAX;
+        } else if pending.probe_at <= now {
+            pending.probe_at = now + LEADER_HEDGE_DELAY;
+            if self.leader_probe.is_none() {
+                let probe = Call::Other(RequestBody::Members);
+                self.leader_probe = Some(self.begin_call(now, now + CALL_TIMEOUT, probe, None));
+            }
+        }
+    }
+
+    /// Records the end of the refresh that `began` at this time, with the response if there was one.
+    pub(super) fn on_member_refresh(&mut self, began: Instant, response: Option<ResponseBody>) {
+        self.member_refresh.is_running = false;
+        if let Some(ResponseBody::Status(status)) = response {
+            self.known.learn(&status.members);
+            self.cluster_clock.on_log_time(began, status.cluster_time);
+        }
+    }
+}

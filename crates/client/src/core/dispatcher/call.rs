@@ -1,0 +1,285 @@
+//! The state of one call, and the rules that depend on the type of its request.
+
+use std::sync::Arc;
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::identity::Identity;
+use kvstore_core::types::{NodeId, Revision};
+use kvstore_core::wire::client::properties::Flag;
+use kvstore_core::wire::client::{ExportStep, Operation, RequestBody, ResponseBody};
+
+use super::{
+    BACKUP_HEDGE_DELAY, EXPORT_HEDGE_DELAY, GIVE_UP, LAST_ATTEMPT_MARGIN, LEADER_HEDGE_DELAY,
+    LEADER_HEDGE_DELAY_MAX, PARKED_HEDGE_DELAY, READ_HEDGE_DELAY, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
+};
+use crate::core::attempts::{Attempts, NamedBy};
+use crate::core::ephemeral_sessions::Slot;
+use crate::core::error::{Error, UnknownReason, WriteId};
+use crate::core::known_nodes::{KnownNode, KnownNodes, Round, Route};
+
+/// Identifies one call of a client. No two calls that a caller starts have the same id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CallId(pub u64);
+
+/// The request of a call.
+#[derive(Clone, Debug)]
+pub(super) enum Call {
+    Write(Operation),
+    Other(RequestBody),
+    /// A status request that the dispatcher makes to learn the current members. Any node may serve it.
+    MemberRefresh,
+}
+
+impl Call {
+    /// Returns which nodes can serve this request.
+    pub(super) fn route(&self) -> Route {
+        match self {
+            Call::Write(_) => Route::Leader,
+            Call::MemberRefresh => Route::Any,
+            Call::Other(request) => request.properties().route,
+        }
+    }
+
+    /// Returns whether this is the first step of an export, which is the only one that any node can serve.
+    pub(super) fn begins_export(&self) -> bool {
+        matches!(self, Call::Other(RequestBody::Export(ExportStep::Begin)))
+    }
+
+    /// Returns the size of the request's keys and values, in bytes.
+    fn payload_bytes(&self) -> usize {
+        match self {
+            Call::Write(operation) => operation.payload_bytes(),
+            Call::Other(request) => request.properties().subject.payload_bytes(),
+            Call::MemberRefresh => 0,
+        }
+    }
+
+    /// Returns whether `body` is the type of response that this request gets if it succeeds.
+    pub(super) fn is_answered_by(&self, body: &ResponseBody) -> bool {
+        match self {
+            Call::Write(_) => matches!(body, ResponseBody::Written { .. }),
+            Call::MemberRefresh => matches!(body, ResponseBody::Status(_)),
+            Call::Other(request) => request.is_answered_by(body),
+        }
+    }
+
+    /// Returns whether it matters to the caller if a failed request has taken effect.
+    pub(super) fn has_effect(&self) -> bool {
+        matches!(self, Call::Write(_)) || matches!(self, Call::Other(request) if request.has(Flag::Changes))
+    }
+}
+
+/// The state of a call in progress.
+#[derive(Debug)]
+pub(super) struct Pending {
+    pub(super) id: CallId,
+    pub(super) asked: Call,
+    /// The size of the request's keys and values, in bytes.
+    pub(super) payload_bytes: u64,
+    /// The identity on whose behalf every attempt is sent, if any.
+    pub(super) caller: Option<Arc<Identity>>,
+    /// The node that has the download which this call continues. No other node can serve the call.
+    pub(super) only_node: Option<NodeId>,
+    pub(super) named_by: NamedBy,
+    /// A write's client id and sequence number. If the caller gave none, they are assigned with the first
+    /// attempt.
+    pub(super) identity: Option<WriteId>,
+    /// The write's place in an ephemeral session, once `identity` has been assigned from one.
+    pub(super) slot: Option<Slot>,
+    pub(super) began: Instant,
+    pub(super) deadline: Instant,
+    /// For a snapshot or backup request: the time since which no node has been working on the request.
+    untaken_since: Option<Instant>,
+    pub(super) attempts: Attempts,
+    pub(super) round: Round,
+    /// Whether to try all nodes in parallel, because one was unresponsive or disconnected.
+    pub(super) fan_out: bool,
+    /// Whether a follower has confirmed that the leader, which this call reported as unresponsive, is alive.
+    pub(super) has_living_leader: bool,
+    /// When the call next needs a leader probe, because a large transfer keeps it from being hedged.
+    pub(super) probe_at: Instant,
+    /// When the call tries the nodes again, or `None` if it is not pausing before a retry.
+    pub(super) pause_until: Option<Instant>,
+    /// Whether a node has rejected the write's session as expired, and the write waits for the responses to its
+    /// other attempts.
+    pub(super) has_expired_session: bool,
+    /// Whether this call has already replaced an expired session, which it may do only once.
+    pub(super) renewed: bool,
+    /// The latest error that led to a retry. It is reported if the deadline passes.
+    pub(super) rejection: Option<Error>,
+    /// A revision that the cluster had already reached before the first attempt was sent. A cached write
+    /// result below this revision, or one that created it, must come from an earlier call.
+    pub(super) revision_before: Revision,
+}
+
+impl Pending {
+    pub(super) fn new(
+        id: CallId,
+        asked: Call,
+        identity: Option<WriteId>,
+        began: Instant,
+        deadline: Instant,
+        round: Round,
+    ) -> Self {
+        let named_by = match &asked {
+            Call::Other(_) | Call::MemberRefresh => NamedBy::Unnamed,
+            Call::Write(_) if identity.is_some() => NamedBy::Caller,
+            Call::Write(_) => NamedBy::Dispatcher,
+        };
+        Self {
+            id,
+            payload_bytes: asked.payload_bytes() as u64,
+            only_node: None,
+            asked,
+            caller: None,
+            named_by,
+            identity,
+            slot: None,
+            began,
+            deadline,
+            untaken_since: None,
+            attempts: Attempts::default(),
+            round,
+            fan_out: false,
+            has_living_leader: false,
+            probe_at: Instant::MAX,
+            pause_until: None,
+            has_expired_session: false,
+            renewed: false,
+            rejection: None,
+            revision_before: Revision(0),
+        }
+    }
+
+    /// Returns whether the node can serve the call and has no attempt of it in flight.
+    pub(super) fn can_use(&self, node: &KnownNode) -> bool {
+        self.only_node.is_none_or(|id| node.id == Some(id))
+            && node.takes(self.asked.route())
+            && !self.awaits(node)
+    }
+
+    /// Returns whether the call may still try the node in the current round (pass over the nodes).
+    pub(super) fn may_try(&self, node: &KnownNode) -> bool {
+        self.can_use(node) && !self.round.has_tried(node)
+    }
+
+    /// Returns whether an attempt of the call is waiting for the node's response.
+    pub(super) fn awaits(&self, node: &KnownNode) -> bool {
+        self.attempts.in_flight().iter().any(|attempt| node.link.id() == Some(attempt.link))
+    }
+
+    /// Returns the index of the preferred node among those that the call may still try in this round.
+    pub(super) fn next_node(&self, known: &KnownNodes, now: Instant, skip_dialling: bool) -> Option<usize> {
+        let is_usable = |node: &KnownNode| self.may_try(node) && !node.is_blocked(now, skip_dialling);
+        known.best(self.asked.route(), now, is_usable)
+    }
+
+    /// Records that the connection to `node` broke with an attempt of this call on it.
+    pub(super) fn on_disconnected(&mut self, node: &KnownNode) {
+        self.fan_out = true;
+        self.round.on_disconnected(node);
+    }
+
+    /// Ends the call's pause, and lets it try the newly known leader even if it has already done so in this
+    /// round.
+    pub(super) fn on_new_leader(&mut self, known: &KnownNodes) {
+        self.pause_until = None;
+        for node in known.leaders() {
+            if !self.awaits(node) {
+                self.round.allow_again(node);
+            }
+        }
+    }
+
+    /// Returns whether the call may have taken effect.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.asked.has_effect() && self.attempts.perhaps_applied()
+    }
+
+    /// Returns the error for a call that ends early because retrying cannot succeed until an operator
+    /// intervenes.
+    pub(super) fn early_error(&self, error: Error) -> Error {
+        match self.is_in_doubt() {
+            true => self.unknown(UnknownReason::LaterRejection(error.to_string())),
+            false => error,
+        }
+    }
+
+    /// Returns the error for a call whose deadline has passed.
+    pub(super) fn error_at_deadline(&self, known: &KnownNodes) -> Error {
+        match self.is_in_doubt() {
+            true => self.unknown(UnknownReason::Deadline),
+            false => self.blocking_error(known).unwrap_or(Error::TimedOut),
+        }
+    }
+
+    /// Returns the error that is delaying the call, or `None` if the cause is unknown.
+    pub(super) fn blocking_error(&self, known: &KnownNodes) -> Option<Error> {
+        match &self.rejection {
+            Some(Error::NoLeader) => Some(known.unreachable_leader().unwrap_or(Error::NoLeader)),
+            Some(rejection) => Some(rejection.clone()),
+            None if 0 < self.attempts.sent() => None,
+            None => Some(known.none_reachable()),
+        }
+    }
+
+    pub(super) fn unknown(&self, reason: UnknownReason) -> Error {
+        Error::Unknown { identity: self.identity.clone(), reason }
+    }
+
+    /// Returns the call's effective deadline. It is earlier for a snapshot or backup that no node is working
+    /// on.
+    pub(super) fn ends_at(&mut self, now: Instant) -> Instant {
+        let takes_long = matches!(&self.asked, Call::Other(request) if request.has(Flag::Slow));
+        // A node rejects a request quickly, so an attempt that has been in flight for `GIVE_UP` is being
+        // worked on. Also keep the full deadline after `Busy`, because that node may accept the request soon.
+        let is_taken = self.attempts.in_flight().iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
+        if !takes_long || is_taken || matches!(self.rejection, Some(Error::Busy(_))) {
+            self.untaken_since = None;
+            return self.deadline;
+        }
+        self.deadline.min(*self.untaken_since.get_or_insert(now) + TAKEN_WITHIN)
+    }
+
+    /// Returns whether to stop retrying a write whose attempts were all rejected, because its deadline is
+    /// near. A retry that got no response in time would turn a certain failure into an unknown outcome.
+    pub(super) fn should_stop_retrying(&self, now: Instant) -> bool {
+        let last_attempt_margin = LAST_ATTEMPT_MARGIN.min(self.deadline.since(self.began) / 10);
+        let is_rejected = self.attempts.sent() > 0 && !self.attempts.perhaps_applied();
+        matches!(self.asked, Call::Write(_)) && is_rejected && self.deadline.since(now) < last_attempt_margin
+    }
+
+    /// Returns how long to wait for a node's response before also trying other nodes. `usual` is the leader's
+    /// recent write latency.
+    pub(super) fn hedge_delay(&self, leads: bool, usual: Duration) -> Duration {
+        match (self.asked.route(), &self.asked) {
+            _ if self.asked.begins_export() => EXPORT_HEDGE_DELAY,
+            // Do not try other nodes while one is taking a snapshot or measuring a backup. That can take any amount of
+            // time, and another node would only start a second one. No other node can continue an export.
+            (
+                _,
+                Call::Other(
+                    RequestBody::Snapshot
+                    | RequestBody::Backup { snapshot: None, .. }
+                    | RequestBody::Export(_),
+                ),
+            ) => self.deadline.since(self.began),
+            (_, Call::Other(RequestBody::Backup { .. })) => BACKUP_HEDGE_DELAY,
+            (Route::Any | Route::Given, _) => READ_HEDGE_DELAY,
+            (Route::Leader, Call::Other(RequestBody::Transfer { .. })) if leads => TRANSFER_HEDGE_DELAY,
+            (Route::Leader, _) if leads => (usual * 2).clamp(LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX),
+            (Route::Leader, _) => PARKED_HEDGE_DELAY,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limited_read_counts_its_keys_towards_the_send_window() {
+        let body = Box::new(RequestBody::Get { key: "key".into(), stale: false });
+        assert_eq!(Call::Other(RequestBody::Limited { max_bytes: 1, body }).payload_bytes(), 3);
+    }
+}

@@ -1,0 +1,89 @@
+//! Connects the dispatcher's attempts to the send queues of their connections.
+
+use kvstore_core::time::Instant;
+
+use super::call::{CallId, Pending};
+use super::{Action, Dispatcher, GIVE_UP, LinkId};
+use crate::core::error::Error;
+use crate::core::send_queue::SendQueue;
+
+impl Dispatcher {
+    /// Returns whether a node may still be receiving or serving an attempt of `call`, which has failed or was
+    /// cancelled.
+    #[must_use]
+    pub fn has_abandoned_attempts(&self, call: CallId) -> bool {
+        self.queues.values().any(|queue| queue.has_abandoned(call))
+    }
+
+    /// Returns whether `call` has an attempt in flight. A call that pauses before a retry may have none.
+    #[must_use]
+    pub fn awaits_response(&self, call: CallId) -> bool {
+        self.calls.get(call).is_some_and(|pending| !pending.attempts.in_flight().is_empty())
+    }
+
+    pub(super) fn queue(&mut self, link: LinkId) -> &mut SendQueue {
+        self.queues.get_mut(&link).expect("a lost link has no attempts in flight")
+    }
+
+    /// Returns the action that sends a waiting attempt, if its connection has capacity now.
+    pub(super) fn next_queued(&mut self, now: Instant) -> Option<Action> {
+        self.queues
+            .iter_mut()
+            .find_map(|(&link, queue)| Some(Action::Send { link, request: queue.pop(now)? }))
+    }
+
+    /// Discards the call's attempts that are still waiting, so that they do not make its outcome unknown.
+    pub(super) fn withdraw_waiting(&mut self, pending: &mut Pending) {
+        for attempt in pending.attempts.in_flight().to_vec() {
+            if self.withdraw(attempt.link, attempt.request) {
+                pending.attempts.on_not_sent(attempt.request, attempt.link);
+                pending.rejection.get_or_insert(Error::TimedOut);
+                self.known.on_not_awaited(attempt.link);
+            }
+        }
+    }
+
+    /// Stops waiting for the call's attempts, and discards those that have not been sent. If the call
+    /// `is_abandoned`, the others keep their timeouts. Otherwise calls with short deadlines would never notice
+    /// that a node is unresponsive.
+    pub(super) fn stop_awaiting(&mut self, pending: &Pending, is_abandoned: bool) {
+        for attempt in pending.attempts.in_flight() {
+            self.known.on_not_awaited(attempt.link);
+            if !self.withdraw(attempt.link, attempt.request) && is_abandoned {
+                self.queue(attempt.link).abandon(pending.id, attempt.request, attempt.give_up_at);
+            }
+        }
+    }
+
+    /// Discards an attempt if it is still waiting, and returns whether it was.
+    fn withdraw(&mut self, link: LinkId, request: u64) -> bool {
+        let was_waiting = self.queue(link).withdraw(request);
+        if was_waiting
+            && let Some(key) = self.in_flight.remove(&(link, request)).and_then(|sent| sent.session)
+        {
+            self.ephemeral.on_attempt_ended(key, true);
+        }
+        was_waiting
+    }
+
+    /// Closes a connection whose abandoned attempts have timed out, and returns whether there was one.
+    pub(super) fn close_stalled_link(&mut self, now: Instant) -> bool {
+        let Some((link, _)) = self.stalls().find(|(_, at)| *at <= now) else { return false };
+        self.known.on_unresponsive(link, now);
+        self.give_up(now, link, "no response");
+        true
+    }
+
+    /// Returns when [`close_stalled_link`](Self::close_stalled_link) may next have something to do.
+    pub(super) fn next_stall(&self) -> Instant {
+        self.stalls().map(|(_, at)| at).min().unwrap_or(Instant::MAX)
+    }
+
+    /// Returns each connection with the time at which its abandoned attempts time out.
+    fn stalls(&self) -> impl Iterator<Item = (LinkId, Instant)> {
+        self.queues.iter().filter_map(|(&link, queue)| {
+            let progress_at = self.known.node(self.known.by_link(link)?).progress_at;
+            Some((link, queue.abandoned_timeout().max(progress_at + GIVE_UP) + queue.drain_time() * 2))
+        })
+    }
+}

@@ -1,0 +1,272 @@
+//! The lock recipe, built on a lease, transactions and watches.
+//!
+//! Each contender for `NAME` creates the key `NAME/<lease id in hex>`, attached to its lease. The key with
+//! the lowest `create_revision` holds the lock. This is etcd's layout, so etcd's clients can contend for the
+//! same lock.
+
+use bytes::Bytes;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{
+    Compare, EventKind, KeyRange, OpResult, Put, Range, Relation, RequestBody, ResponseBody, RevisionBounds,
+    SortTarget, StoreError, Txn, TxnResult,
+};
+
+use super::{CallId, Completion, Dispatcher, WatchId, WatchOptions};
+use crate::core::{Error, Reply};
+
+/// A request to join the queue for a lock.
+#[derive(Debug)]
+pub struct LockRequest {
+    queue: KeyRange,
+    key: Bytes,
+    lease: LeaseId,
+}
+
+impl LockRequest {
+    /// Creates the request of `lease` for the lock whose keys start with `prefix`.
+    #[must_use]
+    pub fn new(prefix: Bytes, lease: LeaseId) -> Self {
+        let key = [&prefix, lease.to_string().as_bytes()].concat().into();
+        Self { queue: KeyRange::prefix(prefix), key, lease }
+    }
+
+    /// Returns the transaction that puts the contender's key, with `value`, at the end of the queue.
+    #[must_use]
+    pub fn txn(&self, value: Bytes) -> Txn {
+        Txn::default()
+            .when(Compare::version(self.key.clone(), Relation::Equal, 0))
+            .then(self.newest(RevisionBounds::default()))
+            .then(Put::new(self.key.clone(), value).with_lease(self.lease))
+    }
+
+    /// Returns the contender that `reply` to [`txn`](Self::txn) has created. `renewal` is the id that
+    /// [`Dispatcher::keep_lease`] returned for the lease, whose TTL is `ttl`.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the lease was already in the queue.
+    pub fn into_contender(
+        self,
+        dispatcher: &mut Dispatcher,
+        (renewal, ttl): (CallId, Duration),
+        reply: &Reply<TxnResult>,
+    ) -> Result<Contender, Error> {
+        if !reply.value.succeeded {
+            let key = self.key.escape_ascii();
+            return Err(Error::Invalid(format!("the key {key} already exists: use a new lease")));
+        }
+        let [read, key_watch, predecessor_watch] = [(); 3].map(|()| dispatcher.calls.take_id());
+        let mut contender = Contender {
+            request: self,
+            token: reply.revision,
+            renewal,
+            ttl,
+            read,
+            is_reading: false,
+            key_watch: WatchId(key_watch.0),
+            predecessor_watch: WatchId(predecessor_watch.0),
+            standing: Standing::Queued,
+        };
+        contender.on_position(dispatcher, &reply.value, reply.revision)?;
+        Ok(contender)
+    }
+
+    /// Returns a range that selects the newest key in the queue among those created within `create`.
+    fn newest(&self, create: RevisionBounds) -> Range {
+        let all = Range::new(self.queue.clone());
+        Range { sort: SortTarget::Create, descending: true, limit: 1, keys_only: true, create, ..all }
+    }
+}
+
+/// How far a [`Contender`] has come. It only moves down this list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// An older key may still be in the queue.
+    Queued,
+    /// No older key is left, but less than half of the lease's TTL is certain, as happens after an outage.
+    AwaitingRenewal,
+    /// The contender holds the lock until its lease's deadline.
+    Holding,
+    /// The contender has lost the lock or its place in the queue, and its lease is no longer renewed.
+    Lost(Error),
+}
+
+/// A key in the queue for a lock.
+///
+/// It watches that key, and the newest older one, so that a release wakes only one waiter. When that predecessor is
+/// deleted, or a watch has fallen behind the history and may have missed a delete, it reads its position again.
+///
+/// Call [`advance`](Self::advance) after any news about one of its [`ids`](Self::ids), and at the lease's deadline.
+///
+/// Invariant: unless the contender is lost, its key is watched or a read is in progress.
+#[derive(Debug)]
+pub struct Contender {
+    request: LockRequest,
+    /// The `create_revision` of the contender's key. A later key with the same name has a different one.
+    token: Revision,
+    renewal: CallId,
+    ttl: Duration,
+    /// The id of every read of the position.
+    read: CallId,
+    is_reading: bool,
+    key_watch: WatchId,
+    predecessor_watch: WatchId,
+    standing: Standing,
+}
+
+impl Contender {
+    /// Returns the contender's key.
+    #[must_use]
+    pub fn key(&self) -> &Bytes {
+        &self.request.key
+    }
+
+    /// Returns the fencing token, which is higher than that of every earlier holder.
+    #[must_use]
+    pub fn token(&self) -> Revision {
+        self.token
+    }
+
+    /// Returns a condition that is true until the contender's key is deleted.
+    #[must_use]
+    pub fn exists(&self) -> Compare {
+        Compare::create(self.key().clone(), Relation::Equal, self.token)
+    }
+
+    /// Returns the standing after the last [`advance`](Self::advance).
+    #[must_use]
+    pub fn standing(&self) -> &Standing {
+        &self.standing
+    }
+
+    /// Returns the id of the call whose result must be passed to [`advance`](Self::advance).
+    #[must_use]
+    pub fn read_id(&self) -> CallId {
+        self.read
+    }
+
+    /// Returns the ids of the contender's read, lease and watches.
+    #[must_use]
+    pub fn ids(&self) -> [CallId; 4] {
+        [self.read, self.renewal, self.key_watch.into(), self.predecessor_watch.into()]
+    }
+
+    /// Updates the standing, given the result of the read if it has finished. Returns whether the dispatcher
+    /// may have new actions.
+    pub fn advance(
+        &mut self,
+        dispatcher: &mut Dispatcher,
+        now: Instant,
+        read: Option<Result<Completion, Error>>,
+    ) -> bool {
+        if matches!(self.standing, Standing::Lost(_)) {
+            return false;
+        }
+        self.try_advance(dispatcher, now, read).unwrap_or_else(|error| {
+            self.standing = Standing::Lost(error);
+            self.stop(dispatcher);
+            dispatcher.stop_renewing(self.renewal);
+            true
+        })
+    }
+
+    /// Cancels the watches and the read. The key stays in the queue until the lease ends.
+    pub fn stop(&self, dispatcher: &mut Dispatcher) {
+        dispatcher.cancel(self.read);
+        dispatcher.cancel_watch(self.key_watch);
+        dispatcher.cancel_watch(self.predecessor_watch);
+    }
+
+    fn try_advance(
+        &mut self,
+        dispatcher: &mut Dispatcher,
+        now: Instant,
+        read: Option<Result<Completion, Error>>,
+    ) -> Result<bool, Error> {
+        let mut has_acted = read.is_some();
+        if let Some(reply) = read.transpose()? {
+            let ResponseBody::Txn(result) = &reply.value else { return Err(Error::unexpected_result()) };
+            self.on_position(dispatcher, result, reply.revision)?;
+        }
+        for watch in [self.key_watch, self.predecessor_watch] {
+            while dispatcher.watches.contains(watch) {
+                match dispatcher.take_changes(watch) {
+                    Ok(None) => break,
+                    Ok(Some(changes)) if changes.events.iter().all(|event| event.kind == EventKind::Put) => {}
+                    Ok(Some(_)) if watch == self.key_watch => return Err(Error::LockLost),
+                    Ok(Some(_)) | Err(Error::Store(StoreError::Compacted { .. })) => {
+                        dispatcher.cancel_watch(watch);
+                    }
+                    Err(error) => return Err(error),
+                }
+                has_acted = true;
+            }
+        }
+        let is_watching = dispatcher.watches.contains(self.key_watch)
+            && (self.standing != Standing::Queued || dispatcher.watches.contains(self.predecessor_watch));
+        if !is_watching && !self.is_reading {
+            self.read_position(dispatcher, now);
+        }
+        self.check_lease(dispatcher, now)?;
+        Ok(has_acted)
+    }
+
+    /// Starts reading the contender's position. Having no predecessor is not enough to hold the lock: the
+    /// contender's lease may have expired while it waited, and a later contender would then have none either.
+    fn read_position(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
+        let older =
+            RevisionBounds { max: Revision(self.token.0.saturating_sub(1)), ..RevisionBounds::default() };
+        let txn = Txn::default().when(self.exists()).then(self.request.newest(older));
+        dispatcher.begin_as(self.read, now, Instant::MAX, RequestBody::Read { txn, stale: false });
+        self.is_reading = true;
+    }
+
+    /// Handles the position at `revision`, from a transaction whose first result is the predecessor.
+    fn on_position(
+        &mut self,
+        dispatcher: &mut Dispatcher,
+        result: &TxnResult,
+        revision: Revision,
+    ) -> Result<(), Error> {
+        self.is_reading = false;
+        if !result.succeeded {
+            return Err(Error::LockLost);
+        }
+        let options = WatchOptions { from: revision.next(), previous: false };
+        if self.standing == Standing::Queued {
+            // A missing result must not be read as an empty queue, which would grant the lock.
+            let Some(OpResult::Range(newest)) = result.results.first() else {
+                return Err(Error::unexpected_result());
+            };
+            dispatcher.cancel_watch(self.predecessor_watch);
+            match newest.pairs.first() {
+                Some(pair) => dispatcher.watches.open(
+                    self.predecessor_watch,
+                    KeyRange::key(pair.key.clone()),
+                    options,
+                    None,
+                ),
+                None => self.standing = Standing::AwaitingRenewal,
+            }
+        }
+        if !dispatcher.watches.contains(self.key_watch) {
+            dispatcher.watches.open(self.key_watch, KeyRange::key(self.key().clone()), options, None);
+        }
+        Ok(())
+    }
+
+    fn check_lease(&mut self, dispatcher: &Dispatcher, now: Instant) -> Result<(), Error> {
+        let lease = dispatcher.lease_status(self.renewal);
+        match (&self.standing, &lease.error) {
+            (_, Some(error @ Error::ClusterReplaced(_))) => return Err(error.clone()),
+            _ if lease.is_stopped => return Err(Error::LockLost),
+            (Standing::Holding, _) if lease.deadline <= now => return Err(Error::LockLost),
+            (Standing::AwaitingRenewal, _) if now + self.ttl / 2 < lease.deadline => {
+                self.standing = Standing::Holding
+            }
+            (Standing::AwaitingRenewal, Some(error)) if !error.is_transient() => return Err(error.clone()),
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,654 @@
+//! The client's state machine: request routing, retries and failover, without any I/O.
+//!
+//! A [`Dispatcher`] decides which node gets a request, which sequence number a write has, when to try another
+//! node, and what to report in the end. It has no socket, thread or clock. Events and the time are passed in,
+//! [`Action`]s are pulled out, and the same inputs always give the same outputs. The blocking
+//! [`Client`](crate::Client) and `kv_client bench` drive it over TCP, and the simulator drives it over
+//! a simulated network.
+//!
+//! # Many calls in flight
+//!
+//! Any number of calls may be in progress, and they may take effect in any order. They share the connections
+//! and one view of the cluster, but each has its own attempts, timers and outcome. Writes take their sequence
+//! numbers from as many ephemeral sessions as they need. A response or a timer visits only its own call, and a
+//! dial or a lost connection only the calls that depend on it. Only a new leader visits all calls.
+//!
+//! # Routing and retries
+//!
+//! A write goes to the leader, if a server hello or a `NotLeader` redirect has named one. Otherwise it goes
+//! to any node, which holds it for up to 150 ms while waiting for a leader. A read goes to the first of the
+//! caller's endpoints that responds. Every attempt of a write has the same client id and sequence number, so
+//! the write is applied once however many attempts arrive.
+//!
+//! If a node does not respond within the *hedge delay*, the dispatcher also sends the request to all other
+//! nodes ("fans out").
+//!
+//! | event | reaction |
+//! |---|---|
+//! | a redirect names a leader with a higher term | send to that leader immediately |
+//! | a connection breaks, or the leader cannot be dialled | fan out, and report the leader as unresponsive |
+//! | the leader does not respond within [`LEADER_HEDGE_DELAY`], or twice its recent latency | the same; a late response is still accepted |
+//! | a follower redirects to the leader that was reported as unresponsive | unless the leader responds to a status request, ask one follower to relay, and redial the leader every second |
+//! | a follower does not respond within [`PARKED_HEDGE_DELAY`], or [`READ_HEDGE_DELAY`] for a read | fan out |
+//! | a node knows no leader, lets a read become overdue, or has failed | send reads elsewhere, and check every 5 s whether it can serve them again |
+//! | a node reached through an alias names a leader that cannot be dialled | redial the alias, which may be a load balancer |
+//! | the dispatcher has been in use for [`SPARE_PAUSE_MIN`] or longer | connect to the other nodes, one at a time |
+//! | no node is usable, and a certificate was rejected | fail, because redialling would not help |
+//! | no node is listening for a status request | the same |
+//! | every node has been tried | pause for [`PAUSE_MIN`] to [`PAUSE_MAX`], then start a new round |
+//! | a connection makes no progress for [`GIVE_UP`] after the hedge delay | close it and redial |
+//!
+//! The hedge delay for the leader is short because hedging is cheap: followers hold the attempt, and drop it
+//! if the leader turns out to be healthy. It is longer for a follower, which may legitimately hold a request
+//! for 150 ms. There is no exponential backoff: in a cluster of this size, retries do less harm than a client
+//! that sleeps past the end of an election. Each node is tried once per round, or twice if its connection
+//! broke, so a redirect loop costs only one round.
+//!
+//! Thousands of watches that all retried so often would keep a core busy during an outage. So while more than
+//! [`PROBING_CALLS`] calls are pausing, their pauses grow with their number, and together they retry about as
+//! often as twice that many calls would. The first success cuts every pause back to its usual length.
+//!
+//! # Slow connections
+//!
+//! Only about 100 ms' worth of requests, and at most 4 MiB per size class, is written to a connection ahead of
+//! the node's responses. Further attempts wait in the dispatcher, where small ones overtake large ones, and
+//! are discarded if their call ends. The hedge delay and [`GIVE_UP`] are extended by the time that the
+//! connection needs for the bytes ahead. A request of more than 32 KiB never fans out: it goes to one more
+//! node each time that an attempt is overdue.
+//!
+//! A frozen node looks like a slow connection, so the hedge delay grows by at most half of the call's remaining
+//! time (or [`GIVE_UP`], if that is longer), and not at all for a small read. While a write waits out that
+//! extension, a request without payload is hedged in its place, and finds a new leader for it.
+//!
+//! # Endpoints of different clusters
+//!
+//! A node that restarts without its data may bootstrap a cluster that lists none of the other members. So
+//! before the dispatcher sends anything to the first cluster that responds, it dials every endpoint that this
+//! cluster does not list, and waits up to [`ENDPOINT_CHECK_TIMEOUT`] for them. If one names another cluster,
+//! every request fails with [`Error::DifferentClusters`]. The same happens if the first responder leads alone
+//! and an endpoint has another leader, in the same or a later term. Each endpoint is checked once in the life
+//! of a dispatcher.
+//!
+//! # A replaced cluster
+//!
+//! A dispatcher stays with the first cluster that it reached, and `kvstore restore` creates a new one. Every
+//! watch and call fails with [`Error::ClusterReplaced`], permanently, once both of these have held for
+//! [`REPLACEMENT_DELAY`]:
+//!
+//! - No node of the dispatcher's cluster responds at any known address.
+//! - Another cluster responds at all of the caller's endpoints, or at the addresses of a majority of the
+//!   members.
+//!
+//! Anything less counts as an outage, because a stray node may be using the address of a member that is down.
+//!
+//! # Results
+//!
+//! A request finishes with a result, a definite error, or [`Error::Unknown`]. The tables in
+//! `crates/client/src/core/attempts.rs` give the rules. Once an attempt of a write may be in a log, the rejection of
+//! a later attempt generally cannot make the failure definite.
+
+mod background;
+mod call;
+mod calls;
+mod flow;
+mod locks;
+mod requests;
+mod responses;
+mod watching;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::identity::Identity;
+use kvstore_core::types::{NodeId, Revision};
+use kvstore_core::wire::client::{
+    Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
+};
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_core::wire::hello::{MemberAddress, ServerHello};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
+use self::background::MemberRefresh;
+pub use self::call::CallId;
+use self::call::{Call, Pending};
+use self::calls::{Calls, Wake};
+pub use self::locks::{Contender, LockRequest, Standing};
+use super::cluster_clock::ClusterClock;
+use super::ephemeral_sessions::{EphemeralSessions, SessionKey};
+use super::error::{Error, WriteId};
+use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER};
+pub use super::known_nodes::{LinkId, REPLACEMENT_DELAY};
+pub use super::last_error::LastError;
+pub use super::leases::LeaseStatus;
+use super::leases::Leases;
+use super::reply::Reply;
+use super::send_queue::SendQueue;
+use super::watches::{Changes, WatchOptions, Watches};
+pub use super::watches::{WatchId, WatchStatus};
+
+/// The minimum time to wait for the leader before also sending the request to other nodes.
+///
+/// The actual delay is twice the leader's recent write latency, if that is longer. The extra attempts are
+/// cheap only if the leader is down. They would slow a busy leader further, which would cause even more extra
+/// attempts.
+pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
+/// The maximum time to wait for the leader before also trying other nodes, however slow it has been recently.
+pub const LEADER_HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
+/// How long to wait for a follower that was sent a leader-only request before also trying other nodes. It
+/// exceeds the 150 ms for which a follower may hold the request while it waits for a leader.
+pub const PARKED_HEDGE_DELAY: Duration = Duration::from_millis(200);
+/// How long to wait for a read before also trying other nodes. The node may have to wait for an election to
+/// finish.
+pub const READ_HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// How long to wait for a leadership transfer before also trying other nodes. The response comes only once
+/// the new leader is elected.
+pub const TRANSFER_HEDGE_DELAY: Duration = Duration::from_secs(2);
+/// How long to wait for the next chunk of a backup before the connection counts as unresponsive. Other work on the
+/// node may delay it.
+pub const BACKUP_HEDGE_DELAY: Duration = Duration::from_secs(2);
+/// How long to wait for the first chunk of an export before also trying other nodes. It is long because each node
+/// that is asked reads all pairs, and keeps an export that is not used for 30 seconds.
+pub const EXPORT_HEDGE_DELAY: Duration = Duration::from_secs(10);
+/// How long a request waits for the check that endpoints missing from the member list are not in a different
+/// cluster. The wait is also limited to a quarter of the request's timeout.
+pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a connection with an overdue response may go without sending or receiving any bytes before the
+/// dispatcher closes it.
+pub const GIVE_UP: Duration = Duration::from_secs(1);
+/// The minimum pause after every node has been tried without success, before the nodes are tried again.
+pub const PAUSE_MIN: Duration = Duration::from_millis(2);
+/// The maximum pause after every node has been tried without success, before the nodes are tried again.
+pub const PAUSE_MAX: Duration = Duration::from_millis(20);
+/// Each time this many more calls are pausing, a new pause may be up to [`PAUSE_MAX`] longer.
+pub const PROBING_CALLS: usize = 64;
+/// A write whose attempts were all rejected is not retried this close to its deadline. The response might
+/// come too late, which would turn a definite failure into an unknown outcome.
+const LAST_ATTEMPT_MARGIN: Duration = Duration::from_millis(100);
+/// The initial delay before a dispatcher opens a spare (not yet needed) connection to one more node. Jitter
+/// makes the delay up to twice as long. If the leader dies, that node can then be used without a dial and a
+/// handshake.
+pub const SPARE_PAUSE_MIN: Duration = Duration::from_millis(500);
+/// The maximum delay between two dials that open a connection in advance of a failover. The delay doubles
+/// after each dial, because a node may be down permanently.
+pub const SPARE_PAUSE_MAX: Duration = Duration::from_secs(64);
+/// A snapshot or backup request fails before its deadline if no node has been working on it for this long.
+pub const TAKEN_WITHIN: Duration = Duration::from_secs(5);
+/// The factor by which the pause before a retry is multiplied after a `Busy` error. The node's full queue
+/// needs time to drain, not more requests.
+pub const BUSY_FACTOR: u32 = 5;
+
+/// The next thing that the code driving a [`Dispatcher`] must do.
+#[derive(Debug)]
+pub enum Action {
+    /// Open a connection and send the client hello, then call [`Dispatcher::on_connected`] or
+    /// [`Dispatcher::on_lost`].
+    Dial {
+        /// The id of the new connection in all later actions and events.
+        link: LinkId,
+        /// The `HOST:PORT` to dial.
+        address: String,
+    },
+    /// Send a request over an established connection.
+    Send {
+        /// The connection to send on.
+        link: LinkId,
+        /// The request to encode and send.
+        request: Request,
+    },
+    /// Close a connection, or cancel its dial. The dispatcher ignores any further events from it.
+    Close {
+        /// The connection to close.
+        link: LinkId,
+    },
+    /// Wait for an event or until the given time, whichever comes first.
+    Wait {
+        /// The latest time at which to call [`Dispatcher::pull`] again.
+        until: Instant,
+    },
+    /// A call has finished. This is returned once per call.
+    Finished {
+        /// The id that was returned when the call began.
+        call: CallId,
+        /// The call's response or error.
+        result: Result<Completion, Error>,
+    },
+}
+
+/// A successful response from a node, with details of how it was served. The body is never an error.
+pub type Completion = Reply<ResponseBody>;
+
+/// An attempt that has no response yet. Its call may already have finished.
+#[derive(Clone, Copy, Debug)]
+struct InFlight {
+    call: CallId,
+    /// The ephemeral session of a write, which must not be closed while the attempt may still arrive.
+    session: Option<SessionKey>,
+}
+
+/// The state machine of one client. See the [module documentation](self) for its retry rules.
+///
+/// Start calls with [`begin_write`](Self::begin_write) or [`begin`](Self::begin), and report events with the
+/// `on_…` methods. After one or more of these, call [`pull`](Self::pull) until it returns [`Action::Wait`].
+/// Send every [`close_request`](Self::close_request) before dropping the dispatcher.
+///
+/// Invariants:
+///
+/// - Every call finishes by its deadline.
+/// - All attempts of a write have the same id, unless none can have been applied.
+/// - Every attempt that a call awaits is in `in_flight`, and its connection is open.
+/// - `queues` has an entry for exactly the open connections. An attempt that waits in one is awaited by its call.
+/// - Once a server hello has named a cluster, only connections to nodes of that cluster are kept.
+#[derive(Debug)]
+pub struct Dispatcher {
+    known: KnownNodes,
+    ephemeral: EphemeralSessions,
+    calls: Calls,
+    /// The calls that are pausing, each with the time at which its pause ends if another call succeeds.
+    pausing: BTreeMap<CallId, Instant>,
+    watches: Watches,
+    leases: Leases,
+    member_refresh: MemberRefresh,
+    /// The call that looks for a new leader while other calls wait for a large transfer.
+    leader_probe: Option<CallId>,
+    /// The attempts without a response, by connection and request id.
+    in_flight: BTreeMap<(LinkId, u64), InFlight>,
+    queues: BTreeMap<LinkId, SendQueue>,
+    /// Whether the caller may retry a write with an unknown outcome, so that the cluster must keep its result.
+    keeps_unknown_writes: bool,
+    /// The results that the driver has not pulled yet.
+    finished: VecDeque<Action>,
+    /// The actions that belong to no call, and that the driver has not pulled yet.
+    link_actions: VecDeque<Action>,
+    cluster_clock: ClusterClock,
+    /// The highest revision that any node has reported.
+    revision: Revision,
+    /// When to connect to one more node in advance of a failover, and the minimum delay before the connection
+    /// after that.
+    next_spare: (Instant, Duration),
+    /// The leader's recent write latency: an exponential moving average that gives the newest sample a weight
+    /// of 1/4.
+    usual: Duration,
+    /// The backup of which a chunk last arrived, and the node that sent it.
+    backup: Option<(SnapshotId, NodeId)>,
+    next_request: u64,
+    rng: StdRng,
+}
+
+impl Dispatcher {
+    /// Creates a dispatcher for these `HOST:PORT` endpoints, in order of preference. `seed` determines the
+    /// jitter and the random half of the client id, so every client of a cluster needs a different seed.
+    #[must_use]
+    pub fn new(endpoints: &[String], seed: u64) -> Self {
+        Self {
+            known: KnownNodes::new(endpoints),
+            ephemeral: EphemeralSessions::default(),
+            calls: Calls::default(),
+            pausing: BTreeMap::new(),
+            watches: Watches::default(),
+            leases: Leases::default(),
+            member_refresh: MemberRefresh::NEVER,
+            leader_probe: None,
+            in_flight: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            keeps_unknown_writes: true,
+            finished: VecDeque::new(),
+            link_actions: VecDeque::new(),
+            cluster_clock: ClusterClock::default(),
+            revision: Revision(0),
+            next_spare: (Instant::MAX, SPARE_PAUSE_MIN),
+            usual: Duration::ZERO,
+            backup: None,
+            next_request: 1,
+            rng: StdRng::seed_from_u64(seed),
+        }
+    }
+
+    /// Starts a write. It uses the caller's id if one is given, and otherwise the next sequence number of an
+    /// ephemeral session.
+    pub fn begin_write(
+        &mut self,
+        now: Instant,
+        deadline: Instant,
+        operation: Operation,
+        identity: Option<WriteId>,
+    ) -> CallId {
+        self.begin_call(now, deadline, Call::Write(operation), identity)
+    }
+
+    /// Starts a request other than a write.
+    ///
+    /// # Panics
+    /// Panics if `body` is [`RequestBody::Write`] or [`RequestBody::Forwarded`].
+    pub fn begin(&mut self, now: Instant, deadline: Instant, body: RequestBody) -> CallId {
+        assert!(
+            !matches!(body, RequestBody::Write(_)),
+            "writes must use begin_write, which assigns their id"
+        );
+        self.begin_call(now, deadline, Call::Other(body), None)
+    }
+
+    /// Sends every attempt of a call that has just begun on behalf of `caller`.
+    pub(crate) fn forward(&mut self, call: CallId, caller: Option<Arc<Identity>>) {
+        if caller.is_some() {
+            self.calls.wake(call, |pending| {
+                assert!(pending.attempts.sent() == 0, "an attempt was sent without its caller");
+                pending.caller = caller;
+            });
+        }
+    }
+
+    /// Starts a request other than a write, under an id that no call in progress has.
+    fn begin_as(&mut self, id: CallId, now: Instant, deadline: Instant, body: RequestBody) {
+        self.begin_call_as(id, now, deadline, Call::Other(body), None);
+    }
+
+    /// Dials the first endpoint once, without waiting for a call that needs it.
+    pub fn connect(&mut self, now: Instant) {
+        if self.known.node(0).link == LinkState::Down {
+            self.queue_dial(0, now);
+        }
+    }
+
+    /// Dials node `index` without a call that waits for the connection.
+    fn queue_dial(&mut self, index: usize, now: Instant) {
+        let (link, address) = (self.known.dial(index, now), self.known.node(index).address.clone());
+        self.link_actions.push_back(Action::Dial { link, address });
+    }
+
+    /// Abandons a call, so that it is not retried and reports no result. A write may still be applied. Does
+    /// nothing if the call has already finished.
+    pub fn cancel(&mut self, call: CallId) {
+        if let Some(pending) = self.calls.take(call) {
+            self.release(&pending, true);
+            // The caller never learns the write's id, so it cannot ask for the result.
+            pending.slot.into_iter().for_each(|slot| self.ephemeral.release(slot));
+        }
+    }
+
+    /// Lets the cluster discard the results of writes that fail with [`Error::Unknown`].
+    pub(crate) fn discard_unknown_writes(&mut self) {
+        self.keeps_unknown_writes = false;
+    }
+
+    /// Returns a request that closes one ephemeral session, and the connection to send it on. The caller need
+    /// not wait for the response. Returns `None` if no session is left that is safe to close, or if no open
+    /// connection leads to the leader.
+    pub fn close_request(&mut self) -> Option<(LinkId, Request)> {
+        let (link, unresponsive_leader) = self.known.path_to_leader()?;
+        let WriteId { client, sequence } = self.ephemeral.take_to_close()?;
+        let operation = Operation::CloseSession { client: client.clone() };
+        let body = RequestBody::Write(Write { client, sequence, acknowledged: sequence, operation });
+        Some((link, Request { unresponsive_leader, ..self.tracked_request(link, body) }))
+    }
+
+    /// Builds a request that is never retried, but whose response on `link` counts as a sign of life.
+    fn tracked_request(&mut self, link: LinkId, body: RequestBody) -> Request {
+        let request = self.untracked_request(body);
+        self.in_flight.insert((link, request.id), InFlight { call: self.calls.take_id(), session: None });
+        request
+    }
+
+    /// Builds a request that belongs to no call, and is therefore never retried.
+    fn untracked_request(&mut self, body: RequestBody) -> Request {
+        Request { id: self.take_request_id(), time_left_ms: 1_000, unresponsive_leader: None, body }
+    }
+
+    /// Reports that a dial succeeded and the node sent its server hello.
+    pub fn on_connected(&mut self, now: Instant, link: LinkId, server_hello: &ServerHello) {
+        let Some(index) = self.known.by_link(link) else { return };
+        let Some(is_news) = self.known.on_connected(link, index, server_hello) else {
+            return match server_hello.cluster {
+                Some(cluster) => self.give_up(now, link, LastError::in_other_cluster(cluster)),
+                None => self.on_empty_node(now, index),
+            };
+        };
+        self.queues.entry(link).or_insert_with(SendQueue::new);
+        if server_hello.cluster.is_some() {
+            for link in self.known.links_without_cluster().collect::<Vec<_>>() {
+                self.give_up(now, link, NO_CLUSTER);
+            }
+        }
+        self.calls.wake_link_waiters();
+        self.member_refresh.on_connected(now);
+        if is_news {
+            self.on_new_leader();
+        }
+        if self.next_spare.0 == Instant::MAX {
+            self.schedule_spare(now);
+        }
+        self.cluster_clock.on_hello(now, server_hello);
+        self.revision = self.revision.max(server_hello.revision);
+    }
+
+    /// Reports that a dial failed or a connection was lost.
+    pub fn on_lost(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
+        let Some(index) = self.known.by_link(link) else { return };
+        if matches!(self.known.node(index).link, LinkState::Up { .. }) {
+            self.next_spare.1 = SPARE_PAUSE_MIN;
+            self.schedule_spare(now);
+        }
+        for request in self.queues.remove(&link).into_iter().flat_map(SendQueue::into_waiting) {
+            self.on_not_sent(now, link, request);
+        }
+        for (_, InFlight { call, session }) in
+            self.in_flight.extract_if((link, 0)..=(link, u64::MAX), |_, _| true)
+        {
+            session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, false));
+            self.calls.wake(call, |pending| {
+                if pending.attempts.on_link_lost(link) {
+                    pending.on_disconnected(self.known.node(index));
+                }
+            });
+        }
+        self.known.on_lost(index, now, why.into());
+        self.watches.on_link_lost(link);
+        self.calls.wake_link_waiters();
+        if self.known.conflict().is_some() {
+            self.calls.wake_all(|_| {});
+        }
+    }
+
+    /// Sends no more attempts on an established connection, and closes it once no call awaits a response there.
+    ///
+    /// The node cannot be used in the meantime. So this does nothing while the connection has a backlog or a slow
+    /// call, such as a snapshot, and the caller must repeat it until the connection is closed.
+    pub(crate) fn replace_connection(&mut self, link: LinkId, why: &'static str) {
+        let Some((index, queue)) = self.known.by_link(link).zip(self.queues.get(&link)) else { return };
+        let has_slow_call = (self.in_flight.range((link, 0)..=(link, u64::MAX)))
+            .filter_map(|(_, sent)| self.calls.get(sent.call))
+            .flat_map(|pending| pending.attempts.in_flight())
+            .any(|attempt| attempt.link == link && attempt.hedge_delay > GIVE_UP);
+        if !has_slow_call && !queue.has_waiting() && queue.drain_time() <= GIVE_UP {
+            self.known.drain(index, why);
+        }
+    }
+
+    /// Treats a connection as lost, and queues an [`Action::Close`] for it.
+    fn give_up(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
+        self.on_lost(now, link, why);
+        self.link_actions.push_back(Action::Close { link });
+    }
+
+    /// Reports that `request` could not be completely written. The caller must report the loss of the
+    /// connection next. The node is not tried again before that.
+    pub fn on_not_sent(&mut self, now: Instant, link: LinkId, request: u64) {
+        let Some(InFlight { call, session }) = self.in_flight.remove(&(link, request)) else { return };
+        let index = self.known.by_link(link).expect("a lost link has no attempts in flight");
+        session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, true));
+        self.calls.wake(call, |pending| {
+            if pending.attempts.on_not_sent(request, link) {
+                pending.on_disconnected(self.known.node(index));
+                self.known.on_not_awaited(link);
+                self.known.on_broken(index, now);
+            }
+        });
+    }
+
+    /// Reports that part of a message arrived on `link`, or that output was written after the connection had
+    /// been full. This postpones the connection's timeout.
+    pub fn on_progress(&mut self, now: Instant, link: LinkId) {
+        if let Some(index) = self.known.by_link(link) {
+            self.known.on_progress(index, now);
+            self.watches.on_heard(now, link);
+        }
+    }
+
+    /// Reports a response that arrived on `link`.
+    pub fn on_response(&mut self, now: Instant, link: LinkId, response: Response) {
+        let Some(index) = self.known.by_link(link) else { return };
+        self.revision = self.revision.max(response.revision);
+        self.watches.on_heard(now, link);
+        let Some(sent) = self.in_flight.remove(&(link, response.id)) else {
+            return self.on_stream_frame(now, index, link, response);
+        };
+        self.known.on_response(index, response.id, now);
+        self.queue(link).on_response(now, sent.call, response.id);
+        // These count even if no call awaits them, as for a recheck.
+        match response.body {
+            ResponseBody::History(..) => self.known.on_serves_reads(index),
+            ResponseBody::Error(RequestError::NoLeader) => self.known.on_no_leader(index, now),
+            _ => {}
+        }
+        let is_awaited = |pending: &&Pending| pending.attempts.is_in_flight(response.id);
+        let asked = self.calls.get(sent.call).filter(is_awaited).map(|pending| &pending.asked);
+        let settles = match (&response.body, asked) {
+            (ResponseBody::Error(error), _) => error.is_definite(),
+            (body, Some(asked)) => asked.is_answered_by(body),
+            (body, None) => matches!(body, ResponseBody::Written { .. }),
+        };
+        sent.session.into_iter().for_each(|session| self.ephemeral.on_attempt_ended(session, settles));
+        if asked.is_none() {
+            return self.on_stream_frame(now, index, link, response);
+        }
+        let mut pending = self.calls.take(sent.call).expect("the call is in progress");
+        let attempt = pending.attempts.on_answered(response.id, link, settles).expect("it is in flight");
+        self.known.on_not_awaited(link);
+        // This node was in no cluster when it sent its server hello. Close the connection, because only a new
+        // server hello can show which cluster the node joins.
+        if self.known.links_without_cluster().any(|other| other == link) {
+            self.known.drain(index, NO_CLUSTER);
+        }
+        self.handle_response(now, pending, (index, attempt), settles, response);
+    }
+
+    /// Returns the next action to perform. Call it repeatedly until it returns [`Action::Wait`].
+    pub fn pull(&mut self, now: Instant) -> Action {
+        self.known.note_slow_dials(now);
+        loop {
+            while let Some((link, why)) = self.known.next_to_close(now) {
+                self.give_up(now, link, why);
+            }
+            // This sets no timer, because a client without calls has no need for the leader.
+            if self.calls.next_due() <= now {
+                self.check_leader(now);
+            }
+            self.advance_watches(now);
+            self.begin_background_calls(now);
+            if let Some(action) = self.link_actions.pop_front().or_else(|| self.finished.pop_front()) {
+                return action;
+            }
+            let Some(pending) = self.calls.take_due(now) else {
+                // Waiting attempts come last, so that those of calls that are ending now are not sent.
+                if let Some(action) = self.next_queued(now) {
+                    return action;
+                }
+                if self.close_stalled_link(now) {
+                    continue;
+                }
+                let until = self.calls.next_due().min(self.known.next_dial_timeout()).min(self.next_stall());
+                return Action::Wait {
+                    until: until.min(self.watches.next_due()).min(self.next_background_call()),
+                };
+            };
+            if let Some(action) = self.advance(pending, now) {
+                return action;
+            }
+        }
+    }
+
+    /// Returns whether a request has no response yet, even if its call has finished.
+    #[must_use]
+    pub fn has_unanswered_requests(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// Returns the error that is delaying `call`, or `None` if the cause is unknown or the call has finished.
+    #[must_use]
+    pub fn blocking_error(&self, call: CallId) -> Option<Error> {
+        self.calls.get(call)?.blocking_error(&self.known)
+    }
+
+    /// Returns whether the dispatcher has a connection to any node.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.known.nodes().iter().any(|node| matches!(node.link, LinkState::Up { .. }))
+    }
+
+    /// Returns the newest known leader.
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        self.known.leaders().find_map(|node| node.id)
+    }
+
+    /// Makes a dispatcher that has not connected yet use only nodes of the cluster that `other` uses.
+    pub fn use_cluster_of(&mut self, other: &Dispatcher) {
+        self.known.use_cluster_of(&other.known);
+    }
+
+    /// Returns the id and address of every node whose id is known.
+    #[must_use]
+    pub fn members(&self) -> Vec<MemberAddress> {
+        let known = |node: &KnownNode| node.id.map(|id| MemberAddress { id, address: node.address.clone() });
+        self.known.nodes().iter().filter_map(known).collect()
+    }
+
+    /// Returns the endpoints that the caller gave.
+    pub(crate) fn endpoints(&self) -> BTreeSet<String> {
+        self.known.nodes().iter().filter(|node| node.given).map(|node| node.address.clone()).collect()
+    }
+
+    /// Returns the error from the last failed dial or request to the first endpoint.
+    pub(crate) fn first_error(&self) -> LastError {
+        self.known.node(0).last_error.clone().unwrap_or_else(|| "no response".into())
+    }
+
+    fn begin_call(
+        &mut self,
+        now: Instant,
+        deadline: Instant,
+        asked: Call,
+        identity: Option<WriteId>,
+    ) -> CallId {
+        let id = self.calls.take_id();
+        self.begin_call_as(id, now, deadline, asked, identity);
+        id
+    }
+
+    fn begin_call_as(
+        &mut self,
+        id: CallId,
+        now: Instant,
+        deadline: Instant,
+        asked: Call,
+        identity: Option<WriteId>,
+    ) {
+        let round = self.known.begin_round(|_| false);
+        let only_node = match asked {
+            Call::Other(RequestBody::Export(step)) => step.node(),
+            Call::Other(RequestBody::Backup { snapshot: Some(wanted), .. }) => {
+                self.backup.filter(|(snapshot, _)| *snapshot == wanted).map(|(_, node)| node)
+            }
+            _ => None,
+        };
+        let mut pending = Pending::new(id, asked, identity, now, deadline, round);
+        pending.only_node = only_node;
+        self.calls.put(Box::new(pending), Wake::NOW);
+    }
+}
+
+#[cfg(test)]
+mod random_tests;
+#[cfg(test)]
+mod tests;

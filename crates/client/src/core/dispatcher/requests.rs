@@ -1,0 +1,392 @@
+//! The sending half of a dispatcher: chooses the node for each attempt of a call, and when to send it.
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::Sequence;
+use kvstore_core::wire::client::{Request, RequestBody, Write};
+use rand::RngExt;
+
+use super::call::{Call, Pending};
+use super::calls::Wake;
+use super::{
+    Action, Dispatcher, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LinkId, PAUSE_MAX, PAUSE_MIN,
+    PROBING_CALLS, SPARE_PAUSE_MAX,
+};
+use crate::core::attempts::Attempt;
+use crate::core::error::{Error, UnknownReason, WriteId};
+use crate::core::known_nodes::{KnownNode, LinkState, Route};
+use crate::core::send_queue::SizeClass;
+
+/// The next step of one call.
+enum Step {
+    /// Return this action to the driver, and then advance the call again.
+    Act(Action),
+    Wait(Wake),
+    Fail(Error),
+}
+
+impl Dispatcher {
+    /// Advances a call that is due by one step, and returns the resulting action if there is one.
+    pub(super) fn advance(&mut self, mut pending: Box<Pending>, now: Instant) -> Option<Action> {
+        if let Some(stalled) = self.note_unresponsive(&mut pending, now) {
+            self.calls.put(pending, Wake::NOW);
+            self.give_up(now, stalled, "no response");
+            return None;
+        }
+        self.probe_for_leader(&mut pending, now);
+        match self.next_step(&mut pending, now) {
+            Step::Act(action) => {
+                self.calls.put(pending, Wake::NOW);
+                return Some(action);
+            }
+            Step::Wait(wake) => self.calls.put(pending, wake),
+            Step::Fail(error) => self.finish(&pending, Err(error)),
+        }
+        None
+    }
+
+    fn next_step(&mut self, pending: &mut Pending, now: Instant) -> Step {
+        if pending.ends_at(now) <= now {
+            self.withdraw_waiting(pending);
+            return Step::Fail(pending.error_at_deadline(&self.known));
+        }
+        if let Some(step) = self.replace_expired_session(pending) {
+            return step;
+        }
+        if let Some(step) = self.check_endpoints(pending, now) {
+            return step;
+        }
+        if pending.should_stop_retrying(now) {
+            return Step::Wait(Wake { at: pending.deadline, on_link_change: false });
+        }
+        match pending.pause_until {
+            Some(until) if now < until => return self.wait(pending, now),
+            Some(_) => {
+                pending.pause_until = None;
+                self.pausing.remove(&pending.id);
+                // Skip nodes that another call has just failed to dial. Otherwise many calls with different
+                // pauses would dial a dead node continuously.
+                pending.round = self.known.begin_round(|failed_at| now < failed_at + PAUSE_MIN);
+            }
+            None => {}
+        }
+        let to_leader = pending.asked.route() == Route::Leader;
+        let within_hedge_delay = pending.attempts.is_within_hedge_delay();
+        // Every follower would relay its attempt, so a detour uses one at a time unless it is overdue.
+        let fan_out = match to_leader && self.known.is_relaying(now) {
+            true => pending.fan_out && !within_hedge_delay,
+            false => pending.fan_out || to_leader && self.known.leader_is_demoted(now),
+        };
+        let is_untried_leader = |index: usize| {
+            to_leader
+                && self.known.is_leader(index)
+                && !self.known.is_relaying(now)
+                && !self.known.leaders().any(|node| pending.awaits(node))
+        };
+        // Parallel attempts of a large request would compete for the bandwidth that may be delaying it.
+        let is_parallel = fan_out && SizeClass::of(pending.payload_bytes) != SizeClass::Large;
+        match pending.next_node(&self.known, now, fan_out) {
+            Some(index) if !within_hedge_delay || is_parallel || is_untried_leader(index) => {
+                self.send_or_dial(pending, index, now)
+            }
+            None if !within_hedge_delay => self.end_round(pending, now),
+            _ => self.wait(pending, now),
+        }
+    }
+
+    /// Moves a write whose session has expired to a new one, once all of its attempts have been rejected.
+    /// Returns the call's next step, or `None` if the write may be sent.
+    fn replace_expired_session(&mut self, pending: &mut Pending) -> Option<Step> {
+        if !pending.has_expired_session {
+            return None;
+        }
+        if !pending.attempts.in_flight().is_empty() {
+            let at = pending.attempts.next_due().min(pending.deadline);
+            return Some(Step::Wait(Wake { at, on_link_change: false }));
+        }
+        if pending.is_in_doubt() {
+            return Some(Step::Fail(pending.unknown(UnknownReason::SessionExpired)));
+        }
+        self.renew(pending);
+        None
+    }
+
+    /// Handles a call that has no node left to try in this round: waits for a recent dial, pauses before the
+    /// next round, or fails if another round cannot help.
+    fn end_round(&mut self, pending: &mut Pending, now: Instant) -> Step {
+        if self.known.nodes().iter().any(|node| pending.may_try(node) && node.has_recent_dial(now)) {
+            return self.wait(pending, now);
+        }
+        // A refresh gets a single round, so that idle clients do not flood a cluster that has no leader.
+        if matches!(pending.asked, Call::MemberRefresh) {
+            return match pending.attempts.in_flight() {
+                [] => Step::Fail(pending.error_at_deadline(&self.known)),
+                _ => self.wait(pending, now),
+            };
+        }
+        let is_status_request = matches!(pending.asked, Call::Other(RequestBody::Status));
+        let is_worth_a_round = |node: &KnownNode| pending.can_use(node) && !node.is_blocked(now, true);
+        match self.known.lost(pending.asked.route(), is_status_request) {
+            Some(error) if !self.known.is_dialling() => return Step::Fail(pending.early_error(error)),
+            None if self.known.nodes().iter().any(is_worth_a_round) => self.pause(pending, now, 1),
+            // A pending dial or an overdue attempt may still succeed.
+            _ => {}
+        }
+        self.wait(pending, now)
+    }
+
+    /// Checks that endpoints missing from the member list are not in a different cluster. Returns the next
+    /// step of that check, or `None` if the request may be sent.
+    fn check_endpoints(&mut self, pending: &Pending, now: Instant) -> Option<Step> {
+        if let Some(error) = self.known.conflict() {
+            return Some(Step::Fail(pending.early_error(error)));
+        }
+        if let Some(index) = self.known.next_to_check() {
+            return Some(self.dial(index, now));
+        }
+        let since = self.known.checking_since()?;
+        let until = since + ENDPOINT_CHECK_TIMEOUT.min(pending.deadline.since(pending.began) / 4);
+        (now < until).then_some(Step::Wait(Wake { at: until.min(pending.deadline), on_link_change: true }))
+    }
+
+    /// Sends an attempt to node `index` if it is connected. Otherwise dials it, or waits for its pending
+    /// dial.
+    fn send_or_dial(&mut self, pending: &mut Pending, index: usize, now: Instant) -> Step {
+        match self.known.node(index).link {
+            LinkState::Up { link } => {
+                if pending.asked.route() == Route::Any {
+                    self.recheck_preferred(index, now);
+                }
+                let request = self.next_attempt(pending, index, link, now);
+                match self.queue(link).push(now, request, pending.payload_bytes) {
+                    Some(request) => Step::Act(Action::Send { link, request }),
+                    None => Step::Wait(Wake::NOW),
+                }
+            }
+            LinkState::Down => self.dial(index, now),
+            LinkState::Dialling { .. } => self.wait(pending, now),
+        }
+    }
+
+    fn dial(&mut self, index: usize, now: Instant) -> Step {
+        let link = self.known.dial(index, now);
+        Step::Act(Action::Dial { link, address: self.known.node(index).address.clone() })
+    }
+
+    /// Checks whether a node that reads would prefer to node `used` can serve them again, if a check is due. No
+    /// call waits for the result.
+    fn recheck_preferred(&mut self, used: usize, now: Instant) {
+        let Some(index) = self.known.take_recheck(used, now) else { return };
+        // This is the cheapest linearizable read that every certificate permits.
+        self.check_node(index, RequestBody::History, now);
+    }
+
+    /// Tries to reach the leader directly, if a detour is in progress and a try is due.
+    pub(super) fn check_leader(&mut self, now: Instant) {
+        for index in self.known.take_leader_checks(now) {
+            self.check_node(index, RequestBody::Status, now);
+        }
+    }
+
+    /// Sends `body` to node `index` without a call that waits for it, or dials the node if it is not connected.
+    /// The connection is closed if no response arrives.
+    fn check_node(&mut self, index: usize, body: RequestBody, now: Instant) {
+        match self.known.node(index).link {
+            LinkState::Up { link } => {
+                let request = self.tracked_request(link, body);
+                let call = self.in_flight[&(link, request.id)].call;
+                self.queue(link).abandon(call, request.id, now + GIVE_UP);
+                self.link_actions.push_back(Action::Send { link, request });
+            }
+            LinkState::Down => self.queue_dial(index, now),
+            LinkState::Dialling { .. } => {}
+        }
+    }
+
+    /// Schedules the next spare connection (one opened in advance of a failover), and doubles the delay for
+    /// the one after it.
+    pub(super) fn schedule_spare(&mut self, now: Instant) {
+        let (at, pause) = &mut self.next_spare;
+        *at = now + *pause + *pause * self.rng.random_range(0..=1_000) / 1_000;
+        *pause = (*pause * 2).min(SPARE_PAUSE_MAX);
+    }
+
+    /// Pauses a call before the nodes are tried again. The pause is a random time from `PAUSE_MIN` to
+    /// `PAUSE_MAX`, multiplied by `factor`. It is extended if many calls are pausing.
+    pub(super) fn pause(&mut self, pending: &mut Pending, now: Instant, factor: u32) {
+        let nanos = self.rng.random_range(PAUSE_MIN.as_nanos()..=PAUSE_MAX.as_nanos());
+        let pause = Duration::from_nanos(u64::try_from(nanos).expect("milliseconds")) * factor;
+        let extension = match u32::try_from(self.pausing.len() / PROBING_CALLS).unwrap_or(u32::MAX) {
+            0 => Duration::ZERO,
+            steps => PAUSE_MAX * steps * self.rng.random_range(0..=1_000) / 1_000,
+        };
+        self.pausing.insert(pending.id, now + pause);
+        pending.pause_until = Some(now + pause + extension);
+    }
+
+    /// Removes the extension from every pause, because a node has just served a call.
+    pub(super) fn shorten_pauses(&mut self) {
+        for (call, usual_end) in std::mem::take(&mut self.pausing) {
+            if self.calls.get(call).is_some_and(|pending| pending.pause_until > Some(usual_end)) {
+                self.calls.wake(call, |pending| pending.pause_until = Some(usual_end));
+            }
+        }
+    }
+
+    /// Makes a call wait for its next timer. First dials another node, if it is time to connect to one in
+    /// advance of a failover.
+    fn wait(&mut self, pending: &mut Pending, now: Instant) -> Step {
+        let within_hedge_delay = pending.attempts.is_within_hedge_delay();
+        if self.next_spare.0 <= now && within_hedge_delay && pending.asked.route() != Route::Given {
+            self.schedule_spare(now);
+            if let Some(index) = self.known.unconnected(now) {
+                return self.dial(index, now);
+            }
+        }
+        let is_expected = |node: &KnownNode| node.is_blocked(now, true) && pending.may_try(node);
+        let on_link_change = pending.pause_until.is_none()
+            && (!within_hedge_delay || self.known.nodes().iter().any(is_expected));
+        let dial_due = if on_link_change { self.known.next_dial_due(now) } else { Instant::MAX };
+        let due = pending.attempts.next_due().min(pending.probe_at).min(dial_due).min(pending.ends_at(now));
+        Step::Wait(Wake { at: due.min(pending.pause_until.unwrap_or(Instant::MAX)), on_link_change })
+    }
+
+    /// Builds the next attempt of a call for node `index`, and records it as in flight.
+    fn next_attempt(&mut self, pending: &mut Pending, index: usize, link: LinkId, now: Instant) -> Request {
+        let id = self.take_request_id();
+        let mut body = self.next_body(pending, now);
+        if let Some(caller) = pending.caller.clone() {
+            body = RequestBody::Forwarded { caller, body: Box::new(body) };
+        }
+        let leads = self.known.is_leader(index);
+        let is_overdue_at = |node: &KnownNode| {
+            let mut attempts = pending.attempts.in_flight().iter();
+            attempts.any(|attempt| attempt.overdue && node.link.id() == Some(attempt.link))
+        };
+        let is_overdue = self.known.leaders().any(is_overdue_at);
+        let reports_leader = pending.asked.route() == Route::Leader
+            && !leads
+            && (self.known.leader_is_demoted(now) || is_overdue);
+        if pending.attempts.sent() == 0 {
+            pending.revision_before = self.revision;
+        }
+        let mut reported = self.known.leader_as_unresponsive(now).filter(|_| reports_leader);
+        // While a large write is in flight, a cut link looks like a slow one for seconds. A renewal cannot wait
+        // that long, and is cheap to relay.
+        if let Some(leader) = &mut reported {
+            leader.relay |= is_overdue && pending.has_living_leader && !pending.asked.has_effect();
+        }
+        let is_relayed = reported.is_some_and(|leader| leader.relay);
+        let hedge_delay = match is_relayed {
+            true => pending.hedge_delay(true, self.usual).max(pending.hedge_delay(false, self.usual)),
+            false => pending.hedge_delay(leads, self.usual),
+        };
+        // Every node may need longer than the hedge delay to begin a large export, and closing the connection would
+        // discard its work.
+        let timeout = if pending.asked.begins_export() { pending.deadline.since(now) } else { hedge_delay };
+        pending.attempts.on_sent(Attempt {
+            request: id,
+            link,
+            sent_at: now,
+            to_leader: leads,
+            reported,
+            leader_term: self.known.leader_term(),
+            hedge_delay,
+            hedge_at: now + hedge_delay,
+            give_up_at: now + timeout + GIVE_UP,
+            overdue: false,
+        });
+        pending.round.on_tried(self.known.node(index));
+        self.known.on_asked(index);
+        let session = pending.slot.map(|slot| slot.session);
+        session.into_iter().for_each(|session| self.ephemeral.on_attempt_sent(session));
+        self.in_flight.insert((link, id), InFlight { call: pending.id, session });
+        let time_left = pending.deadline.since(now).as_millis().max(1);
+        Request {
+            id,
+            time_left_ms: u32::try_from(time_left).unwrap_or(u32::MAX),
+            unresponsive_leader: reported,
+            body,
+        }
+    }
+
+    fn next_body(&mut self, pending: &mut Pending, now: Instant) -> RequestBody {
+        let operation = match &pending.asked {
+            Call::Other(body) => return body.clone(),
+            Call::MemberRefresh => return RequestBody::Status,
+            Call::Write(operation) => operation.clone(),
+        };
+        let cluster_time =
+            self.cluster_clock.read(now).expect("a server hello has reported the cluster time");
+        if let Some(slot) = pending.slot
+            && !pending.is_in_doubt()
+            && self.ephemeral.release_if_stale(slot, cluster_time)
+        {
+            pending.identity = None;
+        }
+        if pending.identity.is_none() {
+            let (slot, identity) = self.ephemeral.assign(cluster_time, &mut self.rng);
+            (pending.slot, pending.identity) = (Some(slot), Some(identity));
+        }
+        let WriteId { client, sequence } = pending.identity.clone().expect("the write has an id by now");
+        let acknowledged = pending.slot.map_or(Sequence(0), |slot| self.ephemeral.acknowledged(slot));
+        RequestBody::Write(Write { client, sequence, acknowledged, operation })
+    }
+
+    /// Handles a call's expired timers. After a slow dial or an overdue response, marks the call to be sent
+    /// to all nodes. Returns a connection that has timed out, if there is one.
+    fn note_unresponsive(&mut self, pending: &mut Pending, now: Instant) -> Option<LinkId> {
+        // A slow dial is no reason to send the request to all nodes while another attempt is in flight and
+        // not yet overdue.
+        pending.fan_out |=
+            !pending.attempts.is_within_hedge_delay() && self.known.has_slow_dial(now, pending.began);
+        let (class, route) = (SizeClass::of(pending.payload_bytes), pending.asked.route());
+        let mut stalled = None;
+        for attempt in pending.attempts.in_flight_mut().iter_mut().filter(|attempt| attempt.hedge_at <= now) {
+            let index = self.known.by_link(attempt.link).expect("a lost link has no attempts in flight");
+            let KnownNode { last_response: (request, answered_at), progress_at, .. } =
+                *self.known.node(index);
+            let delivery = self.queues[&attempt.link].delivery_time(attempt.request);
+            // A node that is still receiving or working through earlier requests is busy, not unresponsive.
+            let is_behind = request < attempt.request || delivery.is_some();
+            let delivery = delivery.unwrap_or_default();
+            let plain_until = attempt.sent_at.max(progress_at) + attempt.hedge_delay;
+            // The estimate may be far too high, so leave the call enough time to use another node.
+            let busy_until =
+                plain_until + delivery.min(GIVE_UP.max(pending.deadline.since(attempt.sent_at) / 2));
+            if !attempt.overdue && is_behind {
+                let until = match (class, route) {
+                    // Hedging a control request costs nothing, and finds a new leader for the other calls.
+                    (SizeClass::Control, _) => answered_at + attempt.hedge_delay,
+                    // Another node can serve a read, whether this connection is slow or dead.
+                    (SizeClass::Small, Route::Any | Route::Given) => plain_until,
+                    _ => busy_until,
+                };
+                attempt.hedge_at = attempt.hedge_at.max(until);
+                if route == Route::Leader && plain_until < until {
+                    pending.probe_at = pending.probe_at.min(plain_until);
+                }
+            }
+            if !attempt.overdue && attempt.hedge_at <= now {
+                attempt.overdue = true;
+                pending.fan_out = true;
+                // If the node has responded to a later request, the delay concerns only this call.
+                if is_behind && busy_until <= now {
+                    self.known.on_unresponsive(attempt.link, now);
+                } else if route == Route::Any {
+                    self.known.avoid(index, now);
+                }
+            }
+            attempt.give_up_at =
+                attempt.give_up_at.max(attempt.hedge_at.max(progress_at) + GIVE_UP + delivery * 2);
+            if attempt.give_up_at <= now {
+                stalled = Some(attempt.link);
+            }
+        }
+        stalled
+    }
+
+    pub(super) fn take_request_id(&mut self) -> u64 {
+        self.next_request += 1;
+        self.next_request - 1
+    }
+}

@@ -1,0 +1,290 @@
+//! The receiving half of a dispatcher: interprets responses, and finishes calls.
+
+use kvstore_core::time::Instant;
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::client::{RequestBody, RequestError, Response, ResponseBody};
+
+use super::call::{Call, Pending};
+use super::calls::Wake;
+use super::{Action, BUSY_FACTOR, Completion, Dispatcher};
+use crate::core::attempts::{Attempt, RetryDecision, meaning_of};
+use crate::core::error::Error;
+use crate::core::known_nodes::{NO_CLUSTER, Route, WRONG_NODE};
+use crate::core::watches::StreamId;
+
+impl Dispatcher {
+    /// Handles the response of node `index` to an attempt of a call in progress. `settles` is whether the
+    /// response is a definite error or matches the request.
+    pub(super) fn handle_response(
+        &mut self,
+        now: Instant,
+        mut pending: Box<Pending>,
+        (index, attempt): (usize, Attempt),
+        settles: bool,
+        response: Response,
+    ) {
+        match response.body {
+            ResponseBody::Error(error) => {
+                self.note_living_leader(&mut pending, now, &attempt, &error);
+                match self.on_error_response(&mut pending, now, index, &error) {
+                    Some(error) => self.finish(&pending, Err(error)),
+                    None => self.calls.put(pending, Wake::NOW),
+                }
+            }
+            // A node without a leader may be cut off, and its member list out of date.
+            ResponseBody::Status(status)
+                if matches!(pending.asked, Call::MemberRefresh) && status.leader.is_none() =>
+            {
+                self.known.on_no_leader(index, now);
+                self.calls.put(pending, Wake::NOW);
+            }
+            _ if settles => {
+                let relayed_to = attempt.relayed_to(response.term);
+                let node =
+                    relayed_to.or(self.known.node(index).id).expect("the server hello gave the node's id");
+                self.note_leader(&pending, node, &attempt);
+                // An attempt that a follower served itself is not a latency sample, because its duration includes
+                // the election that made that node the leader.
+                if matches!(pending.asked, Call::Write(_)) && (attempt.to_leader || relayed_to.is_some()) {
+                    self.usual = (self.usual * 3 + now.since(attempt.sent_at)) / 4;
+                }
+                // A status request or stale read succeeds even during an outage.
+                if pending.asked.route() != Route::Given {
+                    self.shorten_pauses();
+                    if !matches!(pending.asked, Call::MemberRefresh) && relayed_to.is_none() {
+                        self.known.on_serves_reads(index);
+                    }
+                }
+                match (self.watch_of(pending.id), &response.body) {
+                    (Some(watch), &ResponseBody::WatchCreated { oldest }) => {
+                        self.release(&pending, false);
+                        let stream = StreamId { link: attempt.link, request: response.id };
+                        self.watches.on_created(now, watch, stream, response.revision, oldest);
+                    }
+                    _ => self.on_result(&pending, node, response),
+                }
+            }
+            _ => {
+                self.calls.put(pending, Wake::NOW);
+                self.give_up(now, attempt.link, "sent a response that does not match the request");
+            }
+        }
+    }
+
+    /// Records that the leader is alive, if a follower redirects to the leader that the attempt reported.
+    fn note_living_leader(
+        &mut self,
+        pending: &mut Pending,
+        now: Instant,
+        attempt: &Attempt,
+        rejection: &RequestError,
+    ) {
+        if let RequestError::NotLeader { leader: Some(leader), .. } = rejection
+            && attempt.reported.is_some_and(|reported| reported.id == leader.id)
+            && self.leader() == Some(leader.id)
+        {
+            pending.has_living_leader = true;
+            self.known.on_leader_alive(now);
+        }
+    }
+
+    /// Records the leader after `node` has served a leader-only request.
+    fn note_leader(&mut self, pending: &Pending, node: NodeId, attempt: &Attempt) {
+        let leader = match &pending.asked {
+            // The response to a leadership transfer comes from the old leader, so the new leader is the
+            // transfer's target, not the responding node.
+            Call::Other(RequestBody::Transfer { to }) => *to,
+            _ => node,
+        };
+        if pending.asked.route() == Route::Leader && self.known.on_led(leader, attempt.leader_term) {
+            self.on_new_leader();
+        }
+    }
+
+    /// Lets every call try the new leader immediately.
+    pub(super) fn on_new_leader(&mut self) {
+        self.pausing.clear();
+        self.calls.wake_all(|pending| pending.on_new_leader(&self.known));
+    }
+
+    fn on_result(&mut self, pending: &Pending, node: NodeId, response: Response) {
+        let Response { revision, index: applied, term, body, .. } = response;
+        if let ResponseBody::BackupChunk { snapshot, .. } = body {
+            self.backup = Some((snapshot, node));
+        }
+        // A write that changes no key creates no revision, so this call's first attempt may have been applied
+        // at `revision_before` itself.
+        let earliest = match (&pending.asked, &body) {
+            (Call::Write(operation), ResponseBody::Written { outcome, .. })
+                if operation.changed_key(outcome) =>
+            {
+                pending.revision_before.next()
+            }
+            _ => pending.revision_before,
+        };
+        let known_before = revision < earliest || !pending.attempts.perhaps_applied();
+        let response = Completion {
+            revision,
+            index: applied,
+            term,
+            node,
+            attempts: pending.attempts.sent(),
+            cached: matches!(body, ResponseBody::Written { cached: true, .. }) && known_before,
+            value: body,
+        };
+        self.finish(pending, Ok(response));
+    }
+
+    /// Handles the rejection of an attempt. Returns the error that ends the call, or `None` if it continues.
+    fn on_error_response(
+        &mut self,
+        pending: &mut Pending,
+        now: Instant,
+        index: usize,
+        rejection: &RequestError,
+    ) -> Option<Error> {
+        self.note_rejection(pending, now, index, rejection);
+        let doubt = pending.is_in_doubt();
+        let is_lost = matches!(rejection, RequestError::NoLeader | RequestError::NoCluster(_));
+        let is_redirect = matches!(rejection, RequestError::NotLeader { .. });
+        let route = pending.asked.route();
+        let has_untried_node = pending.next_node(&self.known, now, false).is_some();
+        let is_final =
+            matches!(rejection, RequestError::NoCluster(_)) && route == Route::Given && !has_untried_node;
+        let node = self.known.node(index);
+        match meaning_of(rejection, pending.named_by, doubt, pending.renewed, pending.identity.as_ref()) {
+            RetryDecision::RetryNow if is_final => return pending.rejection.take(),
+            // The only known node may have just started. Reconnect, since its next server hello may list
+            // other members.
+            RetryDecision::RetryNow if is_lost && self.known.nodes().len() == 1 => {
+                self.known.drain(index, "the node knows no leader");
+            }
+            // The leader's address reached this follower instead. Reconnect, so that the host name is
+            // resolved again.
+            RetryDecision::RetryNow if is_redirect && node.hides.is_some() => {
+                self.known.drain(index, WRONG_NODE);
+            }
+            RetryDecision::RetryNow if node.given => self.try_again_for_leader(pending, index),
+            RetryDecision::RetryNow => {}
+            // Each node has its own slots for exports.
+            RetryDecision::RetryLater if pending.asked.begins_export() && has_untried_node => {}
+            RetryDecision::RetryLater => self.pause(pending, now, BUSY_FACTOR),
+            RetryDecision::Renew => self.renew(pending),
+            RetryDecision::RenewIfAllRejected => pending.has_expired_session = true,
+            // Only this node's disk is full, so try the remaining nodes before failing with `NoSpace`.
+            RetryDecision::Fail(error @ Error::NoSpace(_)) if route == Route::Any && has_untried_node => {
+                pending.rejection = Some(error);
+            }
+            RetryDecision::Fail(error) => return Some(error),
+        }
+        None
+    }
+
+    /// Records what a rejection says about the cluster, and the error to report if the call's deadline
+    /// passes.
+    fn note_rejection(
+        &mut self,
+        pending: &mut Pending,
+        now: Instant,
+        index: usize,
+        rejection: &RequestError,
+    ) {
+        match rejection {
+            RequestError::Busy(message) => pending.rejection = Some(Error::Busy(message.clone())),
+            // Keep an earlier error from a node that is in a cluster, because it is more informative than
+            // `NoCluster`.
+            RequestError::NoCluster(message) => {
+                if matches!(pending.rejection, None | Some(Error::NoCluster(_))) {
+                    pending.rejection = Some(Error::NoCluster(message.clone()));
+                }
+            }
+            _ => pending.rejection = Some(Error::NoLeader),
+        }
+        match rejection {
+            RequestError::NoCluster(_) => self.known.on_no_cluster(index, now),
+            RequestError::NotLeader { term, leader } => {
+                let is_news = self.known.on_not_leader(index, *term, leader.clone());
+                if is_news {
+                    pending.on_new_leader(&self.known);
+                    self.on_new_leader();
+                }
+            }
+            RequestError::SessionExpired { cluster_time, .. } => {
+                self.cluster_clock.on_leader_time(now, *cluster_time);
+                pending.slot.into_iter().for_each(|slot| self.ephemeral.on_expired(slot.session));
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a server hello from a node that is in no cluster, when the client already knows its cluster.
+    /// Closes the connection, and fails the calls that only this node could serve.
+    pub(super) fn on_empty_node(&mut self, now: Instant, index: usize) {
+        let node = self.known.node(index);
+        let is_only_given = node.given && self.endpoints().len() == 1;
+        let link = node.link.id().expect("the server hello arrived over this link");
+        let why = format!("the node at {} has no data", node.address);
+        for call in self.calls.wake_link_waiters() {
+            let is_local = self.calls.get(call).is_some_and(|pending| pending.asked.route() == Route::Given);
+            if is_only_given
+                && is_local
+                && let Some(pending) = self.calls.take(call)
+            {
+                self.finish(&pending, Err(Error::NoCluster(why.clone())));
+            }
+        }
+        self.give_up(now, link, NO_CLUSTER);
+    }
+
+    /// Reconnects to one of the caller's endpoints if the leader is unreachable at its advertised address.
+    /// The endpoint may be a load balancer that picks the leader next time.
+    fn try_again_for_leader(&mut self, pending: &mut Pending, index: usize) {
+        if self.known.has_other_address(index)
+            && let Some(error @ Error::LeaderUnreachable { .. }) = self.known.unreachable_leader()
+        {
+            pending.rejection = Some(error);
+            self.known.drain(index, "the node is not the leader");
+        }
+    }
+
+    /// Restarts a write in a new session. Call this only when it is certain that the write was not and cannot
+    /// be applied in the old session.
+    pub(super) fn renew(&mut self, pending: &mut Pending) {
+        self.ephemeral.release(pending.slot.take().expect("only a generated id is renewed"));
+        self.stop_awaiting(pending, false);
+        pending.identity = None;
+        (pending.has_expired_session, pending.renewed) = (false, true);
+        pending.attempts.on_all_void();
+        pending.round = self.known.begin_round(|_| false);
+    }
+
+    /// Ends a call that has been taken out of `calls`, and reports its result.
+    pub(super) fn finish(&mut self, pending: &Pending, result: Result<Completion, Error>) {
+        self.release(pending, result.is_err());
+        match (pending.slot, result.as_ref().err()) {
+            (Some(slot), Some(Error::Unknown { .. })) if !self.keeps_unknown_writes => {
+                self.ephemeral.release(slot)
+            }
+            (Some(slot), error) => self.ephemeral.on_finished(slot, error),
+            (None, _) => {}
+        }
+        match (self.watch_of(pending.id), result) {
+            (Some(watch), Err(error)) => self.watches.on_call_failed(watch, error),
+            (_, result) if self.leases.is_renewal(pending.id) => {
+                self.leases.on_finished(pending.id, pending.began, result.map(|reply| reply.value));
+            }
+            (_, result) if matches!(pending.asked, Call::MemberRefresh) => {
+                self.on_member_refresh(pending.began, result.ok().map(|reply| reply.value));
+            }
+            _ if self.leader_probe == Some(pending.id) => self.leader_probe = None,
+            (_, result) => self.finished.push_back(Action::Finished { call: pending.id, result }),
+        }
+    }
+
+    /// Frees what an ended call holds in the state that all calls share, except for its sequence number. A call
+    /// `is_abandoned` if it has failed or was cancelled.
+    pub(super) fn release(&mut self, pending: &Pending, is_abandoned: bool) {
+        self.stop_awaiting(pending, is_abandoned);
+        self.pausing.remove(&pending.id);
+    }
+}

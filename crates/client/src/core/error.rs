@@ -1,0 +1,291 @@
+//! The client's errors, each of which says whether the request may have taken effect.
+
+use kvstore_core::types::{ClientId, NodeId, Revision, Sequence};
+use kvstore_core::wire::client::StoreError;
+use thiserror::Error;
+
+/// The unique id of a write. Any process that has it can retry the write without applying it twice.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WriteId {
+    /// The id of the session that the write belongs to.
+    pub client: ClientId,
+    /// The write's sequence number within that session, starting at 1.
+    pub sequence: Sequence,
+}
+
+/// The reason a client call failed.
+///
+/// Every variant except [`Error::Unknown`] and [`Error::ResultsLost`] is *definite*: the request had no
+/// effect and never will. If the caller supplied the write's id, this covers only the attempts made by this
+/// call, not those of earlier calls with the same id.
+///
+/// Later versions may add variants, so handle the rest with [`is_definite`](Self::is_definite) and
+/// [`is_transient`](Self::is_transient). The texts are for people, and may change.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The arguments are invalid. Nothing was sent.
+    #[error("{0}")]
+    Invalid(String),
+    /// A key or value exceeds its size limit: 4 KiB for a key, 1.5 MiB for a value.
+    #[error("too large: {0}")]
+    TooLarge(String),
+    /// The request could not be delivered to any node. The text gives the reason for each address.
+    #[error("no node reachable ({0}): start a node, or correct the endpoints")]
+    Unreachable(String),
+    /// Authentication failed: a certificate is missing or was rejected by either side, or only one side uses
+    /// TLS. Retrying does not help. The text says how to fix it.
+    #[error("refused: {0}")]
+    Unauthenticated(String),
+    /// Nodes responded, but none of them knew a leader before the deadline.
+    #[error("no leader found: a majority of the nodes must be running with their data")]
+    NoLeader,
+    /// The cluster has a leader, but this client cannot reach it at its advertised address.
+    #[error(
+        "node {leader} is the leader, but cannot be reached at its advertised address {address} \
+         ({cause}): add a reachable address for it to the endpoints"
+    )]
+    #[non_exhaustive]
+    LeaderUnreachable {
+        /// The leader's node id.
+        leader: NodeId,
+        /// The `HOST:PORT` that the leader advertises to clients.
+        address: String,
+        /// Why connecting to that address failed.
+        cause: String,
+    },
+    /// The nodes that responded have not bootstrapped or joined a cluster yet.
+    #[error("no cluster yet: {0}")]
+    NoCluster(String),
+    /// The endpoints belong to different clusters; the text names both. All later calls of this client fail
+    /// in the same way, since it cannot know which cluster is meant.
+    #[error(
+        "the endpoints belong to different clusters: {0}. Correct the endpoints, or stop the node that started \
+         without its data or from an old copy"
+    )]
+    DifferentClusters(String),
+    /// The cluster that this client reached first no longer responds, and another one has taken over its
+    /// addresses, as happens after `kvstore restore`. The text names both.
+    ///
+    /// All watches and later calls of this client fail in the same way, because its revisions, leases and
+    /// sessions do not carry over. Create a new client, and read the data again. A write that the old cluster
+    /// may have applied fails with [`Error::Unknown`] instead.
+    #[error(
+        "the cluster was replaced, for example by a restore: {0}. Restart this client, and read the data again"
+    )]
+    ClusterReplaced(String),
+    /// No response arrived before the deadline. The request had no effect, so it is safe to retry.
+    #[error("no response before the deadline: retry, or increase the timeout")]
+    TimedOut,
+    /// The cluster rejected the request because it had reached a resource limit, and no retry succeeded
+    /// before the deadline. The text names the limit.
+    #[error("busy: {0}")]
+    Busy(String),
+    /// A node's disk is nearly full. Free disk space or delete keys. The client does not retry, because that
+    /// would not help.
+    #[error("no space: {0}")]
+    NoSpace(String),
+    /// A node could not decode the request, or found it invalid. The text says which.
+    #[error("rejected as malformed: {0}")]
+    Malformed(String),
+    /// The client id and sequence number were already used for a different write. Choose a new sequence
+    /// number.
+    #[error(
+        "seq reused: this client id already used this sequence number for a different write; choose a \
+         new number"
+    )]
+    SequenceReused,
+    /// The write was not applied, because its session has expired or its client id is too old to open a
+    /// session.
+    #[error("session expired, and this write was not applied: retry it with a new client id")]
+    SessionExpired,
+    /// The write was not applied, because its sequence number is lower than any for which the session keeps a
+    /// result.
+    #[error(
+        "outcome forgotten: the sequence number is lower than any that the session keeps; choose a \
+         higher one"
+    )]
+    OutcomeForgotten,
+    /// The leadership transfer was rejected or aborted. The text says why.
+    #[error("leadership transfer failed: {0}")]
+    #[doc(hidden)]
+    TransferFailed(String),
+    /// The membership change was rejected. The text says why.
+    #[error("{0}")]
+    #[doc(hidden)]
+    Members(String),
+    /// Other membership changes kept conflicting with this one until the deadline. Check the members and
+    /// retry.
+    #[error("the members are changing")]
+    #[doc(hidden)]
+    MembersMoved,
+    /// The client's certificate lacks the permission for this request. Ask the cluster's operator for one
+    /// that has it.
+    #[error("forbidden: {0}")]
+    Forbidden(String),
+    /// The store rejected the request, for example because of a compacted revision or an unknown lease.
+    #[error("{0}")]
+    Store(StoreError),
+    /// The transaction **was applied**, but its results cannot be returned. Either this is a retry and the history
+    /// from which they are recomputed has been compacted, or they took several requests and one of those failed.
+    #[error(
+        "applied at revision {revision} (the {} branch ran), but the results are lost: read the keys instead \
+         of repeating the transaction",
+        if *.succeeded { "then" } else { "else" }
+    )]
+    #[non_exhaustive]
+    ResultsLost {
+        /// Whether all compares held, so that the `then` operations ran.
+        succeeded: bool,
+        /// The store revision after the transaction.
+        revision: Revision,
+    },
+    /// The key that held a lock, or a position in its queue, was deleted or its lease ended.
+    #[error("lock lost: its lease expired or was revoked, or its key was deleted")]
+    LockLost,
+    /// The [deadline](crate::Deadline) passed before the lock was acquired.
+    #[error("the lock was not acquired before the deadline")]
+    LockTimedOut,
+    /// The wait for a lock was [cancelled](crate::Deadline::cancel).
+    #[error("the wait for the lock was cancelled")]
+    Cancelled,
+    /// The outcome is unknown: the request may have been applied, or may still be applied later.
+    #[error("outcome unknown: {reason}{}", ask_again(.identity.as_ref()))]
+    #[non_exhaustive]
+    Unknown {
+        /// The id of the write, or `None` for other requests. Retrying the write under this id returns its
+        /// original result, or applies it if it was never applied. If the result is no longer cached, the
+        /// retry fails with an error that says so. An ephemeral session keeps its results for ten minutes,
+        /// unless a flood of other sessions evicts it.
+        identity: Option<WriteId>,
+        /// Why the outcome is unknown.
+        reason: UnknownReason,
+    },
+}
+
+/// The reason for an [`Error::Unknown`].
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum UnknownReason {
+    /// The deadline passed after a node may have received the request.
+    #[error("no response before the deadline, and the request may still be applied")]
+    Deadline,
+    /// The write's session has ended, so the cluster no longer knows whether the write was applied.
+    #[error("the session has ended, so read the data to see whether the write was applied")]
+    SessionExpired,
+    /// The write's session no longer keeps the result for such an old sequence number.
+    #[error("the session keeps no results that old, so read the data to see whether the write was applied")]
+    OutcomeForgotten,
+    /// A retry was rejected for the given reason, but an earlier attempt may have been applied.
+    #[error("an earlier attempt may have been applied, and a later one was rejected ({0})")]
+    LaterRejection(String),
+    /// A node reported success, but with a result that does not match the request.
+    #[error("a node sent a result that does not match the request")]
+    UnexpectedResult,
+}
+
+impl Error {
+    /// Returns the stable name of this error, such as `no_leader`, which `kv_client --json` also prints.
+    #[must_use]
+    pub fn code(&self) -> &'static str {
+        match self {
+            Self::Invalid(_) => "invalid",
+            Self::TooLarge(_) => "too_large",
+            Self::Unreachable(_) => "unreachable",
+            Self::Unauthenticated(_) => "unauthenticated",
+            Self::NoLeader => "no_leader",
+            Self::LeaderUnreachable { .. } => "leader_unreachable",
+            Self::NoCluster(_) => "no_cluster",
+            Self::DifferentClusters(_) => "different_clusters",
+            Self::ClusterReplaced(_) => "cluster_replaced",
+            Self::TimedOut => "timed_out",
+            Self::Busy(_) => "busy",
+            Self::NoSpace(_) => "no_space",
+            Self::Malformed(_) => "malformed",
+            Self::SequenceReused => "seq_reused",
+            Self::SessionExpired => "session_expired",
+            Self::OutcomeForgotten => "outcome_forgotten",
+            Self::TransferFailed(_) => "transfer_failed",
+            Self::Members(_) => "members",
+            Self::MembersMoved => "members_moved",
+            Self::Forbidden(_) => "forbidden",
+            Self::Store(error) => match error {
+                StoreError::Compacted { .. } => "compacted",
+                StoreError::FutureRevision { .. } => "future_revision",
+                StoreError::LeaseNotFound(_) => "lease_not_found",
+                StoreError::LeaseExists(_) => "lease_exists",
+                StoreError::KeyNotFound => "key_not_found",
+                StoreError::EmptyKey => "empty_key",
+                StoreError::DuplicateKey => "duplicate_key",
+                StoreError::TooManyOperations => "too_many_operations",
+                StoreError::TooExpensive => "too_expensive",
+                StoreError::TooManyLeases { .. } => "too_many_leases",
+                StoreError::TooManyWatches { .. } => "too_many_watches",
+                StoreError::ResultTooLarge => "too_large",
+                StoreError::QuotaExceeded { .. } => "quota_exceeded",
+                StoreError::Following => "following",
+                StoreError::OutOfStep => "out_of_step",
+                StoreError::TooDeep => "too_deep",
+                StoreError::TtlOutOfRange => "ttl_out_of_range",
+                StoreError::LeaseForbidden(_) => "forbidden",
+            },
+            Self::ResultsLost { .. } => "results_lost",
+            Self::LockLost => "lock_lost",
+            Self::LockTimedOut => "lock_timed_out",
+            Self::Cancelled => "cancelled",
+            Self::Unknown { .. } => "outcome_unknown",
+        }
+    }
+
+    /// Returns `true` if the request certainly had no effect and never will. Only [`Error::Unknown`] and
+    /// [`Error::ResultsLost`] return `false`.
+    #[must_use]
+    pub fn is_definite(&self) -> bool {
+        !matches!(self, Error::Unknown { .. } | Error::ResultsLost { .. })
+    }
+
+    /// Returns `true` if the cluster was unavailable or overloaded, so that the same call may succeed later.
+    /// Repeat a write only if the error is also [definite](Self::is_definite), or under the same id.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Error::Unreachable(_)
+                | Error::NoLeader
+                | Error::LeaderUnreachable { .. }
+                | Error::NoCluster(_)
+                | Error::TimedOut
+                | Error::Busy(_)
+                | Error::Unknown { reason: UnknownReason::Deadline, .. }
+        )
+    }
+
+    /// Returns the error for a successful response whose result does not have the shape of its request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unexpected_result() -> Self {
+        Error::Unknown { identity: None, reason: UnknownReason::UnexpectedResult }
+    }
+}
+
+fn ask_again(identity: Option<&WriteId>) -> String {
+    identity.map_or_else(String::new, |WriteId { client, sequence }| {
+        format!("; retry the same write as client {client}, sequence {sequence}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_error_includes_the_write_id_and_is_not_definite() {
+        let identity = WriteId {
+            client: ClientId::Named(kvstore_core::types::ClientName::new(b"billing").unwrap()),
+            sequence: Sequence(7),
+        };
+        let unknown = Error::Unknown { identity: Some(identity), reason: UnknownReason::Deadline };
+        assert!(unknown.to_string().ends_with("as client billing, sequence 7"), "{unknown}");
+        assert!(!unknown.is_definite() && Error::NoLeader.is_definite());
+    }
+}

@@ -1,0 +1,70 @@
+//! Decides when a client sends its requests for the leader by way of a follower.
+//!
+//! An unresponsive leader may be dead, busy, or cut off from this client alone. Only the last case is helped by
+//! relaying: an election ends the first, and more attempts make the second worse. Two facts single it out:
+//!
+//! 1. A follower has held a request that reported the leader, and has then redirected the client to the same
+//!    leader. So the leader is alive.
+//! 2. The client has no connection to the leader, or the leader has not responded to a status request within
+//!    [`CHECK_TIMEOUT`]. A busy leader responds to that without waiting for a disk or another node, unless its log
+//!    is full. It then rejects relayed writes.
+//!
+//! Any response or server hello from the leader ends the detour, and so does a new leader.
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::client::UnresponsiveLeader;
+
+use super::{KnownNode, KnownNodes, LinkId, LinkState};
+
+/// How long the leader has to respond to the status request before requests are relayed.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(100);
+/// The time between two attempts to reach the leader directly during a detour.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state of a client whose leader is alive but has not responded to it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Detour {
+    /// When a follower first confirmed that the leader is alive.
+    since: Instant,
+    /// When the client next tries to reach the leader directly.
+    check_at: Instant,
+}
+
+impl KnownNodes {
+    /// Records that a follower still hears the leader that the client reported as unresponsive.
+    pub(in crate::core) fn on_leader_alive(&mut self, now: Instant) {
+        if self.leader_is_demoted(now) {
+            self.detour.get_or_insert(Detour { since: now, check_at: now });
+        }
+    }
+
+    /// Returns whether followers should relay the requests for the leader. They must not if authentication with
+    /// the leader failed, because that would bypass a revocation.
+    pub(in crate::core) fn is_relaying(&self, now: Instant) -> bool {
+        let is_rejected =
+            |node: &KnownNode| node.last_error.as_ref().is_some_and(|error| error.is_unauthenticated);
+        self.detour.is_some_and(|detour| self.leader_link().is_none() || detour.since + CHECK_TIMEOUT <= now)
+            && !self.leaders().any(is_rejected)
+    }
+
+    /// Returns an open connection on which a request reaches the leader, and the report that it must carry.
+    pub(in crate::core) fn path_to_leader(&self) -> Option<(LinkId, Option<UnresponsiveLeader>)> {
+        let Some(id) = self.leader.filter(|_| self.detour.is_some()) else {
+            return Some((self.leader_link()?, None));
+        };
+        let relays = |node: &&KnownNode| {
+            node.follows == Some(id) && node.id != Some(id) && matches!(node.link, LinkState::Up { .. })
+        };
+        let link = self.nodes.iter().find(relays)?.link.id()?;
+        Some((link, Some(UnresponsiveLeader { id, term: self.leader_term, relay: true })))
+    }
+
+    /// Returns the indexes of the leader's addresses if it is time to try them again, and schedules the next try.
+    pub(in crate::core) fn take_leader_checks(&mut self, now: Instant) -> Vec<usize> {
+        let Some(detour) = self.detour.as_mut().filter(|detour| detour.check_at <= now) else {
+            return Vec::new();
+        };
+        detour.check_at = now + CHECK_INTERVAL;
+        (0..self.nodes.len()).filter(|index| self.is_leader(*index)).collect()
+    }
+}

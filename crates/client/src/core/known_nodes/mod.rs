@@ -1,0 +1,705 @@
+//! A client's view of the cluster: node addresses, connections, the presumed leader, and recent failures.
+//!
+//! The list starts with the caller's endpoints and grows with the members named in each server hello. Its
+//! order is the order of preference. A node that fails to respond is *demoted* for a while: it is tried after
+//! the others. It is never skipped, because it may be the only node left.
+//!
+//! All calls share this view. Each call remembers in a [`Round`] which nodes it has tried.
+
+mod detour;
+mod recheck;
+mod replacement;
+mod round;
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{ClusterId, NodeId, Term};
+use kvstore_core::wire::client::UnresponsiveLeader;
+pub(super) use kvstore_core::wire::client::properties::Route;
+use kvstore_core::wire::hello::{MemberAddress, ServerHello};
+
+use self::detour::Detour;
+pub use self::replacement::REPLACEMENT_DELAY;
+pub(super) use self::round::Round;
+use super::error::Error;
+use super::last_error::{LastError, none_reachable};
+
+/// How long an unresponsive node stays demoted, which means that it is tried after all other nodes. Any
+/// message from the node ends the demotion early.
+const DEMOTION: Duration = Duration::from_secs(5);
+/// How long a dial may take before other nodes are dialled in parallel.
+pub(super) const DIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
+/// The timeout for a dial, including its handshake.
+pub(crate) const DIAL_LIMIT: Duration = Duration::from_secs(1);
+
+/// The error text for when the leader's advertised address connects to a node with a different id.
+pub(super) const WRONG_NODE: &str = "another node responds at that address";
+/// The error text for a node that has an empty data directory.
+pub(super) const NO_CLUSTER: &str = "in no cluster";
+
+/// Identifies one dial and the resulting connection. Ids are never reused, so a late event from an old
+/// connection cannot be mistaken for one from a new connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LinkId(pub u64);
+
+/// The state of the client's single connection to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LinkState {
+    Down,
+    Dialling { link: LinkId, since: Instant },
+    Up { link: LinkId },
+}
+
+/// Why an open connection takes no more attempts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Closing {
+    /// Writing to it failed. The driver reports its loss next.
+    Broken,
+    /// It is closed, for this reason, once no call awaits a response on it. Closing it earlier would make the
+    /// outcomes of those calls unknown.
+    Draining(&'static str),
+}
+
+#[derive(Debug)]
+pub(super) struct KnownNode {
+    /// Identifies the node in a [`Round`]. Its index cannot, because that changes when a node is removed.
+    key: u64,
+    pub(super) address: String,
+    /// Whether the address is one of the caller's endpoints. Other addresses are added and removed as the
+    /// members change.
+    pub(super) given: bool,
+    pub(super) id: Option<NodeId>,
+    pub(super) link: LinkState,
+    /// Whether the node's latest server hello contained a cluster id. A node that has not joined a cluster
+    /// sends none.
+    named_cluster: bool,
+    /// Whether this endpoint must still be dialled to check that it is in the client's cluster. Set if the
+    /// caller gave the address but the cluster's member list does not contain it.
+    needs_check: bool,
+    demoted_until: Instant,
+    /// Whether the node has known no leader or has let a request become overdue, and has not shown since that it
+    /// serves linearizable reads. A server hello or a status does not show that.
+    holds_reads: bool,
+    /// When to check whether an avoided node can serve reads again.
+    recheck_at: Instant,
+    closing: Option<Closing>,
+    /// The value of `KnownNodes::failed_dials` after the last failed dial to this node, and its time.
+    failed_dial: Option<(u64, Instant)>,
+    /// The number of calls that are waiting for this node's response.
+    awaited: usize,
+    /// The id of the request that the node responded to most recently, and the time of that response.
+    pub(super) last_response: (u64, Instant),
+    /// When a response or part of a message last arrived from the node, or blocked output was last written.
+    pub(super) progress_at: Instant,
+    /// Why the last dial or request to this node failed. Cleared when a message from the node arrives.
+    pub(super) last_error: Option<LastError>,
+    /// The leader that this node reported most recently.
+    follows: Option<NodeId>,
+    /// The leader that this node redirected the client to, if the address given for that leader is this
+    /// node's address. A stale DNS name can cause that.
+    pub(super) hides: Option<NodeId>,
+}
+
+/// The nodes that a client knows about.
+///
+/// Invariants: addresses are unique and not empty. The caller's endpoints come first and are never removed. A
+/// link id belongs to at most one node.
+#[derive(Debug)]
+pub(super) struct KnownNodes {
+    nodes: Vec<KnownNode>,
+    /// The newest known leader, if any. `leader_term` is its term, or zero if no leader has been reported
+    /// yet.
+    leader: Option<NodeId>,
+    leader_term: Term,
+    /// Whether `leader_term` is only a lower bound on the leader's term. That is the case if the leader was
+    /// inferred from a successful response, which does not say in which term the node led.
+    term_is_least: bool,
+    /// Set while `leader` is known to be alive, but has not responded to this client.
+    detour: Option<Detour>,
+    /// The cluster id in the first server hello that had one, and the address of the node that sent it. The
+    /// client uses only nodes of this cluster.
+    cluster: Option<(ClusterId, String)>,
+    /// The id and term of the first node that reported a cluster, if it was that cluster's leader and only
+    /// member. Such a node may be running from an outdated data directory.
+    lone_leader: Option<(NodeId, Term)>,
+    /// The error that every request fails with, once the endpoints have turned out to belong to different
+    /// clusters, or the cluster has been replaced.
+    conflict: Option<Error>,
+    /// Since when another cluster has held the addresses of the client's cluster without interruption.
+    displaced_since: Option<Instant>,
+    next_link: u64,
+    next_key: u64,
+    /// The number of dials that have failed, to any node.
+    failed_dials: u64,
+}
+
+impl KnownNodes {
+    pub(super) fn new(endpoints: &[String]) -> Self {
+        let mut known = Self {
+            nodes: Vec::new(),
+            leader: None,
+            leader_term: Term::ZERO,
+            term_is_least: false,
+            detour: None,
+            cluster: None,
+            lone_leader: None,
+            conflict: None,
+            displaced_since: None,
+            next_link: 1,
+            next_key: 0,
+            failed_dials: 0,
+        };
+        endpoints.iter().for_each(|address| known.add(address, true));
+        known
+    }
+
+    /// Returns the index of the preferred node among those that are usable.
+    pub(super) fn best(
+        &self,
+        route: Route,
+        now: Instant,
+        is_usable: impl Fn(&KnownNode) -> bool,
+    ) -> Option<usize> {
+        let usable = (0..self.nodes.len()).filter(|index| is_usable(&self.nodes[*index]));
+        usable.min_by_key(|index| self.rank(*index, route, now))
+    }
+
+    /// Returns the sort key that decides which node is tried first; lower is better. Prefers nodes that have
+    /// not failed recently. For a leader-only request, it then prefers the leader. Next come the nodes that are
+    /// not avoided and, for a leader-only request, those that are connected.
+    /// During a detour, the leader comes last.
+    fn rank(&self, index: usize, route: Route, now: Instant) -> (bool, bool, bool, bool, bool, usize) {
+        let node = &self.nodes[index];
+        let to_leader = route == Route::Leader;
+        let is_leader = to_leader && self.is_leader(index);
+        let needs_dial = to_leader && !matches!(node.link, LinkState::Up { .. });
+        let is_cut_off = self.detour.is_some() && self.is_leader(index);
+        (is_cut_off, node.is_demoted(now), !is_leader, node.is_avoided(route), needs_dial, index)
+    }
+
+    /// Returns the error to fail the request with if trying the nodes again cannot help. That is the case if
+    /// authentication with the leader failed, or if no node is connected and authentication with at least one
+    /// failed. With `if_refused`, a refused connection counts like an authentication failure.
+    pub(super) fn lost(&self, route: Route, if_refused: bool) -> Option<Error> {
+        let unauthenticated =
+            self.unreachable_leader().filter(|error| matches!(error, Error::Unauthenticated(_)));
+        if route == Route::Leader && unauthenticated.is_some() {
+            return unauthenticated;
+        }
+        let mut nodes = self.nodes.iter().filter(|node| node.takes(route));
+        let is_lost =
+            |last_error: &LastError| last_error.is_unauthenticated || if_refused && last_error.is_refused;
+        let are_lost = nodes.clone().any(|node| node.last_error.as_ref().is_some_and(is_lost))
+            && nodes.all(|node| !matches!(node.link, LinkState::Up { .. }));
+        are_lost.then(|| self.none_reachable())
+    }
+
+    /// Starts a round (pass over all nodes). A node counts as already tried if `is_too_recent` holds for the
+    /// time of its last failed dial.
+    pub(super) fn begin_round(&self, is_too_recent: impl Fn(Instant) -> bool) -> Round {
+        let mut round = Round::new(self.failed_dials);
+        let failed =
+            self.nodes.iter().filter(|node| node.failed_dial.is_some_and(|(_, at)| is_too_recent(at)));
+        failed.for_each(|node| round.on_tried(node));
+        round
+    }
+
+    /// Restricts the client to the cluster that `other` uses, unless it already knows its cluster.
+    pub(super) fn use_cluster_of(&mut self, other: &KnownNodes) {
+        self.cluster = self.cluster.take().or_else(|| other.cluster.clone());
+    }
+
+    pub(super) fn node(&self, index: usize) -> &KnownNode {
+        &self.nodes[index]
+    }
+
+    pub(super) fn nodes(&self) -> &[KnownNode] {
+        &self.nodes
+    }
+
+    /// Returns the index of the node connected over `link`, or `None` if the link was closed.
+    pub(super) fn by_link(&self, link: LinkId) -> Option<usize> {
+        self.nodes.iter().position(|node| node.link.id() == Some(link))
+    }
+
+    pub(super) fn is_leader(&self, index: usize) -> bool {
+        self.leader.is_some() && self.nodes[index].id == self.leader
+    }
+
+    /// Returns whether node `index` has an advertised address that is not one of the caller's endpoints.
+    pub(super) fn has_other_address(&self, index: usize) -> bool {
+        self.nodes.iter().any(|node| !node.given && node.id == self.nodes[index].id)
+    }
+
+    /// Returns the known leader, once for each of its addresses.
+    pub(super) fn leaders(&self) -> impl Iterator<Item = &KnownNode> {
+        self.nodes.iter().filter(|node| self.leader.is_some() && node.id == self.leader)
+    }
+
+    /// Returns whether the known leader failed to respond recently and has no healthy connection at any of
+    /// its addresses.
+    pub(super) fn leader_is_demoted(&self, now: Instant) -> bool {
+        let responds = |node: &KnownNode| matches!(node.link, LinkState::Up { .. }) && !node.is_demoted(now);
+        self.detour.is_some()
+            || self.leaders().any(|node| node.is_demoted(now)) && !self.leaders().any(responds)
+    }
+
+    /// Returns the known leader's id and term, for a request that reports the leader as unresponsive.
+    pub(super) fn leader_as_unresponsive(&self, now: Instant) -> Option<UnresponsiveLeader> {
+        self.leader.map(|id| UnresponsiveLeader { id, term: self.leader_term, relay: self.is_relaying(now) })
+    }
+
+    /// Returns the index of a node worth connecting to in advance: one that has not failed recently and is
+    /// not connected at any of its addresses.
+    pub(super) fn unconnected(&self, now: Instant) -> Option<usize> {
+        let is_up = |node: &KnownNode| matches!(node.link, LinkState::Up { .. });
+        let is_known =
+            |id: Option<NodeId>| id.is_some() && self.nodes.iter().any(|node| node.id == id && is_up(node));
+        let is_sound = |node: &KnownNode| node.link == LinkState::Down && !node.is_demoted(now);
+        self.nodes.iter().position(|node| is_sound(node) && !is_known(node.id))
+    }
+
+    pub(super) fn dial(&mut self, index: usize, now: Instant) -> LinkId {
+        let link = LinkId(self.next_link);
+        self.next_link += 1;
+        assert_eq!(self.nodes[index].link, LinkState::Down, "a node has at most one connection");
+        self.nodes[index].link = LinkState::Dialling { link, since: now };
+        self.nodes[index].recheck_at = now + DEMOTION;
+        link
+    }
+
+    /// Records a completed handshake, and returns whether it revealed a newer leader. Returns `None` if the
+    /// node is not in the client's cluster, in which case the caller must close the link.
+    pub(super) fn on_connected(
+        &mut self,
+        link: LinkId,
+        index: usize,
+        server_hello: &ServerHello,
+    ) -> Option<bool> {
+        let KnownNode { address, needs_check, .. } = &self.nodes[index];
+        match (&self.cluster, server_hello.cluster) {
+            (Some((ours, first)), Some(theirs)) if *ours != theirs => {
+                if *needs_check {
+                    let both = format!("{first} is in cluster {ours}, and {address} is in cluster {theirs}");
+                    self.conflict.get_or_insert(Error::DifferentClusters(both));
+                }
+                return None;
+            }
+            (Some((_, first)), Some(_)) if *needs_check && self.follows_rival(server_hello) => {
+                let both = format!(
+                    "{first} leads a single-node cluster, but {address} has a different leader under \
+                     the same cluster id"
+                );
+                self.conflict.get_or_insert(Error::DifferentClusters(both));
+                return None;
+            }
+            (Some(_), None) => return None,
+            (None, Some(cluster)) => {
+                self.cluster = Some((cluster, address.clone()));
+                let mut arrived = server_hello.members.iter().filter(|member| !member.address.is_empty());
+                let is_alone = arrived.all(|member| member.id == server_hello.node);
+                let leads_alone = is_alone && server_hello.leader == Some(server_hello.node);
+                self.lone_leader = leads_alone.then_some((server_hello.node, server_hello.term));
+                let is_member = |node: &KnownNode| {
+                    server_hello.members.iter().any(|member| member.address == node.address)
+                };
+                self.nodes.iter_mut().for_each(|node| node.needs_check = node.given && !is_member(node));
+            }
+            (Some(_), Some(_)) | (None, None) => {}
+        }
+        self.displaced_since = None;
+        let node = &mut self.nodes[index];
+        node.needs_check = false;
+        node.link = LinkState::Up { link };
+        node.id = Some(server_hello.node);
+        node.named_cluster = server_hello.cluster.is_some();
+        node.follows = server_hello.leader;
+        if server_hello.leader.is_some() {
+            // The dial may have been the first half of a recheck.
+            node.recheck_at = Instant::ZERO;
+        }
+        node.hides.take_if(|hidden| *hidden == server_hello.node);
+        node.failed_dial = None;
+        self.on_heard(index);
+        self.learn(&server_hello.members);
+        Some(server_hello.leader.is_some_and(|leader| self.on_leader(server_hello.term, leader)))
+    }
+
+    /// Returns whether `hello` names a different leader although the first node that responded leads a
+    /// single-node cluster. That first node must then be running from an outdated data directory. A hello
+    /// with an earlier term proves nothing, because a removed node may still name its last leader.
+    fn follows_rival(&self, hello: &ServerHello) -> bool {
+        let leaders = self.lone_leader.zip(hello.leader);
+        leaders.is_some_and(|((lone, term), leader)| leader != lone && hello.term >= term)
+    }
+
+    /// Returns an endpoint that must be dialled to find out which cluster it is in.
+    pub(super) fn next_to_check(&self) -> Option<usize> {
+        self.nodes.iter().position(|node| node.needs_check && node.link == LinkState::Down)
+    }
+
+    /// Returns the start time of the newest pending dial that checks which cluster an endpoint is in, or
+    /// `None` if there is no such dial.
+    pub(super) fn checking_since(&self) -> Option<Instant> {
+        let since = |node: &KnownNode| match node.link {
+            LinkState::Dialling { since, .. } if node.needs_check => Some(since),
+            _ => None,
+        };
+        self.nodes.iter().filter_map(since).max()
+    }
+
+    /// Returns [`Error::DifferentClusters`] or [`Error::ClusterReplaced`] if the client has become unusable.
+    pub(super) fn conflict(&self) -> Option<Error> {
+        self.conflict.clone()
+    }
+
+    /// Returns the connections whose server hello had no cluster id. Those nodes may since have joined a
+    /// different cluster than the client's, so the connections should not be kept.
+    pub(super) fn links_without_cluster(&self) -> impl Iterator<Item = LinkId> {
+        self.nodes.iter().filter_map(|node| match node.link {
+            LinkState::Up { link } if !node.named_cluster => Some(link),
+            _ => None,
+        })
+    }
+
+    /// Marks a node as healthy because a message from it has arrived: clears its last error, and stops trying
+    /// it after the other nodes.
+    fn on_heard(&mut self, index: usize) {
+        if self.is_leader(index) {
+            self.detour = None;
+        }
+        let node = &mut self.nodes[index];
+        node.demoted_until = Instant::ZERO;
+        node.last_error = None;
+    }
+
+    /// Records a lost connection or a failed dial. A failed dial counts as a try in the current round of every
+    /// call.
+    pub(super) fn on_lost(&mut self, index: usize, now: Instant, why: LastError) {
+        let node = &mut self.nodes[index];
+        let was_dialled =
+            matches!(std::mem::replace(&mut node.link, LinkState::Down), LinkState::Dialling { .. });
+        if was_dialled {
+            self.failed_dials += 1;
+            node.failed_dial = Some((self.failed_dials, now));
+            node.needs_check = false;
+        }
+        if was_dialled || node.awaited > 0 || node.closing == Some(Closing::Broken) {
+            node.demote(now, why);
+        }
+        (node.awaited, node.closing) = (0, None);
+        self.check_for_replacement(now);
+    }
+
+    /// Stops using the connection to node `index`, so that the next attempt on that node opens a new one.
+    pub(super) fn drain(&mut self, index: usize, why: &'static str) {
+        self.nodes[index].closing.get_or_insert(Closing::Draining(why));
+    }
+
+    /// Returns a connection that must be closed now, and why: its dial has timed out, or it has been drained.
+    pub(super) fn next_to_close(&self, now: Instant) -> Option<(LinkId, &'static str)> {
+        self.nodes.iter().find_map(|node| match (node.link, node.closing) {
+            (LinkState::Dialling { link, since }, _) if since + DIAL_LIMIT <= now => {
+                Some((link, "no response"))
+            }
+            (LinkState::Up { link }, Some(Closing::Draining(why))) if node.awaited == 0 => Some((link, why)),
+            _ => None,
+        })
+    }
+
+    /// Demotes the node on `link` (tries it last for a while), because its response is overdue.
+    pub(super) fn on_unresponsive(&mut self, link: LinkId, now: Instant) {
+        if let Some(index) = self.by_link(link) {
+            self.nodes[index].demote(now, "no response");
+            self.avoid(index, now);
+        }
+    }
+
+    /// Demotes node `index` (tries it last for a while), because writing to it failed. It gets no new attempt
+    /// until the loss of the connection is reported.
+    pub(super) fn on_broken(&mut self, index: usize, now: Instant) {
+        self.nodes[index].closing = Some(Closing::Broken);
+        self.nodes[index].demote(now, "connection broken");
+    }
+
+    /// Demotes (tries last) the nodes whose dial has taken at least `DIAL_HEDGE_DELAY`.
+    pub(super) fn note_slow_dials(&mut self, now: Instant) {
+        for node in self.nodes.iter_mut().filter(|node| node.slow_dial(now).is_some()) {
+            // Keep the previous dial's error, which is more informative than a timeout.
+            let why = node.last_error.take().unwrap_or_else(|| "no response".into());
+            node.demote(now, why);
+        }
+    }
+
+    /// Returns whether a dial that started at or after `began` has taken at least `DIAL_HEDGE_DELAY`.
+    ///
+    /// Ignores a dial that only checks which cluster an endpoint is in. That endpoint is not a listed member,
+    /// so its slowness is no reason to send a request to all members.
+    pub(super) fn has_slow_dial(&self, now: Instant, began: Instant) -> bool {
+        let mut members = self.nodes.iter().filter(|node| !node.needs_check);
+        members.any(|node| node.slow_dial(now).is_some_and(|since| began <= since))
+    }
+
+    pub(super) fn is_dialling(&self) -> bool {
+        self.nodes.iter().any(|node| matches!(node.link, LinkState::Dialling { .. }))
+    }
+
+    /// Returns the earliest time at which a pending dial times out.
+    pub(super) fn next_dial_timeout(&self) -> Instant {
+        let timeout = |node: &KnownNode| match node.link {
+            LinkState::Dialling { since, .. } => Some(since + DIAL_LIMIT),
+            LinkState::Down | LinkState::Up { .. } => None,
+        };
+        self.nodes.iter().filter_map(timeout).min().unwrap_or(Instant::MAX)
+    }
+
+    /// Returns the earliest time at which a pending dial reaches `DIAL_HEDGE_DELAY` or times out.
+    pub(super) fn next_dial_due(&self, now: Instant) -> Instant {
+        let due = |node: &KnownNode| match node.link {
+            LinkState::Dialling { since, .. } if now < since + DIAL_HEDGE_DELAY => {
+                Some(since + DIAL_HEDGE_DELAY)
+            }
+            LinkState::Dialling { since, .. } => Some(since + DIAL_LIMIT),
+            LinkState::Down | LinkState::Up { .. } => None,
+        };
+        self.nodes.iter().filter_map(due).min().unwrap_or(Instant::MAX)
+    }
+
+    /// Returns the connection to the leader, if one is open.
+    fn leader_link(&self) -> Option<LinkId> {
+        let up = |node: &KnownNode| if let LinkState::Up { link } = node.link { Some(link) } else { None };
+        self.leaders().find_map(up)
+    }
+
+    /// Records that a call has sent an attempt to the node.
+    pub(super) fn on_asked(&mut self, index: usize) {
+        self.nodes[index].awaited += 1;
+    }
+
+    /// Records that a call no longer waits for a response on `link`.
+    pub(super) fn on_not_awaited(&mut self, link: LinkId) {
+        let index = self.by_link(link).expect("a lost link has no attempts in flight");
+        self.nodes[index].awaited -= 1;
+    }
+
+    /// Records that the node has responded to `request`.
+    pub(super) fn on_response(&mut self, index: usize, request: u64, now: Instant) {
+        self.nodes[index].last_response = (request, now);
+        self.on_progress(index, now);
+        self.on_heard(index);
+    }
+
+    /// Records that bytes have moved on the connection to the node.
+    pub(super) fn on_progress(&mut self, index: usize, now: Instant) {
+        self.nodes[index].progress_at = now;
+    }
+
+    /// Handles a `NotLeader` redirect from node `from`, and returns whether it names a leader of a newer
+    /// term.
+    ///
+    /// A redirect to the node itself is ignored. Only a redirect with a newer term is followed immediately.
+    /// Otherwise the named node is still tried only once per pass over the nodes, so two nodes that point at
+    /// each other cannot cause a busy loop.
+    pub(super) fn on_not_leader(&mut self, from: usize, term: Term, leader: Option<MemberAddress>) -> bool {
+        if self.is_leader(from) {
+            (self.leader, self.detour) = (None, None);
+        }
+        self.nodes[from].follows = leader.as_ref().map(|leader| leader.id);
+        let hidden = leader.as_ref().filter(|leader| self.nodes[from].has_address_of(leader));
+        self.nodes[from].hides = hidden.map(|leader| leader.id);
+        let from_id = self.nodes[from].id;
+        let Some(leader) = leader.filter(|leader| Some(leader.id) != from_id) else { return false };
+        self.add_member(&leader);
+        self.on_leader(term, leader.id)
+    }
+
+    /// Records that node `from` knows no leader.
+    pub(super) fn on_no_leader(&mut self, from: usize, now: Instant) {
+        self.nodes[from].follows = None;
+        self.avoid(from, now);
+    }
+
+    /// Records that node `from` is in no cluster, and demotes it so that other nodes are tried first.
+    pub(super) fn on_no_cluster(&mut self, from: usize, now: Instant) {
+        self.nodes[from].follows = None;
+        self.nodes[from].demote(now, NO_CLUSTER);
+    }
+
+    /// Returns the error to report if connected nodes follow a leader that this client cannot reach.
+    pub(super) fn unreachable_leader(&self) -> Option<Error> {
+        let leader = self.leader.filter(|_| self.leader_link().is_none())?;
+        let hides = |node: &&KnownNode| node.hides == Some(leader) && node.follows == Some(leader);
+        if let Some(KnownNode { address, .. }) = self.nodes.iter().find(hides) {
+            return Some(Error::LeaderUnreachable {
+                leader,
+                address: address.clone(),
+                cause: WRONG_NODE.to_owned(),
+            });
+        }
+        let follows =
+            |node: &KnownNode| node.follows == Some(leader) && matches!(node.link, LinkState::Up { .. });
+        let is_followed = self.nodes.iter().any(follows);
+        // Search backwards to find the advertised address, since the caller's endpoints come first.
+        let mut places = self.nodes.iter().rev().filter(|node| node.id == Some(leader));
+        let (address, last_error) =
+            places.find_map(|node| Some((&node.address, node.last_error.as_ref()?)))?;
+        is_followed.then(|| match last_error.is_unauthenticated {
+            true => none_reachable([(address, last_error)].into_iter()),
+            false => {
+                Error::LeaderUnreachable { leader, address: address.clone(), cause: last_error.why.clone() }
+            }
+        })
+    }
+
+    /// Records a report that `leader` leads in `term`, and returns whether that is new information.
+    fn on_leader(&mut self, term: Term, leader: NodeId) -> bool {
+        if term < self.leader_term || term == self.leader_term && self.leader.is_some() {
+            return false;
+        }
+        let was_seen_to_lead = self.term_is_least && self.leader == Some(leader);
+        let is_news = term > self.leader_term && !was_seen_to_lead;
+        (self.leader, self.leader_term, self.term_is_least) = (Some(leader), term, false);
+        if is_news {
+            self.detour = None;
+            // Try the new leader first, even if it failed recently. The exception is a node that has not
+            // responded to an attempt in flight: it is still tried last, whatever other nodes report about
+            // it.
+            let is_it = |node: &&mut KnownNode| node.id == Some(leader) && node.awaited == 0;
+            for node in self.nodes.iter_mut().filter(is_it) {
+                node.failed_dial = None;
+                node.demoted_until = Instant::ZERO;
+            }
+        }
+        is_news
+    }
+
+    /// Records that `leader` served a request that only a leader can serve. Returns whether that is new information.
+    ///
+    /// The node may have been deposed since, so the response does not give its term. But each term has at most one leader. So if the known term is still
+    /// `term_before`, as it was when the request was sent, a different leader must have a later term.
+    pub(super) fn on_led(&mut self, leader: NodeId, term_before: Term) -> bool {
+        if self.leader == Some(leader) || self.leader_term != term_before {
+            return false;
+        }
+        if self.leader.is_some() {
+            // Saturate, because the term came from a node and a bogus value must not panic the client.
+            self.leader_term = Term(self.leader_term.0.saturating_add(1));
+        }
+        (self.leader, self.term_is_least, self.detour) = (Some(leader), true, None);
+        true
+    }
+
+    /// Returns the term of the newest known leader.
+    pub(super) fn leader_term(&self) -> Term {
+        self.leader_term
+    }
+
+    /// Returns the error to report when no node could be reached.
+    pub(super) fn none_reachable(&self) -> Error {
+        let unresponsive = LastError::from("no response");
+        let troubles =
+            self.nodes.iter().map(|node| (&node.address, node.last_error.as_ref().unwrap_or(&unresponsive)));
+        none_reachable(troubles)
+    }
+
+    /// Updates the known addresses from a node's member list. Drops addresses that are no longer listed,
+    /// unless the caller gave them or they are connected or being dialled. A member with an empty address
+    /// keeps its known addresses, because the reporting node may simply not know them.
+    pub(super) fn learn(&mut self, members: &[MemberAddress]) {
+        members.iter().for_each(|member| self.add_member(member));
+        if !members.is_empty() {
+            let is_it = |member: &MemberAddress, node: &KnownNode| match member.address.is_empty() {
+                true => node.id == Some(member.id),
+                false => node.address == member.address,
+            };
+            let is_listed = |node: &KnownNode| members.iter().any(|member| is_it(member, node));
+            self.nodes.retain(|node| node.given || node.link != LinkState::Down || is_listed(node));
+        }
+    }
+
+    fn add_member(&mut self, member: &MemberAddress) {
+        self.add(&member.address, false);
+        let node = self.nodes.iter_mut().find(|node| node.address == member.address);
+        if let Some(node) = node.filter(|node| !matches!(node.link, LinkState::Up { .. })) {
+            node.id = Some(member.id);
+        }
+    }
+
+    fn add(&mut self, address: &str, given: bool) {
+        let is_known = self.nodes.iter().any(|node| node.address == address);
+        if !address.is_empty() && !is_known {
+            self.next_key += 1;
+            self.nodes.push(KnownNode {
+                key: self.next_key,
+                address: address.to_owned(),
+                given,
+                id: None,
+                link: LinkState::Down,
+                named_cluster: false,
+                needs_check: false,
+                demoted_until: Instant::ZERO,
+                holds_reads: false,
+                recheck_at: Instant::ZERO,
+                closing: None,
+                failed_dial: None,
+                awaited: 0,
+                last_response: (0, Instant::ZERO),
+                progress_at: Instant::ZERO,
+                last_error: None,
+                follows: None,
+                hides: None,
+            });
+        }
+    }
+}
+
+impl KnownNode {
+    /// Returns whether the node cannot be tried until its connection is closed or its slow dial ends. With
+    /// `skip_dialling`, any pending dial counts as slow.
+    pub(super) fn is_blocked(&self, now: Instant, skip_dialling: bool) -> bool {
+        match self.link {
+            LinkState::Dialling { .. } => skip_dialling || self.slow_dial(now).is_some(),
+            LinkState::Down | LinkState::Up { .. } => self.closing.is_some(),
+        }
+    }
+
+    /// Returns whether a dial to this node began less than `DIAL_HEDGE_DELAY` ago and is still pending.
+    pub(super) fn has_recent_dial(&self, now: Instant) -> bool {
+        matches!(self.link, LinkState::Dialling { .. }) && self.slow_dial(now).is_none()
+    }
+
+    /// Returns when the pending dial began, if it has taken at least `DIAL_HEDGE_DELAY`.
+    fn slow_dial(&self, now: Instant) -> Option<Instant> {
+        match self.link {
+            LinkState::Dialling { since, .. } if since + DIAL_HEDGE_DELAY <= now => Some(since),
+            _ => None,
+        }
+    }
+
+    /// Returns whether dialling `member`'s address reached this node instead of that member, which a stale
+    /// DNS name can cause.
+    fn has_address_of(&self, member: &MemberAddress) -> bool {
+        self.address == member.address && self.id != Some(member.id)
+    }
+
+    pub(super) fn is_demoted(&self, now: Instant) -> bool {
+        now < self.demoted_until
+    }
+
+    fn demote(&mut self, now: Instant, why: impl Into<LastError>) {
+        (self.demoted_until, self.recheck_at) = (now + DEMOTION, now + DEMOTION);
+        self.last_error = Some(why.into());
+    }
+
+    pub(super) fn takes(&self, route: Route) -> bool {
+        self.given || route != Route::Given
+    }
+}
+
+impl LinkState {
+    pub(super) fn id(self) -> Option<LinkId> {
+        match self {
+            LinkState::Down => None,
+            LinkState::Dialling { link, .. } | LinkState::Up { link } => Some(link),
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Decides when another cluster has replaced the client's cluster.
+
+use std::collections::BTreeSet;
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::ClusterId;
+
+use super::{KnownNode, KnownNodes, LinkState};
+use crate::core::error::Error;
+
+/// How long another cluster must hold the addresses of the dispatcher's cluster before the dispatcher fails
+/// with [`Error::ClusterReplaced`]. It lets the dispatcher outlast a restart of its cluster next to a stray
+/// node.
+pub const REPLACEMENT_DELAY: Duration = Duration::from_secs(5);
+
+impl KnownNodes {
+    /// Fails the client with [`Error::ClusterReplaced`] if its cluster has been displaced for
+    /// [`REPLACEMENT_DELAY`], and a dial to every known address has failed after that. Time alone proves
+    /// nothing, because an idle client may not have dialled the other members.
+    pub(super) fn check_for_replacement(&mut self, now: Instant) {
+        let Some(error) = self.displacement() else {
+            self.displaced_since = None;
+            return;
+        };
+        let due = *self.displaced_since.get_or_insert(now) + REPLACEMENT_DELAY;
+        if self.nodes.iter().all(|node| node.failed_dial.is_some_and(|(_, at)| due <= at)) {
+            self.conflict.get_or_insert(error);
+        }
+    }
+
+    /// Returns the error that describes the other cluster, if the client's cluster is *displaced*: none of its
+    /// nodes is connected, and another cluster responds at all of the caller's endpoints or at the addresses of
+    /// a majority of the members.
+    fn displacement(&self) -> Option<Error> {
+        let (ours, _) = self.cluster.as_ref()?;
+        let (address, theirs) =
+            self.nodes.iter().find_map(|node| Some((&node.address, node.other_cluster()?)))?;
+        let is_connected = self.nodes.iter().any(|node| matches!(node.link, LinkState::Up { .. }));
+        let is_taken = |node: &KnownNode| node.other_cluster().is_some();
+        let has_all_endpoints = self.nodes.iter().filter(|node| node.given).all(is_taken);
+        // Count ids, because one member may have several addresses.
+        let members: BTreeSet<_> = self.nodes.iter().filter_map(|node| node.id).collect();
+        let taken: BTreeSet<_> =
+            self.nodes.iter().filter(|node| is_taken(node)).filter_map(|node| node.id).collect();
+        (!is_connected && (has_all_endpoints || members.len() < 2 * taken.len())).then(|| {
+            Error::ClusterReplaced(format!(
+                "no node of cluster {ours} responds, and {address} is now in cluster {theirs}"
+            ))
+        })
+    }
+}
+
+impl KnownNode {
+    /// Returns the cluster that responded to the latest dial, if it was not the client's cluster.
+    fn other_cluster(&self) -> Option<ClusterId> {
+        self.last_error.as_ref()?.other_cluster
+    }
+}

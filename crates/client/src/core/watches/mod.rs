@@ -1,0 +1,468 @@
+//! Watches that survive the failure of their node, without any I/O.
+//!
+//! A *watch* is what the caller sees: one sequence of whole revisions. A *stream* is one node's part of it,
+//! started by a `Watch` request. That request is an ordinary call, so the dispatcher chooses the node and
+//! retries. When a stream ends, the next one starts after the last revision that was received whole, which
+//! leaves no gap and no duplicate.
+//!
+//! | event | reaction |
+//! |---|---|
+//! | the connection breaks | resume immediately |
+//! | the node sends nothing for [`SILENCE_LIMIT`] | cancel its streams, and resume on another node |
+//! | the node ends the stream because it is cut off or removed | resume on another node |
+//! | no node creates the stream | keep trying, however long the outage lasts |
+//! | another cluster has replaced the dispatcher's cluster | fail |
+//! | the new node no longer has the next revision | fail, after the consumer has taken the earlier ones |
+
+mod cursor;
+mod notices;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::Revision;
+use kvstore_core::types::identity::Identity;
+use kvstore_core::wire::client::{KeyRange, RequestBody, RequestError, ResponseBody};
+
+pub use self::cursor::{Changes, WatchOptions};
+use self::cursor::{Cursor, EventsError};
+use self::notices::Notices;
+use super::error::Error;
+use super::known_nodes::LinkId;
+
+/// How long a connection with streams may be silent before its node counts as frozen or unreachable. A
+/// healthy node sends a progress notice every 100 ms.
+const SILENCE_LIMIT: Duration = Duration::from_millis(300);
+/// The timeout of each call that resumes a watch. Another call follows if it fails.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum time between two calls of one watch, so that nodes that end every stream cause no busy loop.
+const RESUME_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Identifies a watch within its dispatcher.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WatchId(pub u64);
+
+/// Identifies a stream by its connection and the id of the request that created it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct StreamId {
+    pub(super) link: LinkId,
+    pub(super) request: u64,
+}
+
+#[derive(Debug)]
+struct Watch {
+    cursor: Cursor,
+    source: Source,
+    /// The identity on whose behalf every stream is requested, if any.
+    caller: Option<Arc<Identity>>,
+    /// The time by which the first stream must be created. `None` once it has been, or if there is no limit.
+    create_by: Option<Instant>,
+    /// The oldest revision in the history when the first stream was created, or `None` until then.
+    oldest: Option<Revision>,
+    /// Whether the watch continues one that its consumer has cancelled.
+    is_reopened: bool,
+    /// How many progress notices the stream's connection had received when the stream was created.
+    notices_before: u64,
+    /// The earliest time for the next call.
+    next_call: Instant,
+    /// Whether the caller has asked for progress and no node has responded yet.
+    awaits_progress: bool,
+}
+
+/// Where a watch's next events come from.
+#[derive(Debug)]
+enum Source {
+    /// A call to create a stream is due or in progress.
+    Pending,
+    Stream(StreamId),
+    Failed(Error),
+}
+
+/// The streams of one connection.
+#[derive(Debug, Default)]
+struct LinkStreams {
+    by_request: BTreeMap<u64, WatchId>,
+    heard_at: Instant,
+    notices: Notices,
+    /// The watches that hold part of a revision. A notice visits only these, since it may complete that
+    /// revision. The other watches look up the notices when they need their position.
+    partial: BTreeSet<WatchId>,
+}
+
+/// All watches of a dispatcher.
+///
+/// Invariant: `links` lists exactly the watches whose source is a stream, and has no empty entry.
+#[derive(Debug, Default)]
+pub(super) struct Watches {
+    all: BTreeMap<WatchId, Watch>,
+    links: BTreeMap<LinkId, LinkStreams>,
+    /// The watches that need a call, with the time at which it may start.
+    due: BTreeSet<(Instant, WatchId)>,
+    /// The unanswered progress requests, by the connection and the request's id.
+    progress_requests: BTreeMap<(LinkId, u64), WatchId>,
+    /// Credit, cancellations and progress requests that the dispatcher must send.
+    outbox: VecDeque<(WatchId, LinkId, RequestBody)>,
+    /// The watches that have something new for their consumer.
+    updated: BTreeSet<WatchId>,
+    /// The horizon in the last progress notice from any node.
+    horizon: Revision,
+}
+
+/// The consumer's side.
+impl Watches {
+    pub(super) fn open(
+        &mut self,
+        id: WatchId,
+        keys: KeyRange,
+        options: WatchOptions,
+        create_by: Option<Instant>,
+    ) {
+        let (cursor, source, next_call) = (Cursor::new(keys, options), Source::Pending, Instant::ZERO);
+        self.all.insert(
+            id,
+            Watch {
+                cursor,
+                source,
+                caller: None,
+                create_by,
+                oldest: None,
+                is_reopened: false,
+                notices_before: 0,
+                next_call,
+                awaits_progress: false,
+            },
+        );
+        self.due.insert((next_call, id));
+    }
+
+    pub(super) fn set_caller(&mut self, id: WatchId, caller: Option<Arc<Identity>>) {
+        self.get_mut(id).caller = caller;
+    }
+
+    pub(super) fn mark_reopened(&mut self, id: WatchId) {
+        self.get_mut(id).is_reopened = true;
+    }
+
+    pub(super) fn close(&mut self, id: WatchId) {
+        self.cancel_stream(id);
+        self.updated.remove(&id);
+        if let Some(watch) = self.all.remove(&id) {
+            self.due.remove(&(watch.next_call, id));
+        }
+    }
+
+    /// Returns the next whole revision, or the error that ended the watch once no revision is left.
+    pub(super) fn take(&mut self, id: WatchId) -> Result<Option<Changes>, Error> {
+        let watch = self.get_mut(id);
+        let changes = watch.cursor.take();
+        if let (None, Source::Failed(error)) = (&changes, &watch.source) {
+            return Err(error.clone());
+        }
+        self.grant(id);
+        Ok(changes)
+    }
+
+    pub(super) fn request_progress(&mut self, id: WatchId) {
+        let watch = self.get_mut(id);
+        watch.awaits_progress = true;
+        if let Source::Stream(stream) = watch.source {
+            self.outbox.push_back((id, stream.link, RequestBody::WatchProgress));
+        }
+    }
+
+    pub(super) fn status(&self, id: WatchId) -> WatchStatus {
+        let watch = &self.all[&id];
+        WatchStatus {
+            revision: watch
+                .cursor
+                .taken_up_to()
+                .max(self.noticed(id).filter(|_| watch.cursor.peek().is_none())),
+            unread_bytes: watch.cursor.peek().map_or(0, |_| watch.cursor.buffered_bytes()),
+            has_credit: watch.cursor.has_credit(),
+            is_created: watch.oldest.is_some(),
+            oldest: watch.oldest.unwrap_or_default(),
+            is_connected: matches!(watch.source, Source::Stream(_)),
+            awaits_progress: watch.awaits_progress,
+            error: if let Source::Failed(error) = &watch.source { Some(error.clone()) } else { None },
+        }
+    }
+
+    pub(super) fn partial(&self) -> impl Iterator<Item = (WatchId, Revision, u64)> {
+        self.links.values().flat_map(|streams| &streams.partial).filter_map(|id| {
+            let cursor = &self.all[id].cursor;
+            Some((*id, cursor.partial_revision()?, cursor.buffered_bytes()))
+        })
+    }
+
+    pub(super) fn horizon(&self) -> Revision {
+        self.horizon
+    }
+
+    pub(super) fn next_updated(&mut self) -> Option<WatchId> {
+        self.updated.pop_first()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+}
+
+/// The state of a watch, as its consumer sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchStatus {
+    /// The revision up to which the consumer has taken all changes. `None` if the watch starts at the current
+    /// revision and no node has said yet which one that is.
+    pub revision: Option<Revision>,
+    /// The [`payload_bytes`](kvstore_core::wire::client::Event::payload_bytes) of the buffered events, or 0 if no whole
+    /// revision is ready to be taken.
+    pub unread_bytes: u64,
+    /// Whether the node may begin another revision before the consumer takes any.
+    pub has_credit: bool,
+    /// Whether a node has created the watch. This stays true while the watch moves to another node.
+    pub is_created: bool,
+    /// The oldest revision in the history when the watch was created, or 0 until then.
+    pub oldest: Revision,
+    /// Whether a node is serving the watch. This is false during a failover or an outage.
+    pub is_connected: bool,
+    /// Whether a progress request is still unanswered.
+    pub awaits_progress: bool,
+    /// The error that ended the watch. Earlier changes may still be waiting to be taken.
+    pub error: Option<Error>,
+}
+
+/// The dispatcher's side.
+impl Watches {
+    /// Returns a watch that needs a new stream, with the request and the deadline for the call.
+    pub(super) fn next_call(&mut self, now: Instant) -> Option<(WatchId, RequestBody, Instant)> {
+        self.due.first().filter(|(at, _)| *at <= now)?;
+        let (_, id) = self.due.pop_first()?;
+        let watch = self.get_mut(id);
+        watch.next_call = now + RESUME_INTERVAL;
+        let request = watch.cursor.restart(watch.oldest.is_some() || watch.is_reopened);
+        Some((id, request, watch.create_by.unwrap_or(now + RESUME_TIMEOUT)))
+    }
+
+    /// Returns the next request to send outside a call, with its watch and connection.
+    pub(super) fn next_request(&mut self) -> Option<(WatchId, LinkId, RequestBody)> {
+        self.outbox.pop_front()
+    }
+
+    pub(super) fn caller(&self, id: WatchId) -> Option<Arc<Identity>> {
+        self.all[&id].caller.clone()
+    }
+
+    pub(super) fn has_requests(&self) -> bool {
+        !self.outbox.is_empty()
+    }
+
+    /// Records the id under which the watch's progress request was sent.
+    pub(super) fn on_progress_requested(&mut self, id: WatchId, link: LinkId, request: u64) {
+        self.progress_requests.insert((link, request), id);
+    }
+
+    pub(super) fn contains(&self, id: WatchId) -> bool {
+        self.all.contains_key(&id)
+    }
+
+    pub(super) fn has_stream(&self, stream: StreamId) -> bool {
+        self.owner_of(stream).is_some()
+    }
+
+    /// Returns when [`next_call`](Self::next_call) or [`take_silent_link`](Self::take_silent_link) may next
+    /// have something to return.
+    pub(super) fn next_due(&self) -> Instant {
+        let silences = self.links.values().map(|streams| streams.heard_at + SILENCE_LIMIT);
+        silences.chain(self.due.first().map(|(at, _)| *at)).min().unwrap_or(Instant::MAX)
+    }
+
+    /// Moves all watches away from a connection that has been silent for too long, and returns it.
+    pub(super) fn take_silent_link(&mut self, now: Instant) -> Option<LinkId> {
+        let (&link, _) = self.links.iter().find(|(_, streams)| streams.heard_at + SILENCE_LIMIT <= now)?;
+        for id in self.watches_on(link) {
+            self.cancel_stream(id);
+            self.resume(id);
+        }
+        Some(link)
+    }
+
+    /// Records that the watch's call created `stream`, when the history reached from `oldest` to `revision`.
+    pub(super) fn on_created(
+        &mut self,
+        now: Instant,
+        id: WatchId,
+        stream: StreamId,
+        revision: Revision,
+        oldest: Revision,
+    ) {
+        let watch = self.get_mut(id);
+        watch.cursor.on_created(revision);
+        watch.oldest.get_or_insert(oldest);
+        (watch.source, watch.create_by) = (Source::Stream(stream), None);
+        if watch.awaits_progress {
+            self.request_progress(id);
+        }
+        let empty = LinkStreams { heard_at: now, ..LinkStreams::default() };
+        let streams = self.links.entry(stream.link).or_insert(empty);
+        streams.by_request.insert(stream.request, id);
+        let notices_before = streams.notices.count();
+        self.get_mut(id).notices_before = notices_before;
+        self.updated.insert(id);
+        self.grant(id);
+    }
+
+    /// Records that the watch's call failed.
+    pub(super) fn on_call_failed(&mut self, id: WatchId, error: Error) {
+        if error.is_transient() && self.get_mut(id).create_by.is_none() {
+            self.resume(id);
+        } else {
+            self.fail(id, error);
+        }
+    }
+
+    /// Records that bytes arrived on `link`. Part of a frame counts too, as a large one may take long.
+    pub(super) fn on_heard(&mut self, now: Instant, link: LinkId) {
+        if let Some(streams) = self.links.get_mut(&link) {
+            streams.heard_at = now;
+        }
+    }
+
+    pub(super) fn on_link_lost(&mut self, link: LinkId) {
+        self.outbox.retain(|(_, to, _)| *to != link);
+        self.progress_requests.retain(|(to, _), _| *to != link);
+        for id in self.watches_on(link) {
+            self.apply_notices(id);
+            self.resume(id);
+        }
+        self.links.remove(&link);
+    }
+
+    /// Handles a frame that belongs to no call. Returns `true` if a stream has ended because its node cannot
+    /// serve it, so that the dispatcher should prefer other nodes.
+    pub(super) fn on_frame(&mut self, stream: StreamId, body: ResponseBody) -> bool {
+        if let ResponseBody::WatchProgress { complete, horizon } = body {
+            self.horizon = horizon;
+            self.on_progress(stream, complete);
+            return false;
+        }
+        let Some(id) = self.owner_of(stream) else { return false };
+        self.apply_notices(id);
+        let failure = match body {
+            ResponseBody::Events { events, complete } => match self.get_mut(id).cursor.on_events(events) {
+                Ok(()) => {
+                    self.advance(id, complete);
+                    return false;
+                }
+                Err(EventsError::TooLarge { revision, limit }) => Some(Error::TooLarge(format!(
+                    "the events of revision {revision} exceed the limit of {limit} bytes: watch fewer keys"
+                ))),
+                Err(EventsError::OutOfOrder) => None,
+            },
+            ResponseBody::Error(RequestError::Store(error)) => Some(Error::Store(error)),
+            _ => None,
+        };
+        self.cancel_stream(id);
+        let is_node_at_fault = failure.is_none();
+        match failure {
+            Some(error) => self.fail(id, error),
+            None => self.resume(id),
+        }
+        is_node_at_fault
+    }
+
+    fn on_progress(&mut self, stream: StreamId, complete: Revision) {
+        let requester = self.progress_requests.remove(&(stream.link, stream.request));
+        let Some(streams) = self.links.get_mut(&stream.link) else { return };
+        streams.notices.push(complete);
+        for id in Vec::from_iter(streams.partial.iter().copied()) {
+            self.advance(id, complete);
+        }
+        if let Some(id) = requester.filter(|id| self.link_of(*id) == Some(stream.link)) {
+            self.advance(id, complete);
+            self.get_mut(id).awaits_progress = false;
+            self.updated.insert(id);
+        }
+    }
+
+    /// Returns the highest progress notice that applies to the watch's current stream.
+    fn noticed(&self, id: WatchId) -> Option<Revision> {
+        self.links.get(&self.link_of(id)?)?.notices.highest_after(self.all[&id].notices_before)
+    }
+
+    fn apply_notices(&mut self, id: WatchId) {
+        if let Some(complete) = self.noticed(id) {
+            self.advance(id, complete);
+        }
+    }
+
+    /// Records that the watch's stream has delivered all events up to `complete`.
+    fn advance(&mut self, id: WatchId, complete: Revision) {
+        let cursor = &mut self.get_mut(id).cursor;
+        cursor.on_complete(complete);
+        let is_partial = cursor.partial_revision().is_some();
+        if cursor.peek().is_some() {
+            self.updated.insert(id);
+        }
+        let streams = self.link_of(id).and_then(|link| self.links.get_mut(&link));
+        let partial = &mut streams.expect("every stream is listed under its link").partial;
+        match is_partial {
+            true => partial.insert(id),
+            false => partial.remove(&id),
+        };
+    }
+
+    fn grant(&mut self, id: WatchId) {
+        let watch = self.get_mut(id);
+        if let Source::Stream(StreamId { link, request }) = watch.source
+            && let Some(bytes) = watch.cursor.grant()
+        {
+            self.outbox.push_back((id, link, RequestBody::WatchCredit { watch: request, bytes }));
+        }
+    }
+
+    /// Forgets the watch's stream, if it has one, and asks the node to end it.
+    fn cancel_stream(&mut self, id: WatchId) {
+        self.apply_notices(id);
+        let Some(Watch { source: Source::Stream(StreamId { link, request }), .. }) = self.all.get(&id) else {
+            return;
+        };
+        self.outbox.push_back((id, *link, RequestBody::CancelWatch { watch: *request }));
+        let streams = self.links.get_mut(link).expect("every stream is listed under its link");
+        streams.by_request.remove(request);
+        streams.partial.remove(&id);
+        if streams.by_request.is_empty() {
+            self.links.remove(link);
+        }
+    }
+
+    fn resume(&mut self, id: WatchId) {
+        let watch = self.get_mut(id);
+        watch.source = Source::Pending;
+        let at = watch.next_call;
+        self.due.insert((at, id));
+    }
+
+    fn fail(&mut self, id: WatchId, error: Error) {
+        self.get_mut(id).source = Source::Failed(error);
+        self.updated.insert(id);
+    }
+
+    fn link_of(&self, id: WatchId) -> Option<LinkId> {
+        if let Source::Stream(stream) = self.all.get(&id)?.source { Some(stream.link) } else { None }
+    }
+
+    fn watches_on(&self, link: LinkId) -> Vec<WatchId> {
+        self.links.get(&link).into_iter().flat_map(|streams| streams.by_request.values().copied()).collect()
+    }
+
+    fn owner_of(&self, stream: StreamId) -> Option<WatchId> {
+        self.links.get(&stream.link)?.by_request.get(&stream.request).copied()
+    }
+
+    fn get_mut(&mut self, id: WatchId) -> &mut Watch {
+        self.all.get_mut(&id).expect("the watch is open")
+    }
+}
+
+#[cfg(test)]
+mod tests;

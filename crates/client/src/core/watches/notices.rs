@@ -1,0 +1,37 @@
+//! The progress notices of one connection, stored so that a notice does not have to visit its watches.
+
+use kvstore_core::types::Revision;
+
+/// The most notices that are kept. Ignoring one is safe, because it only delays progress.
+const MAX_KEPT: usize = 64;
+
+/// A notice applies to the streams that were created before it, and may be lower than an earlier one. So a
+/// stream remembers [`count`](Self::count) at its creation, and looks up the highest notice since then.
+///
+/// Invariant: in `kept`, the numbers ascend and the revisions descend.
+#[derive(Debug, Default)]
+pub(super) struct Notices {
+    count: u64,
+    /// The number and the revision of each notice that is higher than all later ones.
+    kept: Vec<(u64, Revision)>,
+}
+
+impl Notices {
+    /// Returns how many notices have arrived.
+    pub(super) fn count(&self) -> u64 {
+        self.count
+    }
+
+    pub(super) fn push(&mut self, complete: Revision) {
+        while self.kept.pop_if(|(_, earlier)| *earlier <= complete).is_some() {}
+        if self.kept.len() < MAX_KEPT {
+            self.kept.push((self.count, complete));
+        }
+        self.count += 1;
+    }
+
+    /// Returns the highest revision among the notices after the first `count`.
+    pub(super) fn highest_after(&self, count: u64) -> Option<Revision> {
+        self.kept.iter().find(|(number, _)| count <= *number).map(|(_, complete)| *complete)
+    }
+}

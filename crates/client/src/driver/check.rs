@@ -1,0 +1,158 @@
+//! Argument validation. It runs before anything is sent, so a request that fails here certainly had no
+//! effect.
+
+use kvstore_core::wire::address::parse_reachable;
+use kvstore_core::wire::client::{
+    DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd, RequestBody,
+    StoreError, Txn,
+};
+use kvstore_core::wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+
+use crate::core::Error;
+
+/// Checks that there is at least one endpoint and that each has the form `HOST:PORT`.
+pub(super) fn check_endpoints(endpoints: &[String]) -> Result<(), Error> {
+    if endpoints.is_empty() {
+        return Err(Error::Invalid("no endpoint given: specify at least one node as HOST:PORT".into()));
+    }
+    let is_endpoint = |endpoint: &&String| {
+        let port = endpoint.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
+        port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port != 0))
+    };
+    match endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
+        Some(wrong) => Err(Error::Invalid(format!("endpoint {wrong:?} is not HOST:PORT"))),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the key and values of `operation` are within the size limits.
+pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
+    match operation {
+        Operation::Delete { key } => check_key(key),
+        Operation::Put { key, value } => check_key(key).and_then(|()| check_value(value)),
+        Operation::CompareAndSet { key, expected, new } => {
+            check_key(key)?;
+            expected.as_ref().map_or(Ok(()), |expected| check_value(expected))?;
+            check_value(new)
+        }
+        Operation::Txn(txn) => check_txn(txn),
+        Operation::Follow { step, .. } if step.is_too_large() => {
+            Err(Error::TooLarge("the step has too many pairs, leases or bytes".into()))
+        }
+        Operation::Follow { step, .. } => step
+            .pairs()
+            .iter()
+            .try_for_each(|pair| check_key(&pair.key).and_then(|()| check_value(&pair.value))),
+        Operation::CloseSession { .. }
+        | Operation::GrantLease { .. }
+        | Operation::RevokeLease { .. }
+        | Operation::Compact { .. }
+        | Operation::SetHistoryLimit { .. }
+        | Operation::SetHistoryAge { .. }
+        | Operation::SetLeaseLimit { .. } => Ok(()),
+    }
+}
+
+/// Checks that `body` can be sent as a single call, and is within the size limits.
+pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
+    match body {
+        RequestBody::Get { key, .. } => check_key(key),
+        RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => check_keys(&range.keys),
+        RequestBody::LeaseInfo { keys_from: Some(start), .. } => {
+            check_size("range bound", start, MAX_BOUND_BYTES)
+        }
+        RequestBody::Read { txn, .. } => check_txn(txn),
+        RequestBody::Limited { body, .. } if body.can_be_limited() => check_request(body),
+        RequestBody::Limited { .. } => {
+            Err(Error::Invalid("only a read of keys or leases can be limited".into()))
+        }
+        RequestBody::ChangeMembers { change, .. } => check_change(change),
+        RequestBody::Write(_) => Err(Error::Invalid("a write must be started with Driver::write".into())),
+        RequestBody::Forwarded { .. } => {
+            Err(Error::Invalid("a forwarded request must be started with Driver::on_behalf_of".into()))
+        }
+        RequestBody::Watch { .. }
+        | RequestBody::WatchCredit { .. }
+        | RequestBody::CancelWatch { .. }
+        | RequestBody::WatchProgress => {
+            Err(Error::Invalid("a watch must be started with Driver::watch".into()))
+        }
+        RequestBody::Status
+        | RequestBody::Transfer { .. }
+        | RequestBody::ListSessions
+        | RequestBody::Snapshot
+        | RequestBody::Backup { .. }
+        | RequestBody::Export(_)
+        | RequestBody::RecordBackup
+        | RequestBody::Members
+        | RequestBody::History
+        | RequestBody::RenewLease { .. }
+        | RequestBody::LeaseInfo { .. }
+        | RequestBody::ListLeases => Ok(()),
+    }
+}
+
+/// Checks that a node can decode `txn`: its depth, its number of operations, and its sizes are within the
+/// limits.
+fn check_txn(txn: &Txn) -> Result<(), Error> {
+    txn.check_limits().map_err(Error::Store)?;
+    check_txn_keys(txn)?;
+    check_length("transaction", txn.payload_bytes(), MAX_REQUEST_BYTES)
+}
+
+fn check_txn_keys(txn: &Txn) -> Result<(), Error> {
+    txn.compares.iter().try_for_each(|compare| check_keys(&compare.keys))?;
+    txn.ops().try_for_each(|op| match op {
+        Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. }) => check_keys(keys),
+        Op::Put(put) => check_size("key", &put.key, MAX_KEY_BYTES),
+        Op::Txn(nested) => check_txn_keys(nested),
+    })
+}
+
+/// Checks that the ends of `keys` are within the size limit.
+pub(super) fn check_keys(keys: &KeyRange) -> Result<(), Error> {
+    match &keys.end {
+        RangeEnd::Single => return check_size("key", &keys.start, MAX_KEY_BYTES),
+        RangeEnd::Before(end) => check_size("range end", end, MAX_BOUND_BYTES)?,
+        RangeEnd::Unbounded => {}
+    }
+    check_size("range start", &keys.start, MAX_BOUND_BYTES)
+}
+
+/// Checks that a change names no more members than a cluster can have, and no invalid address.
+pub(crate) fn check_change(change: &MemberChange) -> Result<(), Error> {
+    match change {
+        MemberChange::Remove { ids, .. } if ids.len() > MAX_MEMBERS => {
+            let all = ids.len();
+            Err(Error::Invalid(format!("{all} members were given, but a cluster has at most {MAX_MEMBERS}")))
+        }
+        MemberChange::Move { address, .. } if parse_reachable(address).as_ref() != Some(address) => {
+            Err(Error::Invalid(format!("{address:?} is not a HOST:PORT at which a node can be reached")))
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {
+    if key.is_empty() {
+        return Err(Error::Store(StoreError::EmptyKey));
+    }
+    check_size("key", key, MAX_KEY_BYTES)
+}
+
+fn check_value(value: &[u8]) -> Result<(), Error> {
+    check_size("value", value, MAX_VALUE_BYTES)
+}
+
+fn check_size(what: &str, bytes: &[u8], limit: usize) -> Result<(), Error> {
+    check_length(what, bytes.len(), limit)
+}
+
+fn check_length(what: &str, size: usize, limit: usize) -> Result<(), Error> {
+    if limit < size {
+        return Err(Error::TooLarge(format!(
+            "{what} of {size} bytes exceeds the limit of {limit}: split it"
+        )));
+    }
+    Ok(())
+}

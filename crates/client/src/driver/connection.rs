@@ -1,0 +1,159 @@
+//! The client side of one connection: sends the client hello and requests, and receives the server hello and
+//! responses. The driver and the simulator both use it.
+
+use std::collections::VecDeque;
+use std::io;
+
+use kvstore_core::wire::client::{Request, Response};
+use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::hello::{Reject, ServerHello};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
+use kvstore_net::{SocketIo, Stream};
+
+/// Returns the encoded client hello, which is the first frame on every connection.
+#[must_use]
+pub fn hello() -> Writer {
+    let mut out = Writer::new();
+    frame::encode(FrameKind::ClientHello, &mut out, |_| {});
+    out
+}
+
+/// A message from a node to a client.
+#[derive(Clone, Debug)]
+pub enum ServerFrame {
+    /// The server hello, which is the node's first message.
+    ServerHello(ServerHello),
+    /// The response to a request.
+    Response(Response),
+}
+
+/// A stream to a node, with the framing of the client protocol on top.
+#[derive(Debug)]
+pub struct NodeConnection<S> {
+    /// The underlying stream. The caller polls it and reads from it.
+    pub stream: Stream<S>,
+    /// The requests that are not completely written yet, as (end offset in the output stream, request id).
+    unsent: VecDeque<(u64, u64)>,
+    has_server_hello: bool,
+}
+
+impl<S: SocketIo> NodeConnection<S> {
+    /// Wraps `stream`, and queues the client hello as its first output.
+    pub fn new(mut stream: Stream<S>) -> Self {
+        stream.output().put(hello().as_slice());
+        Self { stream, unsent: VecDeque::new(), has_server_hello: false }
+    }
+
+    /// Appends a request to the output buffer. Nothing is written until the next flush.
+    pub fn queue(&mut self, request: &Request) {
+        frame::encode(FrameKind::Request, self.stream.output(), |out| request.encode(out));
+        self.unsent.push_back((self.stream.end_of_output(), request.id));
+    }
+
+    /// Writes as much output as the stream accepts, and returns whether any bytes were written.
+    ///
+    /// # Errors
+    /// If the write fails, returns the ids of the requests that were not completely written. Input that has
+    /// already arrived can still be read.
+    pub fn flush(&mut self) -> Result<bool, Vec<u64>> {
+        let result = self.stream.flush();
+        let written = self.stream.written();
+        while self.unsent.pop_front_if(|(end, _)| *end <= written).is_some() {}
+        match result {
+            Ok(taken) => Ok(taken > 0),
+            Err(_) => Err(self.take_unsent()),
+        }
+    }
+
+    /// Returns the ids of the requests that were not completely written. Call this only before closing the
+    /// connection. A node ignores a partial frame, so none of them can have been applied.
+    pub fn take_unsent(&mut self) -> Vec<u64> {
+        let written = self.stream.written();
+        self.unsent.drain(..).filter(|(end, _)| written < *end).map(|(_, request)| request).collect()
+    }
+
+    /// Decodes the next message from the input buffer, or returns `None` if no complete frame has arrived.
+    ///
+    /// # Errors
+    /// Fails if the frame is malformed or unexpected, or if the node rejects the connection.
+    pub fn next_said(&mut self) -> io::Result<Option<ServerFrame>> {
+        let Some(frame) =
+            frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES).map_err(protocol_error)?
+        else {
+            self.stream.compact();
+            return Ok(None);
+        };
+        match frame.kind {
+            FrameKind::ServerHello if !self.has_server_hello => {
+                self.has_server_hello = true;
+                let server_hello =
+                    ServerHello::decode(&mut Reader::new(frame.payload)).map_err(protocol_error)?;
+                Ok(Some(ServerFrame::ServerHello(server_hello)))
+            }
+            FrameKind::Response if self.has_server_hello => {
+                Ok(Some(ServerFrame::Response(Response::decode(frame.payload).map_err(protocol_error)?)))
+            }
+            _ => Err(unexpected(frame)),
+        }
+    }
+}
+
+/// Converts an unexpected frame to an error. For a rejection, the error carries the node's reason.
+fn unexpected(frame: Frame) -> io::Error {
+    let rejection =
+        (frame.kind == FrameKind::Reject).then(|| Reject::decode(&mut Reader::new(frame.payload)));
+    match rejection {
+        Some(Ok(rejection)) => io::Error::other(rejection),
+        Some(Err(error)) => protocol_error(error),
+        None => io::Error::other(format!("unexpected frame {:?}", frame.kind)),
+    }
+}
+
+fn protocol_error(error: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("not a kvstore node of a compatible version: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use kvstore_core::wire::client::RequestBody;
+    use kvstore_net::test_util::ScriptedSocket;
+
+    use super::*;
+
+    fn connection(
+        reads: impl IntoIterator<Item = io::Result<Vec<u8>>>,
+        writes: impl IntoIterator<Item = io::Result<usize>>,
+    ) -> NodeConnection<ScriptedSocket> {
+        let (reads, writes) = (reads.into_iter().collect(), writes.into_iter().collect());
+        NodeConnection::new(Stream::connected(ScriptedSocket { reads, writes, ..ScriptedSocket::default() }))
+    }
+
+    #[test]
+    fn failed_flush_returns_only_incompletely_written_requests() {
+        let request =
+            |id| Request { id, time_left_ms: 1, unresponsive_leader: None, body: RequestBody::Status };
+        let hello = hello().len();
+        let mut alone = connection([], []);
+        alone.queue(&request(1));
+        let one = alone.stream.unsent() - hello;
+        for (taken, unsent) in
+            [(0, &[1, 2, 3][..]), (1, &[1, 2, 3]), (one - 1, &[1, 2, 3]), (one, &[2, 3]), (2 * one, &[3])]
+        {
+            let mut connection = connection([], [Ok(hello + taken), Err(ErrorKind::BrokenPipe.into())]);
+            (1..=3).for_each(|id| connection.queue(&request(id)));
+            assert_eq!(connection.flush(), Err(unsent.to_vec()), "{taken} bytes");
+            assert_eq!(connection.stream.unsent(), 0);
+        }
+    }
+
+    #[test]
+    fn connection_can_still_be_read_after_a_write_error() {
+        let mut connection = connection([Ok(b"KV".to_vec())], [Err(ErrorKind::BrokenPipe.into())]);
+        assert_eq!(connection.flush(), Err(Vec::new()), "the hello is not a request");
+        let mut buffer = [0; 64];
+        assert_eq!(connection.stream.read(&mut buffer).unwrap(), 2);
+        assert_eq!(connection.stream.read(&mut buffer).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+    }
+}

@@ -1,0 +1,366 @@
+//! One link to a node: resolves its name, tries its addresses in order, and then carries its messages.
+//!
+//! Resolving a host name can block, so it runs on a short-lived thread. Dials to the same name [share one
+//! lookup](super::lookups). Nothing else blocks.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::client::Request;
+use kvstore_net::tls::{Credential, Tls};
+use kvstore_net::{Readiness, Stream, resolve};
+use mio::Token;
+use mio::net::UnixStream;
+
+use super::connection::{NodeConnection, ServerFrame};
+use super::lookups::Lookups;
+use super::{ClientSocket, Registration};
+use crate::core::DIAL_LIMIT;
+
+/// The size of the read buffer.
+const READ_BYTES: usize = 256 << 10;
+/// The time limit for one address of a host name, when more addresses remain to be tried.
+const ADDRESS_LIMIT: Duration = Duration::from_millis(250);
+
+/// The host name lookups in progress. All clients in the process share them, because a lookup can outlive the
+/// client that started it.
+static LOOKUPS: Lookups = Lookups::new();
+
+thread_local! {
+    /// The read buffer. All drivers on a thread share it, because a benchmark has thousands of them.
+    static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
+}
+
+/// Something that happened on a link.
+#[derive(Debug)]
+pub(super) enum LinkEvent {
+    /// A complete message arrived from the node.
+    Frame(ServerFrame),
+    /// Part of a message arrived, or output was written after the connection had been full.
+    Progress,
+    /// The request with this id was not completely written, and never will be.
+    NotSent(u64),
+}
+
+/// Opens links, and registers their sockets with the poll.
+#[derive(Debug)]
+pub(super) struct Dialler {
+    registration: Registration,
+    /// The number of tokens assigned so far.
+    tokens: u32,
+    /// The key and certificate for new connections, or `None` for plain TCP.
+    pub(super) tls: Option<Credential>,
+}
+
+/// A dial, or the connection that it opened. Dropping it closes the connection.
+#[derive(Debug)]
+pub(super) struct Link {
+    token: Token,
+    /// Whether a poll event has arrived since the link was last advanced.
+    has_event: bool,
+    stage: Stage,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Resolving {
+        addresses: Receiver<io::Result<Vec<SocketAddr>>>,
+        /// Causes a poll event when the lookup's thread closes the other end.
+        _signal: UnixStream,
+    },
+    Open(Box<Open>),
+}
+
+/// A socket that is connecting or connected.
+#[derive(Debug)]
+struct Open {
+    connection: NodeConnection<Box<dyn ClientSocket>>,
+    /// The name's remaining addresses, each with its time limit. They are kept until the node sends something,
+    /// because the kernel accepts connections even for a stopped process.
+    untried: VecDeque<(SocketAddr, Duration)>,
+    /// When to try the next address, if there is one.
+    give_up_at: Instant,
+}
+
+impl Dialler {
+    pub(super) fn new(registration: Registration, tls: Option<Credential>) -> Self {
+        Self { registration, tokens: 0, tls }
+    }
+
+    /// Starts dialling a `HOST:PORT`.
+    pub(super) fn dial(&mut self, name: String, now: Instant) -> io::Result<Link> {
+        if let Ok(address) = name.parse() {
+            return self.connect(&[address], now);
+        }
+        let (token, (mut signal, other_end)) = (self.take_token(), UnixStream::pair()?);
+        self.registration.registry.register_lookup(token, &mut signal)?;
+        let (found, addresses) = mpsc::channel();
+        thread::Builder::new().name("kv-client-name".to_owned()).spawn(move || {
+            // Sending fails only if the dial has been abandoned.
+            let _ = found.send(LOOKUPS.resolve(&name, DIAL_LIMIT, resolve));
+            drop(other_end);
+        })?;
+        Ok(Link { token, has_event: false, stage: Stage::Resolving { addresses, _signal: signal } })
+    }
+
+    /// Starts trying `addresses` in order. They share [`DIAL_LIMIT`], so an unresponsive one cannot use up the
+    /// time for the rest.
+    fn connect(&mut self, addresses: &[SocketAddr], now: Instant) -> io::Result<Link> {
+        self.connect_to_next(addresses.iter().copied().zip(shares(addresses.len())).collect(), now)
+    }
+
+    fn connect_to_next(
+        &mut self,
+        mut untried: VecDeque<(SocketAddr, Duration)>,
+        now: Instant,
+    ) -> io::Result<Link> {
+        let mut last_error = None;
+        while let Some((address, limit)) = untried.pop_front() {
+            let token = self.take_token();
+            match self.registration.registry.connect(token, address) {
+                Ok(socket) => {
+                    let connection = NodeConnection::new(Stream::dialled(socket));
+                    let open = Open { connection, untried, give_up_at: now + limit };
+                    return Ok(Link { token, has_event: false, stage: Stage::Open(Box::new(open)) });
+                }
+                Err(error) => last_error = Some(error),
+            }
+        }
+        Err(last_error.unwrap_or_else(|| io::Error::other("the name has no address")))
+    }
+
+    fn take_token(&mut self) -> Token {
+        self.tokens = self.tokens.wrapping_add(1);
+        Token(self.registration.first_token.0 + self.tokens as usize)
+    }
+}
+
+impl Link {
+    pub(super) fn token(&self) -> Token {
+        self.token
+    }
+
+    pub(super) fn on_event(&mut self, readiness: Readiness) {
+        self.has_event = true;
+        if let Stage::Open(open) = &mut self.stage {
+            open.connection.stream.on_event(readiness);
+        }
+    }
+
+    /// Returns when the link must be advanced even without a poll event.
+    pub(super) fn next_due(&self) -> Instant {
+        let Stage::Open(open) = &self.stage else { return Instant::MAX };
+        match open.has_input() {
+            true => Instant::ZERO,
+            false if open.untried.is_empty() => Instant::MAX,
+            false => open.give_up_at,
+        }
+    }
+
+    /// Returns the number of bytes that wait to be written to the socket.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        match &self.stage {
+            Stage::Open(open) => open.connection.stream.unsent(),
+            Stage::Resolving { .. } => 0,
+        }
+    }
+
+    /// Returns the TLS session, if one has been started.
+    pub(super) fn tls(&mut self) -> Option<&mut Tls> {
+        match &mut self.stage {
+            Stage::Open(open) => open.connection.stream.tls_mut(),
+            Stage::Resolving { .. } => None,
+        }
+    }
+
+    /// Appends a request to the output. Nothing is written until the next flush.
+    pub(super) fn queue(&mut self, request: &Request) {
+        if let Stage::Open(open) = &mut self.stage {
+            open.connection.queue(request);
+        }
+    }
+
+    /// Writes as much output as the socket accepts. If the connection is broken, returns the ids of the
+    /// requests that were not completely written.
+    pub(super) fn flush(&mut self) -> Vec<u64> {
+        match &mut self.stage {
+            Stage::Open(open) => open.connection.flush().err().unwrap_or_default(),
+            Stage::Resolving { .. } => Vec::new(),
+        }
+    }
+
+    /// Continues the dial or reads once, and reports the resulting events.
+    ///
+    /// # Errors
+    /// Fails if the dial has failed or the connection is lost. The link must then be dropped.
+    pub(super) fn advance(
+        &mut self,
+        dialler: &mut Dialler,
+        now: Instant,
+        mut report: impl FnMut(LinkEvent),
+    ) -> io::Result<()> {
+        if !std::mem::take(&mut self.has_event) && now < self.next_due() {
+            return Ok(());
+        }
+        match &mut self.stage {
+            Stage::Resolving { addresses, .. } => {
+                let unresolved = |cause: io::Error| {
+                    io::Error::new(cause.kind(), format!("the name cannot be resolved: {cause}"))
+                };
+                if let Ok(found) = addresses.try_recv() {
+                    *self = dialler.connect(&found.map_err(unresolved)?, now)?;
+                }
+            }
+            Stage::Open(open) => {
+                let result = open.exchange(dialler.tls.as_ref(), &mut report);
+                if !open.untried.is_empty() && (result.is_err() || open.give_up_at <= now) {
+                    *self = dialler.connect_to_next(std::mem::take(&mut open.untried), now)?;
+                } else if result.is_err() {
+                    open.connection.take_unsent().into_iter().map(LinkEvent::NotSent).for_each(report);
+                    return result;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Open {
+    /// Returns whether a read may return data, or the error that has broken the connection.
+    fn has_input(&self) -> bool {
+        let stream = &self.connection.stream;
+        stream.is_readable() || stream.is_connected() && stream.is_write_closed()
+    }
+
+    /// Completes the connect, writes blocked output, and reads once.
+    fn exchange(&mut self, tls: Option<&Credential>, report: &mut impl FnMut(LinkEvent)) -> io::Result<()> {
+        let stream = &mut self.connection.stream;
+        if !stream.is_connected() {
+            if !stream.finish_connect()? {
+                return Ok(());
+            }
+            // Start TLS only now: computing its hello is expensive, and would be wasted on a refused dial.
+            tls.map_or(Ok(()), |tls| stream.secure(tls.dial()))?;
+        }
+        match self.connection.flush() {
+            Ok(true) => report(LinkEvent::Progress),
+            Ok(false) => {}
+            Err(requests) => requests.into_iter().map(LinkEvent::NotSent).for_each(&mut *report),
+        }
+        if !self.has_input() {
+            return Ok(());
+        }
+        let read = BUFFER.with_borrow_mut(|buffer| self.connection.stream.read(buffer));
+        // A rejected certificate also shows that the address is the right one.
+        if read.as_ref().map_or_else(|error| error.kind() == ErrorKind::InvalidData, |count| *count > 0) {
+            self.untried.clear();
+        }
+        while let Some(frame) = self.connection.next_said()? {
+            report(LinkEvent::Frame(frame));
+        }
+        if read? > 0 && self.connection.stream.arriving() > 0 {
+            report(LinkEvent::Progress);
+        }
+        Ok(())
+    }
+}
+
+/// Splits the dial timeout among `count` addresses. The last address gets all the remaining time.
+fn shares(count: usize) -> impl Iterator<Item = Duration> {
+    let mut left = DIAL_LIMIT;
+    (0..count).map(move |tried| {
+        let untried = u32::try_from(count - tried).unwrap_or(u32::MAX);
+        let share = if untried == 1 { left } else { (left / untried).min(ADDRESS_LIMIT) };
+        left -= share;
+        share
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::{TcpListener, TcpStream};
+    use std::sync::Arc;
+
+    use kvstore_core::time::Clock;
+    use kvstore_net::readiness;
+    use mio::{Events, Poll};
+    use socket2::{Domain, Socket, Type};
+
+    use super::*;
+
+    /// Dials `addresses`, and returns the first bytes that one of them sends.
+    fn first_response(addresses: &[SocketAddr]) -> Vec<u8> {
+        let (mut poll, mut events, clock) = (Poll::new().unwrap(), Events::with_capacity(8), Clock::start());
+        let registry = Arc::new(poll.registry().try_clone().unwrap());
+        let mut dialler = Dialler::new(Registration { registry, first_token: Token(0) }, None);
+        let mut link = dialler.connect(addresses, clock.now()).unwrap();
+        loop {
+            if let Stage::Open(open) = &link.stage
+                && open.connection.stream.arriving() > 0
+            {
+                return open.connection.stream.input.to_vec();
+            }
+            let timeout = link.next_due().since(clock.now()).min(Duration::from_secs(60));
+            poll.poll(&mut events, Some(timeout)).unwrap();
+            events.iter().for_each(|event| link.on_event(readiness(event)));
+            link.advance(&mut dialler, clock.now(), drop).unwrap();
+        }
+    }
+
+    /// Binds to a free port below the ephemeral range that outgoing connections use.
+    fn bind<T>(bind: impl FnMut(SocketAddr) -> io::Result<T>) -> T {
+        let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
+        let addresses = (first..30_000).map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        addresses.map(bind).find_map(Result::ok).expect("a free port")
+    }
+
+    /// Returns a listener that never responds to dials because its accept queue is full, the sockets that
+    /// fill the queue, and its address.
+    fn black_hole() -> (Socket, Vec<Socket>, SocketAddr) {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        bind(|address| socket.bind(&address.into()));
+        socket.listen(0).unwrap();
+        let address = socket.local_addr().unwrap();
+        let dial = || {
+            let dialler = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+            dialler.set_nonblocking(true).unwrap();
+            let _ = dialler.connect(&address);
+            dialler
+        };
+        let fillers = (0..8).map(|_| dial()).collect();
+        (socket, fillers, address.as_socket().unwrap())
+    }
+
+    #[test]
+    fn unresponsive_address_does_not_block_the_next_one() {
+        let (hole, stopped, listener) = (black_hole(), bind(TcpListener::bind), bind(TcpListener::bind));
+        let (stopped, live) = (stopped.local_addr().unwrap(), listener.local_addr().unwrap());
+        thread::spawn(move || {
+            let connected = |stream: io::Result<TcpStream>| {
+                let mut stream = stream.unwrap();
+                stream.write_all(b"K").unwrap();
+                stream
+            };
+            listener.incoming().map(connected).collect::<Vec<_>>() // Keep all connections open.
+        });
+        for addresses in
+            [vec![hole.2, live], vec![stopped, live], vec![hole.2, stopped, hole.2, live], vec![live, hole.2]]
+        {
+            assert_eq!(first_response(&addresses), b"K");
+        }
+    }
+
+    #[test]
+    fn address_timeouts_add_up_to_the_dial_timeout() {
+        for count in 1..50 {
+            assert_eq!(shares(count).sum::<Duration>(), DIAL_LIMIT, "{count} addresses");
+            assert!(shares(count).all(|share| !share.is_zero()), "one of {count} is never tried");
+        }
+    }
+}

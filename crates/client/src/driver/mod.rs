@@ -1,0 +1,265 @@
+//! The client's socket I/O.
+//!
+//! A [`Driver`] runs a [`Dispatcher`] over TCP, inside a mio poll loop that its owner provides. `link` dials
+//! one node, `lookups` resolves host names, and [`connection`] encodes requests and decodes responses.
+
+mod calls;
+pub(super) mod check;
+pub mod connection;
+mod forwarding;
+mod link;
+mod lookups;
+mod network;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::wire::client::Request;
+use kvstore_net::tls::Credential;
+use kvstore_net::{Readiness, readiness};
+use mio::Token;
+use mio::event::Event;
+
+use self::connection::ServerFrame;
+pub use self::forwarding::Forwarder;
+use self::link::{Dialler, Link, LinkEvent};
+pub use self::network::{ClientSocket, Network};
+use super::core::dispatcher::{Action, CallId, Completion, Dispatcher};
+use super::core::{Error, LinkId};
+
+/// The number of consecutive poll tokens that one [`Driver`] uses. Every socket gets a new token, so that a
+/// late event cannot be mistaken for one of a newer socket.
+pub const TOKENS_PER_DRIVER: usize = 1 << 32;
+
+/// How often a client asks a node for the current members, unless it is given another interval.
+pub const MEMBER_REFRESH: Duration = Duration::from_secs(10);
+/// The shortest interval between two requests for the current members.
+const MIN_MEMBER_REFRESH: Duration = Duration::from_millis(10);
+/// How often the certificates of open connections are compared with the credential.
+const CERTIFICATE_CHECK: Duration = Duration::from_millis(500);
+
+/// Where a [`Driver`] registers its sockets.
+#[derive(Clone, Debug)]
+pub struct Registration {
+    /// The [`mio::Registry`] of the owner's poll. Many drivers can share it.
+    pub registry: Arc<dyn Network>,
+    /// The first of the [`TOKENS_PER_DRIVER`] tokens that are reserved for this driver.
+    pub first_token: Token,
+}
+
+/// A client that never blocks, and has no poll or clock of its own.
+///
+/// The owner starts calls with [`write`](Self::write) and [`request`](Self::request), and passes the poll
+/// events with this driver's tokens to [`on_event`](Self::on_event). Nothing is sent or received until the next
+/// [`turn`](Self::turn). A turn is due after an event, after any change to the calls or watches, and at the
+/// time that the last turn returned. After it, take the results from [`next_finished`](Self::next_finished)
+/// and [`next_updated_watch`](Self::next_updated_watch).
+#[derive(Debug)]
+pub struct Driver {
+    dispatcher: Dispatcher,
+    dialler: Dialler,
+    /// Invariant: holds exactly the links that the dispatcher has dialled and that are not closed or lost.
+    links: BTreeMap<LinkId, Link>,
+    finished: VecDeque<(CallId, Result<Completion, Error>)>,
+    /// When to check the certificates next. No turn is due for that, because a connection is used only in turns.
+    next_certificate_check: Instant,
+}
+
+impl Driver {
+    /// Creates a driver for these `HOST:PORT` endpoints, in order of preference for reads. It uses plain TCP
+    /// if `tls` is `None`. The first call or watch opens a connection.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`.
+    #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic dispatcher")]
+    pub fn connect(
+        endpoints: &[String],
+        tls: Option<Credential>,
+        registration: Registration,
+    ) -> Result<Self, Error> {
+        Self::with_seed(endpoints, tls, registration, rand::random())
+    }
+
+    /// Creates a driver like [`connect`](Self::connect), whose random choices follow from `seed`. They include
+    /// its client ids, so no two drivers of a cluster may ever have the same seed.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`.
+    #[doc(hidden)]
+    pub fn with_seed(
+        endpoints: &[String],
+        tls: Option<Credential>,
+        registration: Registration,
+        seed: u64,
+    ) -> Result<Self, Error> {
+        check::check_endpoints(endpoints)?;
+        let mut driver = Self::new(Dispatcher::new(endpoints, seed), tls, registration);
+        driver.set_member_refresh(MEMBER_REFRESH);
+        Ok(driver)
+    }
+
+    /// Sets how often the driver asks a node for the current members, so that it can follow a cluster whose
+    /// members are all replaced. The default is [`MEMBER_REFRESH`], and the minimum 10 ms. `Duration::MAX`
+    /// turns this off.
+    pub fn set_member_refresh(&mut self, interval: Duration) {
+        self.dispatcher.set_member_refresh(interval.max(MIN_MEMBER_REFRESH));
+    }
+
+    /// Creates a driver for `dispatcher`. It uses plain TCP if `tls` is `None`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(dispatcher: Dispatcher, tls: Option<Credential>, registration: Registration) -> Self {
+        let dialler = Dialler::new(registration, tls);
+        Self {
+            dispatcher,
+            dialler,
+            links: BTreeMap::new(),
+            finished: VecDeque::new(),
+            next_certificate_check: Instant::ZERO,
+        }
+    }
+
+    /// Returns the dispatcher that this driver runs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dispatcher(&self) -> &Dispatcher {
+        &self.dispatcher
+    }
+
+    /// Returns the dispatcher, to start or cancel calls. Nothing is sent until the next turn.
+    #[doc(hidden)]
+    pub fn dispatcher_mut(&mut self) -> &mut Dispatcher {
+        &mut self.dispatcher
+    }
+
+    /// Returns the key and certificate for new connections.
+    #[must_use]
+    pub fn tls(&self) -> Option<&Credential> {
+        self.dialler.tls.as_ref()
+    }
+
+    /// Uses `credential` from now on. Connections with another certificate are replaced once their calls have
+    /// finished, and those to nodes that `credential` does not trust are closed.
+    pub fn set_tls(&mut self, credential: Credential) {
+        self.dialler.tls = Some(credential);
+        self.next_certificate_check = Instant::ZERO;
+    }
+
+    /// Returns the number of bytes of encoded requests that wait to be written to a socket.
+    #[must_use]
+    pub fn unsent_bytes(&self) -> usize {
+        self.links.values().map(Link::unsent_bytes).sum()
+    }
+
+    /// Records a poll event for the next turn. Ignores events of sockets that have been closed.
+    pub fn on_event(&mut self, event: &Event) {
+        self.on_readiness(event.token(), readiness(event));
+    }
+
+    /// Records the contents of a poll event, like [`on_event`](Self::on_event).
+    #[doc(hidden)]
+    pub fn on_readiness(&mut self, token: Token, readiness: Readiness) {
+        if let Some(link) = self.links.values_mut().find(|link| link.token() == token) {
+            link.on_event(readiness);
+        }
+    }
+
+    /// Reads what has arrived, advances the calls, and writes their requests together. Returns when the next
+    /// turn is due, even without an event.
+    ///
+    /// A turn reads each connection only once, so a node that never stops sending cannot delay the timers or
+    /// the owner's other work. If input is left, the next turn is due immediately.
+    pub fn turn(&mut self, now: Instant) -> Instant {
+        if self.next_certificate_check <= now {
+            self.check_certificates(now);
+        }
+        self.receive(now);
+        let until = loop {
+            let until = self.perform_actions(now);
+            if self.flush(now) {
+                break until;
+            }
+        };
+        self.links.values().map(Link::next_due).fold(until, Instant::min)
+    }
+
+    /// Asks the leader to close every ephemeral session that is safe to close. Otherwise the cluster keeps
+    /// them for ten minutes. The requests are not retried.
+    pub fn close_sessions(&mut self, now: Instant) {
+        while let Some((link, request)) = self.dispatcher.close_request() {
+            self.send(link, &request);
+        }
+        self.flush(now);
+    }
+
+    /// Closes the connections to nodes that are no longer trusted, and starts to replace those that were opened
+    /// with an earlier certificate, whose permissions may differ.
+    fn check_certificates(&mut self, now: Instant) {
+        self.next_certificate_check = now + CERTIFICATE_CHECK;
+        let Some(credential) = self.dialler.tls.as_ref().map(Credential::latest) else { return };
+        self.links.retain(|&id, link| {
+            let Some(tls) = link.tls() else { return true };
+            if let Err(error) = tls.recheck_node(&credential) {
+                log::warn!("closing a connection to a node: {error}");
+                self.dispatcher.on_lost(now, id, &io::Error::new(ErrorKind::InvalidData, error));
+                return false;
+            }
+            if tls.presents_other_than(&credential) {
+                self.dispatcher.replace_connection(id, "the client's certificate was replaced");
+            }
+            true
+        });
+    }
+
+    /// Passes the events of all links to the dispatcher, and removes the links that are lost.
+    fn receive(&mut self, now: Instant) {
+        let dispatcher = &mut self.dispatcher;
+        self.links.retain(|&id, link| {
+            let result = link.advance(&mut self.dialler, now, |event| match event {
+                LinkEvent::Frame(ServerFrame::ServerHello(hello)) => dispatcher.on_connected(now, id, &hello),
+                LinkEvent::Frame(ServerFrame::Response(response)) => {
+                    dispatcher.on_response(now, id, response)
+                }
+                LinkEvent::Progress => dispatcher.on_progress(now, id),
+                LinkEvent::NotSent(request) => dispatcher.on_not_sent(now, id, request),
+            });
+            result.inspect_err(|error| dispatcher.on_lost(now, id, error)).is_ok()
+        });
+    }
+
+    /// Performs the dispatcher's actions, and returns the time until which it waits.
+    fn perform_actions(&mut self, now: Instant) -> Instant {
+        loop {
+            match self.dispatcher.pull(now) {
+                Action::Dial { link, address } => match self.dialler.dial(address, now) {
+                    Ok(dialled) => _ = self.links.insert(link, dialled),
+                    Err(error) => self.dispatcher.on_lost(now, link, &error),
+                },
+                Action::Send { link, request } => self.send(link, &request),
+                Action::Close { link } => _ = self.links.remove(&link),
+                Action::Finished { call, result } => self.finished.push_back((call, result)),
+                Action::Wait { until } => return until,
+            }
+        }
+    }
+
+    fn send(&mut self, link: LinkId, request: &Request) {
+        if let Some(link) = self.links.get_mut(&link) {
+            link.queue(request);
+        }
+    }
+
+    /// Writes the queued requests. Returns `false` if some could not be sent because a connection is broken.
+    fn flush(&mut self, now: Instant) -> bool {
+        let mut is_sent = true;
+        for (id, link) in &mut self.links {
+            for request in link.flush() {
+                self.dispatcher.on_not_sent(now, *id, request);
+                is_sent = false;
+            }
+        }
+        is_sent
+    }
+}

@@ -1,0 +1,112 @@
+//! A blocking [`Client`] and an [`AsyncClient`], which find the leader and retry safely.
+//!
+//! Failover time depends on the client as much as on the nodes, which elect a new leader within milliseconds.
+//! A client that waits on a dead connection or backs off turns that into seconds, and one that retries a
+//! write under a new sequence number may apply it twice. This client learns all members from the first node
+//! it reaches, and tries the others as soon as a connection breaks or the leader stops responding. It never
+//! pauses for long, and every attempt of a write has the same client id and sequence number. To the caller, a
+//! failover is a slower response, not an error.
+//!
+//! ```no_run
+//! use kvstore_client::{Client, Options};
+//!
+//! let client = Client::connect(Options::new(["127.0.0.1:9001", "127.0.0.1:9002"]))?;
+//! let put = client.put("colour", "blue")?;
+//! assert_eq!(client.get("colour")?.value.as_deref(), Some(&b"blue"[..]));
+//! println!("revision {}, after {} attempts", put.revision, put.attempts);
+//! # Ok::<(), kvstore_client::Error>(())
+//! ```
+//!
+//! Every request ends within its timeout, and [`Error::is_definite`] says whether a failed request certainly
+//! had no effect. After [`Error::Unknown`], any process can retry the write by passing the id in the error to
+//! [`Client::write_as`]:
+//!
+//! ```no_run
+//! # use kvstore_client::{Client, Error, Operation, Options};
+//! # let client = Client::connect(Options::new(["127.0.0.1:9001"]))?;
+//! let put = Operation::Put { key: "colour".into(), value: "red".into() };
+//! let reply = match client.write(put.clone()) {
+//!     Err(Error::Unknown { identity: Some(identity), .. }) => client.write_as(identity, put)?,
+//!     result => result?,
+//! };
+//! # Ok::<(), Error>(())
+//! ```
+//!
+//! # Coordination
+//!
+//! | to | use |
+//! |---|---|
+//! | read many keys, or the past | [`Client::range`], [`Client::scan`] |
+//! | read without a leader, possibly out of date | [`Client::range_stale`], [`Client::txn_stale`] |
+//! | change several keys atomically | [`Client::txn`] |
+//! | have keys deleted when a process dies | [`Client::lease`] |
+//! | follow changes | [`Client::watch`] |
+//! | let one process at a time do something | [`Client::lock`] |
+//! | elect a primary, and find it | [`Client::campaign`], [`Client::observe`] |
+//!
+//! A wait for a lock or an election ends at its [`Deadline`], which any thread can also cancel. Dropping a
+//! [`Lock`] or [`Lease`] never waits for the cluster. Call [`Lock::release`] or [`Lease::revoke`] to learn the
+//! result, above all before the process exits.
+//!
+//! # Async
+//!
+//! [`AsyncClient`] has the same calls as futures, and its watchers, scans and observers are [`Stream`]s. They
+//! run on any executor, because the client's own thread polls the sockets and wakes them. A future may be
+//! [dropped at any time](AsyncClient#cancellation).
+//!
+//! The repository's `examples` directory has complete programs: `lock`, `watch`, `transfer` and `tokio`.
+//!
+//! # Stability
+//!
+//! The stable API is what this module documents. Its types can gain fields and variants, so build them with
+//! their constructors and `with_` methods, and give each `match` a wildcard arm. Hidden items serve this
+//! project's own programs, and can change in any release. To administer a cluster, run `kv_client --json`.
+
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
+// The modules are layered: each of `blocking`, `operations`, `shared`, `driver` and `core` imports only later ones.
+mod blocking;
+mod core;
+mod driver;
+// Its calls take and return the wire format, so it is not part of the stable API.
+pub mod nonblocking;
+mod operations;
+mod shared;
+
+// Re-export every type that appears in the client's signatures, so that users need not import internal
+// modules.
+#[doc(no_inline)]
+pub use bytes::Bytes;
+#[doc(no_inline)]
+pub use futures_core::Stream;
+#[doc(inline)]
+pub use kvstore_core::{
+    types::{
+        ClientId, ClientName, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError, Revision, Sequence,
+        Term,
+    },
+    wire::client::{
+        Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue, LeaseInfo,
+        MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Operation, Outcome,
+        Put, Range, RangeEnd, RangeResult, Relation, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
+    },
+    wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES},
+};
+#[doc(inline)]
+pub use kvstore_net::tls::{CertificateError, Credential, CredentialError, PemError, Revoked};
+
+pub use self::blocking::{Client, Lease, Lock, Observer, Scan, Watcher};
+pub use self::core::{Changes, Error, Reply, UnknownReason, WatchOptions, WriteId};
+pub use self::operations::{
+    AsyncClient, AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher, Comparison, Deadline, Options,
+};
+// These hidden exports are for `kv_client` and the simulator.
+#[doc(hidden)]
+pub use self::{
+    core::dispatcher::{self, Dispatcher},
+    driver::connection,
+    operations::{BackupChunk, NodeView},
+};

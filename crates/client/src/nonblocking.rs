@@ -1,0 +1,65 @@
+//! The client for the gateway and the benchmarks, which have their own [`mio`] event loops.
+//!
+//! A [`Driver`] is the client that runs inside every blocking [`Client`](super::Client), so it retries, fails
+//! over and resumes watches in the same way. It never blocks, and carries any number of calls and watches on
+//! one connection per node. The cost of a turn depends on what has happened, not on how many calls and watches
+//! are waiting.
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//! use std::time::Duration;
+//!
+//! use kvstore_client::nonblocking::mio::{Events, Poll, Token};
+//! use kvstore_client::nonblocking::{Clock, Driver, Registration};
+//! use kvstore_client::{KeyRange, Operation, WatchOptions};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let (mut poll, mut events, clock) = (Poll::new()?, Events::with_capacity(64), Clock::start());
+//! let registration = Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
+//! let mut driver = Driver::connect(&["127.0.0.1:9001".to_owned()], None, registration)?;
+//!
+//! driver.watch(KeyRange::prefix("config/"), WatchOptions::default(), None)?;
+//! let put = Operation::Put { key: "colour".into(), value: "blue".into() };
+//! driver.write(clock.now(), clock.now() + Duration::from_secs(5), put, None)?;
+//! loop {
+//!     let due = driver.turn(clock.now());
+//!     while let Some((call, result)) = driver.next_finished() {
+//!         println!("{call:?} finished at revision {}", result?.revision);
+//!     }
+//!     while let Some(watch) = driver.next_updated_watch() {
+//!         while let Some(changes) = driver.take_changes(watch)? {
+//!             println!("{changes:?}");
+//!         }
+//!     }
+//!     let timeout = if driver.has_watch_requests() { Duration::ZERO } else { due.since(clock.now()) };
+//!     poll.poll(&mut events, Some(timeout))?;
+//!     events.iter().for_each(|event| driver.on_event(event));
+//! }
+//! # }
+//! ```
+//!
+//! Every [`Instant`] that is passed to one driver must come from the same [`Clock`].
+//!
+//! A driver stays with the first cluster that it reached. If a call or watch fails with
+//! [`Error::ClusterReplaced`](super::Error::ClusterReplaced), all later ones do too. Drop the driver and create
+//! a new one, and do not resume its watches: the new cluster has a different history.
+//!
+//! A proxy can limit each call to the permissions of its own client with [`Driver::on_behalf_of`].
+//!
+//! A response holds at most one page of a range or of a lease's keys, and only the outline of a transaction's
+//! results if they are large. A [`Pager`] reads the rest.
+
+#[doc(inline)]
+pub use kvstore_core::{
+    time::{Clock, Instant},
+    types::identity::{Identity, IdentityError, Permission, Principal},
+    wire::client::{ExportId, ExportStep, RequestBody, RequestError, ResponseBody},
+};
+#[doc(no_inline)]
+pub use mio;
+
+pub use super::core::Pager;
+pub use super::core::dispatcher::{CallId, Completion, WatchId, WatchStatus};
+#[doc(hidden)]
+pub use super::driver::ClientSocket;
+pub use super::driver::{Driver, Forwarder, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER};

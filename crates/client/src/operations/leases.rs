@@ -1,0 +1,170 @@
+//! Leases: the single requests, and an [`AsyncLease`] that renews itself.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvstore_core::types::LeaseId;
+use kvstore_core::wire::client::{LeaseInfo, Operation, Outcome, Put, RequestBody, ResponseBody, Txn};
+
+use super::{AsyncClient, copy};
+use crate::core::dispatcher::CallId;
+use crate::core::{Error, Pager, Reply};
+use crate::shared::State;
+
+/// Leases.
+impl AsyncClient {
+    /// Grants a lease that expires, and has its keys deleted, unless it is renewed within every `ttl`. See
+    /// [`AsyncClient::lease`] for one that renews itself.
+    ///
+    /// # Errors
+    /// [`Error::Store`] if `ttl` is below 500 ms or too large, or if this client has used its share of the leases.
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<Reply<LeaseId>, Error> {
+        // Round up, so that the lease never ends earlier than the caller expects.
+        let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+        let reply = self.write(Operation::grant_lease(LeaseId::NONE, ttl_ms)).await?;
+        reply.try_map(part!(Outcome::LeaseGranted { id, .. } => id))
+    }
+
+    /// Sets `key` to `value`, and has the key deleted when `lease` ends.
+    ///
+    /// # Errors
+    /// [`Error::Store`] if the lease does not exist. Otherwise the same as [`AsyncClient::put`].
+    pub async fn put_with_lease(
+        &self,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        lease: LeaseId,
+    ) -> Result<Reply<()>, Error> {
+        let put = Put::new(copy(key), copy(value)).with_lease(lease);
+        Ok(self.txn(Txn::default().then(put)).await?.map(|_| ()))
+    }
+
+    /// Renews a lease once, and returns its TTL. The lease then lives for at least that long, counted from
+    /// the start of this call.
+    ///
+    /// # Errors
+    /// [`LeaseNotFound`](crate::StoreError::LeaseNotFound) if the lease has expired or was revoked.
+    pub async fn renew_lease(&self, id: LeaseId) -> Result<Reply<Duration>, Error> {
+        let take = part!(ResponseBody::LeaseRenewed { ttl_ms } => Duration::from_millis(ttl_ms));
+        self.call(RequestBody::RenewLease { id }, take).await
+    }
+
+    /// Ends a lease, and deletes its keys at one revision.
+    ///
+    /// # Errors
+    /// [`LeaseNotFound`](crate::StoreError::LeaseNotFound) if the lease has already expired or was revoked.
+    pub async fn revoke_lease(&self, id: LeaseId) -> Result<Reply<()>, Error> {
+        Ok(self.write(Operation::RevokeLease { id }).await?.map(|_| ()))
+    }
+
+    /// Returns the TTL and remaining time of a lease, or `None` if it does not exist. With `keys`, also lists
+    /// its keys, which requires permission to read them.
+    ///
+    /// More than 3 MiB of keys take several requests. A key that is attached or detached meanwhile may or may not be
+    /// listed.
+    pub async fn lease_info(&self, id: LeaseId, keys: bool) -> Result<Reply<Option<LeaseInfo>>, Error> {
+        self.read_all(Pager::lease(id, keys), false).await?.try_map(part!(ResponseBody::Lease(info) => info))
+    }
+
+    /// Lists the ids of all leases.
+    pub async fn leases(&self) -> Result<Reply<Vec<LeaseId>>, Error> {
+        self.call(RequestBody::ListLeases, part!(ResponseBody::Leases(ids) => ids)).await
+    }
+
+    /// Grants a lease, and renews it in the background until the returned value is dropped.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use kvstore_client::{AsyncClient, Options};
+    /// # async fn example() -> Result<(), kvstore_client::Error> {
+    /// # let client = AsyncClient::connect(Options::new(["127.0.0.1:9001"]))?;
+    /// let lease = client.lease(Duration::from_secs(10)).await?;
+    /// client.put_with_lease("services/web/1", "10.0.0.7:80", lease.id()).await?;
+    /// // The key exists until `lease` is dropped, or for about 10 seconds after this process dies.
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The same as [`AsyncClient::grant_lease`].
+    pub async fn lease(&self, ttl: Duration) -> Result<AsyncLease, Error> {
+        let sent = self.now();
+        let id = self.grant_lease(ttl).await?.value;
+        let renewal = self.shared().update(|state| state.driver.dispatcher_mut().keep_lease(id, ttl, sent));
+        Ok(AsyncLease { client: self.clone(), id, ttl, renewal, is_ended: false })
+    }
+}
+
+/// A lease that renews itself, from [`AsyncClient::lease`]. Dropping it revokes the lease, without waiting.
+///
+/// The destructor writes the request to the leader's connection if that is open, so it normally arrives even if the
+/// process exits next. Retries continue in the background for the client's timeout. If none succeeds, the lease
+/// expires. Call [`revoke`](Self::revoke) to be certain.
+///
+/// One background thread renews all leases of a client, three times per TTL. Renewals continue through an
+/// outage of any length, because the cluster's clock stands still while it has no leader and the lease may
+/// well survive.
+#[derive(Debug)]
+#[must_use = "dropping a lease revokes it"]
+pub struct AsyncLease {
+    pub(crate) client: AsyncClient,
+    id: LeaseId,
+    ttl: Duration,
+    /// Identifies the lease to the dispatcher, until `is_ended`.
+    renewal: CallId,
+    is_ended: bool,
+}
+
+impl AsyncLease {
+    /// Returns the id with which keys are attached to this lease.
+    #[must_use]
+    pub fn id(&self) -> LeaseId {
+        self.id
+    }
+
+    /// Returns the time before which the lease cannot expire. Each successful renewal moves it to 95% of the
+    /// TTL after that renewal was sent. Any client with permission can still revoke the lease earlier.
+    #[must_use]
+    pub fn deadline(&self) -> Instant {
+        let state = self.client.shared().lock();
+        state.to_system_clock(state.driver.dispatcher().lease_status(self.renewal).deadline)
+    }
+
+    /// Waits up to `timeout` for a renewal to find that the lease has expired or was revoked, or that its
+    /// cluster was [replaced](Error::ClusterReplaced), and returns whether one has. A client that cannot reach
+    /// the cluster never finds out, so use [`AsyncLease::deadline`] to decide whether the lease can be relied on.
+    pub async fn wait_ended(&self, timeout: Duration) -> bool {
+        let check =
+            |state: &mut State| state.driver.dispatcher().lease_status(self.renewal).is_stopped.then_some(());
+        self.client.shared().wait(&[self.renewal], self.client.now() + timeout, check).await.is_some()
+    }
+
+    /// Revokes the lease, which deletes its keys. Unlike dropping it, this waits for the result.
+    ///
+    /// # Errors
+    /// The same as [`AsyncClient::revoke_lease`]. The lease is no longer renewed, so it expires in any case.
+    pub async fn revoke(mut self) -> Result<(), Error> {
+        self.is_ended = true;
+        self.client.shared().update(|state| state.driver.dispatcher_mut().forget_lease(self.renewal));
+        self.client.revoke_lease(self.id).await.map(drop)
+    }
+
+    pub(super) fn is_renewed_by(&self, client: &AsyncClient) -> bool {
+        Arc::ptr_eq(self.client.shared(), client.shared())
+    }
+
+    /// Returns the id under which the dispatcher reports on this lease, and its TTL.
+    pub(super) fn renewal(&self) -> (CallId, Duration) {
+        (self.renewal, self.ttl)
+    }
+}
+
+impl Drop for AsyncLease {
+    fn drop(&mut self) {
+        if !self.is_ended {
+            self.client.shared().clean_up(|state| {
+                state.driver.dispatcher_mut().forget_lease(self.renewal);
+                state.revoke_detached(self.id, self.client.timeout);
+            });
+        }
+    }
+}

@@ -1,0 +1,392 @@
+//! The caller's side of locks and elections. [`Contender`] has the recipe.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_core::Stream;
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::{Compare, EventKind, KeyRange, KeyValue, Range, StoreError};
+
+use super::leases::AsyncLease;
+use super::steps::Steps;
+use super::watches::AsyncWatcher;
+use super::{AsyncClient, Deadline, copy};
+use crate::core::dispatcher::{Contender, LockRequest, Standing};
+use crate::core::{Changes, Error};
+use crate::shared::State;
+
+/// The pause before an observer repeats a read that failed. It only matters for errors that are returned
+/// immediately, since a call retries by itself until its timeout.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Locks and elections.
+impl AsyncClient {
+    /// Waits for the lock `name` until `deadline`. Waiters get the lock in the order in which they
+    /// asked. If this process dies, the lock is released after about `ttl`.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # use kvstore_client::{AsyncClient, Deadline, Options, Put, Txn};
+    /// # async fn example() -> Result<(), kvstore_client::Error> {
+    /// # let client = AsyncClient::connect(Options::new(["127.0.0.1:9001"]))?;
+    /// let lock = client.lock("report", Duration::from_secs(10), &Deadline::never()).await?;
+    /// println!("holding the lock with fencing token {}", lock.token());
+    /// let publish = Txn::default().when(lock.is_held()).then(Put::new("latest-report", "done"));
+    /// assert!(client.txn(publish).await?.value.succeeded, "the lock was lost");
+    /// lock.release().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// A name must not be a path prefix of another (`jobs` and `jobs/daily`), and no other keys may start
+    /// with `name/`, because every key there counts as a contender.
+    ///
+    /// # Errors
+    /// Any error of a write if the client cannot join the queue within the timeout. After that it waits
+    /// through outages, and fails with [`Error::LockLost`] if its lease ends first. It fails with
+    /// [`Error::LockTimedOut`] at `deadline`, or with [`Error::Cancelled`], and then leaves the queue in the
+    /// background, as it does if the future is dropped.
+    pub async fn lock(
+        &self,
+        name: impl AsRef<[u8]>,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> Result<AsyncLock, Error> {
+        self.campaign(name, "", ttl, deadline).await
+    }
+
+    /// Takes the lock `name` if it is free, and returns `None` if it is held.
+    pub async fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<AsyncLock>, Error> {
+        let prefix = prefix_of(name.as_ref())?;
+        let lease = self.lease(ttl).await?;
+        let id = lease.id();
+        // Both cases wait for the revocation, so that the next attempt does not find this one in the queue.
+        match AsyncLock::join(self, lease, prefix, b"").await {
+            Ok(lock) if *lock.queued.contender().standing() == Standing::Queued => {
+                _ = lock.release().await;
+                Ok(None)
+            }
+            Err(error) if !error.is_definite() => {
+                _ = self.revoke_lease(id).await;
+                Err(error)
+            }
+            joined => joined?.wait().await.map(Some),
+        }
+    }
+
+    /// Waits to be elected leader of `name`. This is [`AsyncClient::lock`], except that it also publishes `value`,
+    /// such as this process's address, to [observers](AsyncClient::observe).
+    pub async fn campaign(
+        &self,
+        name: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        ttl: Duration,
+        deadline: &Deadline,
+    ) -> Result<AsyncLock, Error> {
+        let (prefix, value) = (prefix_of(name.as_ref())?, value.as_ref());
+        let acquire =
+            async { AsyncLock::join(self, self.lease(ttl).await?, prefix, value).await?.wait().await };
+        deadline.limit(self, acquire).await
+    }
+
+    /// Does the same as [`AsyncClient::campaign`] with an existing lease, which ends when the lock is released.
+    /// Other keys of that lease therefore exist only until then.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if `lease` is not from this client or a clone of it. Otherwise the same as
+    /// [`AsyncClient::lock`].
+    pub async fn campaign_with(
+        &self,
+        lease: AsyncLease,
+        name: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
+        deadline: &Deadline,
+    ) -> Result<AsyncLock, Error> {
+        let (prefix, value) = (prefix_of(name.as_ref())?, value.as_ref());
+        deadline.limit(self, async { AsyncLock::join(self, lease, prefix, value).await?.wait().await }).await
+    }
+
+    /// Returns a stream of the leaders of the election `name`, starting with the current one.
+    ///
+    /// ```no_run
+    /// # use kvstore_client::{AsyncClient, Options};
+    /// # async fn example() -> Result<(), kvstore_client::Error> {
+    /// # let client = AsyncClient::connect(Options::new(["127.0.0.1:9001"]))?;
+    /// let mut leaders = client.observe("primary").await?;
+    /// while let Some(leader) = leaders.next().await {
+    ///     let leader = leader?;
+    ///     println!("the primary is {:?}, with token {}", leader.value, leader.create_revision);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub async fn observe(&self, name: impl AsRef<[u8]>) -> Result<AsyncObserver, Error> {
+        let queue = KeyRange::prefix(prefix_of(name.as_ref())?);
+        Ok(AsyncObserver { steps: Election::start(self, queue).await?.steps() })
+    }
+}
+
+fn prefix_of(name: &[u8]) -> Result<Bytes, Error> {
+    if name.is_empty() {
+        return Err(Error::Invalid("the name of the lock or election is empty".into()));
+    }
+    Ok([name, b"/"].concat().into())
+}
+
+/// A contender that is stopped when it is dropped.
+#[derive(Debug)]
+struct Queued {
+    client: AsyncClient,
+    /// A thread that also needs the client's lock takes that one first.
+    contender: Mutex<Contender>,
+}
+
+impl Queued {
+    fn contender(&self) -> MutexGuard<'_, Contender> {
+        self.contender.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Advances the contender, and returns its standing.
+    fn advance(&self, state: &mut State) -> Standing {
+        let mut contender = self.contender();
+        let (now, read) = (state.now(), state.take_result(contender.read_id()));
+        if contender.advance(state.driver.dispatcher_mut(), now, read) {
+            state.turn();
+        }
+        contender.standing().clone()
+    }
+
+    /// Advances the contender until its standing satisfies `is_wanted`, or returns `None` at `until`.
+    async fn wait(
+        &self,
+        until: kvstore_core::time::Instant,
+        is_wanted: fn(&Standing) -> bool,
+    ) -> Option<Standing> {
+        let ids = self.contender().ids();
+        self.client.shared().wait(&ids, until, |state| Some(self.advance(state)).filter(is_wanted)).await
+    }
+}
+
+impl Drop for Queued {
+    fn drop(&mut self) {
+        self.client.shared().clean_up(|state| {
+            let contender = self.contender();
+            contender.stop(state.driver.dispatcher_mut());
+            state.take_result(contender.read_id());
+        });
+    }
+}
+
+/// A lock that this client holds, or an election that it has won. Dropping it releases the lock without
+/// waiting, like an [`AsyncLease`].
+///
+/// The lock is lost if its key is deleted or its lease cannot be renewed in time. Checking
+/// [`is_lost`](AsyncLock::is_lost) before an action cannot make that action safe, because the process may be
+/// paused between the two for longer than the TTL. So pass [`token`](AsyncLock::token) to the protected resource,
+/// or guard writes to this store with [`is_held`](AsyncLock::is_held).
+#[derive(Debug)]
+#[must_use = "dropping a lock releases it"]
+pub struct AsyncLock {
+    /// Declared first, so that its watch is cancelled before the key is deleted.
+    queued: Queued,
+    pub(crate) lease: AsyncLease,
+    key: Bytes,
+}
+
+impl AsyncLock {
+    /// Creates a key at the end of the queue. The caller may use the result only after [`wait`](Self::wait).
+    async fn join(
+        client: &AsyncClient,
+        lease: AsyncLease,
+        prefix: Bytes,
+        value: &[u8],
+    ) -> Result<Self, Error> {
+        if !lease.is_renewed_by(client) {
+            return Err(Error::Invalid(
+                "the lease belongs to another client: use that client, or a clone of it".into(),
+            ));
+        }
+        let request = LockRequest::new(prefix, lease.id());
+        let reply = client.txn(request.txn(copy(value))).await?;
+        let contender = client
+            .shared()
+            .update(|state| request.into_contender(state.driver.dispatcher_mut(), lease.renewal(), &reply))?;
+        let key = contender.key().clone();
+        Ok(Self { queued: Queued { client: client.clone(), contender: Mutex::new(contender) }, lease, key })
+    }
+
+    /// Waits until the lock is held.
+    async fn wait(self) -> Result<Self, Error> {
+        let has_ended = |standing: &Standing| matches!(standing, Standing::Holding | Standing::Lost(_));
+        match self.queued.wait(kvstore_core::time::Instant::MAX, has_ended).await {
+            Some(Standing::Lost(error)) => Err(error),
+            Some(_) => Ok(self),
+            None => unreachable!("the wait has no time limit"),
+        }
+    }
+
+    /// Returns the fencing token, which is higher than that of every earlier holder. A resource that rejects
+    /// tokens below the highest it has seen is safe from a holder that has lost the lock without noticing.
+    #[must_use]
+    pub fn token(&self) -> Revision {
+        self.queued.contender().token()
+    }
+
+    /// Returns the key that represents this holder: `NAME/<lease id in hex>`.
+    #[must_use]
+    pub fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    /// Returns the id of the lease that the holder's key is attached to.
+    #[must_use]
+    pub fn lease(&self) -> LeaseId {
+        self.lease.id()
+    }
+
+    /// Returns a transaction condition that is true only while this lock is held.
+    #[must_use]
+    pub fn is_held(&self) -> Compare {
+        self.queued.contender().exists()
+    }
+
+    /// Returns the time at which the lock counts as lost unless another renewal succeeds. The lease cannot
+    /// expire before then; see [`AsyncLease::deadline`].
+    #[must_use]
+    pub fn deadline(&self) -> Instant {
+        self.lease.deadline()
+    }
+
+    /// Returns whether the holder's key was deleted or the [deadline](AsyncLock::deadline) has passed. Once this
+    /// returns `true` it always does, and the lease is no longer renewed.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.queued.client.shared().update(|state| self.queued.advance(state)) != Standing::Holding
+    }
+
+    /// Waits up to `timeout` for the lock to be lost, and returns whether it is. `Duration::MAX` waits
+    /// forever.
+    pub async fn wait_lost(&self, timeout: Duration) -> bool {
+        let (client, (renewal, _)) = (&self.queued.client, self.lease.renewal());
+        let until = client.now() + timeout;
+        loop {
+            let deadline = client.shared().lock().driver.dispatcher().lease_status(renewal).deadline;
+            if self
+                .queued
+                .wait(until.min(deadline), |standing| *standing != Standing::Holding)
+                .await
+                .is_some()
+            {
+                return true;
+            }
+            if until < deadline {
+                return false;
+            }
+        }
+    }
+
+    /// Releases the lock. Unlike dropping it, this waits for the result.
+    ///
+    /// # Errors
+    /// [`Error::LockLost`] if the lease had already ended. After any other error the lock is released when
+    /// its lease expires.
+    pub async fn release(self) -> Result<(), Error> {
+        drop(self.queued);
+        self.lease.revoke().await.map_err(|error| match error {
+            Error::Store(StoreError::LeaseNotFound(_)) => Error::LockLost,
+            error => error,
+        })
+    }
+}
+
+/// A stream of the leaders of an election, from [`AsyncClient::observe`].
+///
+/// Each item is a leader's key, with the value that it published. Its `create_revision` is the leader's
+/// fencing token. The stream waits until the leader or its value changes, and ends only after an error.
+#[derive(Debug)]
+pub struct AsyncObserver {
+    steps: Steps<Result<KeyValue, Error>>,
+}
+
+impl AsyncObserver {
+    /// Waits for the next leader, and returns `None` once the stream has ended.
+    pub async fn next(&mut self) -> Option<Result<KeyValue, Error>> {
+        poll_fn(|context| self.steps.poll_next(context)).await
+    }
+}
+
+impl Stream for AsyncObserver {
+    type Item = Result<KeyValue, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.steps.poll_next(context)
+    }
+}
+
+/// An observer's copy of the candidates.
+struct Election {
+    client: AsyncClient,
+    queue: KeyRange,
+    watcher: AsyncWatcher,
+    candidates: BTreeMap<Bytes, KeyValue>,
+    /// The leader that was returned last.
+    reported: Option<KeyValue>,
+}
+
+impl Election {
+    async fn start(client: &AsyncClient, queue: KeyRange) -> Result<Self, Error> {
+        let reply = client.range(Range::new(queue.clone())).await?;
+        let watcher = client.watch_after(queue.clone(), reply.revision);
+        let candidates = reply.value.pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect();
+        Ok(Self { client: client.clone(), queue, watcher, candidates, reported: None })
+    }
+
+    fn apply(&mut self, changes: Changes) {
+        for event in changes.events {
+            match event.kind {
+                EventKind::Put => self.candidates.insert(event.pair.key.clone(), event.pair),
+                EventKind::Delete => self.candidates.remove(&event.pair.key),
+            };
+        }
+    }
+
+    /// Reads the candidates again, after the watch has fallen behind the history.
+    async fn restart(&mut self) -> Result<(), Error> {
+        loop {
+            match Self::start(&self.client, self.queue.clone()).await {
+                Ok(restarted) => {
+                    *self = Self { reported: self.reported.take(), ..restarted };
+                    return Ok(());
+                }
+                Err(error) if error.is_transient() => {
+                    self.client.sleep_until(self.client.now() + RETRY_PAUSE).await
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    fn steps(mut self) -> Steps<Result<KeyValue, Error>> {
+        Steps::new(async move {
+            let leader = self.next_leader().await;
+            let rest = if leader.is_ok() { self.steps() } else { Steps::END };
+            (leader, rest)
+        })
+    }
+
+    async fn next_leader(&mut self) -> Result<KeyValue, Error> {
+        loop {
+            let leader = self.candidates.values().min_by_key(|pair| pair.create_revision);
+            if let Some(leader) = leader.filter(|leader| self.reported.as_ref() != Some(leader)) {
+                return Ok(self.reported.insert(leader.clone()).clone());
+            }
+            match self.watcher.next().await.expect("a watcher is not read after its error") {
+                Err(Error::Store(StoreError::Compacted { .. })) => self.restart().await?,
+                changes => self.apply(changes?),
+            }
+        }
+    }
+}

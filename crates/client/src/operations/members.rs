@@ -1,0 +1,139 @@
+//! Calls that list and change the members.
+//!
+//! A change works like a compare-and-set: the client reads the member list, and the leader applies the change
+//! only if the list is still the same.
+
+use std::slice;
+use std::time::Duration;
+
+use kvstore_core::time::Instant;
+use kvstore_core::types::{Incarnation, NodeId};
+use kvstore_core::wire::client::{MemberChange, MemberList, RequestBody, ResponseBody};
+use kvstore_core::wire::entry::{Goal, MemberRole};
+
+use super::AsyncClient;
+use crate::core::{Error, Reply, UnknownReason};
+use crate::driver::check::check_change;
+
+/// The pause before retrying a membership change that raced with another change or had an unknown outcome.
+const PAUSE: Duration = Duration::from_millis(5);
+
+impl AsyncClient {
+    /// Returns the leader's view of the cluster's members.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    #[doc(hidden)]
+    pub async fn members(&self) -> Result<Reply<MemberList>, Error> {
+        self.call(RequestBody::Members, part!(ResponseBody::Members(list) => list)).await
+    }
+
+    /// Requests a membership change, and returns a message for the operator about its effect or the next
+    /// step.
+    ///
+    /// The call returns once the request is committed to the log. The leader then carries out the change in
+    /// the background. Requesting a state that the cluster is already in is not an error. If you repeat the
+    /// replacement of a lost data directory while the new node is down, the new directory is replaced too.
+    ///
+    /// # Errors
+    /// [`Error::Members`] if the change was rejected and had no effect. For other errors, see
+    /// [`Error::is_definite`].
+    #[doc(hidden)]
+    pub async fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
+        check_change(change)?;
+        self.look_and_change(change, self.now() + self.timeout).await
+    }
+
+    /// Retries `change` until it succeeds, is rejected, or `deadline` passes.
+    ///
+    /// An earlier attempt may have been applied and its response lost. After such an attempt, a rejection is
+    /// reported as an unknown outcome. A retry never affects a node that has replaced the original member in
+    /// the meantime.
+    async fn look_and_change(
+        &self,
+        change: &MemberChange,
+        deadline: Instant,
+    ) -> Result<Reply<String>, Error> {
+        let mut first = None;
+        let mut last: Option<Error> = None;
+        loop {
+            let error = match self.try_change(change, &mut first, deadline).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            let is_open = last.as_ref().is_some_and(|last| !last.is_definite());
+            match error {
+                Error::MembersMoved | Error::Unknown { .. } if self.now() < deadline => {
+                    last = last.filter(|_| is_open).or(Some(error));
+                    // Usually the previous membership change is not committed yet. The leader sends no
+                    // notification when it commits, so sleep briefly and retry.
+                    self.sleep_until(self.now() + PAUSE).await;
+                }
+                Error::Members(why) if is_open => {
+                    return Err(Error::Unknown {
+                        identity: None,
+                        reason: UnknownReason::LaterRejection(why),
+                    });
+                }
+                Error::Members(_) => return Err(error),
+                // Prefer the earlier error: this attempt may have failed only because time ran out.
+                _ => return Err(last.unwrap_or(error)),
+            }
+        }
+    }
+
+    async fn try_change(
+        &self,
+        change: &MemberChange,
+        first: &mut Option<MemberList>,
+        deadline: Instant,
+    ) -> Result<Reply<String>, Error> {
+        let until_deadline = || self.with_timeout(deadline.since(self.now()));
+        let list = until_deadline().members().await?;
+        let before = &*first.get_or_insert_with(|| list.value.clone());
+        let meant = leaving(before, change);
+        let is_other = leaving(&list.value, change).iter().any(|found| !meant.contains(found));
+        if is_other && matches!(change, MemberChange::Replace { new: None, .. }) {
+            return Ok(list.map(|_| "nothing to change".to_owned()));
+        }
+        if is_other {
+            return Err(Error::Members(
+                "another node has replaced this member in the meantime: check `member list`, and \
+                 repeat the command if it should apply to the new node"
+                    .to_owned(),
+            ));
+        }
+        // With `force`, the operator accepted the risk for a specific set of remaining voters. Return an
+        // error if one of those voters has started leaving since the first attempt.
+        if let MemberChange::Remove { ids, force: true } = change {
+            let now = staying(&list.value);
+            if let Some(id) = staying(before).iter().find(|id| !ids.contains(id) && !now.contains(id)) {
+                return Err(Error::Members(format!(
+                    "node {id} has started leaving or has left in the meantime: check `member list`, \
+                     and repeat the command if you still want this change"
+                )));
+            }
+        }
+        let seen = list.value.seen;
+        let body = RequestBody::ChangeMembers { seen, change: change.clone() };
+        until_deadline().call(body, part!(ResponseBody::MembersChanged(message) => message)).await
+    }
+}
+
+/// Returns the voters that are not being removed.
+fn staying(list: &MemberList) -> Vec<NodeId> {
+    let records = list.members.iter().map(|member| &member.record);
+    let stay = records.filter(|record| record.role == MemberRole::Voter && record.goal != Some(Goal::Leave));
+    stay.map(|record| record.id).collect()
+}
+
+/// Returns the incarnations (data directory ids) of the members that `change` removes or replaces.
+fn leaving(list: &MemberList, change: &MemberChange) -> Vec<Incarnation> {
+    let ids = match change {
+        MemberChange::Replace { old, .. } => slice::from_ref(old),
+        MemberChange::Remove { ids, .. } => ids,
+        MemberChange::Add { .. } | MemberChange::Promote { .. } | MemberChange::Move { .. } => &[],
+    };
+    let records = list.members.iter().map(|member| &member.record);
+    records.filter(|record| ids.contains(&record.id)).filter_map(|record| record.directory).collect()
+}

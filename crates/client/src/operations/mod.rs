@@ -1,0 +1,421 @@
+//! The client's operations, each written once, as an `async fn` of [`AsyncClient`].
+
+/// Builds a closure that extracts a value from a matching response body, and returns `None` for any other
+/// body.
+macro_rules! part {
+    ($response:pat => $part:expr) => {
+        |body| match body {
+            $response => Some($part),
+            _ => None,
+        }
+    };
+}
+
+mod backups;
+mod deadline;
+mod leases;
+mod locks;
+mod members;
+mod ranges;
+mod statuses;
+mod steps;
+mod transactions;
+mod watches;
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{ClientId, LeaseId, NodeId};
+use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody, SessionInfo};
+use kvstore_core::wire::hello::MemberAddress;
+use kvstore_net::tls::Credential;
+
+pub use self::backups::BackupChunk;
+pub use self::deadline::Deadline;
+pub use self::leases::AsyncLease;
+pub use self::locks::{AsyncLock, AsyncObserver};
+pub use self::ranges::AsyncScan;
+pub use self::statuses::NodeView;
+pub use self::watches::AsyncWatcher;
+use super::core::dispatcher::{CallId, Completion};
+use super::core::{Error, Pager, Reply, WriteId};
+use super::driver::Driver;
+use super::shared::{Handle, Mode, Shared};
+
+/// The settings for [`AsyncClient::connect`] and [`Client::connect`](super::Client::connect).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// The `HOST:PORT` of at least one node, in order of preference for reads. One live node is enough,
+    /// because the client learns the other members from it. If the endpoints belong to different clusters,
+    /// calls fail with [`Error::DifferentClusters`].
+    pub endpoints: Vec<String>,
+    /// The time limit for each call, including retries and failover.
+    pub timeout: Duration,
+    /// The client's TLS key and certificate. `None` means plain TCP.
+    pub tls: Option<Credential>,
+}
+
+impl Options {
+    /// Creates options for these `HOST:PORT` endpoints, with a timeout of 5 seconds and no TLS.
+    pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
+        let endpoints = endpoints.into_iter().map(Into::into).collect();
+        Self { endpoints, timeout: Duration::from_secs(5), tls: None }
+    }
+
+    /// Sets the time limit for each call, including retries and failover.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Enables TLS, and authenticates the client with `credential`. `None` means plain TCP.
+    #[must_use]
+    pub fn with_tls(self, credential: impl Into<Option<Credential>>) -> Self {
+        Self { tls: credential.into(), ..self }
+    }
+}
+
+/// The result of [`AsyncClient::compare_and_set`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Comparison {
+    /// The key had the expected value and was set to the new one.
+    Set,
+    /// The key did not have the expected value and was left unchanged.
+    #[non_exhaustive]
+    Mismatch {
+        /// The key's actual value, truncated to 1 KiB, or `None` if the key does not exist.
+        current: Option<Bytes>,
+        /// Whether `current` holds only the first 1 KiB of the value.
+        truncated: bool,
+    },
+}
+
+/// How long a call may run before the client reports what is delaying it.
+const LONG_WAIT: Duration = Duration::from_secs(1);
+
+/// A client for one cluster, whose futures run on any executor. [`Client`](super::Client) is its blocking form.
+///
+/// Any number of tasks can use a client at the same time, by reference or through clones. All clones share
+/// their connections. Calls that overlap may take effect in any order, and a slow or failed call does not
+/// affect the others. Connections are opened on demand and reused, and a long-lived client gradually connects
+/// to all members. One background thread polls the connections, wakes the futures, renews the leases and keeps
+/// the member list current. The futures are `Send`, and polling one never waits for the network. The only
+/// file I/O is that opening a TLS connection rereads the files of a [`Credential::read`].
+///
+/// The client opens a session with its first write, so that retried writes are applied only once. Dropping
+/// the last clone closes its sessions if that is safe.
+///
+/// A key is 1 byte to 4 KiB long, and a value at most 1.5 MiB. An empty key fails with [`Error::Store`],
+/// and an oversized key or value with [`Error::TooLarge`]. Any write can fail with [`Error::Unknown`], which
+/// means that it may have been applied.
+///
+/// # Cancellation
+///
+/// A future sends nothing before its first poll, and may be dropped at any time without waiting.
+///
+/// - A dropped write is no longer retried, and does not delay later writes. Its outcome is unknown: it is applied
+///   once or not at all, possibly after writes that start later. To be able to learn the outcome, use
+///   [`write_as`](Self::write_as), and repeat the call with the same id.
+/// - A dropped [`lease`](Self::lease), [`grant_lease`](Self::grant_lease) or [`lock`](Self::lock) revokes its
+///   lease in the background, which also leaves the queue or releases the lock. A revocation that has started
+///   continues. If the cluster does not respond within the timeout, the lease expires instead.
+/// - Dropping the future of a stream's `next` loses no item.
+#[derive(Clone, Debug)]
+pub struct AsyncClient {
+    handle: Arc<Handle>,
+    timeout: Duration,
+    error_callback: Option<fn(&Error)>,
+}
+
+/// Configuration, reads and writes.
+impl AsyncClient {
+    /// Creates a client without blocking. The first request opens a connection, within that request's
+    /// timeout.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`. [`Error::Unreachable`] if the
+    /// process is out of file descriptors or threads.
+    pub fn connect(options: Options) -> Result<Self, Error> {
+        Self::new(options, Mode::Async)
+    }
+
+    pub(super) fn new(options: Options, mode: Mode) -> Result<Self, Error> {
+        let handle = Arc::new(Handle::new(&options.endpoints, options.tls, mode)?);
+        Ok(Self { handle, timeout: options.timeout, error_callback: None })
+    }
+
+    /// Returns a clone that has this time limit for each call, including retries and failover.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// Sets the time limit for each later call, including retries and failover. Existing clones keep theirs.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
+    /// Uses `credential` from now on, also for clones. Connections with another certificate are replaced once
+    /// their calls have finished. A credential from [`Credential::read`] reloads its files, so this call is not
+    /// needed after those files are overwritten with renewed ones.
+    pub fn set_tls(&self, credential: Credential) {
+        self.shared().lock().driver.set_tls(credential);
+    }
+
+    /// Sets how often this client and its clones ask a node for the current members, even while idle. That
+    /// lets them follow a cluster whose members are all replaced at new addresses. The default is 10 seconds,
+    /// and the minimum 10 ms. `Duration::MAX` turns this off.
+    pub fn set_member_refresh(&self, interval: Duration) {
+        self.shared().update(|state| state.driver.set_member_refresh(interval));
+    }
+
+    /// Returns the id and address of each node that the client knows of, without sending a request. The list
+    /// can include former members.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn known_nodes(&self) -> Vec<MemberAddress> {
+        self.shared().lock().driver.dispatcher().members()
+    }
+
+    /// Sets a callback that reports why a call is slow, so that a user can act before the timeout expires. It
+    /// runs at most once per call, after one second, and only if the cause is known.
+    pub fn on_retryable_error(&mut self, error_callback: fn(&Error)) {
+        self.error_callback = Some(error_callback);
+    }
+
+    /// Sets `key` (1 byte to 4 KiB) to `value` (at most 1.5 MiB). The write is applied at most once, even if
+    /// it is retried.
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Reply<()>, Error> {
+        let operation = Operation::Put { key: copy(key), value: copy(value) };
+        Ok(self.write(operation).await?.map(|_| ()))
+    }
+
+    /// Deletes `key`, and returns whether it existed.
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the key may have been deleted. After any other error it was not.
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Reply<bool>, Error> {
+        let reply = self.write(Operation::Delete { key: copy(key) }).await?;
+        Ok(reply.map(|outcome| outcome == Outcome::Done))
+    }
+
+    /// Atomically sets `key` to `new` if its current value is `expected`. With `expected` set to `None`, sets
+    /// the key only if it does not exist. A mismatch is not an error: it is returned as
+    /// [`Comparison::Mismatch`].
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
+    pub async fn compare_and_set(
+        &self,
+        key: impl AsRef<[u8]>,
+        expected: Option<&[u8]>,
+        new: impl AsRef<[u8]>,
+    ) -> Result<Reply<Comparison>, Error> {
+        let expected = expected.map(Bytes::copy_from_slice);
+        let reply = self.write(Operation::CompareAndSet { key: copy(key), expected, new: copy(new) }).await?;
+        Ok(reply.map(Comparison::of))
+    }
+
+    /// Closes the session of `client`, which discards its cached write results. Returns whether the session
+    /// existed.
+    pub async fn close_session(&self, client: ClientId) -> Result<Reply<bool>, Error> {
+        let reply = self.write(Operation::CloseSession { client }).await?;
+        Ok(reply.map(|outcome| outcome == Outcome::Done))
+    }
+
+    /// Applies `operation` under one of this client's sessions, and returns its outcome.
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the write may have been applied; retry it with [`AsyncClient::write_as`]. After
+    /// [`Error::ResultsLost`] it was applied, and after any other error it was not.
+    pub async fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
+        self.write_under(None, operation).await
+    }
+
+    /// Applies `operation` under a client id and sequence number that the caller chooses. If this write was
+    /// already applied, even by another process, returns the original outcome without applying it again.
+    ///
+    /// # Errors
+    /// [`Error::SequenceReused`] if the id was used for a different write. [`Error::Unknown`] if the write
+    /// may have been applied.
+    pub async fn write_as(&self, identity: WriteId, operation: Operation) -> Result<Reply<Outcome>, Error> {
+        self.write_under(Some(identity), operation).await
+    }
+
+    /// Returns the value of `key`, or `None` if the key does not exist.
+    ///
+    /// The read is linearizable: it reflects every write acknowledged before the call. Any node can serve it,
+    /// and the endpoints are tried in order.
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>, Error> {
+        self.get_from(key, false).await
+    }
+
+    /// Returns the value of `key` in the local state of the first reachable endpoint, or `None` if the key is
+    /// not there. The value may be out of date: [`Reply::revision`] says how recent it is.
+    pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>, Error> {
+        self.get_from(key, true).await
+    }
+
+    /// Transfers leadership to node `to`, and returns once that node is the leader.
+    ///
+    /// # Errors
+    /// [`Error::TransferFailed`] if the leader rejected or aborted the transfer.
+    #[doc(hidden)]
+    pub async fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error> {
+        self.call(RequestBody::Transfer { to }, |body| {
+            matches!(body, ResponseBody::Transferred).then_some(())
+        })
+        .await
+    }
+
+    /// Lists the named sessions, which are those opened by writes under a caller-chosen client name.
+    #[doc(hidden)]
+    pub async fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error> {
+        self.call(RequestBody::ListSessions, part!(ResponseBody::Sessions(sessions) => sessions)).await
+    }
+
+    async fn get_from(&self, key: impl AsRef<[u8]>, stale: bool) -> Result<Reply<Option<Bytes>>, Error> {
+        self.call(RequestBody::Get { key: copy(key), stale }, part!(ResponseBody::Value(value) => value))
+            .await
+    }
+
+    async fn write_under(
+        &self,
+        identity: Option<WriteId>,
+        operation: Operation,
+    ) -> Result<Reply<Outcome>, Error> {
+        let mut call = self.begin(|driver, now, deadline| {
+            driver.write(now, deadline, operation.clone(), identity.clone())
+        })?;
+        // A grant under the caller's write id or lease id is not lost with its future.
+        call.outlives_future = match operation {
+            Operation::GrantLease { id, .. } => id == LeaseId::NONE && identity.is_none(),
+            _ => matches!(operation, Operation::RevokeLease { .. }),
+        };
+        let response = call.result().await?;
+        let response = match Pager::after_write(&operation, response)? {
+            ControlFlow::Break(response) => response,
+            ControlFlow::Continue(pager) => self.read_all(pager, false).await?,
+        };
+        Ok(reply(response, part!(ResponseBody::Written { outcome, .. } => outcome)))
+    }
+
+    async fn call<T>(
+        &self,
+        body: RequestBody,
+        take: impl FnOnce(ResponseBody) -> Option<T>,
+    ) -> Result<Reply<T>, Error> {
+        let call = self.begin(|driver, now, deadline| driver.request(now, deadline, body))?;
+        Ok(reply(call.result().await?, take))
+    }
+
+    /// Sends the requests of `pager` one after another, each with the full timeout, and returns its response.
+    async fn read_all(&self, mut pager: Pager, stale: bool) -> Result<Completion, Error> {
+        loop {
+            if let Some(response) = pager.on_result(self.call(pager.request(stale), Some).await)? {
+                return Ok(response);
+            }
+        }
+    }
+
+    /// Starts a call with `begin`, which gets the current time and the call's deadline.
+    fn begin(
+        &self,
+        begin: impl FnOnce(&mut Driver, Instant, Instant) -> Result<CallId, Error>,
+    ) -> Result<RunningCall<'_>, Error> {
+        let (id, began) = self.shared().begin(|state| {
+            let now = state.now();
+            begin(&mut state.driver, now, now + self.timeout).map(|id| (id, now))
+        })?;
+        // This is built outside the lock, because its destructor takes the lock.
+        Ok(RunningCall { client: self, id, began, outlives_future: false, is_finished: false })
+    }
+
+    async fn sleep_until(&self, until: Instant) {
+        self.shared().wait(&[], until, |_| None::<()>).await;
+    }
+
+    pub(super) fn shared(&self) -> &Arc<Shared> {
+        self.handle.shared()
+    }
+
+    fn now(&self) -> Instant {
+        self.shared().lock().now()
+    }
+}
+
+/// A call in progress. Dropping it cancels the call and discards its result, unless it `outlives_future`.
+struct RunningCall<'a> {
+    client: &'a AsyncClient,
+    id: CallId,
+    began: Instant,
+    outlives_future: bool,
+    is_finished: bool,
+}
+
+impl RunningCall<'_> {
+    async fn result(mut self) -> Result<Completion, Error> {
+        if let Some(error_callback) = self.client.error_callback {
+            if let Some(result) = self.wait(self.began + LONG_WAIT).await {
+                return result;
+            }
+            // Release the lock before the callback runs, because it may block or use the client.
+            let error = self.client.shared().lock().driver.blocking_error(self.id);
+            error.iter().for_each(error_callback);
+        }
+        self.wait(Instant::MAX).await.expect("the wait has no time limit")
+    }
+
+    async fn wait(&mut self, until: Instant) -> Option<Result<Completion, Error>> {
+        let id = self.id;
+        let result = self.client.shared().wait(&[id], until, |state| state.take_result(id)).await;
+        self.is_finished = result.is_some();
+        result
+    }
+}
+
+impl Drop for RunningCall<'_> {
+    fn drop(&mut self) {
+        if self.is_finished {
+            return;
+        }
+        self.client.shared().clean_up(|state| {
+            if self.outlives_future {
+                state.detach(self.id, self.client.timeout);
+            } else {
+                state.driver.cancel(self.id);
+                state.take_result(self.id);
+            }
+        });
+    }
+}
+
+impl Comparison {
+    /// Converts the outcome of an [`Operation::CompareAndSet`]. Any other outcome becomes a mismatch with no
+    /// current value.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn of(outcome: Outcome) -> Self {
+        match outcome {
+            Outcome::Done => Comparison::Set,
+            Outcome::Mismatch { current, truncated } => Comparison::Mismatch { current, truncated },
+            _ => Comparison::Mismatch { current: None, truncated: false },
+        }
+    }
+}
+
+/// Extracts the result from a response body. The dispatcher has already checked that the body matches the
+/// request.
+fn reply<T>(response: Completion, take: impl FnOnce(ResponseBody) -> Option<T>) -> Reply<T> {
+    response.map(|body| take(body).expect("the dispatcher accepts only responses that match the request"))
+}
+
+fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
+    Bytes::copy_from_slice(bytes.as_ref())
+}

@@ -1,0 +1,184 @@
+//! Range reads, range deletes, and the history of past revisions.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_core::Stream;
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::{
+    DeleteRange, Following, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult,
+    RequestBody, ResponseBody, Txn,
+};
+
+use super::steps::Steps;
+use super::{AsyncClient, copy};
+use crate::core::{Error, Pager, RangePager, Reply};
+use crate::driver::check::check_key;
+
+/// Ranges and history.
+impl AsyncClient {
+    /// Returns the value of `key` with its revisions, version and lease, or `None` if the key does not exist.
+    /// The read is linearizable.
+    pub async fn get_pair(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>, Error> {
+        self.get_pair_from(key, false).await
+    }
+
+    /// Does the same as [`AsyncClient::get_pair`] on the local state of the first reachable endpoint, which may be
+    /// out of date.
+    pub async fn get_pair_stale(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>, Error> {
+        self.get_pair_from(key, true).await
+    }
+
+    /// Returns all pairs that `range` selects. The read is linearizable, and all pairs come from one
+    /// revision: `range.revision`, or [`Reply::revision`] if that is 0.
+    ///
+    /// A large result takes several requests, and the timeout applies to each. So does sorting or filtering a
+    /// very large range, which needs memory only in proportion to the limit. Use [`AsyncClient::scan`] to avoid
+    /// holding a whole result in memory.
+    ///
+    /// ```no_run
+    /// # use kvstore_client::{AsyncClient, KeyRange, Options, Range};
+    /// # async fn example() -> Result<(), kvstore_client::Error> {
+    /// # let client = AsyncClient::connect(Options::new(["127.0.0.1:9001"]))?;
+    /// let now = client.range(Range::new(KeyRange::prefix("config/"))).await?;
+    /// client.delete_range(KeyRange::prefix("config/")).await?;
+    /// let before = client.range(Range::new(KeyRange::prefix("config/")).with_revision(now.revision)).await?;
+    /// assert_eq!(before.value, now.value);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Store`] if the revision has been compacted or is in the future.
+    pub async fn range(&self, range: Range) -> Result<Reply<RangeResult>, Error> {
+        self.read_all(Pager::range(range), false).await?.try_map(part!(ResponseBody::Range(result) => result))
+    }
+
+    /// Does the same as [`AsyncClient::range`] on the local state of the first reachable endpoint, which needs no
+    /// leader. The pairs may be out of date: [`Reply::revision`] says how recent they are.
+    pub async fn range_stale(&self, range: Range) -> Result<Reply<RangeResult>, Error> {
+        self.read_all(Pager::range(range), true).await?.try_map(part!(ResponseBody::Range(result) => result))
+    }
+
+    /// Reads the same pairs as [`AsyncClient::range`], one page at a time. Every page has the [`Reply::revision`]
+    /// and the `count` of the first. There is always a first page, which may be empty.
+    ///
+    /// Only a range that is sorted by key can be read in pages. Any other is returned as a single page.
+    pub fn scan(&self, range: Range) -> AsyncScan {
+        AsyncScan {
+            steps: Pages { client: self.clone(), pager: RangePager::new(range), revision: None }.steps(),
+        }
+    }
+
+    /// Deletes all keys in `keys` at one revision, and returns how many there were.
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the keys may have been deleted. After any other error they were not.
+    pub async fn delete_range(&self, keys: KeyRange) -> Result<Reply<u64>, Error> {
+        let reply = self.txn(Txn::default().then(DeleteRange::new(keys))).await?;
+        reply.try_map(|result| match result.results[..] {
+            [OpResult::Delete { deleted, .. }] => Some(deleted),
+            _ => None,
+        })
+    }
+
+    /// Drops the history below `revision`. Reads and watches can still start at `revision` itself.
+    ///
+    /// # Errors
+    /// [`Error::Store`] if `revision` has already been compacted or is in the future.
+    pub async fn compact(&self, revision: Revision) -> Result<Reply<()>, Error> {
+        Ok(self.write(Operation::Compact { revision }).await?.map(|_| ()))
+    }
+
+    /// Returns the oldest revision that can be read or watched, and the size and age of the history.
+    pub async fn history(&self) -> Result<Reply<HistoryInfo>, Error> {
+        self.call(RequestBody::History, part!(ResponseBody::History(history, ..) => history)).await
+    }
+
+    /// Returns the state of the move from another store, or `None` if the cluster has never followed one. The read is
+    /// linearizable.
+    #[doc(hidden)]
+    pub async fn following(&self) -> Result<Reply<Option<Following>>, Error> {
+        self.call(
+            RequestBody::History,
+            part!(ResponseBody::History(.., following) => following.map(|boxed| *boxed)),
+        )
+        .await
+    }
+
+    /// Sets how long a revision stays in the history after the next one. The default is ten minutes.
+    pub async fn set_history_age(&self, max_age: std::time::Duration) -> Result<Reply<()>, Error> {
+        let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
+        Ok(self.write(Operation::SetHistoryAge { max_age_ms }).await?.map(|_| ()))
+    }
+
+    /// Limits the history to `max_bytes`, even where the quota allows more. The oldest revisions are dropped to stay within it.
+    pub async fn set_history_limit(&self, max_bytes: u64) -> Result<Reply<()>, Error> {
+        Ok(self.write(Operation::SetHistoryLimit { max_bytes }).await?.map(|_| ()))
+    }
+
+    async fn get_pair_from(
+        &self,
+        key: impl AsRef<[u8]>,
+        stale: bool,
+    ) -> Result<Reply<Option<KeyValue>>, Error> {
+        check_key(key.as_ref())?;
+        let body = RequestBody::Range { range: Range::new(KeyRange::key(copy(key))), stale };
+        self.call(body, part!(ResponseBody::Range(mut result) => result.pairs.pop())).await
+    }
+}
+
+/// A stream of the pages of a range, from [`AsyncClient::scan`]. It ends after the first error.
+#[derive(Debug)]
+#[must_use = "a scan reads nothing until it is polled"]
+pub struct AsyncScan {
+    steps: Steps<Result<Reply<RangeResult>, Error>>,
+}
+
+impl AsyncScan {
+    /// Waits for the next page, and returns `None` once the stream has ended.
+    pub async fn next(&mut self) -> Option<Result<Reply<RangeResult>, Error>> {
+        poll_fn(|context| self.steps.poll_next(context)).await
+    }
+}
+
+impl Stream for AsyncScan {
+    type Item = Result<Reply<RangeResult>, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.steps.poll_next(context)
+    }
+}
+
+/// The progress of a scan.
+struct Pages {
+    client: AsyncClient,
+    pager: RangePager,
+    /// The store revision that came with the first response.
+    revision: Option<Revision>,
+}
+
+impl Pages {
+    fn steps(mut self) -> Steps<Result<Reply<RangeResult>, Error>> {
+        Steps::new(async move {
+            let page = self.read().await;
+            let rest = if page.is_ok() && !self.pager.is_done() { self.steps() } else { Steps::END };
+            (page, rest)
+        })
+    }
+
+    async fn read(&mut self) -> Result<Reply<RangeResult>, Error> {
+        let pager = &mut self.pager;
+        loop {
+            let result = self.client.call(pager.request(false), Some).await;
+            let header = result.as_ref().ok().map(|reply| Reply {
+                revision: *self.revision.get_or_insert(reply.revision),
+                ..reply.header()
+            });
+            pager.on_result(result)?;
+            if let Some(header) = header.filter(|_| pager.has_output()) {
+                return Ok(header.map(|()| pager.take()));
+            }
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Calls that query the status of one node, or of all nodes in parallel.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{ClusterId, NodeId};
+use kvstore_core::wire::client::{NodeStatus, RequestBody, ResponseBody};
+
+use super::{AsyncClient, Options, reply};
+use crate::core::{Error, LastError, Reply, none_reachable};
+
+/// How long [`AsyncClient::cluster_status`] waits for one node.
+const STATUS_LIMIT: Duration = Duration::from_secs(1);
+
+/// One node's entry in the result of [`AsyncClient::cluster_status`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeView {
+    /// The node's id, or `None` if the node is unreachable and its address is in no other node's member list.
+    pub id: Option<NodeId>,
+    /// The address where the node responded, or else the address that was tried. Empty if no address is
+    /// known.
+    pub address: String,
+    /// The status that the node reported, or the reason it could not be reached.
+    pub status: Result<NodeStatus, String>,
+    /// Set if the node responded at `address` but not at the address it advertises. Holds the advertised
+    /// address and the reason it failed.
+    pub misdirected: Option<(String, String)>,
+}
+
+/// The status or the error from each address that was queried.
+type StatusResults = BTreeMap<String, Result<NodeStatus, LastError>>;
+
+impl AsyncClient {
+    /// Returns the status of the first endpoint that responds.
+    #[doc(hidden)]
+    pub async fn status(&self) -> Result<Reply<NodeStatus>, Error> {
+        self.call(RequestBody::Status, part!(ResponseBody::Status(status) => *status)).await
+    }
+
+    /// Returns the status of every endpoint and of every member that they know of, sorted by node id.
+    ///
+    /// Each node gets half the timeout to respond, but at most one second. Unreachable nodes are included,
+    /// with the reason.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    #[doc(hidden)]
+    pub async fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
+        let deadline = self.now() + self.timeout;
+        let mut responses = StatusResults::new();
+        let mut unasked = self.shared().lock().driver.dispatcher().endpoints();
+        while !unasked.is_empty() && self.now() < deadline {
+            responses.extend(self.ask_for_statuses(unasked, deadline).await);
+            // Next, query the members that the responses list and that have not been queried yet.
+            let members = responses.values().flatten().flat_map(|status| &status.members);
+            let addresses = members.map(|member| &member.address);
+            let new = addresses.filter(|address| !address.is_empty() && !responses.contains_key(*address));
+            unasked = new.cloned().collect();
+        }
+        if responses.values().all(Result::is_err) {
+            let troubles =
+                responses.iter().filter_map(|(address, response)| Some((address, response.as_ref().err()?)));
+            return Err(none_reachable(troubles));
+        }
+        Ok(views(&responses))
+    }
+
+    async fn ask_for_statuses(&self, addresses: BTreeSet<String>, deadline: Instant) -> StatusResults {
+        let timeout = (self.timeout / 2).min(STATUS_LIMIT).min(deadline.since(self.now()));
+        let tls = self.shared().lock().driver.tls().cloned();
+        let connect =
+            |address| Self::connect(Options::new([address]).with_timeout(timeout).with_tls(tls.clone()));
+        let clients: Vec<_> = addresses.iter().map(connect).collect();
+        // All calls start before the first wait, so they run in parallel.
+        let mut calls = Vec::new();
+        for client in &clients {
+            calls.push(client.as_ref().map_err(Error::clone).and_then(|client| {
+                client.begin(|driver, now, deadline| driver.request(now, deadline, RequestBody::Status))
+            }));
+        }
+        let mut responses = StatusResults::new();
+        for (address, call) in addresses.into_iter().zip(calls) {
+            let response = match call {
+                Ok(call) => {
+                    let shared = call.client.shared();
+                    call.result().await.map_err(|_| shared.lock().driver.dispatcher().first_error())
+                }
+                Err(error) => Err(LastError::from(error.to_string().as_str())),
+            };
+            let status = |response| reply(response, part!(ResponseBody::Status(status) => *status)).value;
+            responses.insert(address, response.map(status));
+        }
+        responses
+    }
+}
+
+/// Merges the status responses into one `NodeView` per node, sorted by id. A second process with the same
+/// node id gets a separate `NodeView`.
+fn views(responses: &StatusResults) -> Vec<NodeView> {
+    // Collect the advertised addresses of each member. The map key includes the cluster id, because the
+    // endpoints may belong to several clusters.
+    let mut reported: BTreeMap<(ClusterId, NodeId), BTreeSet<&str>> = BTreeMap::new();
+    for status in responses.values().flatten() {
+        let Ok(cluster) = status.cluster else { continue };
+        reported.entry((cluster, status.id)).or_default();
+        for member in &status.members {
+            let addresses = reported.entry((cluster, member.id)).or_default();
+            addresses.extend(Some(member.address.as_str()).filter(|address| !address.is_empty()));
+        }
+    }
+    let members = reported
+        .iter()
+        .filter_map(|((cluster, id), reported)| member_view(responses, (*cluster, *id), reported));
+    let is_of_member = |address: &str| reported.values().any(|reported| reported.contains(address));
+    // List each node that is in no cluster by its address instead of merging by id, because two such nodes
+    // may share an id by mistake.
+    let others = responses.iter().filter_map(|(address, response)| match response {
+        Ok(status) if status.cluster.is_ok() => None,
+        Err(_) if is_of_member(address) => None,
+        _ => Some(NodeView {
+            id: response.as_ref().ok().map(|status| status.id),
+            address: address.clone(),
+            status: response.clone().map_err(|last_error| last_error.why),
+            misdirected: None,
+        }),
+    });
+    let mut views: Vec<NodeView> = members.chain(others).collect();
+    for (address, response) in responses {
+        let Some(status) = response.as_ref().ok().filter(|status| status.cluster.is_ok()) else { continue };
+        if !views.iter().flat_map(|view| &view.status).any(|shown| is_same_process(shown, status)) {
+            let (id, address) = (Some(status.id), address.clone());
+            views.push(NodeView { id, address, status: Ok(status.clone()), misdirected: None });
+        }
+    }
+    views.sort_by_key(|view| (view.id.is_none(), view.id));
+    views
+}
+
+/// Returns whether two statuses come from the same process. A node can be reachable under several names, but
+/// it advertises only one address.
+fn is_same_process(one: &NodeStatus, other: &NodeStatus) -> bool {
+    let local = [one, other].map(|status| status.members.iter().find(|member| member.id == status.id));
+    (&one.cluster, one.id) == (&other.cluster, other.id) && !matches!(local, [Some(a), Some(b)] if a != b)
+}
+
+/// Builds the `NodeView` of one member, given the addresses that the nodes list for it. Returns `None` if the
+/// member did not respond but a node in no cluster has its id, because that node is shown instead.
+fn member_view(
+    responses: &StatusResults,
+    (cluster, id): (ClusterId, NodeId),
+    reported: &BTreeSet<&str>,
+) -> Option<NodeView> {
+    let is_it = |status: &NodeStatus| (&status.cluster, status.id) == (&Ok(cluster), id);
+    let local = responses.iter().filter_map(|(address, response)| Some((address, response.as_ref().ok()?)));
+    let mut local = local.filter(|(_, status)| is_it(status)).collect::<Vec<_>>();
+    // Prefer a response from the advertised address.
+    local.sort_by_key(|(address, _)| !reported.contains(address.as_str()));
+    let elsewhere = reported.first().map(|address| {
+        let why = match responses.get(*address) {
+            Some(Ok(other)) if other.cluster.as_ref().is_ok_and(|theirs| *theirs != cluster) => {
+                format!("node {} of another cluster responds at that address", other.id)
+            }
+            Some(Ok(other)) => format!("node {} responds at that address", other.id),
+            Some(Err(last_error)) => last_error.why.clone(),
+            None => "no response".to_owned(),
+        };
+        ((*address).to_owned(), why)
+    });
+    if let Some((address, status)) = local.first() {
+        let misdirected = elsewhere.filter(|_| !reported.contains(address.as_str()));
+        let (address, status) = ((*address).clone(), Ok((*status).clone()));
+        return Some(NodeView { id: Some(id), address, status, misdirected });
+    }
+    if responses.values().flatten().any(|status| status.cluster.is_err() && status.id == id) {
+        return None;
+    }
+    let (address, why) = elsewhere.unwrap_or_else(|| (String::new(), "its address is unknown".to_owned()));
+    Some(NodeView { id: Some(id), address, status: Err(why), misdirected: None })
+}

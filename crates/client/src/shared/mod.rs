@@ -1,0 +1,279 @@
+//! The driver that all clones of a client share, and the wakers of the futures that wait for it.
+//!
+//! A future writes its own request to the socket, and then registers a [`Waiter`]. One thread at a time polls the
+//! sockets, serves the timers and calls the wakers. [`polling`] decides which thread that is.
+//!
+//! A waker may poll or drop its future inline, and so may the waker's destructor. So no waker is called or dropped
+//! while the lock is held.
+
+mod polling;
+mod waiter;
+
+use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread;
+
+use kvstore_core::time::{Clock, Duration, Instant};
+use kvstore_core::types::LeaseId;
+use kvstore_core::wire::client::{Operation, Outcome, ResponseBody};
+use kvstore_net::tls::Credential;
+
+pub(super) use self::polling::Mode;
+use self::polling::Poller;
+pub(super) use self::waiter::Waiter;
+use self::waiter::Waiters;
+use crate::core::dispatcher::{CallId, Completion, WatchId};
+use crate::core::{Changes, Error};
+use crate::driver::Driver;
+
+/// The clients' reference to their shared state. Dropping it closes the sessions and stops the background
+/// thread, which holds the state directly.
+#[derive(Debug)]
+pub(super) struct Handle(Arc<Shared>);
+
+/// The state that all clones of a client share.
+#[derive(Debug)]
+pub(super) struct Shared(Mutex<State>);
+
+/// The contents of [`Shared`].
+///
+/// Invariant: every call in `detached` is in progress, and every result in `results` has a future that will take it.
+#[derive(Debug)]
+pub(super) struct State {
+    pub(super) driver: Driver,
+    clock: Clock,
+    /// A time on the system's clock that is no later than the origin of `clock`.
+    origin: std::time::Instant,
+    /// When the driver or a waiter's timer needs the next turn.
+    next_turn: Instant,
+    /// The number of turns so far.
+    turns: u64,
+    results: BTreeMap<CallId, Result<Completion, Error>>,
+    /// The grants and revocations of leases that continue without a future, each with its client's timeout.
+    detached: BTreeMap<CallId, Duration>,
+    waiters: Waiters,
+    poller: Poller,
+    /// Whether the last client has been dropped.
+    is_closed: bool,
+}
+
+/// The locked [`State`]. Dropping it releases the lock, and then calls the wakers that are due.
+pub(super) struct Locked<'a> {
+    guard: Option<MutexGuard<'a, State>>,
+    /// Whether the thread was already unwinding when it took the lock. That panic does not poison the lock.
+    was_panicking: bool,
+}
+
+impl Handle {
+    /// Creates the shared state of a client.
+    ///
+    /// # Errors
+    /// Fails if the endpoints are invalid, or the process is out of file descriptors or threads.
+    #[expect(clippy::disallowed_methods, reason = "callers compare deadlines with the system's clock")]
+    pub(super) fn new(endpoints: &[String], tls: Option<Credential>, mode: Mode) -> Result<Self, Error> {
+        let (poller, registration) = Poller::new(mode)
+            .map_err(|error| Error::Unreachable(format!("cannot open a socket: {error}")))?;
+        let shared = Arc::new(Shared(Mutex::new(State {
+            driver: Driver::connect(endpoints, tls, registration)?,
+            origin: std::time::Instant::now(),
+            clock: Clock::start(),
+            next_turn: Instant::MAX,
+            turns: 0,
+            results: BTreeMap::new(),
+            detached: BTreeMap::new(),
+            waiters: Waiters::default(),
+            poller,
+            is_closed: false,
+        })));
+        let started = shared.schedule_background(&mut shared.lock());
+        started.map_err(|error| Error::Unreachable(format!("cannot start a thread: {error}")))?;
+        Ok(Self(shared))
+    }
+
+    pub(super) fn shared(&self) -> &Arc<Shared> {
+        &self.0
+    }
+}
+
+impl Drop for Handle {
+    /// Closes the sessions without waiting for the responses. The background thread finishes the detached calls.
+    fn drop(&mut self) {
+        if self.0.is_poisoned() {
+            return;
+        }
+        let mut state = self.0.lock();
+        state.is_closed = true;
+        if !thread::panicking() {
+            state.close_sessions();
+        }
+        state.poller.wake_background();
+    }
+}
+
+impl Shared {
+    pub(super) fn lock(&self) -> Locked<'_> {
+        let guard = self.0.lock().expect("another thread has panicked inside the client");
+        Locked { guard: Some(guard), was_panicking: thread::panicking() }
+    }
+
+    /// Returns whether a thread has panicked while it held the lock, so that [`lock`](Self::lock) would panic.
+    pub(super) fn is_poisoned(&self) -> bool {
+        self.0.is_poisoned()
+    }
+
+    /// Applies `change`, and sends the resulting requests. The caller must [`wait`](Self::wait) next, because no
+    /// other thread may be polling.
+    pub(super) fn begin<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.lock();
+        if state.poller.mode == Mode::Blocking {
+            state.catch_up();
+        }
+        let result = change(&mut state);
+        state.turn();
+        result
+    }
+
+    /// Like [`begin`](Self::begin), for a caller that does not wait. The background thread continues the work.
+    pub(super) fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
+        let result = self.begin(change);
+        self.leave(&mut self.lock());
+        result
+    }
+
+    /// Like [`update`](Self::update), for a destructor, which must not panic.
+    pub(super) fn clean_up(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
+        if !self.is_poisoned() {
+            self.update(change);
+        }
+    }
+
+    /// Waits until `check` returns a value, or returns `None` at `until`. `check` runs under the lock, and again
+    /// whenever a call, watch or lease among `keys` has news.
+    pub(super) async fn wait<T>(
+        self: &Arc<Self>,
+        keys: &[CallId],
+        until: Instant,
+        mut check: impl FnMut(&mut State) -> Option<T>,
+    ) -> Option<T> {
+        let mut waiter = Waiter::new(self, keys, until);
+        std::future::poll_fn(|context| waiter.poll(context, &mut check)).await
+    }
+}
+
+impl State {
+    pub(super) fn now(&self) -> Instant {
+        self.clock.now()
+    }
+
+    /// Converts `instant` to the system's clock. The result may be slightly early, but is never late.
+    pub(super) fn to_system_clock(&self, instant: Instant) -> std::time::Instant {
+        self.origin + instant.since(Instant::ZERO)
+    }
+
+    /// Converts `instant` from the system's clock. The result may be slightly late, but is never early.
+    pub(super) fn to_client_clock(&self, instant: std::time::Instant) -> Instant {
+        Instant::ZERO + instant.saturating_duration_since(self.origin)
+    }
+
+    /// Removes and returns the result of `call`, if it has finished.
+    pub(super) fn take_result(&mut self, call: CallId) -> Option<Result<Completion, Error>> {
+        self.results.remove(&call)
+    }
+
+    /// Lets the grant or revocation `call` finish without its future. A lease that it grants is revoked within
+    /// `timeout`, because no caller will learn its id.
+    pub(super) fn detach(&mut self, call: CallId, timeout: Duration) {
+        match self.take_result(call) {
+            None => _ = self.detached.insert(call, timeout),
+            Some(Ok(Completion {
+                value: ResponseBody::Written { outcome: Outcome::LeaseGranted { id, .. }, .. },
+                ..
+            })) => self.revoke_detached(id, timeout),
+            Some(_) => {}
+        }
+    }
+
+    /// Starts revoking a lease. If that fails, the lease is left to expire.
+    pub(super) fn revoke_detached(&mut self, id: LeaseId, timeout: Duration) {
+        let (now, revoke) = (self.now(), Operation::RevokeLease { id });
+        let call = self.driver.dispatcher_mut().begin_write(now, now + timeout, revoke, None);
+        self.detached.insert(call, timeout);
+    }
+
+    /// Takes the next revision of `watch`, and sends the node any credit that this frees.
+    pub(super) fn take_changes(&mut self, watch: WatchId) -> Result<Option<Changes>, Error> {
+        let changes = self.driver.take_changes(watch);
+        if self.driver.has_watch_requests() {
+            self.turn();
+        }
+        changes
+    }
+
+    /// Gives the driver a turn, and notifies the waiters that it concerns.
+    pub(super) fn turn(&mut self) {
+        let now = self.now();
+        self.turns += 1;
+        self.next_turn = self.driver.turn(now);
+        while let Some((call, result)) = self.driver.next_finished() {
+            self.results.insert(call, result);
+            self.waiters.notify(call);
+            if let Some(timeout) = self.detached.remove(&call) {
+                self.detach(call, timeout);
+                // That may have started a revocation.
+                self.next_turn = now;
+            }
+        }
+        while let Some(watch) = self.driver.next_updated_watch() {
+            self.waiters.notify(watch.into());
+        }
+        while let Some(lease) = self.driver.dispatcher_mut().next_updated_lease() {
+            self.waiters.notify(lease);
+        }
+        let next_timer = self.waiters.expire(now);
+        self.turn_by(next_timer);
+    }
+
+    /// Makes sure that the next turn is no later than `time`.
+    fn turn_by(&mut self, time: Instant) {
+        self.next_turn = self.next_turn.min(time);
+        self.poller.return_by(self.next_turn);
+    }
+
+    fn close_sessions(&mut self) {
+        // Read pending input first, because closing a socket with unread data resets the connection, which could
+        // lose the last requests.
+        self.catch_up();
+        self.driver.close_sessions(self.clock.now());
+    }
+}
+
+impl Deref for Locked<'_> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        self.guard.as_ref().expect("only the destructor takes the guard")
+    }
+}
+
+impl DerefMut for Locked<'_> {
+    fn deref_mut(&mut self) -> &mut State {
+        self.guard.as_mut().expect("only the destructor takes the guard")
+    }
+}
+
+impl Drop for Locked<'_> {
+    fn drop(&mut self) {
+        // The lock is about to be poisoned, so let the futures panic instead of hanging.
+        if thread::panicking() && !self.was_panicking {
+            self.waiters.notify_all();
+        }
+        let due = self.waiters.take_due();
+        self.guard = None;
+        for waker in due {
+            // One task's panic must not end the thread that serves all others.
+            _ = panic::catch_unwind(AssertUnwindSafe(|| waker.wake()));
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! Decides which thread polls the sockets.
+//!
+//! For an async client, a background thread always does. For a blocking client, that would add two context
+//! switches to every call. So one of the threads in [`Shared::block_on`] polls for all of them. The others park
+//! until their future is woken, or until the polling thread leaves and one of them must take over. The background
+//! thread joins them only while there is work that no caller waits for.
+
+use std::io::{self, ErrorKind};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::task::{self, Context, Wake};
+use std::thread::{self, Thread};
+
+use kvstore_core::time::{Duration, Instant};
+use mio::{Events, Poll, Token};
+
+use super::{Locked, Shared, State};
+use crate::driver::Registration;
+
+/// The interrupter's poll token. The driver's tokens are counted from 0.
+const INTERRUPTER: Token = Token(usize::MAX);
+/// The maximum number of events per poll. A client has about one socket per node.
+const EVENTS: usize = 32;
+/// The limit on a single wait, because a very long one would overflow the system's time type.
+const LONGEST_WAIT: Duration = Duration::from_secs(3_600);
+/// How many times a call polls for events that arrived while no thread was polling, before it sends its
+/// request. Without a limit, a node that never stops sending could stall the call.
+const FIRST_LOOKS: usize = 16;
+
+/// How a client's futures are run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// By any executor.
+    Async,
+    /// Only by [`Shared::block_on`].
+    Blocking,
+}
+
+/// The poll, and the threads that may use it.
+///
+/// Invariant: if a thread is in `parked`, then another is polling or has been unparked to take over.
+#[derive(Debug)]
+pub(super) struct Poller {
+    pub(super) mode: Mode,
+    polling: Polling,
+    /// Makes the thread that is polling return.
+    interrupter: Arc<mio::Waker>,
+    /// The threads that would poll if no other did. The last one takes over first.
+    parked: Vec<Thread>,
+    background: Option<Thread>,
+    /// When the background thread wakes by itself, if it is resting. It does not take over the poll meanwhile.
+    rests_until: Option<Instant>,
+}
+
+#[derive(Debug)]
+enum Polling {
+    /// No thread is polling.
+    Idle(Poll, Events),
+    /// A thread has taken the poll, and returns from it by `until`.
+    Busy { until: Instant },
+}
+
+/// The waker of a thread in [`Shared::block_on`].
+///
+/// The thread sets `is_polling` before it reads `is_woken`, and a wake-up does the reverse. So the thread either
+/// sees the wake-up before it polls, or is interrupted.
+struct Caller {
+    thread: Thread,
+    interrupter: Arc<mio::Waker>,
+    is_woken: AtomicBool,
+    is_polling: AtomicBool,
+}
+
+impl Wake for Caller {
+    fn wake(self: Arc<Self>) {
+        self.is_woken.store(true, SeqCst);
+        if self.is_polling.load(SeqCst) {
+            interrupt(&self.interrupter);
+        } else if self.thread.id() != thread::current().id() {
+            // A thread that unparked itself would return early from the next `park` in the caller's code.
+            self.thread.unpark();
+        }
+    }
+}
+
+impl Poller {
+    /// Creates a poll, and the registration with which a driver uses it.
+    pub(super) fn new(mode: Mode) -> io::Result<(Self, Registration)> {
+        let poll = Poll::new()?;
+        let registration =
+            Registration { registry: Arc::new(poll.registry().try_clone()?), first_token: Token(0) };
+        let interrupter = Arc::new(mio::Waker::new(poll.registry(), INTERRUPTER)?);
+        let polling = Polling::Idle(poll, Events::with_capacity(EVENTS));
+        Ok((
+            Self { mode, polling, interrupter, parked: Vec::new(), background: None, rests_until: None },
+            registration,
+        ))
+    }
+
+    /// Interrupts the thread that is polling, if it would return later than `time`.
+    pub(super) fn return_by(&mut self, time: Instant) {
+        if let Polling::Busy { until } = &mut self.polling
+            && time < *until
+        {
+            *until = Instant::ZERO;
+            interrupt(&self.interrupter);
+        }
+    }
+
+    /// Wakes the background thread, whether it is polling, parked or resting.
+    pub(super) fn wake_background(&mut self) {
+        self.return_by(Instant::ZERO);
+        self.background.iter().for_each(Thread::unpark);
+    }
+
+    fn is_idle(&self) -> bool {
+        matches!(self.polling, Polling::Idle(..))
+    }
+}
+
+impl Shared {
+    /// Runs `future` on the current thread, which polls the sockets while it waits unless another thread does.
+    pub(crate) fn block_on<T>(self: &Arc<Self>, future: impl Future<Output = T>) -> T {
+        let caller = Arc::new(Caller {
+            thread: thread::current(),
+            interrupter: Arc::clone(&self.lock().poller.interrupter),
+            is_woken: AtomicBool::new(false),
+            is_polling: AtomicBool::new(false),
+        });
+        let (waker, mut future) = (task::Waker::from(Arc::clone(&caller)), pin!(future));
+        loop {
+            if let task::Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                self.leave(&mut self.lock());
+                return output;
+            }
+            self.wait_until_woken(&caller);
+        }
+    }
+
+    fn wait_until_woken(self: &Arc<Self>, caller: &Caller) {
+        loop {
+            let mut state = self.lock();
+            caller.is_polling.store(state.poller.is_idle(), SeqCst);
+            let is_woken = caller.is_woken.swap(false, SeqCst);
+            if is_woken {
+                // The future may call the user's callback, so the other threads must not depend on this one.
+                self.leave(&mut state);
+            } else {
+                state = self.poll_or_park(state, Vec::len);
+            }
+            // This precedes the guard's destructor, so that a thread that wakes itself writes no interrupt.
+            caller.is_polling.store(false, SeqCst);
+            drop(state);
+            if is_woken {
+                return;
+            }
+        }
+    }
+
+    /// Waits for socket events without holding the lock, and then gives the driver a turn. If another thread is
+    /// polling, parks instead, at the index in `parked` that `place` returns.
+    fn poll_or_park<'a>(&'a self, mut state: Locked<'a>, place: fn(&Vec<Thread>) -> usize) -> Locked<'a> {
+        if !state.poller.is_idle() {
+            let (current, index) = (thread::current(), place(&state.poller.parked));
+            state.poller.parked.insert(index, current.clone());
+            drop(state);
+            thread::park();
+            let mut state = self.lock();
+            state.poller.parked.retain(|parked| parked.id() != current.id());
+            return state;
+        }
+        let until = state.next_turn;
+        let timeout = until.since(state.now());
+        let Polling::Idle(mut poll, mut events) =
+            std::mem::replace(&mut state.poller.polling, Polling::Busy { until })
+        else {
+            unreachable!("no other thread is polling")
+        };
+        drop(state);
+        wait_for_events(&mut poll, &mut events, timeout);
+        let mut state = self.lock();
+        events.iter().for_each(|event| state.driver.on_event(event));
+        state.poller.polling = Polling::Idle(poll, events);
+        state.turn();
+        state
+    }
+
+    /// Makes sure that another thread polls, if one is needed, after the current thread has left.
+    pub(super) fn leave(self: &Arc<Self>, state: &mut State) {
+        if let Some(successor) = state.poller.parked.last().filter(|_| state.poller.is_idle()) {
+            successor.unpark();
+        }
+        if let Err(error) = self.schedule_background(state) {
+            log::warn!("cannot start a thread, so the client works only during calls: {error}");
+        }
+    }
+
+    /// Starts or wakes the background thread, if it has work that it would otherwise miss.
+    pub(super) fn schedule_background(self: &Arc<Self>, state: &mut State) -> io::Result<()> {
+        let due = state.next_background_work();
+        match &state.poller.background {
+            None if due < Instant::MAX => {
+                let (shared, builder) =
+                    (Arc::clone(self), thread::Builder::new().name("kv-client".to_owned()));
+                state.poller.background =
+                    Some(builder.spawn(move || shared.run_background())?.thread().clone());
+            }
+            Some(thread) if state.poller.rests_until.is_some_and(|until| due < until) => thread.unpark(),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Runs the background thread, until the last client is dropped and the detached calls have finished.
+    fn run_background(self: &Arc<Self>) {
+        loop {
+            let mut state = self.lock();
+            if state.is_closed && state.detached.is_empty() {
+                return state.close_sessions();
+            }
+            let until = state.next_background_work();
+            if until == Instant::ZERO {
+                // A caller that polls saves a context switch, so this thread takes over last.
+                drop(self.poll_or_park(state, |_| 0));
+                continue;
+            }
+            self.leave(&mut state);
+            state.poller.rests_until = Some(until);
+            let timeout = until.since(state.now()).min(LONGEST_WAIT);
+            drop(state);
+            thread::park_timeout(timeout);
+            let mut state = self.lock();
+            state.poller.rests_until = None;
+            if !state.is_closed {
+                state.catch_up();
+                state.turn();
+            }
+        }
+    }
+}
+
+impl State {
+    /// Returns when the background thread is needed next, or [`Instant::ZERO`] if it must poll.
+    fn next_background_work(&self) -> Instant {
+        let dispatcher = self.driver.dispatcher();
+        if !self.detached.is_empty() {
+            Instant::ZERO
+        } else if self.is_closed {
+            Instant::MAX
+        } else if self.poller.mode == Mode::Async || dispatcher.has_background_work() {
+            Instant::ZERO
+        } else {
+            dispatcher.next_background_call()
+        }
+    }
+
+    /// Handles the events that arrived while no thread was polling, so that a request is not sent on a
+    /// connection that is already closed. Polls repeatedly, because a late response may precede the close.
+    pub(super) fn catch_up(&mut self) {
+        for _ in 0..FIRST_LOOKS {
+            let Polling::Idle(poll, events) = &mut self.poller.polling else { return };
+            wait_for_events(poll, events, Duration::ZERO);
+            if events.is_empty() && self.clock.now() < self.next_turn {
+                return;
+            }
+            events.iter().for_each(|event| self.driver.on_event(event));
+            self.turn();
+        }
+    }
+}
+
+fn interrupt(interrupter: &mio::Waker) {
+    interrupter.wake().expect("writing to an eventfd does not fail");
+}
+
+fn wait_for_events(poll: &mut Poll, events: &mut Events, timeout: Duration) {
+    match poll.poll(events, Some(timeout.min(LONGEST_WAIT))) {
+        Ok(()) => {}
+        Err(error) if error.kind() == ErrorKind::Interrupted => events.clear(),
+        Err(error) => panic!("poll failed: {error}"),
+    }
+}

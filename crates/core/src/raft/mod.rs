@@ -1,0 +1,94 @@
+//! The Raft consensus algorithm, implemented as a pure state machine.
+//!
+//! Comments refer to two sources. "The paper" is Ongaro and Ousterhout, *In Search of an Understandable
+//! Consensus Algorithm* (extended version, 2014); bare section and figure numbers refer to it. "The thesis"
+//! is Ongaro, *Consensus: Bridging Theory and Practice* (2014). Keep the paper's Figure 2 at hand: the code
+//! uses its names and quotes each rule where it is implemented.
+//!
+//! # Structure
+//!
+//! [`Raft`] has no clock, socket or file. The caller passes in messages with [`Raft::step`] and time with
+//! [`Raft::tick`]. Once per turn (one iteration of the event loop), [`Raft::ready`] returns the messages to
+//! send and the state to persist. When that state is durable, [`Raft::advance`] returns the messages that had
+//! to wait for it.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `config.rs` `core.rs` | settings; state shared by all roles |
+//! | `node.rs` | the rules for all servers, and all role transitions (Figure 4) |
+//! | `follower.rs` `candidate.rs` `leader.rs` | each role's state, with one `on_<message>` handler per message |
+//! | `log.rs` | the log and the Log Matching Property |
+//! | `read_back.rs` | entries that have left memory and are needed again |
+//! | `membership.rs` | voters and membership changes |
+//! | `progress.rs` `window.rs` `quorum.rs` | replication progress; flow control; majorities |
+//! | `read_index.rs` | linearizable reads without a log entry |
+//! | `stickiness.rs` | leader stickiness and detection of a dead leader |
+//! | `transfer.rs` | leadership transfer |
+//! | `snapshots.rs` | log compaction, and which followers need a snapshot |
+//! | `ready.rs` | outputs, and when the caller may act on them |
+//! | `invariants.rs` | assertions on every state and every step |
+//!
+//! # Differences from Figure 2
+//!
+//! - **Pre-vote** (thesis 9.6): a node that cannot win an election does not increment its term.
+//! - **Check-quorum** (thesis 6.2): a leader steps down if it does not hear from a majority.
+//! - **Leader stickiness** (thesis 4.2.3): a node that recently heard from its leader rejects candidates.
+//! - **Heartbeats** are a separate message type. Followers respond without waiting for entries to be written,
+//!   so the responses do not acknowledge entries. Heartbeats also confirm reads (thesis 6.4).
+//! - **Conflict hints** take one round trip per conflicting term, and **pipelining** keeps several
+//!   AppendEntries in flight. A leader sends entries before writing them to its disk (thesis 10.2.1), and
+//!   counts itself only after the write.
+//! - **Leadership transfer** (thesis 3.10): the target confirms a TimeoutNow with the leader before it
+//!   campaigns.
+//! - **InstallSnapshot** (section 7): each chunk identifies its snapshot file and is acknowledged separately.
+//!   This module tracks which entries a snapshot covers and which followers need one; the caller handles the
+//!   data.
+//! - **Candidate timeouts** start when the vote requests are sent, and double after a failed election. A
+//!   retry starts with a pre-vote in the same term, during which late votes still count. Slow disks therefore
+//!   delay an election but do not prevent it.
+//!
+//! # Not implemented
+//!
+//! - Clock leases. They would save a round trip per read, but a paused machine could then violate safety.
+//!   They also rule out electing a new leader as soon as the old one is known to be dead.
+//! - Joint consensus (section 6). Members change one at a time, and learners catch up before they vote. A
+//!   joint configuration would last about a millisecond, yet add a second majority to every rule.
+//!
+//! # Tests
+//!
+//! `tests/mod.rs` maps each rule of the paper and the thesis to a golden script in `testscripts/`. Other
+//! tests inject random network faults, slow disks, crashes and invalid messages.
+
+mod config;
+mod core;
+mod node;
+
+mod candidate;
+mod follower;
+mod leader;
+mod stickiness;
+
+mod log;
+mod membership;
+mod progress;
+mod quorum;
+mod read_back;
+mod read_index;
+mod ready;
+mod snapshots;
+mod transfer;
+mod window;
+
+pub mod invariants;
+
+pub use core::{ProposeError, TransferError};
+
+pub use config::Config;
+pub use log::{Log, Position};
+pub use membership::{ChangeError, MemberProgress, Voters};
+pub use node::Raft;
+pub use ready::{Cause, Envelope, Mark, RaftEvent, ReadState, Ready, Timeline};
+pub use snapshots::{SnapshotInput, SnapshotReceiver};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,351 @@
+//! The outputs of the Raft state machine, and the order in which the caller must act on them.
+
+use super::invariants;
+use super::leader::Leader;
+use super::log::Position;
+use super::node::{Raft, Role, Transition};
+use super::snapshots::SnapshotInput;
+use crate::time::{Duration, Instant};
+use crate::types::{LogIndex, Term};
+use crate::wire::entry::{Entry, HardState, Member};
+use crate::wire::peer::{AppendEntriesResponse, AppendResult, Message};
+
+/// The messages to send and the state to persist after one iteration of the event loop. Returned by
+/// [`super::Raft::ready`].
+#[derive(Debug)]
+pub struct Ready {
+    /// Messages that do not depend on `hard_state` or `entries` being durable. Send them before writing to
+    /// disk.
+    pub messages: Vec<Envelope>,
+    /// The term and vote to persist, or `None` if they are unchanged.
+    pub hard_state: Option<HardState>,
+    /// The entries to persist. They replace any stored entries from the first one's index onwards.
+    pub entries: Vec<Entry>,
+    /// The token to pass to [`super::Raft::advance`] once the hard state and entries are durable.
+    pub mark: Mark,
+}
+
+/// An outgoing message and its destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Envelope {
+    /// The peer to send the message to.
+    pub to: Member,
+    /// The message to send.
+    pub message: Message,
+}
+
+/// A token that identifies the state that a [`Ready`] asked the caller to persist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mark {
+    pub(super) number: u64,
+    pub(super) hard_state: HardState,
+    pub(super) last: Position,
+}
+
+/// The result of a read index request for one batch of reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadState {
+    /// The number that the caller of `Raft::read_index` gave the batch.
+    pub batch: u64,
+    /// The index that must be applied before the reads run. `None` means that the leader is unknown or has
+    /// changed, and the caller must retry.
+    pub read_index: Option<LogIndex>,
+}
+
+/// The reason that a node starts an election.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The node did not hear from a leader for an election timeout.
+    Timeout,
+    /// The connection to the leader was lost, and an attempt to reconnect proved that its process has died.
+    LostConnection,
+    /// The leader is transferring leadership to this node (thesis 3.10).
+    LeadershipTransfer,
+    /// This node has just bootstrapped the cluster.
+    Bootstrap,
+}
+
+impl Cause {
+    /// Returns the name of the cause as it appears in log lines.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Cause::Timeout => "timeout",
+            Cause::LostConnection => "lost connection",
+            Cause::LeadershipTransfer => "hand-over",
+            Cause::Bootstrap => "founding",
+        }
+    }
+}
+
+/// The times of the steps of a failover, on the new leader's clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timeline {
+    /// The reason that the election started.
+    pub cause: Cause,
+    /// When the node last heard from the previous leader, or when the node started if there was none.
+    pub last_heard: Instant,
+    /// When the node started its first pre-vote.
+    pub noticed: Instant,
+    /// When the node received a majority of votes.
+    pub won: Instant,
+}
+
+impl Timeline {
+    /// Returns the time from the last contact with the previous leader to each step of the failover: the
+    /// first pre-vote, the election win, and the first commit (`committed`).
+    #[must_use]
+    pub fn steps(&self, committed: Instant) -> [Duration; 3] {
+        [self.noticed, self.won, committed].map(|moment| moment.since(self.last_heard))
+    }
+}
+
+/// A Raft event for the caller to log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RaftEvent {
+    /// This node has started an election.
+    ElectionStarted {
+        /// The term of the election.
+        term: Term,
+        /// The reason for the election.
+        cause: Cause,
+    },
+    /// This node has won an election. It can serve requests once the first entry of its term is committed.
+    Won {
+        /// The term that the node won.
+        term: Term,
+    },
+    /// This node has won an election and committed the first entry of its term.
+    Elected {
+        /// The term that the node won.
+        term: Term,
+        /// The cause and timings of the election.
+        timeline: Timeline,
+        /// When the first entry of the term was committed.
+        committed: Instant,
+    },
+    /// This node learned of a leader.
+    NewLeader {
+        /// The node that is now the leader.
+        leader: Member,
+        /// The new leader's term.
+        term: Term,
+    },
+    /// This node is no longer the leader.
+    SteppingDown {
+        /// The term in which this node was the leader.
+        from: Term,
+        /// The higher term that this node saw, or the same term if it lost its quorum.
+        to: Term,
+    },
+    /// A peer violated the protocol, and its message was dropped.
+    ProtocolViolation {
+        /// The peer that sent the message.
+        from: Member,
+        /// A description of the invalid message.
+        what: &'static str,
+    },
+}
+
+/// Outgoing messages that the caller has not collected yet.
+///
+/// A *promise* is a message that depends on durable state: a granted vote, an acknowledgement of entries, or
+/// a RequestVote (which implies a vote for the sender). It must not be sent before that state is on disk.
+/// Promises are queued separately, and the caller only sees them after [`Outbox::release`].
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    messages: Vec<Envelope>,
+    promises: Vec<Envelope>,
+    /// The messages that may be sent once the disk write in progress has completed.
+    in_batch: Vec<Envelope>,
+    /// Received snapshot messages for the caller to handle.
+    snapshot_inputs: Vec<SnapshotInput>,
+}
+
+impl Outbox {
+    /// Queues a message that can be sent without waiting for the disk.
+    pub(super) fn send(&mut self, to: Member, message: Message) {
+        self.messages.push(Envelope { to, message });
+    }
+
+    /// Queues a message that may be sent only after the next disk write has completed.
+    pub(super) fn promise(&mut self, to: Member, message: Message) {
+        self.promises.push(Envelope { to, message });
+    }
+
+    /// Queues an acknowledgement of entries, to be sent once they are durable. Acknowledgements that wait for
+    /// the same disk write are merged into one with the highest match index.
+    pub(super) fn promise_match(&mut self, to: Member, term: Term, match_index: LogIndex) {
+        for promise in &mut self.promises {
+            if let Message::AppendEntriesResponse(AppendEntriesResponse {
+                result: AppendResult::Match { match_index: highest },
+                ..
+            }) = &mut promise.message
+                && promise.to == to
+            {
+                *highest = match_index.max(*highest);
+                return;
+            }
+        }
+        let result = AppendResult::Match { match_index };
+        let message = Message::AppendEntriesResponse(AppendEntriesResponse { term, result });
+        self.promise(to, message);
+    }
+
+    /// Queues a received snapshot message for the caller, which handles the snapshot data.
+    pub(super) fn pass_to_caller(&mut self, input: SnapshotInput) {
+        self.snapshot_inputs.push(input);
+    }
+
+    /// Takes the received snapshot messages that the caller must handle.
+    pub(super) fn take_snapshot_inputs(&mut self) -> Vec<SnapshotInput> {
+        std::mem::take(&mut self.snapshot_inputs)
+    }
+
+    /// Drops the messages that are waiting for the next disk write. Called when a new term makes them
+    /// obsolete.
+    pub(super) fn forget_promises(&mut self) {
+        self.promises.clear();
+    }
+
+    /// Takes the messages that can be sent now.
+    pub(super) fn take_messages(&mut self) -> Vec<Envelope> {
+        std::mem::take(&mut self.messages)
+    }
+
+    /// Assigns the messages that are waiting for a disk write to the write that is about to start.
+    pub(super) fn begin_batch(&mut self) {
+        self.in_batch.append(&mut self.promises);
+    }
+
+    /// Makes the messages that waited for the current disk write ready to send, now that it has completed.
+    pub(super) fn release(&mut self) {
+        self.messages.append(&mut self.in_batch);
+    }
+
+    /// Returns whether nothing is queued for sending, for the next disk write, or as snapshot input for the
+    /// caller.
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.is_empty() && self.promises.is_empty() && self.snapshot_inputs.is_empty()
+    }
+}
+
+impl Raft {
+    /// Returns the messages to send and the state to persist at the end of an event loop iteration. The
+    /// caller may send the messages immediately. Before calling `ready` again, it must persist the hard state
+    /// and entries and pass the returned `mark` to `advance`.
+    ///
+    /// # Panics
+    /// If the previous mark has not been passed to `advance`.
+    #[must_use]
+    pub fn ready(&mut self, now: Instant) -> Ready {
+        assert_eq!(self.core.durable.in_flight, None, "ready() was called again before advance()");
+        self.evict();
+        match &mut self.role {
+            Role::Leader(leader) => leader.fill_messages(&mut self.core, now),
+            Role::Follower(follower) => follower.send_read_index(&mut self.core, now),
+            Role::Candidate(_) => {}
+        }
+        let core = &mut self.core;
+        core.durable.batches += 1;
+        core.outbox.begin_batch();
+        let mark = Mark { number: core.durable.batches, hard_state: core.hard_state, last: core.log.last() };
+        core.durable.in_flight = Some(mark);
+        let is_changed = core.hard_state != core.durable.hard_state;
+        Ready {
+            messages: core.outbox.take_messages(),
+            hard_state: is_changed.then_some(core.hard_state),
+            entries: core.log.unstable(),
+            mark,
+        }
+    }
+
+    /// Frees entries that are on disk, to keep the log within [`Config::cached_bytes`](super::Config).
+    fn evict(&mut self) {
+        let is_leader = self.is_leader();
+        let (log, config) = (&mut self.core.log, &self.core.config);
+        log.evict(log.applied(), config.cached_bytes.saturating_add(log.uncommitted_bytes()));
+        // A leader keeps its uncommitted entries, because their size decides whether it accepts proposals.
+        let upto = if is_leader { log.committed() } else { log.last_index() };
+        log.evict(upto, config.cached_bytes.saturating_add(config.max_uncommitted_bytes));
+    }
+
+    /// Reports that the state identified by `mark` is durable, and returns the messages that were waiting for
+    /// the write. This node's vote and entries now count towards a majority, which may win an election or
+    /// advance the commit index.
+    ///
+    /// The caller must read `now` from the clock after the write, because the timeouts for responses start
+    /// when the requests are sent.
+    ///
+    /// # Panics
+    /// If `mark` is not from the latest call to `ready`.
+    #[must_use]
+    pub fn advance(&mut self, now: Instant, mark: Mark) -> Vec<Envelope> {
+        assert_eq!(self.core.durable.in_flight.take(), Some(mark), "the mark is not from the latest ready()");
+        let before = std::mem::replace(&mut self.core.durable.hard_state, mark.hard_state);
+        self.core.log.stable_to(mark.last);
+        self.core.outbox.release();
+        let transition = match &mut self.role {
+            Role::Candidate(candidate) if self.core.durable.hard_state == self.core.hard_state => {
+                candidate.on_local_vote_durable(&mut self.core, now)
+            }
+            Role::Follower(follower) if before != mark.hard_state && mark.hard_state.voted_for.is_some() => {
+                follower.on_vote_durable(&mut self.core, now);
+                Transition::Stay
+            }
+            _ => Transition::Stay,
+        };
+        self.transition(now, transition);
+        if let Role::Leader(leader) = &mut self.role {
+            leader.advance_commit(&mut self.core, now);
+            leader.send_commit(&mut self.core, now);
+        }
+        invariants::check(self);
+        self.core.outbox.take_messages()
+    }
+
+    /// Returns whether there is anything to send or persist now. Work that waits for a timeout or a response does not
+    /// count.
+    #[must_use]
+    pub fn has_ready(&self, now: Instant) -> bool {
+        let core = &self.core;
+        let has_role_work = match &self.role {
+            Role::Leader(leader) => leader.has_work(core, now),
+            Role::Follower(follower) => follower.wants_request(core, now),
+            Role::Candidate(_) => false,
+        };
+        has_role_work
+            || !core.outbox.is_empty()
+            || core.hard_state != core.durable.hard_state
+            || core.log.stable() < core.log.last_index()
+    }
+
+    /// Returns the next committed entry to apply. Each entry is returned once, in log order. An entry that has left
+    /// memory is returned only after [`Raft::on_entries_read`] has supplied it.
+    pub fn next_to_apply(&mut self) -> Option<Entry> {
+        self.core.log.next_to_apply()
+    }
+
+    /// Takes the results of the `read_index` requests that completed since the last call.
+    pub fn take_reads(&mut self) -> Vec<ReadState> {
+        std::mem::take(&mut self.core.reads)
+    }
+
+    /// Returns, for each follower, the highest committed index known to be durable on it. Empty if this node
+    /// is not the leader.
+    pub fn acknowledged(&self) -> impl Iterator<Item = (Member, LogIndex)> {
+        self.leading().into_iter().flat_map(|leader| leader.acknowledged(&self.core))
+    }
+
+    /// Returns the largest number of entry bytes in flight to any one follower, or 0 if this node is not the
+    /// leader.
+    #[must_use]
+    pub fn in_flight_bytes(&self) -> usize {
+        self.leading().map_or(0, Leader::in_flight_bytes)
+    }
+
+    /// Takes the events that occurred since the last call.
+    pub fn take_events(&mut self) -> Vec<RaftEvent> {
+        std::mem::take(&mut self.core.events)
+    }
+}

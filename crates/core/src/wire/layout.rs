@@ -1,0 +1,352 @@
+//! Declarative binary layouts. [`layout!`] generates both the encoder and the decoder from one list of
+//! fields, so the two cannot disagree.
+//!
+//! ```text
+//! struct VersionRange { lowest, highest }     the fields, in this order
+//! enum Operation "operation" {                a tag byte, then the variant's fields
+//!     1 => Put { key: Key, value: Value },    `Key` and `Value` select codecs with size limits
+//!     2 => Delete { key: Key },
+//! }
+//! struct .. { .. } if is_sound, "order"       fails with "invalid order" if `is_sound` is false
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::codec::{DecodeError, Reader, Writer};
+use super::hello::{DialNumber, Reject};
+use super::{MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::types::account::Account;
+use crate::types::{
+    BootNumber, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId, Revision,
+    Sequence, Term,
+};
+
+/// A codec for values of type `T`. Most types are their own codec; marker types such as `Key` add validation.
+pub trait Field<T = Self> {
+    /// Appends the encoding of `value` to `out`.
+    fn put(value: &T, out: &mut Writer);
+
+    /// Decodes a value. `name` is the field's name, for error messages.
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<T, DecodeError>;
+}
+
+/// Implements `Field` for a struct or enum. See [the module documentation](crate::wire::layout) for the syntax.
+#[macro_export]
+macro_rules! layout {
+    (struct $type:ident { $($field:ident $(: $as:ty)?),* $(,)? } $(if $is_sound:expr, $what:literal)?) => {
+        impl $crate::wire::layout::Field for $type {
+            #[inline]
+            fn put(value: &Self, out: &mut $crate::wire::Writer) {
+                let Self { $($field),* } = value;
+                $(layout!(@put out, $field $(, $as)?);)*
+            }
+
+            #[inline]
+            fn take(bytes: &mut $crate::wire::Reader, _: &'static str) -> Result<Self, $crate::wire::DecodeError> {
+                let value = Self { $($field: layout!(@take bytes, $field $(, $as)?)),* };
+                layout!(@check value $(, $is_sound, $what)?)
+            }
+        }
+    };
+    (enum $type:ident $what:literal { $(
+        $tag:literal => $variant:ident $(($($inner:ident $(: $inner_as:ty)?),*))? $({ $($field:ident $(: $as:ty)?),* })?
+    ),* $(,)? }) => {
+        impl $crate::wire::layout::Field for $type {
+            #[inline]
+            fn put(value: &Self, out: &mut $crate::wire::Writer) {
+                match value {$(
+                    Self::$variant $(($($inner),*))? $({ $($field),* })? => {
+                        out.u8($tag);
+                        $($(layout!(@put out, $inner $(, $inner_as)?);)*)?
+                        $($(layout!(@put out, $field $(, $as)?);)*)?
+                    }
+                )*}
+            }
+
+            #[inline]
+            fn take(bytes: &mut $crate::wire::Reader, _: &'static str) -> Result<Self, $crate::wire::DecodeError> {
+                match bytes.u8()? {
+                    $($tag => {
+                        $($(let $inner = layout!(@take bytes, $inner $(, $inner_as)?);)*)?
+                        $($(let $field = layout!(@take bytes, $field $(, $as)?);)*)?
+                        Ok(Self::$variant $(($($inner),*))? $({ $($field),* })?)
+                    })*
+                    tag => Err($crate::wire::DecodeError::UnknownTag { what: $what, tag }),
+                }
+            }
+        }
+    };
+    (@put $out:ident, $field:ident) => { $crate::wire::layout::put($field, $out) };
+    (@put $out:ident, $field:ident, $as:ty) => { <$as as $crate::wire::layout::Field<_>>::put($field, $out) };
+    (@take $bytes:ident, $field:ident) => { $crate::wire::layout::take($bytes, stringify!($field))? };
+    (@take $bytes:ident, $field:ident, $as:ty) => {
+        <$as as $crate::wire::layout::Field<_>>::take($bytes, stringify!($field))?
+    };
+    (@check $value:ident) => { Ok($value) };
+    (@check $value:ident, $is_sound:expr, $what:literal) => {
+        if $is_sound(&$value) { Ok($value) } else { Err($crate::wire::DecodeError::Invalid($what)) }
+    };
+}
+
+pub use layout;
+
+/// Adds public `encode` and `decode` methods to types. A `whole` type fills an entire payload; a `part` may
+/// be followed by other values.
+macro_rules! formats {
+    ($($kind:ident $type:ident),* $(,)?) => {$(
+        impl $type {
+            /// Appends the encoding of this value to `out`.
+            pub fn encode(&self, out: &mut $crate::wire::Writer) {
+                $crate::wire::layout::put(self, out);
+            }
+
+            formats!(@$kind);
+        }
+    )*};
+    (@whole) => {
+        /// Decodes a value that must fill all of `payload`.
+        pub fn decode(payload: bytes::Bytes) -> Result<Self, $crate::wire::DecodeError> {
+            $crate::wire::layout::take_whole(payload)
+        }
+    };
+    (@part) => {
+        /// Decodes a value from the front of `bytes`.
+        pub fn decode(bytes: &mut $crate::wire::Reader) -> Result<Self, $crate::wire::DecodeError> {
+            $crate::wire::layout::take(bytes, "value")
+        }
+    };
+}
+
+pub(crate) use formats;
+
+/// Encodes a value with its type's default codec.
+#[inline]
+pub fn put<T: Field>(value: &T, out: &mut Writer) {
+    T::put(value, out);
+}
+
+/// Encodes a value into a new buffer.
+#[inline]
+pub fn to_bytes<T: Field>(value: &T) -> Bytes {
+    let mut out = Writer::new();
+    put(value, &mut out);
+    out.into_bytes()
+}
+
+/// Decodes a value with its type's default codec.
+#[inline]
+pub fn take<T: Field>(bytes: &mut Reader, name: &'static str) -> Result<T, DecodeError> {
+    T::take(bytes, name)
+}
+
+/// Decodes a value that must fill all of `payload`.
+#[inline]
+pub fn take_whole<T: Field>(payload: Bytes) -> Result<T, DecodeError> {
+    let mut bytes = Reader::new(payload);
+    let value = T::take(&mut bytes, "value");
+    if value.is_ok() {
+        bytes.finish()?;
+    }
+    value
+}
+
+/// Implements `Field` for simple types, given an encode and a decode expression for each.
+macro_rules! fields {
+    ($($type:ty: |$value:ident, $out:ident| $put:expr, |$bytes:ident, $name:ident| $take:expr;)*) => {$(
+        impl Field for $type {
+            #[inline]
+            fn put($value: &Self, $out: &mut Writer) {
+                $put;
+            }
+
+            #[inline]
+            fn take($bytes: &mut Reader, $name: &'static str) -> Result<Self, DecodeError> {
+                $take
+            }
+        }
+    )*};
+}
+
+fields! {
+    u32: |value, out| out.u32(*value), |bytes, _name| bytes.u32();
+    u64: |value, out| out.u64(*value), |bytes, _name| bytes.u64();
+    bool: |value, out| out.bool(*value), |bytes, name| bytes.bool(name);
+    NodeId: |id, out| out.u64(id.0), |bytes, _name| bytes.u64().map(Self);
+    Term: |term, out| out.u64(term.0), |bytes, _name| bytes.u64().map(Self);
+    LogIndex: |index, out| out.u64(index.0), |bytes, _name| bytes.u64().map(Self);
+    Revision: |revision, out| out.u64(revision.0), |bytes, _name| bytes.u64().map(Self);
+    LeaseId: |id, out| out.u64(id.0.cast_unsigned()), |bytes, _name| bytes.u64().map(|id| Self(id.cast_signed()));
+    Incarnation: |incarnation, out| out.u64(incarnation.0), |bytes, _name| bytes.u64().map(Self);
+    BootNumber: |boot, out| out.u64(boot.0), |bytes, _name| bytes.u64().map(Self);
+    Sequence: |sequence, out| out.u64(sequence.0), |bytes, _name| bytes.u64().map(Self);
+    ClusterTime: |time, out| out.u64(time.0), |bytes, _name| bytes.u64().map(Self);
+    Account: |account, out| out.u64(account.0), |bytes, _name| bytes.u64().map(Self);
+    DialNumber: |dial, out| out.u64(dial.0), |bytes, _name| bytes.u64().map(Self);
+    ClusterId: |cluster, out| out.u128(cluster.0), |bytes, _name| bytes.u128().map(Self);
+    // Strings are printed to terminals, so control characters are rejected.
+    String: |text, out| out.byte_string(text.as_bytes()), |bytes, name| {
+        let text = bytes.string(name, MAX_ADDRESS_BYTES)?;
+        if text.contains(char::is_control) { Err(DecodeError::Invalid(name)) } else { Ok(text) }
+    };
+    ClientName: |name, out| out.byte_string(name.as_bytes()), |bytes, _name| {
+        let name = bytes.byte_string("client id", Self::MAX_BYTES)?;
+        Self::new(&name).ok_or(DecodeError::Invalid("client id: it must have 1 to 64 bytes"))
+    };
+}
+
+impl<T, F: Field<T>> Field<Option<T>> for Option<F> {
+    #[inline]
+    fn put(value: &Option<T>, out: &mut Writer) {
+        out.option(value.as_ref(), |out, value| F::put(value, out));
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Option<T>, DecodeError> {
+        bytes.option(name, |bytes| F::take(bytes, name))
+    }
+}
+
+impl<T, F: Field<T>> Field<Vec<T>> for Vec<F> {
+    #[inline]
+    fn put(values: &Vec<T>, out: &mut Writer) {
+        out.list(values.iter(), |out, value| F::put(value, out));
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Vec<T>, DecodeError> {
+        bytes.list(|bytes| F::take(bytes, name))
+    }
+}
+
+impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
+    #[inline]
+    fn put(values: &Self, out: &mut Writer) {
+        out.list(values.iter(), |out, (key, value)| {
+            put(key, out);
+            put(value, out);
+        });
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Self, DecodeError> {
+        Ok(take::<Vec<(K, V)>>(bytes, name)?.into_iter().collect())
+    }
+}
+
+impl<A, B, FA: Field<A>, FB: Field<B>> Field<(A, B)> for (FA, FB) {
+    #[inline]
+    fn put((first, second): &(A, B), out: &mut Writer) {
+        FA::put(first, out);
+        FB::put(second, out);
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<(A, B), DecodeError> {
+        Ok((FA::take(bytes, name)?, FB::take(bytes, name)?))
+    }
+}
+
+impl<T, E, FT: Field<T>, FE: Field<E>> Field<Result<T, E>> for Result<FT, FE> {
+    #[inline]
+    fn put(value: &Result<T, E>, out: &mut Writer) {
+        out.bool(value.is_ok());
+        match value {
+            Ok(value) => FT::put(value, out),
+            Err(error) => FE::put(error, out),
+        }
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Result<T, E>, DecodeError> {
+        Ok(if bytes.bool(name)? { Ok(FT::take(bytes, name)?) } else { Err(FE::take(bytes, name)?) })
+    }
+}
+
+impl<T: Field> Field for Box<T> {
+    #[inline]
+    fn put(value: &Self, out: &mut Writer) {
+        put(&**value, out);
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Self, DecodeError> {
+        take(bytes, name).map(Box::new)
+    }
+}
+
+/// The codec for a key, which must have 1 byte to 4 KiB.
+pub(super) struct Key;
+
+impl Field<Bytes> for Key {
+    #[inline]
+    fn put(key: &Bytes, out: &mut Writer) {
+        out.byte_string(key);
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, _: &'static str) -> Result<Bytes, DecodeError> {
+        let key = bytes.byte_string("key", MAX_KEY_BYTES)?;
+        if key.is_empty() { Err(DecodeError::Invalid("key: it must have 1 byte to 4 KiB")) } else { Ok(key) }
+    }
+}
+
+/// The codec for a value, which may have up to 1.5 MiB.
+pub(super) struct Value;
+
+impl Field<Bytes> for Value {
+    #[inline]
+    fn put(value: &Bytes, out: &mut Writer) {
+        out.byte_string(value);
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, _: &'static str) -> Result<Bytes, DecodeError> {
+        bytes.byte_string("value", MAX_VALUE_BYTES)
+    }
+}
+
+/// The codec for a byte string or list with at most `MOST` elements.
+pub(super) struct UpTo<const MOST: usize>;
+
+impl<const MOST: usize> Field<Bytes> for UpTo<MOST> {
+    #[inline]
+    fn put(value: &Bytes, out: &mut Writer) {
+        out.byte_string(value);
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Bytes, DecodeError> {
+        bytes.byte_string(name, MOST)
+    }
+}
+
+impl<T: Field, const MOST: usize> Field<Vec<T>> for UpTo<MOST> {
+    #[inline]
+    fn put(values: &Vec<T>, out: &mut Writer) {
+        put(values, out);
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, name: &'static str) -> Result<Vec<T>, DecodeError> {
+        let values: Vec<T> = take(bytes, name)?;
+        if values.len() > MOST { Err(DecodeError::Invalid(name)) } else { Ok(values) }
+    }
+}
+
+/// The codec for a human-readable message. A message can list many addresses, so encoding truncates it to the
+/// receiver's limit.
+pub(super) struct Line;
+
+impl Field<String> for Line {
+    #[inline]
+    fn put(line: &String, out: &mut Writer) {
+        out.byte_string(&line.as_bytes()[..line.floor_char_boundary(Reject::MAX_MESSAGE_BYTES)]);
+    }
+
+    #[inline]
+    fn take(bytes: &mut Reader, _: &'static str) -> Result<String, DecodeError> {
+        bytes.string("message", Reject::MAX_MESSAGE_BYTES)
+    }
+}

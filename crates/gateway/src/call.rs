@@ -1,0 +1,181 @@
+//! The interface between the transports, which speak gRPC and JSON, and the service, which handles calls.
+//!
+//! A *call* is one gRPC stream or one HTTP request. A unary call has one request and one response. A streaming
+//! call (a watch or keep-alive stream) has any number of each.
+
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use kvstore_client::KeyRange;
+use kvstore_client::nonblocking::Instant;
+use kvstore_core::types::account::Caller;
+use kvstore_core::types::identity::Identity;
+
+use crate::api::{Event, EventType, Method, Request, Response, Status, WatchResponse};
+use crate::shares::Permit;
+
+/// Identifies a call. A key is never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CallKey {
+    /// The connection that the call arrived on.
+    pub connection: u64,
+    /// The number of calls that arrived on that connection before this one.
+    pub number: u64,
+}
+
+/// The protocol of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// Protobuf messages over HTTP/2.
+    Grpc,
+    /// JSON messages over HTTP/1.1.
+    Json,
+}
+
+/// What a call's headers and connection say about it.
+#[derive(Clone, Debug)]
+pub struct CallHead {
+    /// The method that is called.
+    pub method: Method,
+    /// The protocol of the call.
+    pub encoding: Encoding,
+    /// The permissions to which the nodes limit the call, or `None` for all of the gateway's. A transport sets those of
+    /// the caller's certificate, under `--listen-tls`. With `--access`, the service gets only those that the user has too.
+    pub identity: Option<Arc<Identity>>,
+    /// The common name in the caller's verified certificate, under `--client-cert-auth`. It is never empty.
+    pub common_name: Option<Arc<str>>,
+    /// The token from the `token` or `authorization` header, which has not been verified. It must not be logged, and is
+    /// removed before the call reaches the service.
+    pub token: Option<String>,
+    /// The caller whose share of each limit the call uses.
+    pub caller: Caller,
+    /// The time at which the caller gives up, from the `grpc-timeout` header.
+    pub deadline: Option<Instant>,
+    /// Whether the caller sent the `hasleader` metadata, and so wants an error if the cluster has no leader.
+    pub requires_leader: bool,
+    /// Whether the call is a watch stream whose client accepts progress notifications that it did not ask for.
+    pub accepts_progress: bool,
+}
+
+/// What a transport reports to the service. The first input of every call is [`Input::Opened`].
+#[derive(Debug)]
+pub enum Input {
+    /// A call began.
+    Opened(CallHead),
+    /// A request arrived. A unary call gets exactly one, unless it is cancelled first.
+    Request(Request),
+    /// The caller of a streaming call will send no more requests. It still reads responses.
+    RequestsEnded,
+    /// The call has capacity again, after [`Output::has_capacity`] returned `false`.
+    Writable,
+    /// The transport has ended the call, for example because the caller reset it or disconnected.
+    Cancelled,
+}
+
+/// How the service responds. All methods ignore a call that has ended.
+pub trait Output {
+    /// Queues a response. It is never rejected, so a handler that sends many must check
+    /// [`has_capacity`](Self::has_capacity) before each.
+    fn send(&mut self, call: CallKey, response: Response);
+
+    /// Queues the responses of a watch for one large revision. A transport encodes them as the caller reads, and the
+    /// call has no capacity until then.
+    fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
+        responses.into_iter().for_each(|response| self.send(call, response.into()));
+    }
+
+    /// Queues the last response of a unary call, and ends the call. `permit` has counted the response while it was
+    /// assembled. A transport keeps it until a large response has been sent.
+    fn respond(&mut self, call: CallKey, response: Response, _permit: Permit) {
+        self.send(call, response);
+        self.finish(call, Ok(()));
+    }
+
+    /// Ends the call after its queued responses. A unary call that succeeds must have had one response.
+    fn finish(&mut self, call: CallKey, result: Result<(), Status>);
+
+    /// Returns whether the call, its connection and the gateway are all below their limits for unsent bytes. If
+    /// not, [`Input::Writable`] follows once they are.
+    fn has_capacity(&mut self, call: CallKey) -> bool;
+
+    /// Like [`has_capacity`](Self::has_capacity), but ignores the unsent bytes of other connections. A small response
+    /// need not wait for callers that do not read.
+    fn has_own_capacity(&mut self, call: CallKey) -> bool {
+        self.has_capacity(call)
+    }
+
+    /// Returns whether the call's own unread responses leave it without capacity, whatever other calls hold.
+    fn is_full(&mut self, _call: CallKey) -> bool {
+        false
+    }
+
+    /// Returns whether the call's connection has recently taken responses, so that a wait for capacity will end.
+    fn is_reading(&mut self, _call: CallKey) -> bool {
+        false
+    }
+
+    /// Stops or resumes the delivery of a streaming call's requests. A handler uses it to limit the requests that
+    /// it holds.
+    fn pause_requests(&mut self, call: CallKey, is_paused: bool);
+}
+
+/// A watch response whose events are not its own.
+#[derive(Debug)]
+pub struct SharedResponse {
+    /// The response without its events.
+    pub head: WatchResponse,
+    /// The events. There is at least one.
+    pub events: SharedEvents,
+}
+
+impl From<SharedResponse> for Response {
+    fn from(SharedResponse { head, events }: SharedResponse) -> Self {
+        WatchResponse { events: events.collect(), ..head }.into()
+    }
+}
+
+/// Iterates over the events that one watch receives from a list that several watches share.
+#[derive(Clone, Debug)]
+pub struct SharedEvents {
+    /// The shared list.
+    pub all: Rc<Vec<Event>>,
+    /// The indexes in `all` that are left.
+    pub indexes: Range<usize>,
+    /// The events at those indexes that the watch receives.
+    pub filter: EventFilter,
+}
+
+/// The events that a watch receives, and their form.
+#[derive(Clone, Debug)]
+pub struct EventFilter {
+    /// The watched keys.
+    pub keys: KeyRange,
+    /// Whether events include the previous pair.
+    pub with_previous: bool,
+    /// Whether puts are left out.
+    pub omits_puts: bool,
+    /// Whether deletes are left out.
+    pub omits_deletes: bool,
+}
+
+impl EventFilter {
+    /// Returns whether the watch receives puts, or deletes if `is_put` is `false`.
+    pub(crate) fn includes(&self, is_put: bool) -> bool {
+        if is_put { !self.omits_puts } else { !self.omits_deletes }
+    }
+}
+
+impl Iterator for SharedEvents {
+    type Item = Event;
+
+    fn next(&mut self) -> Option<Event> {
+        let Self { all, indexes, filter } = self;
+        let Event { r#type, kv, prev_kv } = indexes.map(|index| &all[index]).find(|event| {
+            filter.includes(event.r#type == EventType::Put as i32)
+                && event.kv.as_ref().is_some_and(|pair| filter.keys.contains(&pair.key))
+        })?;
+        let prev_kv = prev_kv.as_ref().filter(|_| filter.with_previous).cloned();
+        Some(Event { r#type: *r#type, kv: kv.clone(), prev_kv })
+    }
+}

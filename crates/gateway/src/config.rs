@@ -1,0 +1,267 @@
+//! The gateway's command-line options, and the configuration that they describe.
+
+use std::env;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::{Args, value_parser};
+use http::Uri;
+use jiff::SignedDuration;
+use kvstore_core::wire::address;
+use kvstore_core::wire::client::MAX_TXN_ITEMS;
+use kvstore_net as net;
+use kvstore_net::tls::Credential;
+use kvstore_support::terminal::{ENDPOINTS_VARIABLE, TLS_VARIABLE, VariableError, find_nodes};
+use thiserror::Error;
+
+use crate::server::{AccessConfig, ClusterTls, EtcdTlsFlags, ListenerTls};
+use crate::service::{ServiceConfig, Tuning};
+use crate::shares::Limits;
+
+const LOCAL_HOST: &str = "127.0.0.1";
+
+/// The options that say how to reach the cluster.
+#[derive(Debug, Args)]
+pub struct ClusterFlags {
+    /// Ports of nodes on --host. One live node is enough; list more to tolerate failures
+    #[arg(long, value_name = "P[,P...]")]
+    port: Vec<String>,
+    /// The host that --port refers to [default: 127.0.0.1]
+    #[arg(long)]
+    host: Option<String>,
+    /// Node addresses, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
+    #[arg(long, value_name = "HOST:PORT[,...]")]
+    endpoints: Vec<String>,
+    /// The gateway's key and certificate, for a cluster that uses TLS [default: $KVSTORE_TLS]
+    #[arg(long, value_name = "FILE|DIR")]
+    tls: Option<PathBuf>,
+}
+
+/// The options of a gateway that serves.
+#[derive(Debug, Args)]
+pub struct Flags {
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    /// The address on which to serve etcd's clients
+    #[arg(long, value_name = "[HOST:]PORT", default_value = "127.0.0.1:2379")]
+    listen: String,
+    /// Wait until `kv_gateway move switch` has ended and the addresses are free, and only then listen
+    #[arg(long)]
+    standby: bool,
+    /// Serve TLS with this file from `kvstore certs gateway`, and require a certificate from every caller
+    #[arg(long, value_name = "FILE|DIR", conflicts_with = "insecure")]
+    listen_tls: Option<PathBuf>,
+    #[command(flatten)]
+    etcd_tls: EtcdTlsFlags,
+    /// Accept only the users in this TOML file, by password or by the name in a certificate. The file is reloaded
+    /// when it changes
+    #[arg(long, value_name = "FILE")]
+    access: Option<PathBuf>,
+    /// How long the token of a login stays valid without being used
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    auth_token_ttl: u32,
+    /// The URLs of all gateways, which some clients use instead of their configured endpoints [default: the
+    /// URL of --listen]
+    #[arg(long, value_name = "URL[,...]")]
+    advertise: Vec<String>,
+    /// Serve plain text on an address other than loopback. Anyone who can connect can then read and write keys
+    #[arg(long)]
+    insecure: bool,
+    /// An extra plain-text address for probes and Prometheus that serves only /health, /livez, /readyz and /metrics
+    #[arg(long, value_name = "ADDR:PORT")]
+    http: Option<String>,
+    /// Send progress notifications only to watches that ask for them. The idle watches of Go and Java clients can
+    /// then end as compacted when they reconnect
+    #[arg(long)]
+    no_unrequested_progress: bool,
+    /// How often an idle watch that asks for progress notifications gets one, from 100ms to 24h [default: 5s]
+    #[arg(long, alias = "experimental-watch-progress-notify-interval", value_name = "DURATION")]
+    #[arg(value_parser = progress_interval)]
+    watch_progress_notify_interval: Option<Duration>,
+    /// The most compares in a transaction, and operations in each of its branches, from 2 to 4096 [default: 128]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(2..=MAX_TXN_ITEMS as i64 / 3))]
+    max_txn_ops: Option<u16>,
+    /// Change limits that all callers share: connections, calls, request-bytes, result-bytes, watches,
+    /// watch-key-bytes, event-bytes, keep-alive-streams, waiters, snapshots or buffer-bytes
+    #[arg(long, value_name = "NAME=N[,...]")]
+    limit: Vec<String>,
+}
+
+/// Everything that a gateway needs to start.
+pub struct Config {
+    /// The address to listen on.
+    pub listen: SocketAddr,
+    /// Whether to listen only after the cluster has replaced etcd.
+    pub standby: bool,
+    /// The listener's certificate, or `None` to serve plain text.
+    pub listen_tls: Option<Box<dyn ListenerTls>>,
+    /// The users, or `None` if callers need not be users.
+    pub access: Option<AccessConfig>,
+    /// The address of the extra listener for probes and metrics, if any.
+    pub http: Option<SocketAddr>,
+    /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
+    pub hosts: Option<Vec<String>>,
+    /// Whether only the watches that ask for progress notifications get them.
+    pub no_unrequested_progress: bool,
+    /// How to reach the cluster.
+    pub service: ServiceConfig,
+}
+
+/// A file or host name in the options cannot be used. Unlike a usage error, this can end without a change to the
+/// options, so a supervisor should start the gateway again.
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct Unavailable(String);
+
+impl ClusterFlags {
+    /// Returns the `HOST:PORT` addresses of the nodes.
+    pub(crate) fn endpoints(&self) -> anyhow::Result<Vec<String>> {
+        find_nodes(&self.port, self.host.as_deref(), &self.endpoints, env::var_os(ENDPOINTS_VARIABLE))
+            .map_err(anyhow::Error::msg)
+    }
+
+    /// Reads the credential for the nodes, or returns `None` if they use plain text.
+    pub(crate) fn credential(&self) -> anyhow::Result<Option<Credential>> {
+        let (source, path) = match (&self.tls, env::var_os(TLS_VARIABLE)) {
+            (Some(path), _) => ("--tls", path.clone()),
+            (None, Some(path)) => {
+                ensure!(!path.is_empty(), VariableError::Empty(TLS_VARIABLE.to_owned()));
+                (TLS_VARIABLE, path.into())
+            }
+            (None, None) => return Ok(None),
+        };
+        match Credential::read(&path) {
+            Ok(credential) => Ok(Some(credential)),
+            Err(error) => Err(Unavailable(format!("{source} {}: {error}", path.display())).into()),
+        }
+    }
+}
+
+impl Flags {
+    /// Checks the options, completes them from the environment, and reads the credential.
+    ///
+    /// # Errors
+    /// Returns a one-line description of the first option that is wrong, or an [`Unavailable`].
+    pub fn into_config(self) -> anyhow::Result<Config> {
+        let endpoints = self.cluster.endpoints()?;
+        let listen = self.listen_address()?;
+        let is_loopback = listen.ip().to_canonical().is_loopback();
+        let serves_tls = self.etcd_tls.check()? || self.listen_tls.is_some();
+        ensure!(
+            is_loopback || self.insecure || serves_tls,
+            "--listen {listen} is not a loopback address, so anyone who can connect could read and write keys: \
+             add --cert-file or --listen-tls, or --insecure to allow that"
+        );
+        let http = self.http.as_deref().map(|text| http_address(text, listen)).transpose()?;
+        let advertise = self.advertised_urls(listen, serves_tls)?;
+        let hosts = advertise.iter().map(|url| host_of(url, serves_tls)).collect::<anyhow::Result<_>>()?;
+        let limits =
+            Limits::parse(self.limit.iter().flat_map(|list| address::split_list(list))).context("--limit")?;
+        let default = Tuning::default();
+        let tuning = Tuning {
+            max_txn_ops: self.max_txn_ops.map_or(default.max_txn_ops, usize::from),
+            progress_interval: self.watch_progress_notify_interval.unwrap_or(default.progress_interval),
+        };
+        let service = ServiceConfig { endpoints, tls: self.cluster.credential()?, advertise, limits, tuning };
+        // With TLS, a browser checks the name itself.
+        let hosts = (is_loopback && !serves_tls).then_some(hosts);
+        let token_ttl = Duration::from_secs(self.auth_token_ttl.into());
+        Ok(Config {
+            listen,
+            standby: self.standby,
+            listen_tls: self.listener_tls()?,
+            access: self.access.map(|path| AccessConfig { path, token_ttl }),
+            http,
+            hosts,
+            no_unrequested_progress: self.no_unrequested_progress,
+            service,
+        })
+    }
+
+    fn listener_tls(&self) -> anyhow::Result<Option<Box<dyn ListenerTls>>> {
+        if let Some(path) = &self.listen_tls {
+            let tls = ClusterTls::open(path)
+                .with_context(|| Unavailable(format!("--listen-tls {}", path.display())))?;
+            return Ok(Some(Box::new(tls)));
+        }
+        let tls = self.etcd_tls.open().map_err(|error| Unavailable(format!("{error:#}")))?;
+        Ok(tls.map(|tls| Box::new(tls) as _))
+    }
+
+    fn listen_address(&self) -> anyhow::Result<SocketAddr> {
+        let text = &self.listen;
+        let name = address::parse(text, LOCAL_HOST);
+        let name = name.with_context(|| format!("--listen: {text:?} is neither PORT nor HOST:PORT"))?;
+        resolve("--listen", &name)
+    }
+
+    fn advertised_urls(&self, listen: SocketAddr, serves_tls: bool) -> anyhow::Result<Vec<String>> {
+        let urls = self.advertise.iter().flat_map(|list| address::split_list(list));
+        let urls: Vec<String> = urls.map(|url| url.trim_end_matches('/').to_owned()).collect();
+        if !urls.is_empty() {
+            return Ok(urls);
+        }
+        ensure!(
+            !listen.ip().is_unspecified(),
+            "clients cannot connect to the wildcard address {listen}: list the gateways' URLs with --advertise"
+        );
+        let scheme = if serves_tls { "https" } else { "http" };
+        Ok(vec![format!("{scheme}://{listen}")])
+    }
+}
+
+/// Parses the value of `--watch-progress-notify-interval`. etcd has the same minimum.
+fn progress_interval(text: &str) -> Result<Duration, &'static str> {
+    let allowed = SignedDuration::from_millis(100)..=SignedDuration::from_hours(24);
+    let interval = text.parse().ok().filter(|interval| allowed.contains(interval));
+    interval
+        .map(SignedDuration::unsigned_abs)
+        .ok_or("expected a duration from 100ms to 24h, such as 5s or 10m")
+}
+
+/// Checks the value of `--http`. As on a node, the host is required.
+fn http_address(text: &str, listen: SocketAddr) -> anyhow::Result<SocketAddr> {
+    let name = address::parse(text, "").with_context(|| format!("--http {text:?} is not ADDR:PORT"))?;
+    let http = resolve("--http", &name)?;
+    let shares_host = http.ip() == listen.ip() || http.ip().is_unspecified() || listen.ip().is_unspecified();
+    ensure!(
+        !shares_host || http.port() != listen.port(),
+        "--http {text:?} is the port of --listen: choose another port"
+    );
+    Ok(http)
+}
+
+/// Returns the address on which to listen for `name`, which is the `HOST:PORT` of `flag`.
+fn resolve(flag: &str, name: &str) -> anyhow::Result<SocketAddr> {
+    let addresses =
+        net::resolve(name).with_context(|| Unavailable(format!("{flag}: cannot resolve {name}")))?;
+    // `localhost` has both kinds of address, and clients try IPv4 first or only.
+    addresses
+        .into_iter()
+        .min_by_key(SocketAddr::is_ipv6)
+        .with_context(|| Unavailable(format!("{flag}: {name} has no address")))
+}
+
+/// Checks an advertised URL, and returns its host.
+fn host_of(url: &str, serves_tls: bool) -> anyhow::Result<String> {
+    let is_valid = |uri: &Uri| {
+        matches!(uri.scheme_str(), Some("http" | "https"))
+            && uri.port_u16().is_some()
+            && uri.path_and_query().is_none_or(|path| path == "/")
+    };
+    let host = url.parse().ok().filter(is_valid).and_then(|uri| uri.host().map(str::to_owned));
+    let host = host
+        .with_context(|| format!("--advertise: {url:?} is neither http://HOST:PORT nor https://HOST:PORT"))?;
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    ensure!(
+        !address.is_ok_and(|address| address.to_canonical().is_unspecified()),
+        "--advertise: clients cannot connect to the wildcard address in {url:?}: use the gateway's name or address"
+    );
+    ensure!(
+        !serves_tls || url.to_ascii_lowercase().starts_with("https:"),
+        "--advertise: {url:?} is plain text, but the gateway serves only TLS: use https://"
+    );
+    Ok(host)
+}

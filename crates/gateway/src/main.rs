@@ -1,0 +1,102 @@
+//! `kv_gateway`: serves etcd's v3 API from a kvstore cluster.
+
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
+use std::env;
+use std::fmt::Display;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::error::ErrorKind;
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use kv_gateway::config::{Config, Flags, Unavailable};
+use kv_gateway::moving::Move;
+use kv_gateway::server::Server;
+use kvstore_support::terminal::allocator::{self, Allocator};
+use kvstore_support::terminal::log_writer::{self, write_with_timeout};
+use kvstore_support::terminal::{
+    GenerateFlags, Variables, announce_ready, chain_with_hint, ignore_file_size_signal, one_line, pid_one,
+    print_error, print_help, stderr,
+};
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
+
+/// The environment variables for a gateway's options.
+const VARIABLES: Variables = Variables { prefix: "KVSTORE_GATEWAY", alternatives: &["port", "endpoints"] };
+/// The exit status for a usage error.
+const WRONG_USAGE: u8 = 2;
+
+/// Serves etcd's v3 API, as gRPC and JSON, from a kvstore cluster.
+#[derive(Debug, Parser)]
+#[command(name = "kv_gateway", version, args_conflicts_with_subcommands = true)]
+struct Cli {
+    #[command(flatten)]
+    serve: Flags,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Replaces a running etcd with a cluster, without touching etcd's clients
+    #[command(subcommand)]
+    Move(Box<Move>),
+    /// Writes the man pages and shell completions
+    Generate(GenerateFlags),
+}
+
+fn main() -> ExitCode {
+    pid_one::exit_on_signal();
+    ignore_file_size_signal();
+    let command = VARIABLES.document(Cli::command());
+    let invocation = match VARIABLES.apply(&command, env::args_os().collect(), env::vars_os()) {
+        Ok(invocation) => invocation,
+        Err(error) => return wrong_usage(error),
+    };
+    let matches = command.clone().try_get_matches_from(&invocation.words);
+    let result = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+        Ok(Cli { command: Some(Command::Generate(flags)), .. }) => flags.run(command),
+        Ok(Cli { command: Some(Command::Move(step)), .. }) => match step.prepare() {
+            Ok(stores) => step.run(stores),
+            Err(error) if error.is::<Unavailable>() => Err(error),
+            Err(error) => return wrong_usage(format!("{error:#}")),
+        },
+        Ok(Cli { serve: flags, command: None }) => match flags.into_config() {
+            Ok(config) => serve(config),
+            Err(error) if error.is::<Unavailable>() => Err(error),
+            Err(error) => return wrong_usage(invocation.explain(&format!("{error:#}"))),
+        },
+        Err(error) if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
+            print_help(&error).context("cannot write to standard output")
+        }
+        Err(error) => return wrong_usage(invocation.explain(&one_line(&error))),
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            let message = format!("kv_gateway: {}", chain_with_hint(&error));
+            write_with_timeout(stderr, &invocation.explain(&message));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn serve(config: Config) -> anyhow::Result<()> {
+    allocator::start_purging(None).context("cannot start a thread")?;
+    let log = log_writer::init();
+    let result = Server::start(config).and_then(|server| {
+        // The event loop handles signals from here on, and lets the calls in flight finish.
+        pid_one::stop_exiting_on_signal();
+        announce_ready(&format!("kv_gateway: listening on {}", server.address()));
+        server.run().context("the event loop failed")
+    });
+    log.flush();
+    result
+}
+
+fn wrong_usage(message: impl Display) -> ExitCode {
+    print_error(format_args!("kv_gateway: {message}; see kv_gateway --help"));
+    ExitCode::from(WRONG_USAGE)
+}

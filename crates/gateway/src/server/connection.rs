@@ -1,0 +1,261 @@
+//! One caller's connection: moves bytes between its socket and its protocol.
+
+use std::io;
+use std::net::{IpAddr, Shutdown, TcpStream};
+use std::os::fd::AsFd;
+use std::rc::Rc;
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::account::Caller;
+use kvstore_net::tls::Tls;
+use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
+
+use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
+use super::protocol::{self, Protocol, Shared};
+use super::tls::{Certified, ListenerTls};
+
+/// The bytes after which a connection stops writing until the next turn.
+const WRITE_BYTES_PER_TURN: usize = 512 << 10;
+/// The time without input after which a connection that has sent everything is closed.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+enum Phase {
+    /// Too few bytes have arrived to tell the protocol.
+    Detecting {
+        until: Instant,
+    },
+    Open(Box<dyn Protocol>),
+    /// The protocol has ended. The rest of the output is sent, and input is discarded until the caller closes.
+    /// Closing with unread input would reset the connection, and the caller could lose the last response.
+    Closing {
+        until: Instant,
+        /// The time of the last input after the output ended, or `None` while there is output.
+        quiet_since: Option<Instant>,
+    },
+}
+
+/// A connection from a caller. Every error means that it must be dropped.
+pub(super) struct Connection {
+    id: u64,
+    /// The caller, once the protocol is known. Until then, all connections count as one caller.
+    caller: Caller,
+    stream: Stream<TcpSocket>,
+    phase: Phase,
+    /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
+    has_more_output: bool,
+    /// The time until which the caller counts as reading, and the bytes that it has taken since that was set.
+    reading: (Instant, usize),
+    /// Whether the caller has shown a certificate that was accepted.
+    is_authenticated: bool,
+    is_accepted: bool,
+}
+
+impl Connection {
+    /// Wraps an accepted socket, which must begin with a TLS handshake if there is a `listener`.
+    pub(super) fn new(now: Instant, id: u64, socket: TcpSocket, listener: Option<&dyn ListenerTls>) -> Self {
+        let mut stream = Stream::connected(socket);
+        if let Some(listener) = listener {
+            stream.secure(listener.accept()).expect("no input has been read that could be invalid");
+        }
+        let phase = Phase::Detecting { until: now + FIRST_BYTES_TIMEOUT };
+        Self {
+            id,
+            caller: Caller::NONE,
+            stream,
+            phase,
+            has_more_output: false,
+            reading: (now, 0),
+            is_authenticated: false,
+            is_accepted: false,
+        }
+    }
+
+    pub(super) fn caller(&self) -> Caller {
+        self.caller
+    }
+
+    /// Returns the caller's address, unless it has reset the connection.
+    pub(super) fn address(&self) -> Option<IpAddr> {
+        Some(self.stream.socket().peer_address()?.ip().to_canonical())
+    }
+
+    pub(super) fn is_authenticated(&self) -> bool {
+        self.is_authenticated
+    }
+
+    /// Returns whether the listener has accepted the caller, with a certificate or because it requires none.
+    pub(super) fn is_accepted(&self) -> bool {
+        self.is_accepted
+    }
+
+    /// Returns whether the caller was authenticated, but `listener` now rejects its certificate.
+    pub(super) fn is_revoked(&self, listener: &dyn ListenerTls) -> bool {
+        self.is_authenticated && self.stream.tls().is_some_and(|tls| listener.authenticate(tls).is_err())
+    }
+
+    /// Returns whether the next `read` is an expensive step of the TLS handshake.
+    pub(super) fn awaits_handshake_step(&self) -> bool {
+        self.stream.tls().is_some_and(|tls| tls.is_greeted() || tls.is_costly() && self.stream.is_readable())
+    }
+
+    pub(super) fn on_event(&mut self, readiness: Readiness) {
+        self.stream.on_event(readiness);
+    }
+
+    pub(super) fn protocol(&mut self) -> Option<&mut (dyn Protocol + 'static)> {
+        match &mut self.phase {
+            Phase::Open(protocol) => Some(&mut **protocol),
+            _ => None,
+        }
+    }
+
+    /// Reads from the socket at most once, so that no caller can occupy a turn.
+    pub(super) fn read(
+        &mut self,
+        now: Instant,
+        buffer: &mut [u8],
+        shared: &Rc<Shared>,
+        listener: Option<&dyn ListenerTls>,
+    ) -> io::Result<()> {
+        if self.stream.tls().is_some_and(Tls::is_greeted) {
+            return self.stream.respond_to_hello();
+        }
+        if !self.wants_input() && (self.stream.is_read_closed() || self.stream.is_write_closed()) {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if !self.wants_input() || !self.stream.is_readable() || self.stream.read(buffer)? == 0 {
+            return Ok(());
+        }
+        // A TLS record may be incomplete, or hold no data.
+        if self.stream.input.is_empty() {
+            return Ok(());
+        }
+        if let Phase::Detecting { .. } = self.phase {
+            let authentication = match listener.zip(self.stream.tls()) {
+                Some((listener, tls)) => listener.authenticate(tls),
+                None => Ok(Certified::default()),
+            };
+            self.is_accepted = authentication.is_ok();
+            let account = authentication.as_ref().ok().and_then(|certified| certified.account);
+            let address = self.stream.socket().peer_address().ok_or(io::ErrorKind::NotConnected)?;
+            (self.is_authenticated, self.caller) =
+                (account.is_some(), Caller::new(account, address, self.id));
+            let Some(protocol) = protocol::detect(&self.stream.input, shared, self.caller, authentication)
+            else {
+                return Ok(());
+            };
+            self.phase = Phase::Open(protocol);
+        }
+        let bytes = std::mem::take(&mut self.stream.input);
+        match &mut self.phase {
+            Phase::Open(protocol) => protocol.receive(now, bytes),
+            Phase::Closing { quiet_since: Some(since), .. } => *since = now,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn wants_input(&self) -> bool {
+        !matches!(&self.phase, Phase::Open(protocol) if !protocol.wants_input())
+    }
+
+    /// Writes output until the socket blocks or the turn's share is used. If the protocol has ended, adds the
+    /// numbers of the calls that this cancels to `cancelled`.
+    pub(super) fn write(&mut self, now: Instant, cancelled: &mut Vec<u64>) -> io::Result<()> {
+        let unsent_before = self.stream.unsent();
+        self.stream.flush()?;
+        self.has_more_output = false;
+        let mut written = 0;
+        while let Phase::Open(protocol) = &mut self.phase
+            && (self.stream.unsent() == 0 || protocol.is_closed())
+        {
+            if written >= WRITE_BYTES_PER_TURN {
+                self.has_more_output = true;
+                break;
+            }
+            let output = protocol.take_output(now);
+            if output.is_empty() {
+                if protocol.is_closed() {
+                    cancelled.extend(self.abort(now));
+                }
+                break;
+            }
+            written += output.len();
+            self.stream.output().put(&output);
+            self.stream.flush()?;
+        }
+        self.reading.1 += (unsent_before + written).saturating_sub(self.stream.unsent());
+        if self.reading.1 >= READING_BYTES {
+            self.reading = (now + READING_TIME, 0);
+        }
+        if let Phase::Closing { quiet_since: quiet_since @ None, .. } = &mut self.phase
+            && !self.stream.has_output()
+        {
+            *quiet_since = Some(now);
+            TcpStream::from(self.stream.socket().as_fd().try_clone_to_owned()?).shutdown(Shutdown::Write)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the protocol, and returns the numbers of the calls that this cancels.
+    pub(super) fn abort(&mut self, now: Instant) -> Vec<u64> {
+        let closing = Phase::Closing { until: now + REQUEST_TIMEOUT, quiet_since: None };
+        match std::mem::replace(&mut self.phase, closing) {
+            Phase::Open(protocol) => protocol.abort(),
+            _ => Vec::new(),
+        }
+    }
+
+    pub(super) fn shut_down(&mut self, now: Instant) {
+        match &mut self.phase {
+            Phase::Detecting { until } => *until = (*until).min(now + LINGER_TIMEOUT),
+            Phase::Open(protocol) => protocol.shut_down(now),
+            Phase::Closing { .. } => {}
+        }
+    }
+
+    /// Returns the time at which `on_deadline` is due.
+    pub(super) fn deadline(&self) -> Instant {
+        match &self.phase {
+            Phase::Open(protocol) => protocol.deadline(),
+            Phase::Detecting { until } | Phase::Closing { until, quiet_since: None } => *until,
+            Phase::Closing { until, quiet_since: Some(since) } => (*until).min(*since + LINGER_TIMEOUT),
+        }
+    }
+
+    pub(super) fn on_deadline(&mut self, now: Instant) -> io::Result<()> {
+        if now >= self.deadline() {
+            self.protocol().ok_or(io::ErrorKind::TimedOut)?.on_deadline(now);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the connection needs another turn even if no event arrives.
+    pub(super) fn has_work(&self) -> bool {
+        self.has_more_output
+            || self.stream.is_readable() && self.wants_input() && !self.awaits_handshake_step()
+            || matches!(&self.phase, Phase::Open(protocol) if protocol.has_work())
+    }
+
+    /// Returns whether the caller has recently taken a substantial amount of output.
+    pub(super) fn is_reading(&self, now: Instant) -> bool {
+        now < self.reading.0
+    }
+
+    /// Returns [`Protocol::large_progress`] without the bytes that the socket has not taken. One piece of a response
+    /// can have more bytes than a slow caller reads in a minute.
+    pub(super) fn large_progress(&self) -> Option<usize> {
+        let Phase::Open(protocol) = &self.phase else { return None };
+        Some(protocol.large_progress()?.saturating_sub(self.stream.unsent()))
+    }
+
+    /// Returns whether closing the connection would interrupt no call.
+    pub(super) fn is_idle(&self) -> bool {
+        self.stream.unsent() == 0 && !matches!(&self.phase, Phase::Open(protocol) if !protocol.is_idle())
+    }
+
+    pub(super) fn held_bytes(&self) -> usize {
+        let protocol = if let Phase::Open(protocol) = &self.phase { protocol.held_bytes() } else { 0 };
+        protocol + self.stream.arriving() + self.stream.unsent()
+    }
+}

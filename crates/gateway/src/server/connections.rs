@@ -1,0 +1,600 @@
+//! The table of connections: which ones need a turn, their timers, and the limits that they share.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::rc::Rc;
+
+use kvstore_core::time::Instant;
+use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
+use kvstore_core::types::account::{Account, Caller};
+use kvstore_net::{Readiness, TcpSocket};
+use kvstore_support::RateLimitedLog;
+
+use super::connection::Connection;
+use super::limits::{
+    CONNECTION_UNSENT_BYTES, HANDSHAKE_STEPS_PER_TURN, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
+    OVER_BUDGET_GRACE, READING_BYTES, READING_TIME, STALL_TIMEOUT,
+};
+use super::metrics::ConnectionMetrics;
+use super::protocol::{Protocol, Shared};
+use super::tls::{self, ListenerTls, TrustChange};
+use crate::api::{Method, Response, Status};
+use crate::call::{CallKey, Input, Output, SharedResponse};
+use crate::shares::{Limit, Permit, Quota};
+
+/// The most bytes that one connection reads in a turn.
+const READ_BYTES: usize = 64 << 10;
+
+struct Entry {
+    connection: Connection,
+    /// Whether the connection is in `scheduled`.
+    is_scheduled: bool,
+    /// Whether the connection is in `handshakes`.
+    is_queued: bool,
+    /// The connection's share of the table's `held_bytes`.
+    held_bytes: usize,
+    /// The size of a response that counts against its permit instead of the budget. It alone exceeds the connection's
+    /// limit on unsent bytes, so there is at most one.
+    exempt: Option<(usize, Permit)>,
+    /// A value of [`Connection::large_progress`], and the time by which that must have grown by [`READING_BYTES`].
+    large_progress: Option<(usize, Instant)>,
+    /// The connection's share of `quota`, from the start of an authorized call until it is idle again. Without one, it
+    /// is in `idle`.
+    permit: Option<Permit>,
+    /// Whether the connection has ever had a permit. Until then, activity does not improve its place in `idle`, so
+    /// unauthenticated callers cannot make a new connection the first to be closed while it logs in.
+    has_been_busy: bool,
+    /// The time under which the connection is in `idle`.
+    idle_since: Option<Instant>,
+    /// A timer that fires at or before the connection's deadline.
+    timer: Option<(Instant, TimerKey)>,
+}
+
+impl Entry {
+    /// Brings the connection's share of `total` up to date.
+    fn recount(&mut self, total: &mut usize) {
+        let share =
+            self.connection.held_bytes().saturating_sub(self.exempt.as_ref().map_or(0, |(bytes, _)| *bytes));
+        *total = *total - std::mem::replace(&mut self.held_bytes, share) + share;
+    }
+}
+
+/// All connections, by an id that is never reused. The id is also the connection's poll token.
+///
+/// Invariants: `held_bytes` is the sum of the entries' shares. A connection with anything to do is in `scheduled`,
+/// so a turn costs nothing for the others.
+pub(super) struct Connections {
+    shared: Rc<Shared>,
+    entries: BTreeMap<u64, Box<Entry>>,
+    quota: Quota,
+    /// The memory budget, which limits `held_bytes`.
+    budget_bytes: usize,
+    /// The connections that read and write in the next step. It may name closed ones.
+    scheduled: Vec<u64>,
+    /// The connections without a permit, longest idle first.
+    idle: BTreeSet<(Instant, u64)>,
+    /// The connections that wait for an expensive step of their TLS handshake, in order of arrival. It may name
+    /// closed ones.
+    handshakes: VecDeque<u64>,
+    /// The TLS connections that the listener has not accepted, oldest first.
+    unauthenticated: BTreeSet<u64>,
+    timers: TimerWheel<u64>,
+    held_bytes: usize,
+    over_budget_since: Option<Instant>,
+    /// The clients that keep the table above its budget with connections that are reading.
+    spared: BTreeSet<Account>,
+    /// The time since which every eviction has left 1.5 times the budget in use, at which all clients wait.
+    all_waiting_since: Option<Instant>,
+    /// The calls that wait for `held_bytes` to fall below the budget.
+    starved: BTreeSet<CallKey>,
+    /// The calls of closed connections, which have not been reported to the service yet.
+    cancelled: VecDeque<CallKey>,
+    evicted: u64,
+    log: RateLimitedLog,
+    read_buffer: Vec<u8>,
+}
+
+impl Connections {
+    pub(super) fn new(now: Instant, shared: Rc<Shared>, max_connections: usize, budget_bytes: usize) -> Self {
+        Self {
+            shared,
+            entries: BTreeMap::new(),
+            quota: Quota::new(Limit::Connections, max_connections),
+            budget_bytes,
+            scheduled: Vec::new(),
+            idle: BTreeSet::new(),
+            handshakes: VecDeque::new(),
+            unauthenticated: BTreeSet::new(),
+            timers: TimerWheel::new(now),
+            held_bytes: 0,
+            over_budget_since: None,
+            spared: BTreeSet::new(),
+            all_waiting_since: None,
+            starved: BTreeSet::new(),
+            cancelled: VecDeque::new(),
+            evicted: 0,
+            log: RateLimitedLog::default(),
+            read_buffer: vec![0; READ_BYTES],
+        }
+    }
+
+    /// Adds a connection. At the limit, closes the one that has been idle longest, or else the new one.
+    pub(super) fn add(&mut self, now: Instant, id: u64, socket: TcpSocket, tls: Option<&dyn ListenerTls>) {
+        if self.unauthenticated.len() >= MAX_UNAUTHENTICATED.min(self.quota.max() / 2)
+            && let Some(&oldest) = self.unauthenticated.first()
+        {
+            self.evicted += 1;
+            self.log_rejection(now, oldest, "too many connections have not shown an accepted certificate");
+            self.close(now, oldest);
+        }
+        if self.entries.len() >= self.quota.max() {
+            self.evicted += 1;
+            let limit = self.quota.max();
+            self.log.warn(
+                now,
+                format!(
+                    "at --limit connections={limit} or the limit on open files: closing an idle or a new one"
+                ),
+            );
+            let Some(&(_, oldest)) = self.idle.first() else { return };
+            self.close(now, oldest);
+        }
+        // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to read nothing.
+        if let Err(error) = socket.limit_unsent() {
+            log::debug!("cannot limit the unsent bytes of connection {id}: {error}");
+        }
+        let connection = Connection::new(now, id, socket, tls);
+        self.unauthenticated.extend(tls.map(|_| id));
+        let entry = Entry {
+            connection,
+            is_scheduled: false,
+            is_queued: false,
+            held_bytes: 0,
+            exempt: None,
+            large_progress: None,
+            permit: None,
+            has_been_busy: false,
+            idle_since: None,
+            timer: None,
+        };
+        self.entries.insert(id, Box::new(entry));
+        self.schedule(id);
+    }
+
+    pub(super) fn on_event(&mut self, id: u64, readiness: Readiness) {
+        if let Some(entry) = self.schedule(id) {
+            entry.connection.on_event(readiness);
+        }
+    }
+
+    fn schedule(&mut self, id: u64) -> Option<&mut Entry> {
+        let entry = self.entries.get_mut(&id)?;
+        if !std::mem::replace(&mut entry.is_scheduled, true) {
+            self.scheduled.push(id);
+        }
+        Some(entry)
+    }
+
+    /// Handles the timers that are due, and returns the connections that may have input.
+    pub(super) fn begin_turn(&mut self, now: Instant) -> Vec<u64> {
+        let mut fired = Vec::new();
+        self.timers.advance(now, &mut fired);
+        for (_, id) in fired {
+            let Some(entry) = self.schedule(id) else { continue };
+            entry.timer = None;
+            let result = entry.connection.on_deadline(now);
+            self.close_after_error(now, id, result);
+        }
+        self.scheduled.clone()
+    }
+
+    /// Returns whether the handshakes of more connections could begin soon.
+    pub(super) fn may_accept(&self) -> bool {
+        self.handshakes.len() < MAX_WAITING_HANDSHAKES
+    }
+
+    /// Runs a few of the waiting handshake steps. Anyone who can connect can cause them, so they must not fill a turn.
+    pub(super) fn continue_handshakes(&mut self, now: Instant, tls: &dyn ListenerTls) {
+        for _ in 0..HANDSHAKE_STEPS_PER_TURN {
+            let Some(id) = self.handshakes.pop_front() else { return };
+            if let Some(entry) = self.schedule(id) {
+                entry.is_queued = false;
+                self.read_now(now, id, Some(tls));
+            }
+        }
+    }
+
+    /// Closes the connections that `tls` no longer accepts after `change`. If a CA is no longer trusted, that is all of
+    /// them, because the CA of each is not recorded.
+    pub(super) fn close_untrusted(&mut self, now: Instant, change: TrustChange, tls: &dyn ListenerTls) {
+        let has_lost_ca = change == TrustChange::LostCa;
+        let untrusted =
+            self.entries.iter().filter(|(_, entry)| has_lost_ca || entry.connection.is_revoked(tls));
+        let untrusted: Vec<u64> = untrusted.map(|(id, _)| *id).collect();
+        if !untrusted.is_empty() {
+            log::info!("closing {} connections after a revocation or the removal of a CA", untrusted.len());
+        }
+        untrusted.into_iter().for_each(|id| self.close(now, id));
+    }
+
+    /// Reads from a connection, unless it must wait for a step of its handshake.
+    pub(super) fn read(&mut self, now: Instant, id: u64, tls: Option<&dyn ListenerTls>) {
+        if self.entries.get(&id).is_some_and(|entry| !entry.connection.awaits_handshake_step()) {
+            self.read_now(now, id, tls);
+        }
+    }
+
+    fn read_now(&mut self, now: Instant, id: u64, tls: Option<&dyn ListenerTls>) {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            let result = entry.connection.read(now, &mut self.read_buffer, &self.shared, tls);
+            self.close_after_error(now, id, result);
+        }
+    }
+
+    /// Runs `action` on a connection's protocol, and schedules the write that must follow.
+    pub(super) fn with_protocol<T>(
+        &mut self,
+        id: u64,
+        action: impl FnOnce(&mut dyn Protocol) -> T,
+    ) -> Option<T> {
+        self.schedule(id)?;
+        let entry = self.entries.get_mut(&id)?;
+        let result = action(entry.connection.protocol()?);
+        entry.recount(&mut self.held_bytes);
+        Some(result)
+    }
+
+    /// Counts a connection towards the share of `caller`, because an authorized call has begun on it.
+    ///
+    /// # Errors
+    /// Fails if the caller has used its share. The call must then end with that error.
+    pub(super) fn mark_busy(&mut self, id: u64, caller: Caller) -> Result<(), Status> {
+        if let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.permit.is_none()) {
+            entry.permit = Some(self.quota.take(caller, 1)?);
+            entry.has_been_busy = true;
+        }
+        Ok(())
+    }
+
+    /// Returns the next input that comes from the table, rather than from a protocol.
+    pub(super) fn next_input(&mut self) -> Option<(CallKey, Input)> {
+        if let Some(call) = self.cancelled.pop_front() {
+            return Some((call, Input::Cancelled));
+        }
+        loop {
+            let call = self.next_to_resume()?;
+            self.starved.remove(&call);
+            if self.method(call).is_some() {
+                return Some((call, Input::Writable));
+            }
+        }
+    }
+
+    /// Returns the bytes that the table may hold before the large responses of every client wait.
+    fn max_held_bytes(&self) -> usize {
+        self.budget_bytes.saturating_add(if self.spared.is_empty() { 0 } else { self.budget_bytes / 2 })
+    }
+
+    /// Returns whether the large responses of a connection must wait for memory.
+    fn must_wait(&self, id: u64) -> bool {
+        let is_spared = |entry: &Entry| self.spared.contains(&entry.connection.caller().client);
+        self.held_bytes >= self.max_held_bytes()
+            || self.held_bytes >= self.budget_bytes
+                && self.entries.get(&id).is_some_and(|entry| is_spared(entry))
+    }
+
+    fn next_to_resume(&self) -> Option<CallKey> {
+        let calls = self.starved.iter().take_while(|_| self.held_bytes < self.max_held_bytes());
+        calls.copied().find(|call| !self.must_wait(call.connection))
+    }
+
+    fn method(&mut self, call: CallKey) -> Option<Method> {
+        self.entries.get_mut(&call.connection)?.connection.protocol()?.method(call.number)
+    }
+
+    /// Writes the output of the whole turn, and then enforces the memory budget.
+    pub(super) fn end_turn(&mut self, now: Instant) {
+        for id in std::mem::take(&mut self.scheduled) {
+            if let Some(reason) =
+                self.entries.get_mut(&id).and_then(|entry| entry.connection.protocol()?.take_rejection())
+            {
+                self.log_rejection(now, id, &reason);
+            }
+            let Some(entry) = self.entries.get_mut(&id) else { continue };
+            entry.is_scheduled = false;
+            let mut cancelled = Vec::new();
+            let result = entry.connection.write(now, &mut cancelled);
+            self.cancel(id, cancelled);
+            self.close_after_error(now, id, result);
+            self.update(now, id);
+        }
+        if self.held_bytes < self.budget_bytes {
+            (self.over_budget_since, self.all_waiting_since) = (None, None);
+            self.spared.clear();
+            return;
+        }
+        let since = *self.over_budget_since.get_or_insert(now);
+        if now >= since + OVER_BUDGET_GRACE || self.is_far_over_budget() {
+            self.evict_largest(now);
+        }
+    }
+
+    /// Brings the table's records of a connection up to date.
+    fn update(&mut self, now: Instant, id: u64) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        entry.exempt.take_if(|_| entry.connection.held_bytes() < CONNECTION_UNSENT_BYTES);
+        entry.recount(&mut self.held_bytes);
+
+        let progress = entry.connection.large_progress();
+        if progress.zip(entry.large_progress).is_none_or(|(bytes, (last, _))| bytes >= last + READING_BYTES) {
+            entry.large_progress = progress.map(|bytes| (bytes, now + STALL_TIMEOUT));
+        }
+        let stalled_at = entry.large_progress.map_or(Instant::MAX, |(_, at)| at);
+        if stalled_at <= now {
+            self.evicted += 1;
+            let reason = format!(
+                "it read less than {} KiB of a large response in {} s",
+                READING_BYTES >> 10,
+                STALL_TIMEOUT.as_secs()
+            );
+            self.log_rejection(now, id, &reason);
+            return self.close(now, id);
+        }
+
+        if let Some(since) = entry.idle_since.take_if(|_| entry.has_been_busy) {
+            self.idle.remove(&(since, id));
+        }
+        if entry.connection.is_idle() {
+            entry.permit = None;
+        }
+        if entry.permit.is_none() && entry.idle_since.is_none() {
+            entry.idle_since = Some(now);
+            self.idle.insert((now, id));
+        }
+
+        if entry.connection.is_accepted() {
+            self.unauthenticated.remove(&id);
+        }
+        if entry.connection.awaits_handshake_step() && !std::mem::replace(&mut entry.is_queued, true) {
+            self.handshakes.push_back(id);
+        }
+
+        let deadline = entry.connection.deadline().min(stalled_at);
+        if deadline < entry.timer.map_or(Instant::MAX, |(at, _)| at)
+            && let Some((_, replaced)) = entry.timer.replace((deadline, self.timers.insert(deadline, id)))
+        {
+            self.timers.cancel(replaced);
+        }
+        if entry.connection.has_work() {
+            self.schedule(id);
+        }
+    }
+
+    fn is_far_over_budget(&self) -> bool {
+        self.held_bytes / 2 >= self.budget_bytes
+    }
+
+    /// Closes the largest connection of the client that holds the most, until a quarter of the budget is free. Freeing
+    /// less would let their callers fill it again immediately.
+    ///
+    /// A connection that is reading will free its memory, so it is spared unless the table is far over its budget, or
+    /// all clients have waited for [`READING_TIME`]. Fast readers free their memory well before that.
+    fn evict_largest(&mut self, now: Instant) {
+        let mut holders: Vec<_> = self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
+        holders.sort_unstable();
+        // Rank each connection by what its client holds once all of that client's larger connections are closed.
+        let mut totals = BTreeMap::new();
+        for (bytes, id) in &mut holders {
+            let total = totals.entry(self.entries[id].connection.caller().client).or_insert(0);
+            *total += *bytes;
+            *bytes = *total;
+        }
+        holders.sort_unstable();
+        let (before, evicted) = (self.held_bytes, self.evicted);
+        let mut readers = Vec::new();
+        let mut reading_bytes = 0;
+        while self.held_bytes - reading_bytes > self.budget_bytes / 4 * 3
+            && let Some((_, id)) = holders.pop()
+        {
+            if self.entries[&id].connection.is_reading(now) {
+                reading_bytes += self.entries[&id].held_bytes;
+                readers.push(id);
+            } else {
+                self.close(now, id);
+                self.evicted += 1;
+            }
+        }
+        self.spared = readers.iter().map(|id| self.entries[id].connection.caller().client).collect();
+        self.all_waiting_since =
+            (self.held_bytes >= self.max_held_bytes()).then(|| self.all_waiting_since.unwrap_or(now));
+        let max_bytes = match self.all_waiting_since {
+            Some(since) if now >= since + READING_TIME => self.budget_bytes,
+            _ if self.is_far_over_budget() => self.max_held_bytes(),
+            _ => usize::MAX,
+        };
+        for id in readers {
+            if self.held_bytes >= max_bytes {
+                self.close(now, id);
+                self.evicted += 1;
+            }
+        }
+        self.over_budget_since = (self.held_bytes >= self.budget_bytes).then_some(now);
+        if self.evicted == evicted {
+            return;
+        }
+        let (count, mebibytes) = (self.evicted - evicted, (before - self.held_bytes) >> 20);
+        log::warn!(
+            "closed {count} connections that held {mebibytes} MiB of requests and unread responses; to allow more, \
+             raise --limit {}={}",
+            Limit::BufferBytes,
+            self.budget_bytes
+        );
+    }
+
+    fn close_after_error(&mut self, now: Instant, id: u64, result: io::Result<()>) {
+        if let Err(error) = result {
+            match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+                Some(error) => self.log_rejection(now, id, &tls::explain(error)),
+                None => log::debug!("closing connection {id}: {error}"),
+            }
+            self.close(now, id);
+        }
+    }
+
+    /// Logs why a connection or one of its requests was rejected. The line omits the caller's port, so that the rate
+    /// limit recognises a caller that reconnects.
+    fn log_rejection(&mut self, now: Instant, id: u64, reason: &str) {
+        let Some(Entry { connection, .. }) = self.entries.get(&id).map(Box::as_ref) else { return };
+        let caller =
+            connection.address().map_or("an unknown address".to_owned(), |address| address.to_string());
+        let line = format!("rejected a caller at {caller}: {}", reason.replace(char::is_control, " "));
+        match connection.is_authenticated() {
+            true => self.log.warn(now, line),
+            false => self.log.warn_of_unauthenticated(now, line),
+        }
+    }
+
+    fn close(&mut self, now: Instant, id: u64) {
+        let Some(mut entry) = self.entries.remove(&id) else { return };
+        self.cancel(id, entry.connection.abort(now));
+        self.held_bytes -= entry.held_bytes;
+        self.unauthenticated.remove(&id);
+        if let Some(since) = entry.idle_since {
+            self.idle.remove(&(since, id));
+        }
+        if let Some((_, timer)) = entry.timer {
+            self.timers.cancel(timer);
+        }
+    }
+
+    fn cancel(&mut self, connection: u64, numbers: Vec<u64>) {
+        self.cancelled.extend(numbers.into_iter().map(|number| CallKey { connection, number }));
+    }
+
+    /// Asks every caller to leave once its calls have ended.
+    pub(super) fn shut_down(&mut self, now: Instant) {
+        for id in self.entries.keys().copied().collect::<Vec<_>>() {
+            if let Some(entry) = self.schedule(id) {
+                entry.connection.shut_down(now);
+            }
+        }
+    }
+
+    /// Returns the time at which the next turn is due if no event arrives.
+    pub(super) fn next_turn(&self) -> Instant {
+        let may_feed = self.next_to_resume().is_some();
+        if may_feed || !self.scheduled.is_empty() || !self.cancelled.is_empty() || !self.handshakes.is_empty()
+        {
+            return Instant::ZERO;
+        }
+        let eviction = self.over_budget_since.map_or(Instant::MAX, |since| since + OVER_BUDGET_GRACE);
+        self.timers.next_wake().unwrap_or(Instant::MAX).min(eviction)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn metrics(&self) -> ConnectionMetrics {
+        ConnectionMetrics { open: self.entries.len(), held_bytes: self.held_bytes, evicted: self.evicted }
+    }
+}
+
+/// The connections as the service sees them during the turn at `now`.
+pub(super) struct TurnOutput<'a> {
+    pub(super) connections: &'a mut Connections,
+    pub(super) now: Instant,
+}
+
+impl TurnOutput<'_> {
+    pub(super) fn is_open(&mut self, call: CallKey) -> bool {
+        self.connections.method(call).is_some()
+    }
+
+    /// Returns the connection of a call, unless it is closed.
+    pub(super) fn connection(&self, call: CallKey) -> Option<&Connection> {
+        Some(&self.connections.entries.get(&call.connection)?.connection)
+    }
+
+    /// One turn can produce any number of responses, so the limit on memory cannot wait for its end.
+    fn enforce_budget(&mut self) {
+        if self.connections.is_far_over_budget() {
+            self.connections.evict_largest(self.now);
+        }
+    }
+
+    /// Logs why a call was rejected, with its caller's address and under the rate limit.
+    pub(super) fn log_rejection(&mut self, call: CallKey, reason: &str) {
+        self.connections.log_rejection(self.now, call.connection, reason);
+    }
+}
+
+impl Output for TurnOutput<'_> {
+    fn send(&mut self, call: CallKey, response: Response) {
+        self.connections.with_protocol(call.connection, |protocol| protocol.send(call.number, response));
+        self.enforce_budget();
+    }
+
+    fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
+        self.connections
+            .with_protocol(call.connection, |protocol| protocol.send_shared(call.number, responses));
+        self.enforce_budget();
+    }
+
+    fn respond(&mut self, call: CallKey, response: Response, permit: Permit) {
+        let added = self.connections.with_protocol(call.connection, |protocol| {
+            let before = protocol.held_bytes();
+            protocol.send(call.number, response);
+            protocol.finish(call.number, Ok(()));
+            protocol.held_bytes().saturating_sub(before)
+        });
+        if let Some(bytes @ CONNECTION_UNSENT_BYTES..) = added
+            && let Some(entry) = self.connections.entries.get_mut(&call.connection)
+        {
+            entry.exempt.get_or_insert((bytes, permit));
+            entry.recount(&mut self.connections.held_bytes);
+        }
+        self.enforce_budget();
+    }
+
+    fn finish(&mut self, call: CallKey, result: Result<(), Status>) {
+        self.connections.with_protocol(call.connection, |protocol| protocol.finish(call.number, result));
+    }
+
+    fn has_capacity(&mut self, call: CallKey) -> bool {
+        let connections = &mut *self.connections;
+        // Writes and keep-alives never wait for the memory that other connections hold.
+        if connections.must_wait(call.connection)
+            && matches!(
+                connections.method(call),
+                Some(Method::Watch | Method::Range | Method::RangeStream | Method::Leader | Method::Observe)
+            )
+        {
+            connections.starved.insert(call);
+            return false;
+        }
+        self.has_own_capacity(call)
+    }
+
+    fn has_own_capacity(&mut self, call: CallKey) -> bool {
+        // This does not schedule the connection, because it creates no output.
+        let protocol =
+            self.connections.entries.get_mut(&call.connection).and_then(|entry| entry.connection.protocol());
+        protocol.is_some_and(|protocol| protocol.has_capacity(call.number))
+    }
+
+    fn is_full(&mut self, call: CallKey) -> bool {
+        let protocol =
+            self.connections.entries.get_mut(&call.connection).and_then(|entry| entry.connection.protocol());
+        protocol.is_some_and(|protocol| protocol.is_full(call.number))
+    }
+
+    fn is_reading(&mut self, call: CallKey) -> bool {
+        self.connection(call).is_some_and(|connection| connection.is_reading(self.now))
+    }
+
+    fn pause_requests(&mut self, call: CallKey, is_paused: bool) {
+        self.connections
+            .with_protocol(call.connection, |protocol| protocol.pause_requests(call.number, is_paused));
+    }
+}

@@ -1,0 +1,277 @@
+//! gRPC's conventions on top of HTTP/2: its headers, its trailers, and the prefix of each message.
+
+use std::fmt::{Display, Write};
+use std::io::Cursor;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, USER_AGENT};
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use kvstore_core::time::Instant;
+use kvstore_core::types::account::Caller;
+use prost::Message;
+use prost::encoding::message;
+
+use crate::api::{Code, Method, Request, Response, Status};
+use crate::call::{CallHead, Encoding, SharedResponse};
+use crate::server::Certified;
+use crate::server::limits::{MAX_MESSAGE_BYTES, MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS};
+use crate::server::pieces::Pieces;
+use crate::server::protocol::Shared;
+use crate::server::{access, routes};
+
+/// The length of a message's prefix: one byte that says whether it is compressed, and four for its length.
+pub(super) const PREFIX_BYTES: usize = 5;
+/// The longest error text that is sent, in bytes before encoding. Clients limit the size of trailers.
+const MAX_ERROR_BYTES: usize = 1 << 10;
+/// The longest timeout. Longer ones are shortened, so that a deadline cannot overflow.
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The deepest nesting of transactions that is scanned. `prost` rejects deeper ones as well.
+const MAX_TXN_DEPTH: usize = 50;
+
+/// The gRPC libraries under etcd's Go and Java clients. These clients resume a watch by themselves, from its last
+/// progress notification. Others gain nothing from one, and python-etcd3's `watch_once` and lock fail on it.
+const RESUMING_AGENTS: [&str; 2] = ["grpc-go/", "grpc-java"];
+
+static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+static GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+static TOKEN: HeaderName = HeaderName::from_static("token");
+static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+
+/// Returns whether a request is a gRPC call at all.
+pub(super) fn is_grpc(request: &Parts) -> bool {
+    let content_type = request.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    request.method == http::Method::POST && content_type.starts_with(b"application/grpc")
+}
+
+/// Returns what a call's headers say, or the error with which the call ends.
+pub(super) fn read_head(
+    now: Instant,
+    request: &Parts,
+    shared: &Shared,
+    caller: Caller,
+    Certified { identity, common_name, .. }: Certified,
+) -> Result<CallHead, Status> {
+    let headers = &request.headers;
+    if headers.contains_key(ORIGIN) {
+        return Err(routes::from_browser());
+    }
+    if !is_grpc(request) {
+        return Err(Status::new(Code::INVALID_ARGUMENT, "HTTP/2 serves only gRPC: use HTTP/1.1 for JSON"));
+    }
+    let method = routes::grpc_method(request.uri.path(), shared.access_file.as_deref())?;
+    if let Some(encoding) = headers.get(&GRPC_ENCODING).filter(|encoding| *encoding != "identity") {
+        let encoding = routes::shorten(encoding.to_str().unwrap_or_default());
+        let message = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
+        return Err(Status::new(Code::UNIMPLEMENTED, message));
+    }
+    let malformed = || Status::new(Code::INTERNAL, "malformed grpc-timeout");
+    let timeout =
+        headers.get(&GRPC_TIMEOUT).map(|value| read_timeout(value.as_bytes()).ok_or_else(malformed));
+    let token = headers.get(&TOKEN).or_else(|| headers.get(AUTHORIZATION));
+    Ok(CallHead {
+        method,
+        encoding: Encoding::Grpc,
+        identity,
+        common_name,
+        token: token.map(|token| access::read_token(token.as_bytes())),
+        caller,
+        deadline: timeout.transpose()?.map(|timeout| now + timeout),
+        requires_leader: headers.get(&HAS_LEADER).is_some_and(|value| value == "true"),
+        accepts_progress: method == Method::Watch && headers.get(USER_AGENT).is_some_and(resumes_watches),
+    })
+}
+
+fn resumes_watches(user_agent: &HeaderValue) -> bool {
+    user_agent.to_str().is_ok_and(|agent| RESUMING_AGENTS.iter().any(|library| agent.contains(library)))
+}
+
+/// Parses a `grpc-timeout` header, which is at most eight digits and a unit.
+fn read_timeout(value: &[u8]) -> Option<Duration> {
+    let (unit, digits) = value.split_last()?;
+    if digits.len() > 8 || !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    let unit = match unit {
+        b'H' => Duration::from_secs(3600),
+        b'M' => Duration::from_secs(60),
+        b'S' => Duration::from_secs(1),
+        b'm' => Duration::from_millis(1),
+        b'u' => Duration::from_micros(1),
+        b'n' => Duration::from_nanos(1),
+        _ => return None,
+    };
+    Some((unit * str::from_utf8(digits).ok()?.parse::<u32>().ok()?).min(MAX_TIMEOUT))
+}
+
+/// Returns the head of a response. A call that ends without a message has its trailers in `headers`.
+pub(super) fn response_head(status: StatusCode, mut headers: HeaderMap) -> http::Response<()> {
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    let mut response = http::Response::new(());
+    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    response
+}
+
+/// Returns the trailers of a call that ends with `error`, or successfully.
+pub(super) fn trailers(error: Option<&Status>) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(3);
+    let Some(Status { code, message }) = error else {
+        trailers.insert(&GRPC_STATUS, HeaderValue::from_static("0"));
+        return trailers;
+    };
+    let mut encoded = String::new();
+    for byte in message[..message.floor_char_boundary(MAX_ERROR_BYTES)].trim().bytes() {
+        match byte {
+            b' '..=b'~' if byte != b'%' => encoded.push(char::from(byte)),
+            _ => _ = write!(encoded, "%{byte:02X}"),
+        }
+    }
+    trailers.insert(&GRPC_STATUS, code.0.into());
+    trailers.insert(&GRPC_MESSAGE, encoded.try_into().expect("the text is printable ASCII"));
+    trailers
+}
+
+/// The unsent part of a response. Invariant: `piece` has bytes left unless `remaining` is 0.
+#[derive(Debug)]
+pub(super) struct Outgoing {
+    piece: Cursor<Vec<u8>>,
+    rest: Option<Box<Pieces>>,
+    remaining: usize,
+}
+
+impl Outgoing {
+    /// Returns whether the response is encoded as it is sent.
+    pub(super) fn is_large(&self) -> bool {
+        self.rest.is_some()
+    }
+
+    /// Returns the memory that the response holds, in bytes.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.piece.get_ref().len() + self.rest.as_deref().map_or(0, Pieces::held_bytes)
+    }
+}
+
+impl Buf for Outgoing {
+    fn remaining(&self) -> usize {
+        self.remaining
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.piece.chunk()
+    }
+
+    fn advance(&mut self, mut count: usize) {
+        self.remaining -= count;
+        while count > self.piece.remaining() || count == self.piece.remaining() && self.remaining > 0 {
+            count -= self.piece.remaining();
+            let piece = self.rest.as_mut().and_then(Iterator::next);
+            self.piece = Cursor::new(piece.expect("the pieces add up to the length of the response"));
+        }
+        self.piece.advance(count);
+    }
+}
+
+/// Returns a response with its prefix.
+pub(super) fn encode(mut response: Response) -> Outgoing {
+    let length = response.protobuf_len();
+    let rest = Pieces::take(&mut response, Encoding::Grpc).map(Box::new);
+    let mut bytes = Vec::with_capacity(PREFIX_BYTES + if rest.is_some() { 0 } else { length });
+    put_prefix(length, &mut bytes);
+    if rest.is_none() {
+        response.encode_protobuf(&mut bytes);
+    }
+    Outgoing { piece: Cursor::new(bytes), rest, remaining: PREFIX_BYTES + length }
+}
+
+/// Returns the responses for a large revision, each with its prefix. There must be at least one.
+pub(super) fn encode_shared(responses: Vec<SharedResponse>) -> Outgoing {
+    // The number of the last field of `WatchResponse`.
+    const EVENTS: u32 = 11;
+
+    let (mut pieces, mut remaining) = (Box::<Pieces>::default(), 0);
+    for SharedResponse { head, events } in responses {
+        let length = head.encoded_len()
+            + events.clone().map(|event| message::encoded_len(EVENTS, &event)).sum::<usize>();
+        put_prefix(length, pieces.tail());
+        head.encode_raw(pieces.tail());
+        pieces.add_events(events, Some(EVENTS));
+        remaining += PREFIX_BYTES + length;
+    }
+    Outgoing { piece: Cursor::new(pieces.next().unwrap_or_default()), rest: Some(pieces), remaining }
+}
+
+fn put_prefix(length: usize, bytes: &mut Vec<u8>) {
+    bytes.put_u8(0);
+    bytes.put_u32(length.try_into().expect("the service limits responses to far less than 4 GiB"));
+}
+
+/// Returns the length, with its prefix, of the message at the start of `bytes`, or `None` if the prefix is
+/// incomplete. Fails if the prefix shows that the message is not acceptable.
+pub(super) fn message_length(method: Method, bytes: &[u8]) -> Result<Option<usize>, Status> {
+    let Some(&[flag, ref length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+    let length = u32::from_be_bytes(*length);
+    // A caller without credentials must not be able to fill the memory budget.
+    let limit = if method.is_streaming() || access::is_public(method) {
+        MAX_STREAM_MESSAGE_BYTES
+    } else {
+        MAX_MESSAGE_BYTES
+    };
+    match flag {
+        _ if length as usize > limit => Err(routes::too_large(length.into(), limit)),
+        0 => Ok(Some(PREFIX_BYTES + length as usize)),
+        1 => Err(Status::new(Code::INTERNAL, "grpc: compressed flag set with identity or empty encoding")),
+        _ => Err(Status::new(Code::INTERNAL, format!("grpc: received unexpected payload format {flag}"))),
+    }
+}
+
+/// Decodes a request, without its prefix.
+pub(super) fn decode(method: Method, message: Bytes) -> Result<Request, Status> {
+    if method == Method::Txn {
+        count_txn_elements(&message, 0, &mut 0)?;
+    }
+    method.decode_protobuf(message).map_err(malformed)
+}
+
+fn malformed(reason: impl Display) -> Status {
+    Status::new(Code::INTERNAL, format!("grpc: error unmarshalling request: {reason}"))
+}
+
+/// Adds a transaction's comparisons and operations to `count` without allocating, and fails once there are too
+/// many. Transactions are the only large requests with repeated fields.
+fn count_txn_elements(mut txn: &[u8], depth: usize, count: &mut usize) -> Result<(), Status> {
+    // The field numbers in `TxnRequest` and `RequestOp`.
+    const COMPARE: usize = 1;
+    const FAILURE: usize = 3;
+    const REQUEST_TXN: usize = 4;
+
+    while !txn.is_empty() {
+        let (field @ COMPARE..=FAILURE, mut element) = next_field(&mut txn)? else { continue };
+        *count += 1;
+        if *count > MAX_TXN_ELEMENTS || depth > MAX_TXN_DEPTH {
+            return Err(Status::TOO_MANY_OPERATIONS);
+        }
+        while field != COMPARE && !element.is_empty() {
+            if let (REQUEST_TXN, nested) = next_field(&mut element)? {
+                count_txn_elements(nested, depth + 1, count)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Takes one protobuf field from `bytes`. Returns its number and its contents, which are empty for a varint.
+fn next_field<'a>(bytes: &mut &'a [u8]) -> Result<(usize, &'a [u8]), Status> {
+    let mut varint = || prost::decode_length_delimiter(&mut *bytes).map_err(malformed);
+    let key = varint()?;
+    let length = match key & 7 {
+        0 => varint().map(|_| 0)?,
+        1 => 8,
+        2 => varint()?,
+        5 => 4,
+        wire_type => return Err(malformed(format_args!("illegal wire type {wire_type}"))),
+    };
+    Ok((key >> 3, bytes.split_off(..length).ok_or_else(|| malformed("unexpected EOF"))?))
+}

@@ -1,0 +1,504 @@
+//! JSON over HTTP/1.1, and the pages. A connection handles one request at a time.
+
+mod response;
+mod splitter;
+
+use std::rc::Rc;
+
+use bytes::BytesMut;
+use kvstore_core::time::Instant;
+use kvstore_core::types::account::Caller;
+use kvstore_support::http1::{self, Body, Head, Responder};
+
+use self::splitter::Splitter;
+use super::limits::{
+    CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, MAX_JSON_BYTES, REQUEST_TIMEOUT,
+};
+use super::metrics::{CANCELLED, CallTimer};
+use super::pages::Page;
+use super::pieces::Pieces;
+use super::protocol::{Event, Protocol, Shared};
+use super::tls::Authentication;
+use super::{access, routes};
+use crate::api::{Code, Method, Response, Status};
+use crate::call::{CallHead, Encoding, Input, SharedResponse};
+
+/// What a request asks for.
+#[derive(Debug)]
+enum Target {
+    Call(Method),
+    Page(Page),
+    /// Nothing that exists or is allowed. The reply follows the body, so that the connection stays usable.
+    Rejected(http1::Response),
+}
+
+/// One request and its response.
+#[derive(Debug)]
+struct Exchange {
+    number: u64,
+    target: Target,
+    /// `None` unless the target is a call.
+    timer: Option<CallTimer>,
+    body: Body,
+    splitter: Splitter,
+    responder: Responder,
+    /// Whether everything that the caller will send has been passed on.
+    is_delivered: bool,
+    /// The size of a unary request that the service works on, in bytes.
+    in_flight_bytes: usize,
+    /// The response to a unary call, until the call is finished.
+    reply: Option<http1::Response>,
+    /// The same for a large range.
+    pieces: Option<Box<Pieces>>,
+    is_paused: bool,
+    awaits_capacity: bool,
+}
+
+/// The server side of one HTTP/1.1 connection.
+#[derive(Debug)]
+pub(super) struct JsonProtocol {
+    shared: Rc<Shared>,
+    caller: Caller,
+    authentication: Authentication,
+    input: BytesMut,
+    /// The output up to the end of a large revision, which precedes `output`.
+    revision: Option<Box<Pieces>>,
+    output: Vec<u8>,
+    /// The rest of the last response, which follows `output`. No exchange begins until it has been sent.
+    rest: Option<(Responder, Box<Pieces>)>,
+    /// The bytes that have been taken from `revision` and `rest`.
+    large_sent_bytes: usize,
+    exchange: Option<Exchange>,
+    next_number: u64,
+    /// The time by which the request that is arriving must be complete.
+    deadline: Instant,
+    /// Whether anything has changed since `next_event` last returned `None`.
+    has_work: bool,
+    is_closed: bool,
+    rejection: Option<String>,
+}
+
+impl JsonProtocol {
+    pub(super) fn new(shared: Rc<Shared>, caller: Caller, authentication: Authentication) -> Self {
+        Self {
+            shared,
+            caller,
+            authentication,
+            input: BytesMut::new(),
+            output: Vec::new(),
+            rest: None,
+            revision: None,
+            large_sent_bytes: 0,
+            exchange: None,
+            next_number: 0,
+            deadline: Instant::MAX,
+            has_work: false,
+            is_closed: false,
+            rejection: None,
+        }
+    }
+
+    /// Starts the next exchange if its head has arrived. Returns the head of a call.
+    fn begin(&mut self, now: Instant) -> Result<Option<CallHead>, http1::Response> {
+        if self.input.is_empty() {
+            self.input = BytesMut::new(); // An idle connection keeps no buffer.
+            return Ok(None);
+        }
+        let Some(head) = Head::take(&mut self.input)? else {
+            return self.await_rest(now).map(|()| None).map_err(|_| http1::Response::plain(408));
+        };
+        let target = self.route(&head).unwrap_or_else(|error| {
+            self.shared
+                .metrics
+                .reject(routes::json_method(&head.path, None).and_then(Result::ok), error.code);
+            self.rejection = Some(error.message.to_string());
+            Target::Rejected(response::failure(&error))
+        });
+        // `route` has rejected the call if the caller's certificate is not accepted.
+        let call = match (&target, &self.authentication) {
+            (&Target::Call(method), Ok(certified)) => Some(CallHead {
+                method,
+                encoding: Encoding::Json,
+                identity: certified.identity.clone(),
+                common_name: certified.common_name.clone(),
+                token: token(&head),
+                caller: self.caller,
+                deadline: None,
+                requires_leader: head.header("grpc-metadata-hasleader") == Some("true"),
+                accepts_progress: false,
+            }),
+            _ => None,
+        };
+        let is_too_large = matches!(head.body, Body::Length(length) if length > MAX_JSON_BYTES as u64);
+        if head.expects_continue && !is_too_large {
+            self.output.extend_from_slice(http1::CONTINUE);
+        }
+        self.exchange = Some(Exchange {
+            number: self.next_number,
+            target,
+            timer: call.as_ref().map(|call| self.shared.metrics.begin(call.method, call.deadline)),
+            body: head.body,
+            splitter: Splitter::default(),
+            responder: head.responder,
+            is_delivered: false,
+            in_flight_bytes: 0,
+            reply: None,
+            pieces: None,
+            is_paused: false,
+            awaits_capacity: false,
+        });
+        self.next_number += 1;
+        Ok(call)
+    }
+
+    fn route(&self, head: &Head) -> Result<Target, Status> {
+        if head.header("origin").is_some() {
+            return Err(routes::from_browser());
+        }
+        if self.shared.hosts.as_ref().is_some_and(|names| head.check_host(names).is_err()) {
+            let host = routes::shorten(head.header("host").unwrap_or_default());
+            let message = format!("kv_gateway does not serve the host {host:?}: add its URL to --advertise");
+            return Err(Status::new(Code::PERMISSION_DENIED, message));
+        }
+        let page = Page::at(head);
+        if let Err(error) = &self.authentication
+            && !page.is_some_and(Page::is_probe)
+        {
+            return Err(error.clone());
+        }
+        let rejected = |status| Ok(Target::Rejected(http1::Response::plain(status)));
+        let method = routes::json_method(&head.path, self.shared.access_file.as_deref());
+        match (head.method.as_str(), page, method) {
+            ("GET" | "HEAD", Some(page), _) => Ok(Target::Page(page)),
+            ("POST", _, Some(Ok(method))) if method.is_streaming() && self.shared.is_stopping.get() => {
+                Err(Status::STOPPED)
+            }
+            ("POST", _, Some(method)) => method.map(Target::Call),
+            (_, None, None) => rejected(404),
+            _ => rejected(405),
+        }
+    }
+
+    /// Returns the next event of the current exchange. The exchange may also end without one.
+    fn advance(&mut self, now: Instant) -> Result<Option<Event>, Status> {
+        let Some(exchange) = &mut self.exchange else { return Ok(None) };
+        if exchange.is_delivered || exchange.is_paused {
+            self.deadline = Instant::MAX;
+            return Ok(None);
+        }
+        if let Target::Call(method) = exchange.target
+            && method.is_streaming()
+        {
+            let number = exchange.number;
+            let input = exchange.next_stream_input(method, &mut self.input)?;
+            match input.is_some() || exchange.splitter.content.is_empty() {
+                true => self.deadline = Instant::MAX,
+                false => self.await_rest(now)?,
+            }
+            return Ok(input.map(|input| Event::Call(number, input)));
+        }
+        if !exchange.read_whole_body(&mut self.input)? {
+            return self.await_rest(now).map(|()| None);
+        }
+        (exchange.is_delivered, self.deadline) = (true, Instant::MAX);
+        match exchange.target {
+            Target::Call(method) => Ok(Some(Event::Call(exchange.number, exchange.unary_input(method)?))),
+            Target::Page(page) => Ok(Some(Event::Page(page))),
+            Target::Rejected(_) => {
+                self.end(None);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Starts the timeout for an incomplete request. Fails if the request is overdue.
+    fn await_rest(&mut self, now: Instant) -> Result<(), Status> {
+        self.deadline = self.deadline.min(now + REQUEST_TIMEOUT);
+        if now < self.deadline { Ok(()) } else { Err(routes::incomplete()) }
+    }
+
+    /// Ends the current exchange, and writes what remains of its response.
+    fn end(&mut self, error: Option<&Status>) {
+        let Some(Exchange { target, timer, body, mut responder, reply, pieces, .. }) = self.exchange.take()
+        else {
+            return;
+        };
+        responder.closes |= body != Body::Complete || self.shared.is_stopping.get();
+        if let Some(timer) = timer {
+            self.shared.metrics.end(timer, error.map(|error| error.code));
+        }
+        // etcd reports a malformed first request of a stream in the form of a unary error.
+        let is_stream =
+            responder.is_streaming || error.is_none_or(|error| error.code != Code::INVALID_ARGUMENT);
+        self.is_closed = responder.closes;
+        let out = &mut self.output;
+        match (target, error, reply) {
+            (Target::Call(method), ..) if method.is_streaming() && is_stream => {
+                response::end_stream(responder, error, out)
+            }
+            (Target::Rejected(reply), ..) | (_, None, Some(reply)) => responder.respond(&reply, &[], out),
+            (_, Some(error), _) => responder.respond(&response::failure(error), &[], out),
+            (_, None, None) => {
+                response::begin_stream(&mut responder, 200, out);
+                self.rest = Some((responder, pieces.expect("a unary call that succeeds has a response")));
+            }
+        }
+        self.deadline = Instant::MAX;
+        self.has_work = !self.input.is_empty();
+    }
+
+    /// Returns the exchange of an open call.
+    fn call(&mut self, number: u64) -> Option<&mut Exchange> {
+        self.exchange.as_mut().filter(|exchange| exchange.method_of(number).is_some())
+    }
+
+    fn is_below_unsent_limit(&self) -> bool {
+        !self.has_pieces() && self.output.len() < CALL_UNSENT_BYTES
+    }
+
+    fn has_pieces(&self) -> bool {
+        self.revision.is_some() || self.rest.is_some()
+    }
+}
+
+impl Exchange {
+    /// Returns the method if the exchange is the call with this number.
+    fn method_of(&self, number: u64) -> Option<Method> {
+        match self.target {
+            Target::Call(method) if self.number == number => Some(method),
+            _ => None,
+        }
+    }
+
+    fn read_body(&mut self, input: &mut BytesMut) -> Result<(), Status> {
+        let result = self.body.decode(input, &mut self.splitter.content);
+        if input.is_empty() {
+            *input = BytesMut::new();
+        }
+        result.map_err(|_| Status::new(Code::INVALID_ARGUMENT, "malformed chunked encoding"))
+    }
+
+    /// Reads a body that is not a stream, and returns whether it is complete.
+    fn read_whole_body(&mut self, input: &mut BytesMut) -> Result<bool, Status> {
+        self.read_body(input)?;
+        let announced = if let Body::Length(left) | Body::Chunk(left) = self.body { left } else { 0 };
+        let length = announced.saturating_add(self.splitter.content.len() as u64);
+        // A caller without credentials must not be able to fill the memory budget.
+        let limit = match self.target {
+            Target::Call(method) if !access::is_public(method) => MAX_JSON_BYTES,
+            _ => MAX_HEAD_BYTES,
+        };
+        if length > limit as u64 {
+            return Err(routes::too_large(length, limit));
+        }
+        Ok(self.body == Body::Complete)
+    }
+
+    /// Decodes a complete body. As in etcd, an empty one means `{}`, and text after the object is ignored.
+    fn unary_input(&mut self, method: Method) -> Result<Input, Status> {
+        let mut splitter = std::mem::take(&mut self.splitter);
+        self.in_flight_bytes = splitter.content.len();
+        match splitter.next_request(method)? {
+            Some(request) => Ok(Input::Request(request)),
+            None if splitter.content.is_empty() => splitter::decode(method, b"{}").map(Input::Request),
+            None => Err(truncated()),
+        }
+    }
+
+    fn next_stream_input(&mut self, method: Method, input: &mut BytesMut) -> Result<Option<Input>, Status> {
+        // The body is read only when no complete request is left, which limits the content.
+        let mut request = self.splitter.next_request(method)?;
+        if request.is_none() {
+            self.read_body(input)?;
+            request = self.splitter.next_request(method)?;
+        }
+        if request.is_some() || self.body != Body::Complete {
+            return Ok(request.map(Input::Request));
+        }
+        self.is_delivered = true;
+        if self.splitter.content.is_empty() { Ok(Some(Input::RequestsEnded)) } else { Err(truncated()) }
+    }
+}
+
+/// Returns the token in the first header that can carry one.
+fn token(head: &Head) -> Option<String> {
+    let (_, value) =
+        head.headers.iter().find(|(name, _)| name == "authorization" || name == "grpc-metadata-token")?;
+    Some(access::read_token(value.as_bytes()))
+}
+
+fn truncated() -> Status {
+    Status::new(Code::INVALID_ARGUMENT, "unexpected EOF")
+}
+
+impl Protocol for JsonProtocol {
+    fn wants_input(&self) -> bool {
+        self.input.len() < MAX_HEAD_BYTES
+    }
+
+    fn receive(&mut self, _: Instant, bytes: BytesMut) {
+        self.input.unsplit(bytes);
+        self.has_work = true;
+    }
+
+    fn next_event(&mut self, now: Instant) -> Option<Event> {
+        while !self.is_closed && self.is_below_unsent_limit() {
+            if self.exchange.is_none() {
+                match self.begin(now) {
+                    Ok(Some(head)) => return Some(Event::Call(self.next_number - 1, Input::Opened(head))),
+                    Ok(None) => {}
+                    Err(rejection @ http1::Response { status, .. }) => {
+                        Responder::LAST.respond(&rejection, &[], &mut self.output);
+                        self.rejection =
+                            Some(format!("invalid HTTP/1.1: {status} {}", http1::reason(status)));
+                        self.is_closed = true;
+                    }
+                }
+            }
+            let Some(number) = self.exchange.as_ref().map(|exchange| exchange.number) else { break };
+            match self.advance(now) {
+                Ok(Some(event)) => return Some(event),
+                Ok(None) => {
+                    let Some(exchange) = &mut self.exchange else { continue };
+                    if std::mem::take(&mut exchange.awaits_capacity) {
+                        return Some(Event::Call(number, Input::Writable));
+                    }
+                    break;
+                }
+                Err(error) => {
+                    let is_call = self.method(number).is_some();
+                    self.end(Some(&error));
+                    if is_call {
+                        return Some(Event::Call(number, Input::Cancelled));
+                    }
+                }
+            }
+        }
+        self.has_work = false;
+        None
+    }
+
+    fn has_work(&self) -> bool {
+        self.has_work
+    }
+
+    fn take_output(&mut self, _: Instant) -> Vec<u8> {
+        self.has_work |= !self.is_below_unsent_limit();
+        if let Some(piece) = self.revision.as_mut().and_then(Iterator::next) {
+            self.large_sent_bytes += piece.len();
+            return piece;
+        }
+        self.revision = None;
+        if let Some((responder, pieces)) = &mut self.rest {
+            if let Some(piece) = pieces.next() {
+                self.large_sent_bytes += piece.len();
+                responder.part(&piece, &mut self.output);
+            } else {
+                response::end_stream(*responder, None, &mut self.output);
+                self.rest = None;
+            }
+        }
+        std::mem::take(&mut self.output)
+    }
+
+    fn method(&self, call: u64) -> Option<Method> {
+        self.exchange.as_ref()?.method_of(call)
+    }
+
+    fn send(&mut self, call: u64, mut response: Response) {
+        let Some(exchange) = &mut self.exchange else { return };
+        match exchange.method_of(call).map(Method::is_streaming) {
+            Some(true) => response::stream_message(&mut exchange.responder, &response, &mut self.output),
+            Some(false) => match Pieces::take(&mut response, Encoding::Json) {
+                Some(pieces) => exchange.pieces = Some(Box::new(pieces)),
+                None => exchange.reply = Some(response::success(&response)),
+            },
+            None => {}
+        }
+    }
+
+    fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>) {
+        if let Some(exchange) = self.exchange.as_mut().filter(|exchange| exchange.method_of(call).is_some()) {
+            let pieces = self.revision.get_or_insert_default();
+            pieces.tail().append(&mut self.output);
+            responses
+                .into_iter()
+                .for_each(|shared| response::shared_message(&mut exchange.responder, shared, pieces));
+        }
+    }
+
+    fn finish(&mut self, call: u64, result: Result<(), Status>) {
+        if self.call(call).is_some() {
+            self.end(result.err().as_ref());
+        }
+    }
+
+    fn has_capacity(&mut self, call: u64) -> bool {
+        let has_capacity = self.is_below_unsent_limit();
+        let Some(exchange) = self.call(call) else { return false };
+        exchange.awaits_capacity |= !has_capacity;
+        has_capacity
+    }
+
+    fn pause_requests(&mut self, call: u64, is_paused: bool) {
+        if let Some(exchange) = self.call(call).filter(|exchange| exchange.is_paused != is_paused) {
+            exchange.is_paused = is_paused;
+            self.has_work = true;
+        }
+    }
+
+    fn send_page(&mut self, reply: http1::Response) {
+        self.exchange.as_mut().expect("a page was requested").reply = Some(reply);
+        self.end(None);
+    }
+
+    fn deadline(&self) -> Instant {
+        // While the output is full, no request is read, and so none can fail.
+        if self.is_closed || !self.is_below_unsent_limit() { Instant::MAX } else { self.deadline }
+    }
+
+    fn on_deadline(&mut self, now: Instant) {
+        self.has_work |= now >= self.deadline;
+    }
+
+    fn shut_down(&mut self, _: Instant) {
+        self.is_closed |= self.exchange.is_none() && self.input.is_empty();
+    }
+
+    fn take_rejection(&mut self) -> Option<String> {
+        self.rejection.take()
+    }
+
+    fn is_closed(&self) -> bool {
+        self.is_closed && !self.has_pieces()
+    }
+
+    fn is_idle(&self) -> bool {
+        self.exchange.is_none() && !self.has_pieces()
+    }
+
+    fn held_bytes(&self) -> usize {
+        let held = |exchange: &Exchange| {
+            CALL_OVERHEAD_BYTES + exchange.splitter.content.len() + exchange.in_flight_bytes
+        };
+        let pieces = self.rest.iter().map(|(_, pieces)| pieces).chain(&self.revision);
+        let rest: usize = pieces.map(|pieces| pieces.held_bytes()).sum();
+        self.input.len() + self.output.len() + rest + self.exchange.as_ref().map_or(0, held)
+    }
+
+    fn is_full(&self, _: u64) -> bool {
+        self.has_pieces() || self.output.len() >= CALL_UNSENT_BYTES
+    }
+
+    fn large_progress(&self) -> Option<usize> {
+        self.has_pieces().then_some(self.large_sent_bytes)
+    }
+
+    fn abort(self: Box<Self>) -> Vec<u64> {
+        let Some(Exchange { number, timer: Some(timer), .. }) = self.exchange else {
+            return Vec::new();
+        };
+        self.shared.metrics.end(timer, Some(CANCELLED));
+        vec![number]
+    }
+}

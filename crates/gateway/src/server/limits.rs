@@ -1,0 +1,77 @@
+//! The fixed limits on what a caller can make grow. [`shares`](crate::shares) has those that all callers share.
+//!
+//! A caller that reaches a limit of its call or connection waits. The gateway's total, the *memory budget*, is
+//! [`Limit::BufferBytes`](crate::shares::Limit::BufferBytes). Above it, large watch events and large ranges wait. It is
+//! enforced by closing connections of the clients that hold the most, so that other callers do not wait for them. A
+//! connection that is reading stays open, and only the calls of its client wait, until such connections hold half as
+//! much again.
+
+use std::time::Duration;
+
+/// The most connections on a TLS listener that have not sent their first bytes, or lack a required certificate.
+/// Beyond it, or beyond half of all connections, the oldest of them is closed.
+pub const MAX_UNAUTHENTICATED: usize = 1_024;
+/// The most steps of TLS handshakes in one turn. A handshake has two, and each takes a fraction of a millisecond,
+/// or a few with a large RSA key.
+pub const HANDSHAKE_STEPS_PER_TURN: usize = 4;
+/// The number of handshakes that wait for a step, at which new connections are left in the listener's backlog.
+pub const MAX_WAITING_HANDSHAKES: usize = 64;
+/// The most open connections to the `--http` listener. They do not count against the limit on connections.
+pub const MAX_PROBE_CONNECTIONS: usize = 32;
+/// The most concurrent calls on one HTTP/2 connection.
+pub const MAX_STREAMS: u32 = 2_048;
+/// The most calls that a caller may cancel on one connection in a second.
+pub const MAX_RESETS_PER_SECOND: u32 = 10_000;
+
+/// The largest header section of a request, in bytes. It is the same for HTTP/2 and HTTP/1.1.
+pub const MAX_HEAD_BYTES: usize = kvstore_support::http1::MAX_HEAD_BYTES;
+/// The largest size of the HTTP/2 frames that carry one header section, in bytes. Above it, the connection is closed.
+pub const MAX_HEADER_BLOCK_BYTES: usize = 4 * MAX_HEAD_BYTES;
+/// The longest token that is kept, in bytes. Those that the gateway issues are shorter.
+pub const MAX_TOKEN_BYTES: usize = 512;
+/// The largest protobuf request of a unary call, in bytes. It equals etcd's default.
+pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
+/// The largest JSON request of a unary call, in bytes. It can hold [`MAX_MESSAGE_BYTES`] in base64.
+pub const MAX_JSON_BYTES: usize = 3 << 20;
+/// The largest request of a streaming call or a health check, in bytes. It can hold two keys in base64.
+pub const MAX_STREAM_MESSAGE_BYTES: usize = 16 << 10;
+/// The most comparisons and operations that are decoded for one transaction, including nested ones. An empty
+/// one takes 2 bytes on the wire, and about 100 in memory.
+pub const MAX_TXN_ELEMENTS: usize = kvstore_core::wire::client::MAX_TXN_ITEMS;
+/// The most fields and array elements in one JSON request, for the same reason.
+pub const MAX_JSON_ELEMENTS: usize = 8 * MAX_TXN_ELEMENTS;
+
+/// The unsent bytes at which a call stops taking requests and events.
+pub const CALL_UNSENT_BYTES: usize = 256 << 10;
+/// The unsent bytes at which a connection stops taking requests, events and large results. Keep-alive streams
+/// are exempt.
+pub const CONNECTION_UNSENT_BYTES: usize = 8 << 20;
+/// The unsent bytes of a connection at which its streamed ranges wait. A caller may leave those unread for any time, so
+/// they must leave space for its other calls.
+pub const STREAMED_UNSENT_BYTES: usize = CONNECTION_UNSENT_BYTES / 2;
+/// The total size of the large requests that one connection receives at the same time, in bytes.
+pub const CONNECTION_UPLOAD_BYTES: usize = 8 << 20;
+/// The most unary calls of one connection that the service holds at the same time, not counting
+/// [waiters](crate::api::Method::is_waiter).
+pub const MAX_CALLS_IN_FLIGHT: usize = 256;
+
+/// The time for which callers may drain a burst that exceeds the memory budget. At twice the budget, they get none.
+pub const OVER_BUDGET_GRACE: Duration = Duration::from_secs(1);
+/// A connection is *reading* for [`READING_TIME`] after each time that it has taken this many more bytes.
+pub const READING_BYTES: usize = 64 << 10;
+/// See [`READING_BYTES`].
+pub const READING_TIME: Duration = Duration::from_secs(5);
+/// The time in which a connection must take [`READING_BYTES`] of its large responses, or be closed. These do not count
+/// against the memory budget, but against limits that only their end can free.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The bytes that an open call counts against the budget, which also limits the total number of calls.
+pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;
+
+/// The time in which a new connection must finish any TLS handshake, and send enough bytes to show its protocol.
+pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time in which a request that has begun must arrive completely.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time in which a connection to the `--http` listener must send its request and read the response.
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that calls in flight get to finish after SIGTERM.
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,0 +1,259 @@
+//! The metrics of calls, and the `/metrics` page.
+//!
+//! A fact that etcd also reports has etcd's name, labels and buckets, so that alerts written for etcd apply.
+
+use std::cell::{Cell, RefCell};
+
+use kvstore_core::time::Instant;
+use kvstore_support::Exposition;
+use kvstore_support::histogram::Histogram;
+
+use crate::api::{Code, Method};
+use crate::service::ServiceMetrics;
+
+/// The code of a call that its caller abandoned. It is counted, but never sent.
+pub(super) const CANCELLED: Code = Code(1);
+
+/// The name of each gRPC status code, as etcd's metrics spell it.
+const CODE_NAMES: [&str; 17] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+const MS: u64 = 1_000_000;
+/// The upper bounds of etcd's latency buckets, in nanoseconds.
+const LATENCY_BOUNDS: [u64; 11] = [
+    5 * MS,
+    10 * MS,
+    25 * MS,
+    50 * MS,
+    100 * MS,
+    250 * MS,
+    500 * MS,
+    1_000 * MS,
+    2_500 * MS,
+    5_000 * MS,
+    10_000 * MS,
+];
+
+/// The calls of one method.
+#[derive(Clone, Debug)]
+struct MethodMetrics {
+    started: u64,
+    /// The number of calls that have ended, by status code.
+    handled: [u64; CODE_NAMES.len()],
+    latency: Histogram,
+}
+
+/// The numbers and durations of all calls, over gRPC and JSON.
+///
+/// Every series exists from the start, because Prometheus's `rate` misses the increment that creates one. A call
+/// lasts from the start of the turn in which it began to the start of the turn in which it ended, so timing it
+/// reads no clock.
+#[derive(Debug)]
+pub struct CallMetrics {
+    /// The metrics of each of [`Method::ALL`].
+    methods: RefCell<Vec<MethodMetrics>>,
+    now: Cell<Instant>,
+}
+
+/// A call that has been counted as started, and must be passed to [`CallMetrics::end`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CallTimer {
+    method: Method,
+    began: Instant,
+    /// The time from which a cancellation means that the caller has timed out.
+    overdue_at: Instant,
+}
+
+impl Default for CallMetrics {
+    fn default() -> Self {
+        let unused =
+            MethodMetrics { started: 0, handled: [0; _], latency: Histogram::with_bounds(&LATENCY_BOUNDS) };
+        Self { methods: RefCell::new(vec![unused; Method::ALL.len()]), now: Cell::default() }
+    }
+}
+
+impl CallMetrics {
+    pub(super) fn begin_turn(&self, now: Instant) {
+        self.now.set(now);
+    }
+
+    /// Counts the start of a call whose caller gives up at `deadline`.
+    pub(super) fn begin(&self, method: Method, deadline: Option<Instant>) -> CallTimer {
+        self.methods.borrow_mut()[method as usize].started += 1;
+        let began = self.now.get();
+        // A client cancels a call when its deadline passes, which is slightly earlier than it does here. If that
+        // counted as a cancellation, an outage would cause no failures. Streams and waiters time out in normal use.
+        let deadline = deadline.filter(|_| !method.is_streaming() && !method.is_waiter());
+        let overdue_at = deadline.map_or(Instant::MAX, |deadline| began + deadline.since(began) / 10 * 9);
+        CallTimer { method, began, overdue_at }
+    }
+
+    /// Counts the end of a call, which has succeeded unless there is an `error`.
+    pub(super) fn end(&self, call: CallTimer, error: Option<Code>) {
+        let (now, metrics) = (self.now.get(), &mut self.methods.borrow_mut()[call.method as usize]);
+        let code = match error {
+            None => 0,
+            Some(CANCELLED) if now >= call.overdue_at => Code::DEADLINE_EXCEEDED.0,
+            Some(Code(code)) if (code as usize) < CODE_NAMES.len() => code,
+            Some(_) => Code::UNKNOWN.0,
+        };
+        metrics.handled[code as usize] += 1;
+        // The wait for a lock is no latency of the store, and would fire etcd's alert on slow requests.
+        if !call.method.is_waiter() {
+            metrics.latency.record(now.since(call.began), 1);
+        }
+    }
+
+    /// Counts a call that was rejected for its headers. As in etcd, a call without a known method is not counted.
+    pub(super) fn reject(&self, method: Option<Method>, error: Code) {
+        if let Some(method) = method {
+            self.end(self.begin(method, None), Some(error));
+        }
+    }
+
+    fn render(&self, out: &mut Exposition) {
+        let methods = self.methods.borrow();
+        let labelled: Vec<_> = Method::ALL.iter().copied().map(labels).zip(methods.iter()).collect();
+        out.family("counter", "grpc_server_started_total", "Calls that have begun.");
+        for (labels, method) in &labelled {
+            out.sample(format_args!("{{{labels}}}"), method.started);
+        }
+        out.family("counter", "grpc_server_handled_total", "Calls that have ended, by gRPC status.");
+        for (labels, method) in &labelled {
+            for (code, count) in CODE_NAMES.iter().zip(method.handled) {
+                out.sample(format_args!("{{grpc_code=\"{code}\",{labels}}}"), count);
+            }
+        }
+        out.family("histogram", "grpc_server_handling_seconds", "Time from the start of a call to its end.");
+        for (labels, method) in &labelled {
+            out.histogram(labels, &method.latency);
+        }
+    }
+}
+
+fn labels(method: Method) -> String {
+    let (service, name) =
+        method.grpc_path()[1..].split_once('/').expect("a path names a service and a method");
+    let kind = match method {
+        Method::Watch | Method::LeaseKeepAlive => "bidi_stream",
+        _ if method.is_streaming() || method == Method::RangeStream => "server_stream",
+        _ => "unary",
+    };
+    format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
+}
+
+/// The metrics of the connection table.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ConnectionMetrics {
+    pub(super) open: usize,
+    pub(super) held_bytes: usize,
+    pub(super) evicted: u64,
+}
+
+/// Returns the `/metrics` page. `certificates` has the label of each kind of certificate, and the Unix time at which
+/// the first one of that kind expires.
+pub(super) fn render(
+    calls: &CallMetrics,
+    connections: ConnectionMetrics,
+    service: &ServiceMetrics,
+    certificates: &[(&str, Option<i64>)],
+) -> String {
+    let mut out = Exposition::new("");
+    out.family("gauge", "kv_gateway_build_info", "The version of the gateway.");
+    out.sample_of("version", env!("CARGO_PKG_VERSION"), 1);
+    for (name, help, value) in [
+        ("kv_gateway_connections", "Open connections from callers.", connections.open),
+        ("kv_gateway_held_bytes", "Memory held by requests and unsent responses.", connections.held_bytes),
+        ("kv_gateway_calls_in_flight", "Calls that wait for the cluster.", service.calls_in_flight),
+        ("kv_gateway_unsent_bytes", "Requests that wait to be written to the nodes.", service.unsent_bytes),
+        ("kv_gateway_watch_streams", "Open watch streams.", service.watch_streams),
+        ("kv_gateway_watches", "Watches on all streams.", service.watches),
+        (
+            "etcd_server_has_leader",
+            "1 if the cluster has a reachable leader.",
+            usize::from(service.has_leader),
+        ),
+    ] {
+        out.single("gauge", name, help, value);
+    }
+    for (name, help, value) in [
+        (
+            "kv_gateway_evicted_connections_total",
+            "Connections closed to stay within a limit.",
+            connections.evicted,
+        ),
+        (
+            "etcd_server_leader_changes_seen_total",
+            "Terms in which a leader has responded.",
+            service.leader_changes,
+        ),
+        (
+            "etcd_server_proposals_failed_total",
+            "Writes that were not confirmed in time.",
+            service.failed_writes,
+        ),
+    ] {
+        out.single("counter", name, help, value);
+    }
+    for (name, help, value) in [
+        ("etcd_server_quota_backend_bytes", "The cluster's quota.", service.quota_bytes),
+        ("etcd_mvcc_db_total_size_in_bytes", "The data that counts towards the quota.", service.live_bytes),
+    ] {
+        out.single("gauge", name, help, value);
+    }
+    let help = "When the first certificate of each kind expires, in seconds since 1970.";
+    out.family("gauge", "kv_gateway_certificate_expiry_timestamp_seconds", help);
+    for (kind, expiry) in certificates {
+        out.sample_of("certificate", kind, expiry.map_or("+Inf".to_owned(), |at| at.to_string()));
+    }
+    calls.render(&mut out);
+    out.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cancellation_is_a_failure_only_at_the_deadline_of_a_unary_call() {
+        let (metrics, at) = (CallMetrics::default(), Instant::from_millis);
+        metrics.begin_turn(at(1_000));
+        let [early, late, watch] =
+            [Method::Put, Method::Put, Method::Watch].map(|method| metrics.begin(method, Some(at(6_000))));
+        for (call, now) in [(early, 1_020), (late, 5_999), (watch, 5_999)] {
+            metrics.begin_turn(at(now));
+            metrics.end(call, Some(CANCELLED));
+        }
+        let mut out = Exposition::new("");
+        metrics.render(&mut out);
+        let (page, put, watch) = (out.finish(), labels(Method::Put), labels(Method::Watch));
+        for sample in [
+            format!(r#"handled_total{{grpc_code="Canceled",{put}}} 1"#),
+            format!(r#"handled_total{{grpc_code="DeadlineExceeded",{put}}} 1"#),
+            format!(r#"handled_total{{grpc_code="Canceled",{watch}}} 1"#),
+            format!(r#"handled_total{{grpc_code="DeadlineExceeded",{watch}}} 0"#),
+            format!(r#"handling_seconds_bucket{{{put},le="0.01"}} 0"#),
+            format!(r#"handling_seconds_bucket{{{put},le="0.025"}} 1"#),
+            format!(r#"handling_seconds_bucket{{{put},le="5"}} 2"#),
+        ] {
+            assert!(page.contains(&format!("\ngrpc_server_{sample}\n")), "{sample}");
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The pages that are not part of the v3 API: the version, the probes and the metrics.
+
+use bytes::Bytes;
+use kvstore_support::http1::{Head, Response};
+
+use crate::api::{API_VERSION, CLUSTER_VERSION};
+
+/// A page that is read with `GET`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Page {
+    /// `/version`: the version of etcd's API.
+    Version,
+    /// `/health`: whether the cluster serves requests, as JSON.
+    Health,
+    /// `/health?serializable=true`: whether the gateway runs, as JSON. kubeadm uses it as the liveness probe.
+    LocalHealth,
+    /// `/livez`: whether the gateway runs.
+    Live,
+    /// `/readyz`: whether requests reach the leader, directly or by way of a follower.
+    Ready,
+    /// `/metrics`: the metrics, in Prometheus' text format.
+    Metrics,
+}
+
+impl Page {
+    pub(super) fn at(head: &Head) -> Option<Self> {
+        match head.path.as_str() {
+            "/version" => Some(Self::Version),
+            "/health" if head.query.split('&').any(|pair| pair == "serializable=true") => {
+                Some(Self::LocalHealth)
+            }
+            "/health" => Some(Self::Health),
+            "/livez" => Some(Self::Live),
+            "/readyz" => Some(Self::Ready),
+            "/metrics" => Some(Self::Metrics),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the page is for health checks, which cannot show a certificate.
+    pub(super) fn is_probe(self) -> bool {
+        matches!(self, Self::Health | Self::LocalHealth | Self::Live | Self::Ready)
+    }
+
+    /// Returns the page. `is_ready` says whether the cluster serves requests, and `metrics` renders the metrics.
+    pub fn render(self, is_ready: bool, metrics: impl FnOnce() -> Bytes) -> Response {
+        match (self, is_ready) {
+            (Self::Version, _) => Response::json(
+                200,
+                format!(r#"{{"etcdserver":"{API_VERSION}","etcdcluster":"{CLUSTER_VERSION}"}}"#),
+            ),
+            (Self::LocalHealth, _) | (Self::Health, true) => {
+                Response::json(200, r#"{"health":"true","reason":""}"#)
+            }
+            (Self::Health, false) => Response::json(503, r#"{"health":"false","reason":"RAFT NO LEADER"}"#),
+            (Self::Live, _) | (Self::Ready, true) => Response::line(200, "ok"),
+            (Self::Ready, false) => {
+                Response::line(503, "the cluster has no reachable leader, or the gateway is shutting down")
+            }
+            (Self::Metrics, _) => Response {
+                status: 200,
+                content_type: "text/plain; version=0.0.4; charset=utf-8",
+                body: metrics(),
+            },
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The interface between a connection and its protocol. A protocol does no I/O and reads no clock, so tests and
+//! the fuzzer can run it on plain bytes.
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::rc::Rc;
+
+use bytes::BytesMut;
+use kvstore_core::time::Instant;
+use kvstore_core::types::account::Caller;
+use kvstore_support::http1;
+
+use super::grpc::GrpcProtocol;
+use super::json::JsonProtocol;
+use super::metrics::CallMetrics;
+use super::pages::Page;
+use super::tls::Authentication;
+use crate::api::{Method, Response, Status};
+use crate::call::{Input, SharedResponse};
+
+/// The bytes with which every HTTP/2 connection begins.
+pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// The state that all connections share.
+#[derive(Debug, Default)]
+pub struct Shared {
+    /// The names that the `Host` header may hold besides loopback names, or `None` to accept any name.
+    pub hosts: Option<Vec<String>>,
+    /// The file of `--access`, for error messages.
+    pub access_file: Option<PathBuf>,
+    /// Whether only the watches that ask for progress notifications get them.
+    pub no_unrequested_progress: bool,
+    /// Whether the gateway is shutting down, and so rejects new streaming calls.
+    pub is_stopping: Cell<bool>,
+    /// The numbers and durations of calls.
+    pub metrics: CallMetrics,
+}
+
+/// Something that a protocol has received.
+#[derive(Debug)]
+pub enum Event {
+    /// An input for the service, for the call with this number.
+    Call(u64, Input),
+    /// A request for a page, which must be answered with [`Protocol::send_page`].
+    Page(Page),
+}
+
+/// The server side of gRPC or JSON on one connection.
+///
+/// Calls are identified by their number on the connection. Methods ignore a call that has ended. After any call
+/// that takes `&mut self`, the owner must call [`take_output`](Self::take_output).
+pub trait Protocol {
+    /// Returns whether the protocol can take more bytes.
+    fn wants_input(&self) -> bool;
+
+    /// Takes bytes from the caller.
+    fn receive(&mut self, now: Instant, bytes: BytesMut);
+
+    /// Returns the next event. Each is decoded only now, so a pause applies to the very next request.
+    fn next_event(&mut self, now: Instant) -> Option<Event>;
+
+    /// Returns whether [`next_event`](Self::next_event) has work that needs no further input.
+    fn has_work(&self) -> bool;
+
+    /// Returns the next bytes for the caller, or none. Leaving them here applies back-pressure.
+    fn take_output(&mut self, now: Instant) -> Vec<u8>;
+
+    /// Returns the method of an open call.
+    fn method(&self, call: u64) -> Option<Method>;
+
+    /// Queues a response.
+    fn send(&mut self, call: u64, response: Response);
+
+    /// Queues the responses of a watch for one large revision.
+    fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>);
+
+    /// Ends a call after its queued responses.
+    fn finish(&mut self, call: u64, result: Result<(), Status>);
+
+    /// Returns whether a call may send more. If not, [`Input::Writable`] follows once it may.
+    fn has_capacity(&mut self, call: u64) -> bool;
+
+    /// Stops or resumes the delivery of a call's requests.
+    fn pause_requests(&mut self, call: u64, is_paused: bool);
+
+    /// Responds to the last [`Event::Page`].
+    fn send_page(&mut self, reply: http1::Response);
+
+    /// Returns the time at which [`on_deadline`](Self::on_deadline) is due, or [`Instant::MAX`].
+    fn deadline(&self) -> Instant;
+
+    /// Ends whatever has timed out. Does nothing before the deadline.
+    fn on_deadline(&mut self, now: Instant);
+
+    /// Tells the caller to go elsewhere, and closes once the open calls have ended.
+    fn shut_down(&mut self, now: Instant);
+
+    /// Returns, for the log, why a request or the whole connection was rejected since the last call. If there were
+    /// several reasons, returns one of them.
+    fn take_rejection(&mut self) -> Option<String>;
+
+    /// Returns whether the connection must be closed once the remaining output has been sent.
+    fn is_closed(&self) -> bool;
+
+    /// Returns whether no call is open.
+    fn is_idle(&self) -> bool;
+
+    /// Returns the bytes of memory that the caller's requests and responses hold.
+    fn held_bytes(&self) -> usize;
+
+    /// See [`Output::is_full`](crate::call::Output::is_full).
+    fn is_full(&self, call: u64) -> bool;
+
+    /// Returns how many bytes of large responses have been taken so far, or `None` if no such response is unsent. A
+    /// response is large if it is encoded as its caller reads.
+    fn large_progress(&self) -> Option<usize>;
+
+    /// Ends the protocol, and returns the calls that the service still regards as open.
+    fn abort(self: Box<Self>) -> Vec<u64>;
+}
+
+/// Returns the protocol of a connection that begins with `first_bytes`, or `None` if they are too few to tell.
+/// The bytes must still be passed to [`Protocol::receive`].
+#[must_use]
+pub fn detect(
+    first_bytes: &[u8],
+    shared: &Rc<Shared>,
+    caller: Caller,
+    authentication: Authentication,
+) -> Option<Box<dyn Protocol>> {
+    if first_bytes.starts_with(HTTP2_PREFACE) {
+        Some(Box::new(GrpcProtocol::new(Rc::clone(shared), caller, authentication)))
+    } else if HTTP2_PREFACE.starts_with(first_bytes) {
+        None
+    } else {
+        Some(Box::new(JsonProtocol::new(Rc::clone(shared), caller, authentication)))
+    }
+}

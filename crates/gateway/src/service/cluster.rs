@@ -1,0 +1,369 @@
+//! The gateway's client of the cluster, and what it has learned about the cluster.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvstore_client::nonblocking::{CallId, Completion, Driver, Identity, Instant, RequestBody, ResponseBody};
+use kvstore_client::{Error, NodeId, Operation, Revision, Term};
+use kvstore_core::types::ClusterId;
+use kvstore_core::wire::client::QuotaStatus;
+use kvstore_net::Readiness;
+use kvstore_support::terminal::with_hint;
+use mio::Token;
+
+use super::convert;
+use crate::api::ResponseHeader;
+
+/// The pause between the end of one probe and the start of the next.
+const PROBE_PAUSE: Duration = Duration::from_millis(250);
+/// The pause between probes until the cluster id is known. It is short because all calls are waiting.
+const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
+/// How long a probe waits for its response.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again after that
+/// error, so an ordinary election must not cause it.
+const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
+
+/// A request in the nodes' own protocol.
+pub(super) enum NodeRequest {
+    /// A write, which the driver applies at most once.
+    Write(Operation),
+    /// Any other request.
+    Other(RequestBody),
+}
+
+impl NodeRequest {
+    /// Makes a read of keys or leases fail if its result exceeds `max_bytes`. Returns any other request as it is.
+    pub(super) fn limited_to(self, max_bytes: u32) -> Self {
+        match self {
+            Self::Other(body) if body.can_be_limited() => {
+                Self::Other(RequestBody::Limited { max_bytes, body: Box::new(body) })
+            }
+            other => other,
+        }
+    }
+
+    /// Returns whether the request must reach the leader, as a write must.
+    fn is_for_leader(&self) -> bool {
+        match self {
+            Self::Write(_) => true,
+            Self::Other(body) => body.is_for_leader(),
+        }
+    }
+
+    /// Returns the driver that the request must use.
+    fn route(&self) -> Route {
+        match self {
+            Self::Other(body) if body.can_be_limited() => Route::Reader,
+            Self::Other(RequestBody::Limited { .. } | RequestBody::Export(_)) => Route::Reader,
+            // A driver belongs to the first cluster that it reaches. The first probe asks for the status and the
+            // second does not, so both drivers connect before a restore can come between them.
+            Self::Other(RequestBody::Status) => Route::Reader,
+            Self::Other(_) | Self::Write(_) => Route::Main,
+        }
+    }
+}
+
+/// One of the two drivers of a [`Cluster`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Route {
+    Main,
+    Reader,
+}
+
+/// Identifies a request among those of both drivers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RequestId(Route, CallId);
+
+/// A request that a driver is working on.
+#[derive(Clone, Copy)]
+pub(super) struct Started {
+    pub(super) id: RequestId,
+    /// Whether a success shows that requests reach the leader. A read does not, because a follower can serve it.
+    is_for_leader: bool,
+}
+
+/// The state of the periodic request that shows whether the cluster is available.
+enum Probe {
+    Due(Instant, RequestBody),
+    Running(Started),
+}
+
+/// One cluster, as seen through two drivers. After a restore, the service creates a new `Cluster`.
+///
+/// Invariants: `id` is set once, and `term` and `revision` never fall. Patroni abandons an endpoint that reports
+/// a lower term under the same cluster id.
+pub(super) struct Cluster {
+    /// The driver for writes, renewals, watches and probes.
+    pub(super) driver: Driver,
+    /// The driver for reads. The size of a result is unknown until it arrives, so on shared connections a burst of
+    /// large ones would delay everything else.
+    reader: Driver,
+    id: Option<u64>,
+    /// The member that the gateway claims to be: the last known leader. `etcdctl move-leader` needs an endpoint
+    /// that is the leader.
+    member: NodeId,
+    term: Term,
+    revision: Revision,
+    quota: QuotaStatus,
+    /// The last term in which a leader has responded.
+    leader_term: Term,
+    leader_changes: u64,
+    /// The writes that `driver` is working on.
+    writes: BTreeSet<CallId>,
+    failed_writes: u64,
+    probe: Probe,
+    /// When the leader was last known to be reachable and to have a majority.
+    last_success: Option<Instant>,
+    /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
+    /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
+    failing_since: Option<Instant>,
+}
+
+impl Cluster {
+    pub(super) fn new([mut driver, reader]: [Driver; 2], now: Instant) -> Self {
+        // etcd's API has no way to retry a write under its id.
+        driver.discard_unknown_writes();
+        Self {
+            driver,
+            reader,
+            id: None,
+            member: NodeId::MIN,
+            term: Term::ZERO,
+            revision: Revision::FIRST,
+            quota: QuotaStatus::default(),
+            leader_term: Term::ZERO,
+            leader_changes: 0,
+            writes: BTreeSet::new(),
+            failed_writes: 0,
+            probe: Probe::Due(now, RequestBody::Status),
+            last_success: None,
+            failing_since: None,
+        }
+    }
+
+    /// Returns the header of a response at `revision`. It is always `Some`, which is the type of the field.
+    pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        Some(ResponseHeader {
+            cluster_id: self.id.unwrap_or_default(),
+            member_id: self.member.0,
+            revision: convert::signed(revision.0),
+            raft_term: self.term.0,
+        })
+    }
+
+    /// Returns the highest revision that any response has reported.
+    pub(super) fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Returns the size of the data and the quota at the last successful probe. Both are 0 before the first.
+    pub(super) fn quota(&self) -> &QuotaStatus {
+        &self.quota
+    }
+
+    /// Returns the number of terms in which a leader has responded. As in etcd, the first leader counts.
+    pub(super) fn leader_changes(&self) -> u64 {
+        self.leader_changes
+    }
+
+    /// Returns the number of writes that the cluster did not confirm before their deadline or their cancellation.
+    pub(super) fn failed_writes(&self) -> u64 {
+        self.failed_writes
+    }
+
+    /// Returns the number of bytes of requests that wait to be written to the nodes.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.driver.unsent_bytes() + self.reader.unsent_bytes()
+    }
+
+    /// Returns whether the cluster id is known. No call starts before that, because every header contains it.
+    pub(super) fn is_identified(&self) -> bool {
+        self.id.is_some()
+    }
+
+    /// Returns whether a leader with a majority was reachable within [`LEADERLESS_AFTER`].
+    pub(super) fn is_ready(&self, now: Instant) -> bool {
+        self.last_success.is_some_and(|success| now.since(success) < LEADERLESS_AFTER)
+    }
+
+    /// Returns whether no leader has been reachable for about [`LEADERLESS_AFTER`].
+    pub(super) fn is_leaderless(&self, now: Instant) -> bool {
+        self.failing_since.is_some_and(|failure| now.since(failure) + PROBE_TIMEOUT >= LEADERLESS_AFTER)
+    }
+
+    /// Starts a request that the nodes limit to the permissions of `caller`. Pass its response to
+    /// [`on_success`](Self::on_success).
+    ///
+    /// # Errors
+    /// Fails if the request exceeds a limit. Nothing is sent then.
+    pub(super) fn start(
+        &mut self,
+        now: Instant,
+        deadline: Instant,
+        caller: Option<Arc<Identity>>,
+        request: NodeRequest,
+    ) -> Result<Started, Error> {
+        let is_for_leader = request.is_for_leader();
+        let (route, is_write) = (request.route(), matches!(request, NodeRequest::Write(_)));
+        let driver = self.driver_for(route).on_behalf_of(caller);
+        let id = match request {
+            NodeRequest::Write(operation) => driver.write(now, deadline, operation, None),
+            NodeRequest::Other(body) => driver.request(now, deadline, body),
+        }?;
+        self.writes.extend(is_write.then_some(id));
+        Ok(Started { id: RequestId(route, id), is_for_leader })
+    }
+
+    /// Abandons a request, as [`Driver::cancel`] does.
+    pub(super) fn cancel(&mut self, RequestId(route, call): RequestId) {
+        self.driver_for(route).cancel(call);
+        self.on_ended(RequestId(route, call), false);
+    }
+
+    /// Returns whether a node may still be working on a request that has failed or was cancelled.
+    pub(super) fn is_abandoned(&self, RequestId(route, call): RequestId) -> bool {
+        match route {
+            Route::Main => self.driver.has_abandoned_attempts(call),
+            Route::Reader => self.reader.has_abandoned_attempts(call),
+        }
+    }
+
+    /// Returns whether a request has an attempt in flight.
+    pub(super) fn awaits_response(&self, RequestId(route, call): RequestId) -> bool {
+        match route {
+            Route::Main => self.driver.awaits_response(call),
+            Route::Reader => self.reader.awaits_response(call),
+        }
+    }
+
+    /// Records a poll event for the next turn. Each driver ignores the tokens of the other.
+    pub(super) fn on_event(&mut self, token: Token, readiness: Readiness) {
+        self.driver.on_readiness(token, readiness);
+        self.reader.on_readiness(token, readiness);
+    }
+
+    /// Gives both drivers a turn, and returns when the next is due.
+    pub(super) fn turn(&mut self, now: Instant) -> Instant {
+        self.driver.turn(now).min(self.reader.turn(now))
+    }
+
+    /// Returns the next request that has finished, with its result.
+    pub(super) fn next_finished(&mut self) -> Option<(RequestId, Result<Completion, Error>)> {
+        [Route::Main, Route::Reader].into_iter().find_map(|route| {
+            let (call, result) = self.driver_for(route).next_finished()?;
+            self.on_ended(RequestId(route, call), !result.as_ref().is_err_and(Error::is_transient));
+            Some((RequestId(route, call), result))
+        })
+    }
+
+    /// Counts a write as failed unless the cluster has applied or rejected it.
+    fn on_ended(&mut self, RequestId(route, call): RequestId, is_decided: bool) {
+        let is_write = route == Route::Main && self.writes.remove(&call);
+        self.failed_writes += u64::from(is_write && !is_decided);
+    }
+
+    fn driver_for(&mut self, route: Route) -> &mut Driver {
+        match route {
+            Route::Main => &mut self.driver,
+            Route::Reader => &mut self.reader,
+        }
+    }
+
+    /// Records what the response to a request says about the cluster.
+    pub(super) fn on_success(&mut self, now: Instant, request: Started, reply: &Completion) {
+        self.term = self.term.max(reply.term);
+        self.revision = self.revision.max(reply.revision);
+        match &reply.value {
+            ResponseBody::Written { .. } | ResponseBody::Members(_) => self.member = reply.node,
+            ResponseBody::History(_, quota, _) => self.quota.clone_from(quota),
+            ResponseBody::Status(status) => {
+                self.id = self.id.or(status.cluster.as_ref().ok().copied().map(short_id));
+                self.member = status.leader.unwrap_or(status.id);
+            }
+            _ => {}
+        }
+        if request.is_for_leader && reply.term > self.leader_term {
+            self.leader_term = reply.term;
+            self.leader_changes += 1;
+        }
+        // A leader lists the members even if it can commit nothing.
+        if request.is_for_leader && !matches!(reply.value, ResponseBody::Members(_)) {
+            self.on_available(now);
+        }
+    }
+
+    fn on_available(&mut self, now: Instant) {
+        self.last_success = Some(now);
+        if self.failing_since.take().is_some() {
+            log::info!("the cluster is available");
+        }
+    }
+
+    /// Starts a probe if one is due.
+    pub(super) fn start_probe(&mut self, now: Instant) {
+        if let Probe::Due(at, body) = &self.probe
+            && *at <= now
+        {
+            let body = body.clone();
+            let started = self.start(now, now + PROBE_TIMEOUT, None, NodeRequest::Other(body));
+            self.probe = Probe::Running(started.expect("a probe has no arguments that could be invalid"));
+        }
+    }
+
+    /// Returns when the next probe is due.
+    pub(super) fn next_probe(&self) -> Instant {
+        match self.probe {
+            Probe::Due(at, _) => at,
+            Probe::Running(_) => Instant::MAX,
+        }
+    }
+
+    /// Returns the running probe, if `id` identifies it.
+    pub(super) fn probe(&self, id: RequestId) -> Option<Started> {
+        match self.probe {
+            Probe::Running(probe) if probe.id == id => Some(probe),
+            _ => None,
+        }
+    }
+
+    /// Records the result of the probe, and schedules the next one.
+    ///
+    /// Probes ask for the cluster id until that is known. After that they come in pairs, and need no permission. A
+    /// request for the members shows that the leader can be reached. A linearizable read of the history's size then
+    /// shows that it has a majority.
+    pub(super) fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
+        let was_identified = self.is_identified();
+        match result {
+            Ok(reply) => self.on_success(now, probe, reply),
+            Err(error) => self.on_probe_failed(now, error),
+        }
+        self.probe = match (was_identified, self.is_identified()) {
+            (true, _) if probe.is_for_leader && result.is_ok() => Probe::Due(now, RequestBody::History),
+            (true, _) => {
+                if result.is_ok() {
+                    self.on_available(now);
+                }
+                Probe::Due(now + PROBE_PAUSE, RequestBody::Members)
+            }
+            (false, true) => Probe::Due(now, RequestBody::Members),
+            (false, false) => {
+                self.on_probe_failed(now, &Error::NoCluster("the node has not joined one".into()));
+                Probe::Due(now + FIRST_PROBE_PAUSE, RequestBody::Status)
+            }
+        };
+    }
+
+    fn on_probe_failed(&mut self, now: Instant, error: &Error) {
+        if self.failing_since.is_none() {
+            log::warn!("the cluster is unavailable: {}", with_hint(error));
+            self.failing_since = Some(now);
+        }
+    }
+}
+
+/// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that there is none.
+pub(crate) fn short_id(id: ClusterId) -> u64 {
+    ((id.0 >> 64) as u64 ^ id.0 as u64).max(1)
+}

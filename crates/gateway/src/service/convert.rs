@@ -1,0 +1,122 @@
+//! Conversions of keys, pairs and errors between etcd's API and the client's.
+
+use bytes::Bytes;
+use kvstore_client::{self as client, Error, KeyRange, RangeEnd, StoreError, UnknownReason};
+use kvstore_support::terminal::with_hint;
+
+use crate::api::{Code, KeyValue, Status};
+
+/// Copies a field out of its request. A slice would keep the whole message in memory, including unknown fields
+/// that no limit counts.
+pub(super) fn detached(field: &Bytes) -> Bytes {
+    Bytes::copy_from_slice(field)
+}
+
+/// Converts a revision, version or count to the signed type that etcd's API uses for it.
+pub(crate) fn signed(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+/// Converts a revision or limit for which etcd treats every negative number like 0.
+pub(crate) fn unsigned(number: i64) -> u64 {
+    u64::try_from(number).unwrap_or(0)
+}
+
+/// Returns the keys that `key` and `range_end` select. An empty end selects one key, and a single zero byte
+/// selects every key from `key` on.
+pub(crate) fn key_range(key: Bytes, range_end: Bytes) -> KeyRange {
+    let end = match range_end[..] {
+        [] => RangeEnd::Single,
+        [0] => RangeEnd::Unbounded,
+        _ => RangeEnd::Before(detached(&range_end)),
+    };
+    KeyRange { start: detached(&key), end }
+}
+
+/// Converts a pair to etcd's form.
+pub(super) fn key_value(pair: client::KeyValue) -> KeyValue {
+    KeyValue {
+        key: pair.key,
+        create_revision: signed(pair.create_revision.0),
+        mod_revision: signed(pair.mod_revision.0),
+        version: signed(pair.version),
+        value: pair.value,
+        lease: pair.lease.0,
+    }
+}
+
+/// Returns the status for an error of the client: etcd's own if it has one, and otherwise the client's text.
+///
+/// The code is never `Unknown`, after which Patroni may demote its primary.
+pub(super) fn status(error: &Error) -> Status {
+    let with_code = |code| with_text(code, error);
+    match error {
+        Error::Store(error) => store_status(*error),
+        Error::NoLeader | Error::Unreachable(_) | Error::LeaderUnreachable { .. } | Error::NoCluster(_) => {
+            Status::NO_LEADER
+        }
+        Error::TimedOut | Error::Unknown { reason: UnknownReason::Deadline, .. } => Status::TIMED_OUT,
+        Error::Busy(_) => Status::TOO_MANY_REQUESTS,
+        Error::NoSpace(_) => Status::NO_SPACE,
+        Error::Forbidden(_) => Status::PERMISSION_DENIED,
+        Error::Invalid(_) | Error::Malformed(_) => with_code(Code::INVALID_ARGUMENT),
+        Error::TooLarge(_) => Status::REQUEST_TOO_LARGE,
+        // The client's text would suggest a retry under the write's id, which etcd's API cannot express.
+        Error::Unknown { reason, .. } => {
+            Status::new(Code::UNAVAILABLE, format!("kvstore: outcome unknown: {reason}"))
+        }
+        // The client's text is about a transaction, which the caller may not have sent.
+        Error::ResultsLost { revision, .. } => Status::new(
+            Code::UNAVAILABLE,
+            format!(
+                "kvstore: the write was applied at revision {revision}, but its results could not be read"
+            ),
+        ),
+        Error::ClusterReplaced(_) => CLUSTER_REPLACED,
+        // `Unauthenticated` is about the gateway's certificate, not the caller's.
+        Error::Unauthenticated(_)
+        | Error::DifferentClusters(_)
+        | Error::SessionExpired
+        | Error::OutcomeForgotten
+        | Error::TransferFailed(_) => with_code(Code::UNAVAILABLE),
+        // The gateway makes no call that can fail in any other way.
+        _ => with_code(Code::INTERNAL),
+    }
+}
+
+/// Returns the status for a response of a node that does not have the shape of its request.
+pub(super) fn unexpected_response() -> Status {
+    status(&Error::unexpected_result())
+}
+
+/// The status with which all calls end when another cluster has taken the place of the gateway's.
+pub(super) const CLUSTER_REPLACED: Status = Status {
+    code: Code::UNAVAILABLE,
+    message: std::borrow::Cow::Borrowed("kvstore: the cluster was replaced, for example by a restore"),
+};
+
+fn with_text(code: Code, error: &Error) -> Status {
+    Status::new(code, format!("kvstore: {}", with_hint(error)))
+}
+
+fn store_status(error: StoreError) -> Status {
+    match error {
+        StoreError::Compacted { .. } => Status::COMPACTED,
+        StoreError::FutureRevision { .. } => Status::FUTURE_REVISION,
+        StoreError::LeaseNotFound(_) => Status::LEASE_NOT_FOUND,
+        StoreError::LeaseExists(_) => Status::LEASE_EXISTS,
+        StoreError::KeyNotFound => Status::KEY_NOT_FOUND,
+        StoreError::EmptyKey => Status::EMPTY_KEY,
+        StoreError::DuplicateKey => Status::DUPLICATE_KEY,
+        StoreError::TooManyOperations | StoreError::TooDeep => Status::TOO_MANY_OPERATIONS,
+        StoreError::TtlOutOfRange => Status::LEASE_TTL_TOO_LARGE,
+        StoreError::LeaseForbidden(_) => Status::PERMISSION_DENIED,
+        StoreError::QuotaExceeded { .. } => Status::NO_SPACE,
+        StoreError::TooExpensive
+        | StoreError::TooManyLeases { .. }
+        | StoreError::TooManyWatches { .. }
+        | StoreError::ResultTooLarge => with_text(Code::RESOURCE_EXHAUSTED, &Error::Store(error)),
+        // Any other rejection, such as `Following`, has no equivalent in etcd, and changed nothing.
+        _ => with_text(Code::FAILED_PRECONDITION, &Error::Store(error)),
+    }
+}

@@ -1,0 +1,338 @@
+//! What each unary method asks of the nodes, and how it turns their response into its own.
+
+use std::ops::ControlFlow;
+
+use kvstore_client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
+use kvstore_client::{Error, LeaseId, NodeId, Op, OpResult, Operation, Outcome, Revision, Txn, TxnResult};
+use kvstore_core::types::account::Caller;
+
+use super::cluster::{Cluster, NodeRequest};
+use super::{convert, kv, lease, members};
+use crate::api::{
+    AlarmAction, AlarmResponse, Code, CompactionResponse, DefragmentResponse, LeaseGrantResponse,
+    LeaseLeasesResponse, LeaseRevokeResponse, LeaseStatus, MemberListResponse, MoveLeaderResponse,
+    RangeResponse, RangeStreamRequest, RangeStreamResponse, Request, Response, ResponseHeader, Status,
+};
+
+/// The maximum size of the pairs in one response, in bytes.
+const MAX_RESULT_BYTES: usize = 1 << 30;
+
+/// The state of a unary call whose request has passed all checks. It does no I/O.
+///
+/// Only a result that it is given advances it, so a read whose response was discarded can be repeated.
+pub(super) enum Handler {
+    /// A range or a read-only transaction.
+    Read {
+        pager: Pager,
+        is_serializable: bool,
+        /// Whether each page is a response of its own.
+        is_streamed: bool,
+        request_bytes: usize,
+    },
+    Write {
+        method: WriteMethod,
+        operation: Operation,
+    },
+    /// A write that has been applied, and whose results take further requests.
+    Applied {
+        method: WriteMethod,
+        pager: Pager,
+        request_bytes: usize,
+    },
+    LeaseTimeToLive {
+        id: LeaseId,
+        pager: Pager,
+    },
+    LeaseLeases,
+    MemberList {
+        is_serializable: bool,
+    },
+    Status,
+    ListAlarms,
+    /// An alarm ends by itself, so there is nothing to disarm. The call makes a read, so that it fails if the cluster
+    /// is unavailable.
+    Disarm,
+    /// kvstore has nothing to defragment. The call makes a read, like `Disarm`.
+    Defragment,
+    /// The first step of a leadership transfer, which tells a wrong target from a transfer that fails.
+    CheckTransferee(NodeId),
+    Transfer(NodeId),
+}
+
+/// A method that is served by one write.
+#[derive(Clone, Copy)]
+pub(super) enum WriteMethod {
+    Put,
+    DeleteRange,
+    Txn,
+    Compact,
+    LeaseGrant,
+    LeaseRevoke,
+}
+
+impl Handler {
+    /// Checks and translates a request.
+    pub(super) fn new(request: Request, caller: Caller, max_txn_ops: usize) -> Result<Self, Status> {
+        let write = |method, operation| Self::Write { method, operation };
+        Ok(match request {
+            Request::Range(request) => {
+                let (is_serializable, range) = (request.serializable, kv::range(request)?);
+                Self::Read {
+                    request_bytes: range.keys.payload_bytes(),
+                    pager: Pager::range(range),
+                    is_serializable,
+                    is_streamed: false,
+                }
+            }
+            Request::RangeStream(RangeStreamRequest(request)) => {
+                let (is_serializable, range) = (request.serializable, kv::streamed_range(request)?);
+                Self::Read {
+                    request_bytes: range.keys.payload_bytes(),
+                    pager: Pager::range(range),
+                    is_serializable,
+                    is_streamed: true,
+                }
+            }
+            Request::Put(request) => write(WriteMethod::Put, kv::put_operation(kv::put(&request)?)),
+            Request::DeleteRange(request) => write(
+                WriteMethod::DeleteRange,
+                Operation::Txn(Txn::default().then(kv::delete_range(request)?)),
+            ),
+            Request::Txn(request) => {
+                let is_serializable = kv::is_serializable(&request);
+                match kv::txn(request, max_txn_ops)? {
+                    txn if txn.is_read_only() => Self::Read {
+                        request_bytes: txn_bytes(&txn),
+                        pager: Pager::read_only(txn),
+                        is_serializable,
+                        is_streamed: false,
+                    },
+                    txn => write(WriteMethod::Txn, Operation::Txn(txn)),
+                }
+            }
+            Request::Compact(request) => {
+                let revision = Revision(u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?);
+                write(WriteMethod::Compact, Operation::Compact { revision })
+            }
+            Request::LeaseGrant(request) => write(WriteMethod::LeaseGrant, lease::grant(&request, caller)?),
+            Request::LeaseRevoke(request) => {
+                write(WriteMethod::LeaseRevoke, Operation::RevokeLease { id: LeaseId(request.id) })
+            }
+            Request::LeaseTimeToLive(request) => {
+                let id = LeaseId(request.id);
+                Self::LeaseTimeToLive { id, pager: Pager::lease(id, request.keys) }
+            }
+            Request::LeaseLeases(_) => Self::LeaseLeases,
+            Request::MemberList(request) => Self::MemberList { is_serializable: !request.linearizable },
+            Request::Status(_) => Self::Status,
+            Request::Alarm(request) => match AlarmAction::from_number(request.action) {
+                Some(AlarmAction::Get) => Self::ListAlarms,
+                Some(AlarmAction::Deactivate) => Self::Disarm,
+                Some(AlarmAction::Activate) | None => {
+                    return Err(Status::new(Code::UNIMPLEMENTED, "kvstore: alarms cannot be raised"));
+                }
+            },
+            Request::Defragment(_) => Self::Defragment,
+            Request::MoveLeader(request) => Self::CheckTransferee(NodeId(request.target_id)),
+            other => unreachable!("another part of the service handles {:?}", other.method()),
+        })
+    }
+
+    /// Returns the next request to the nodes. If `stale` is set, which requires
+    /// [`is_serializable`](Self::is_serializable), it is one that a node can serve without a leader.
+    pub(super) fn request(&self, stale: bool) -> NodeRequest {
+        NodeRequest::Other(match self {
+            Self::Write { operation, .. } => return NodeRequest::Write(operation.clone()),
+            Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
+                pager.request(stale)
+            }
+            Self::LeaseLeases => RequestBody::ListLeases,
+            Self::MemberList { .. } | Self::Status if stale => RequestBody::Status,
+            Self::MemberList { .. } | Self::Status | Self::CheckTransferee(_) => RequestBody::Members,
+            Self::ListAlarms | Self::Disarm | Self::Defragment => RequestBody::History,
+            &Self::Transfer(to) => RequestBody::Transfer { to },
+        })
+    }
+
+    /// Returns whether the caller accepts a response from a node that may be out of date.
+    pub(super) fn is_serializable(&self) -> bool {
+        match self {
+            Self::Read { is_serializable, .. } | Self::MemberList { is_serializable } => *is_serializable,
+            Self::Status => true,
+            _ => false,
+        }
+    }
+
+    /// Returns whether the call has a response for each page of its result.
+    pub(super) fn is_streamed(&self) -> bool {
+        matches!(self, Self::Read { is_streamed: true, .. })
+    }
+
+    /// Takes the response that a streamed range has before its last one, after [`on_result`](Self::on_result) has
+    /// returned `None`.
+    pub(super) fn take_part(&mut self) -> Option<Response> {
+        let Self::Read { pager, is_streamed: true, .. } = self else { return None };
+        let kvs = pager.take_pairs()?.into_iter().map(convert::key_value).collect();
+        Some(RangeStreamResponse { range_response: Some(RangeResponse { kvs, ..Default::default() }) }.into())
+    }
+
+    /// Returns whether the next request changes the cluster, and so must not be repeated.
+    pub(super) fn has_effect(&self) -> bool {
+        matches!(self, Self::Write { .. } | Self::Transfer(_))
+    }
+
+    /// Returns whether this is a write that has been applied.
+    pub(super) fn is_applied(&self) -> bool {
+        matches!(self, Self::Applied { .. })
+    }
+
+    /// Returns whether this is a write whose response can be large.
+    pub(super) fn is_write_with_pairs(&self) -> bool {
+        matches!(self, Self::Write { operation: Operation::Txn(txn), .. } if kv::returns_pairs(txn))
+    }
+
+    /// Estimates the memory that the request takes, in bytes.
+    pub(super) fn request_bytes(&self) -> usize {
+        match self {
+            Self::Read { request_bytes, .. } | Self::Applied { request_bytes, .. } => *request_bytes,
+            Self::Write { operation: Operation::Txn(txn), .. } => txn_bytes(txn),
+            Self::Write { operation, .. } => operation.payload_bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Returns the size of the part of the response that has been read so far, in bytes.
+    pub(super) fn assembled_bytes(&self) -> usize {
+        match self {
+            Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
+                pager.held_bytes()
+            }
+            _ => 0,
+        }
+    }
+
+    /// Returns the status with which the call ends if it fails with `status`. Once a write has been applied, that
+    /// says so, because a caller takes most errors to mean that it was not.
+    pub(super) fn failure(&self, status: Status) -> Status {
+        let Self::Applied { pager, .. } = self else { return status };
+        let Some(lost) = pager.results_lost().as_ref().map(convert::status) else { return status };
+        Status::new(lost.code, format!("{}: {}", lost.message, status.message))
+    }
+
+    /// Handles the result of [`request`](Self::request). Returns the response, or `None` if the call needs
+    /// another request. `gateways` are the advertised URLs.
+    pub(super) fn on_result(
+        &mut self,
+        result: Result<Completion, Error>,
+        cluster: &Cluster,
+        gateways: &[String],
+    ) -> Result<Option<Response>, Status> {
+        let whole = self.assemble(result).map_err(|error| convert::status(&error))?;
+        let Some(Completion { value, revision, index, node, .. }) = whole else {
+            if self.assembled_bytes() <= MAX_RESULT_BYTES {
+                return Ok(None);
+            }
+            let message =
+                format!("kvstore: the result exceeds {MAX_RESULT_BYTES} bytes; read it with a limit");
+            return Err(self.failure(Status::new(Code::RESOURCE_EXHAUSTED, message)));
+        };
+        let header = cluster.header(revision);
+        Ok(Some(match (&mut *self, value) {
+            (Self::Read { is_streamed: true, .. }, ResponseBody::Range(result)) => {
+                RangeStreamResponse { range_response: Some(kv::range_response(header, result)) }.into()
+            }
+            (Self::Read { .. }, ResponseBody::Range(result)) => kv::range_response(header, result).into(),
+            (Self::Read { .. }, ResponseBody::Txn(result)) => {
+                kv::txn_response(header, revision, result).into()
+            }
+            (
+                Self::Write { method, .. } | Self::Applied { method, .. },
+                ResponseBody::Written { outcome, .. },
+            ) => method.response(header, revision, outcome).ok_or_else(convert::unexpected_response)?,
+            (Self::LeaseTimeToLive { id, .. }, ResponseBody::Lease(info)) => {
+                lease::time_to_live_response(header, *id, info).into()
+            }
+            (Self::LeaseLeases, ResponseBody::Leases(ids)) => {
+                let leases = ids.into_iter().map(|id| LeaseStatus { id: id.0 }).collect();
+                LeaseLeasesResponse { header, leases }.into()
+            }
+            (Self::MemberList { .. }, ResponseBody::Members(list)) => {
+                MemberListResponse { header, members: members::from_leader(&list, gateways) }.into()
+            }
+            (Self::MemberList { .. }, ResponseBody::Status(status)) => {
+                MemberListResponse { header, members: members::from_status(&status, gateways) }.into()
+            }
+            (Self::Status, ResponseBody::Members(_)) => {
+                members::status_response(cluster, Some(node), revision, index).into()
+            }
+            (Self::Status, ResponseBody::Status(status)) => {
+                members::status_response(cluster, status.leader, revision, index).into()
+            }
+            (Self::ListAlarms, ResponseBody::History(_, quota, _)) => {
+                AlarmResponse { alarms: members::alarms(header.as_ref(), &quota), header }.into()
+            }
+            (Self::Disarm, ResponseBody::History(..)) => AlarmResponse { header, alarms: Vec::new() }.into(),
+            (Self::Defragment, ResponseBody::History(..)) => DefragmentResponse {}.into(),
+            (&mut Self::CheckTransferee(to), ResponseBody::Members(list)) => {
+                *self = Self::Transfer(to);
+                return if members::is_voter(&list, to) {
+                    Ok(None)
+                } else {
+                    Err(Status::BAD_LEADER_TRANSFEREE)
+                };
+            }
+            (Self::Transfer(_), ResponseBody::Transferred) => MoveLeaderResponse {}.into(),
+            _ => return Err(convert::unexpected_response()),
+        }))
+    }
+
+    /// Returns the whole response that `result` completes, or `None` if it has further pages.
+    fn assemble(&mut self, result: Result<Completion, Error>) -> Result<Option<Completion>, Error> {
+        match self {
+            Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
+                pager.on_result(result)
+            }
+            &mut Self::Write { method, ref operation } => match Pager::after_write(operation, result?)? {
+                ControlFlow::Break(whole) => Ok(Some(whole)),
+                ControlFlow::Continue(pager) => {
+                    *self = Self::Applied { method, pager, request_bytes: self.request_bytes() };
+                    Ok(None)
+                }
+            },
+            _ => result.map(Some),
+        }
+    }
+}
+
+/// Estimates the memory that a transaction takes, in bytes.
+fn txn_bytes(txn: &Txn) -> usize {
+    txn.payload_bytes() + txn.item_count() * size_of::<Op>()
+}
+
+impl WriteMethod {
+    /// Translates the outcome of this method's write, or returns `None` if it belongs to another kind of write.
+    fn response(
+        self,
+        header: Option<ResponseHeader>,
+        revision: Revision,
+        outcome: Outcome,
+    ) -> Option<Response> {
+        Some(match (self, outcome) {
+            (Self::Put, Outcome::Done) => kv::put_response(header, None).into(),
+            (Self::Txn, Outcome::Txn(result)) => kv::txn_response(header, revision, result).into(),
+            (_, Outcome::Txn(TxnResult { mut results, .. })) => match (self, results.pop()?) {
+                (Self::Put, OpResult::Put { previous }) => kv::put_response(header, previous).into(),
+                (Self::DeleteRange, OpResult::Delete { deleted, previous }) => {
+                    kv::delete_range_response(header, deleted, previous).into()
+                }
+                _ => return None,
+            },
+            (Self::Compact, Outcome::Done) => CompactionResponse { header }.into(),
+            (Self::LeaseGrant, Outcome::LeaseGranted { id, ttl_ms }) => {
+                LeaseGrantResponse { header, id: id.0, ttl: lease::ttl_seconds(ttl_ms) }.into()
+            }
+            (Self::LeaseRevoke, Outcome::Done) => LeaseRevokeResponse { header }.into(),
+            _ => return None,
+        })
+    }
+}

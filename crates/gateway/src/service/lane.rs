@@ -1,0 +1,201 @@
+//! Decides which of the queued calls of one class starts next, and when.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
+
+use kvstore_core::types::account::{Account, Caller};
+
+use crate::call::CallKey;
+use crate::shares::Holdings;
+
+/// No call starts while the results that a lane is waiting for are expected to exceed this many bytes.
+const MAX_EXPECTED_BYTES: usize = 8 << 20;
+/// No call starts while a lane's requests at the nodes exceed this many bytes.
+const MAX_REQUEST_BYTES: usize = 4 << 20;
+/// The result size that a new lane expects, in bytes. It allows 32 calls at first.
+const FIRST_RESULT_BYTES: usize = MAX_EXPECTED_BYTES / 32;
+
+/// The calls of one class that are queued or at the nodes.
+///
+/// Clients take turns, and so do the connections of each client. A connection starts the call with the lowest key
+/// `K`, unless it has its fair share of the places at the nodes. Calls that the nodes delay therefore cannot take all
+/// places.
+///
+/// Invariant: `queued` has no empty entry at either level.
+pub(super) struct Lane<K = CallKey> {
+    max_started: usize,
+    max_per_connection: usize,
+    /// The queued calls, by client and then by connection.
+    queued: Rotation<Rotation<BTreeSet<K>>>,
+    started: Holdings,
+    request_bytes: usize,
+    /// The moving average of the size of a result.
+    result_bytes: usize,
+}
+
+/// Accounts that take turns.
+#[derive(Default)]
+struct Rotation<T> {
+    members: BTreeMap<Account, T>,
+    /// The account that has had the last turn.
+    last: Account,
+}
+
+impl<T> Rotation<T> {
+    /// Returns the members in the order of their next turns.
+    fn iter(&self) -> impl Iterator<Item = (&Account, &T)> {
+        self.members.range((Excluded(self.last), Unbounded)).chain(self.members.range(..=self.last))
+    }
+}
+
+impl<K: Copy + Ord> Lane<K> {
+    /// Creates a lane with these limits on the number of started calls: in total, and of one connection.
+    pub(super) fn new(max_started: usize, max_per_connection: usize) -> Self {
+        Self {
+            max_started,
+            max_per_connection,
+            queued: Rotation::default(),
+            started: Holdings::default(),
+            request_bytes: 0,
+            result_bytes: FIRST_RESULT_BYTES,
+        }
+    }
+
+    /// Returns this lane, expecting results of this many bytes until it has seen some.
+    pub(super) fn expecting(self, result_bytes: usize) -> Self {
+        Self { result_bytes, ..self }
+    }
+
+    /// Returns the queued call whose turn it is, if the limits allow it to start.
+    pub(super) fn next(&self) -> Option<K> {
+        if self.queued.members.is_empty() || self.is_full_at(self.started.total()) {
+            return None;
+        }
+        // Only clients and connections with started calls are skipped, so the search is short.
+        self.queued.iter().find_map(|(&client, connections)| {
+            let (_, calls) = (connections.iter())
+                .map(|(&connection, calls)| (Caller { client, connection }, calls))
+                .take_while(|(caller, _)| self.started.client_allowance(*caller, self.max_started) > 0)
+                .find(|(caller, _)| self.is_below_share(*caller))?;
+            calls.first().copied()
+        })
+    }
+
+    /// Returns whether `caller` can start a call that is not queued here, and still leave a place for one that is.
+    pub(super) fn has_spare_place(&self, caller: Caller) -> bool {
+        self.queued.members.is_empty()
+            && !self.is_full_at(self.started.total() + 1)
+            && self.is_below_share(caller)
+    }
+
+    fn is_full_at(&self, started: usize) -> bool {
+        started >= self.max_started
+            || self.request_bytes >= MAX_REQUEST_BYTES
+            || started * self.result_bytes >= MAX_EXPECTED_BYTES
+    }
+
+    fn is_below_share(&self, caller: Caller) -> bool {
+        self.started.held_by(caller) < self.max_per_connection
+            && self.started.allowance(caller, self.max_started) > 0
+    }
+
+    /// Records that `caller` has had its turn.
+    pub(super) fn pass_turn(&mut self, caller: Caller) {
+        self.queued.last = caller.client;
+        if let Some(connections) = self.queued.members.get_mut(&caller.client) {
+            connections.last = caller.connection;
+        }
+    }
+
+    pub(super) fn add_queued(&mut self, caller: Caller, call: K) {
+        let connections = self.queued.members.entry(caller.client).or_default();
+        connections.members.entry(caller.connection).or_default().insert(call);
+    }
+
+    pub(super) fn remove_queued(&mut self, caller: Caller, call: K) {
+        let connections =
+            &mut self.queued.members.get_mut(&caller.client).expect("the call is queued").members;
+        let calls = connections.get_mut(&caller.connection).expect("the call is queued");
+        calls.remove(&call);
+        if calls.is_empty() {
+            connections.remove(&caller.connection);
+        }
+        if connections.is_empty() {
+            self.queued.members.remove(&caller.client);
+        }
+    }
+
+    pub(super) fn add_started(&mut self, caller: Caller, request_bytes: usize) {
+        self.started.add(caller, 1);
+        self.request_bytes += request_bytes;
+    }
+
+    pub(super) fn remove_started(&mut self, caller: Caller, request_bytes: usize) {
+        self.started.remove(caller, 1);
+        self.request_bytes -= request_bytes;
+    }
+
+    /// Records the size of a result. The larger the recent ones, the fewer calls start.
+    pub(super) fn on_result(&mut self, bytes: usize) {
+        self.result_bytes = (7 * self.result_bytes + bytes) / 8;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Queues `calls` calls on each of these connections of `client`.
+    fn queue(lane: &mut Lane, client: u64, connections: std::ops::Range<u64>, calls: u64) {
+        for (connection, number) in connections.flat_map(|id| (0..calls).map(move |number| (id, number))) {
+            lane.add_queued(caller(client, connection), CallKey { connection, number });
+        }
+    }
+
+    fn caller(client: u64, connection: u64) -> Caller {
+        Caller { client: Account(client), connection: Account(connection) }
+    }
+
+    /// Starts all calls that may start, and returns their connections. Connections below 100 belong to client 1.
+    fn start_all(lane: &mut Lane) -> Vec<u64> {
+        let start = || {
+            let call = lane.next()?;
+            let caller = caller(1 + call.connection / 100, call.connection);
+            lane.remove_queued(caller, call);
+            lane.pass_turn(caller);
+            lane.add_started(caller, 0);
+            Some(call.connection)
+        };
+        std::iter::from_fn(start).collect()
+    }
+
+    #[test]
+    fn clients_take_turns_and_so_do_their_connections() {
+        let mut lane = Lane::new(32, 32);
+        queue(&mut lane, 1, 1..4, 2);
+        queue(&mut lane, 2, 100..101, 3);
+        assert_eq!(start_all(&mut lane), [1, 100, 2, 100, 3, 100, 1, 2, 3]);
+    }
+
+    #[test]
+    fn place_is_spare_only_if_no_call_is_queued_and_another_remains() {
+        let mut lane = Lane::new(32, 32).expecting(1 << 20);
+        queue(&mut lane, 1, 1..2, 6);
+        assert!(!lane.has_spare_place(caller(1, 1)));
+        assert_eq!(start_all(&mut lane).len(), 6);
+        assert!(lane.has_spare_place(caller(1, 1)));
+        lane.add_started(caller(1, 1), 0);
+        assert!(!lane.has_spare_place(caller(1, 1)));
+        lane.on_result(100 << 10);
+        assert!(lane.has_spare_place(caller(1, 1)));
+    }
+
+    #[test]
+    fn calls_that_stay_at_the_nodes_leave_a_place_for_another_client() {
+        let mut lane = Lane::new(32, 32);
+        queue(&mut lane, 1, 1..100, 1);
+        assert_eq!(start_all(&mut lane).len(), 30);
+        queue(&mut lane, 2, 100..101, 1);
+        assert_eq!(start_all(&mut lane), [100]);
+    }
+}

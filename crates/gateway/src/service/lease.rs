@@ -1,0 +1,40 @@
+//! Translates the requests and results of the Lease service. etcd counts seconds, and the nodes milliseconds.
+
+use kvstore_client::{LeaseId, LeaseInfo, Operation};
+use kvstore_core::types::account::Caller;
+
+use super::convert::{signed, unsigned};
+use crate::api::{LeaseGrantRequest, LeaseTimeToLiveResponse, ResponseHeader, Status};
+
+/// The shortest TTL, in seconds. As in etcd, a shorter one is raised without an error.
+const MIN_TTL: i64 = 2;
+/// The longest TTL, in seconds.
+const MAX_TTL: i64 = 9_000_000_000;
+
+/// Checks and translates a grant. The nodes count the lease towards the share of `caller`.
+pub(super) fn grant(request: &LeaseGrantRequest, caller: Caller) -> Result<Operation, Status> {
+    if request.ttl > MAX_TTL {
+        return Err(Status::LEASE_TTL_TOO_LARGE);
+    }
+    let ttl_ms = unsigned(request.ttl.max(MIN_TTL)) * 1000;
+    Ok(Operation::GrantLease { id: LeaseId(request.id), ttl_ms, caller })
+}
+
+/// Converts a lease's TTL to seconds. It rounds down, so that a caller never relies on a lease for too long. But
+/// 0 means that the lease has ended, so a TTL below a second, which only a native client can grant, becomes 1.
+pub(super) fn ttl_seconds(ttl_ms: u64) -> i64 {
+    signed(ttl_ms / 1000).max(1)
+}
+
+/// Translates the state of lease `id`. A lease that does not exist is not an error, but has the TTL -1.
+pub(super) fn time_to_live_response(
+    header: Option<ResponseHeader>,
+    id: LeaseId,
+    lease: Option<LeaseInfo>,
+) -> LeaseTimeToLiveResponse {
+    let (ttl, granted_ttl, keys) = match lease {
+        Some(lease) => (signed(lease.remaining_ms / 1000), ttl_seconds(lease.ttl_ms), lease.keys),
+        None => (-1, 0, Vec::new()),
+    };
+    LeaseTimeToLiveResponse { header, id: id.0, ttl, granted_ttl, keys }
+}

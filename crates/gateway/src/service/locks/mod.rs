@@ -1,0 +1,343 @@
+//! The Lock and Election services.
+//!
+//! A call is a sequence of *steps*, which its [`Recipe`] chooses. Each step is an ordinary unary call or watch stream,
+//! with the same [`CallKey`], identity and caller. It therefore has the caller's permissions, takes its turn at the nodes,
+//! counts towards the caller's shares, and survives a failover. [`Intercept`] passes its output to the recipe.
+//!
+//! The client library's recipe does not fit here. It renews the lease itself, rejects a lease that is already in the
+//! queue, and sends its requests past those limits.
+
+mod recipe;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvstore_client::nonblocking::Instant;
+
+use self::recipe::{Next, Recipe};
+use super::cluster::Cluster;
+use super::unary::UnaryCalls;
+use super::watch::Watches;
+use crate::api::{Code, Method, ObserveRequest, Request, Response, Status};
+use crate::call::{CallHead, CallKey, Input, Output, SharedResponse};
+use crate::shares::{Limit, Limits, Permit, Quota};
+
+/// The most waiters of one connection. An HTTP/2 connection has 2,048 streams, and its caller needs some of them to
+/// unlock and to renew leases.
+const MAX_WAITERS_PER_CONNECTION: usize = 1_792;
+/// The pause before a step that has failed is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// The parts of the service that run the steps.
+pub(super) struct Steps<'a> {
+    pub(super) unary: &'a mut UnaryCalls,
+    pub(super) watches: &'a mut Watches,
+    pub(super) cluster: &'a mut Cluster,
+}
+
+/// A call whose request has arrived. It outlasts its caller until it has left the queue.
+struct Call {
+    head: CallHead,
+    recipe: Recipe,
+    /// When the recipe's step starts, or `None` if it is running. Output is ignored until then, because it belongs to
+    /// the step before.
+    starts_at: Option<Instant>,
+    has_ended: bool,
+    /// The call's share of [`Limit::Waiters`], if it can wait indefinitely.
+    permit: Option<Permit>,
+}
+
+/// All calls of the two services. Call [`advance`](Self::advance) after any other method, and after any output.
+///
+/// Invariant: every call in `changed` and `leaving` is in `calls`.
+pub(super) struct Locks {
+    /// The calls whose request has not arrived yet. The transport limits them.
+    opened: BTreeMap<CallKey, CallHead>,
+    calls: BTreeMap<CallKey, Call>,
+    /// The calls whose last step must be cancelled, or whose next step is due.
+    changed: BTreeSet<CallKey>,
+    /// For each key, the last call that ended while its write to join was in flight. Other calls with that key wait for it
+    /// to leave. If they joined meanwhile and were cancelled too, none of them could tell that the lock was never granted.
+    leaving: BTreeMap<Bytes, CallKey>,
+    waiters: Quota,
+}
+
+impl Locks {
+    pub(super) fn new(limits: &Limits) -> Self {
+        let waiters = limits.quota(Limit::Waiters);
+        Self {
+            opened: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            changed: BTreeSet::new(),
+            leaving: BTreeMap::new(),
+            waiters,
+        }
+    }
+
+    /// Returns the number of calls that are open or still leaving their queue.
+    pub(super) fn len(&self) -> usize {
+        self.opened.len() + self.calls.len()
+    }
+
+    pub(super) fn contains(&self, key: CallKey) -> bool {
+        self.opened.contains_key(&key) || self.calls.contains_key(&key)
+    }
+
+    /// Returns the output that the unary calls and watch streams must use in place of `out`.
+    pub(super) fn intercept<'a>(&'a mut self, now: Instant, out: &'a mut dyn Output) -> Intercept<'a> {
+        Intercept { locks: self, now, out }
+    }
+
+    /// Handles an input of a call of these services.
+    pub(super) fn on_input(
+        &mut self,
+        now: Instant,
+        key: CallKey,
+        input: Input,
+        steps: &mut Steps,
+        out: &mut dyn Output,
+    ) {
+        let request = match input {
+            Input::Opened(head) => {
+                self.opened.insert(key, head);
+                return;
+            }
+            Input::Request(request) => request,
+            // As in etcd, an empty JSON body is an empty request.
+            Input::RequestsEnded => ObserveRequest::default().into(),
+            Input::Writable => return steps.notify(now, key, Input::Writable, &mut self.intercept(now, out)),
+            Input::Cancelled => return self.abandon(now, key, steps.unary.is_sent(key)),
+        };
+        let Some(head) = self.opened.remove(&key) else { return };
+        let is_leaderless = head.requires_leader && steps.cluster.is_leaderless(now);
+        let accepted =
+            if is_leaderless { Err(Status::NO_LEADER) } else { self.accept(now, key, head, request) };
+        if accepted.is_err() {
+            out.finish(key, accepted);
+        }
+    }
+
+    fn accept(&mut self, now: Instant, key: CallKey, head: CallHead, request: Request) -> Result<(), Status> {
+        let recipe = Recipe::new(request)?;
+        if head.method.is_waiter() && self.waiters.held_by(head.caller) >= MAX_WAITERS_PER_CONNECTION {
+            let message = format!(
+                "kv_gateway: this connection has {MAX_WAITERS_PER_CONNECTION} waiters; use another connection"
+            );
+            return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
+        }
+        let permit = head.method.is_waiter().then(|| self.waiters.take(head.caller, 1)).transpose()?;
+        self.calls.insert(key, Call { head, recipe, starts_at: Some(now), has_ended: false, permit });
+        self.changed.insert(key);
+        Ok(())
+    }
+
+    /// Cancels the steps that are over, and starts those that are due. Returns whether there were any.
+    pub(super) fn advance(&mut self, now: Instant, steps: &mut Steps, out: &mut dyn Output) -> bool {
+        let has_changes = !self.changed.is_empty();
+        while let Some(key) = self.changed.pop_first() {
+            steps.notify(now, key, Input::Cancelled, out);
+            let call = self.calls.get_mut(&key).expect("a changed call exists");
+            let Some((method, requests)) = call.recipe.requests() else {
+                if self.leaving.get(call.recipe.key()) == Some(&key) {
+                    self.leaving.remove(call.recipe.key());
+                }
+                self.calls.remove(&key);
+                continue;
+            };
+            // `expire` schedules a blocked call again.
+            let is_blocked = call.recipe.is_joining() && self.leaving.contains_key(call.recipe.key());
+            if is_blocked || call.starts_at.take_if(|start| *start <= now).is_none() {
+                continue;
+            }
+            let mut head = CallHead { method, ..call.head.clone() };
+            if call.permit.is_some() {
+                // `expire` applies these to the whole call. A write must not end with an unknown outcome for them.
+                (head.deadline, head.requires_leader) = (Some(Instant::MAX), false);
+            }
+            for input in [Input::Opened(head)].into_iter().chain(requests.into_iter().map(Input::Request)) {
+                steps.pass(now, key, method == Method::Watch, input, &mut self.intercept(now, out));
+            }
+        }
+        has_changes
+    }
+
+    /// Ends the waiters whose deadline has passed or that require a missing leader, and schedules the retries.
+    pub(super) fn expire(&mut self, now: Instant, steps: &Steps, out: &mut dyn Output) {
+        let due = self.calls.iter().filter(|(_, call)| call.starts_at.is_some_and(|start| start <= now));
+        self.changed.extend(due.map(|(key, _)| *key));
+        let is_leaderless = steps.cluster.is_leaderless(now);
+        self.end_waiters(now, steps, out, |head| match head.requires_leader && is_leaderless {
+            true => Some(Status::NO_LEADER),
+            false => overdue(head, now),
+        });
+    }
+
+    /// Ends the waiters, so that their callers can retry at another gateway. They leave their queues, because the key of
+    /// a caller that does not retry would take the lock and keep it for as long as its lease is renewed.
+    pub(super) fn shut_down(&mut self, now: Instant, steps: &Steps, out: &mut dyn Output) {
+        self.end_waiters(now, steps, out, |_| Some(Status::STOPPED));
+    }
+
+    /// Ends every call with `status`, and leaves the keys as they are.
+    pub(super) fn end_all(&mut self, now: Instant, status: &Status, out: &mut dyn Output) {
+        for key in self.opened.keys().chain(self.calls.keys()).copied().collect::<Vec<_>>() {
+            self.calls.entry(key).and_modify(|call| call.recipe.stop());
+            self.end(now, key, Err(status.clone()), false, out);
+        }
+    }
+
+    /// Ends each open waiter for which `failure` returns an error.
+    fn end_waiters(
+        &mut self,
+        now: Instant,
+        steps: &Steps,
+        out: &mut dyn Output,
+        failure: impl Fn(&CallHead) -> Option<Status>,
+    ) {
+        let open = self.calls.iter().filter(|(_, call)| !call.has_ended).map(|(key, call)| (key, &call.head));
+        let waiters = open.chain(&self.opened).filter(|(_, head)| head.method.is_waiter());
+        for (key, status) in
+            waiters.filter_map(|(key, head)| Some((*key, failure(head)?))).collect::<Vec<_>>()
+        {
+            self.end(now, key, Err(status), steps.unary.is_sent(key), out);
+        }
+    }
+
+    /// Sends `result` to the caller unless the call has ended, and [abandons](Self::abandon) the call.
+    fn end(
+        &mut self,
+        now: Instant,
+        key: CallKey,
+        result: Result<(), Status>,
+        is_sent: bool,
+        out: &mut dyn Output,
+    ) {
+        if self.calls.get(&key).is_none_or(|call| !call.has_ended) {
+            out.finish(key, result);
+        }
+        self.abandon(now, key, is_sent);
+    }
+
+    /// Makes a call that has ended leave its queue. `is_sent` says whether its last step may have reached a node.
+    fn abandon(&mut self, now: Instant, key: CallKey, is_sent: bool) {
+        self.opened.remove(&key);
+        let Some(call) = self.calls.get_mut(&key) else { return };
+        call.has_ended = true;
+        if call.recipe.abandon(is_sent && call.starts_at.is_none()) {
+            self.leaving.insert(call.recipe.key().clone(), key);
+        } else {
+            call.starts_at = Some(now);
+            self.changed.insert(key);
+        }
+    }
+}
+
+/// Returns the error of a call whose deadline has passed. It is not `Unavailable`, because the cluster is not at fault.
+fn overdue(head: &CallHead, now: Instant) -> Option<Status> {
+    let is_overdue = head.deadline.is_some_and(|deadline| deadline <= now);
+    is_overdue.then(|| Status::new(Code::DEADLINE_EXCEEDED, "context deadline exceeded"))
+}
+
+impl Steps<'_> {
+    fn pass(&mut self, now: Instant, key: CallKey, is_watch: bool, input: Input, out: &mut dyn Output) {
+        match is_watch {
+            true => self.watches.on_input(key, input, self.cluster, out),
+            false => self.unary.on_input(now, key, input, self.cluster, out),
+        }
+    }
+
+    /// Passes an input to the running step of a call, if it has one. The watches ignore an unknown call.
+    fn notify(&mut self, now: Instant, key: CallKey, input: Input, out: &mut dyn Output) {
+        self.pass(now, key, !self.unary.contains(key), input, out);
+    }
+}
+
+/// Passes the output of each step to its recipe, and that of all other calls to their callers.
+pub(super) struct Intercept<'a> {
+    locks: &'a mut Locks,
+    now: Instant,
+    out: &'a mut dyn Output,
+}
+
+impl Intercept<'_> {
+    /// Lets the recipe of `key` handle an output of its step. `handle` gets a function that responds to the caller.
+    fn deliver(&mut self, key: CallKey, handle: impl FnOnce(&mut Recipe, &mut dyn FnMut(Response)) -> Next) {
+        let Self { locks, now, out } = self;
+        // `expire` runs only periodically, and a caller that has given up must not be granted the lock.
+        let call = &locks.calls[&key];
+        if let Some(status) = overdue(&call.head, *now).filter(|_| call.permit.is_some() && !call.has_ended) {
+            locks.end(*now, key, Err(status), true, *out);
+        }
+        let Some(call) = locks.calls.get_mut(&key).filter(|call| call.starts_at.is_none()) else { return };
+        call.starts_at = Some(match handle(&mut call.recipe, &mut |response| out.send(key, response)) {
+            Next::Continue => return,
+            Next::Step => *now,
+            Next::Retry => *now + RETRY_PAUSE,
+            Next::End(result) => return locks.end(*now, key, result, false, *out),
+        });
+        locks.changed.insert(key);
+    }
+
+    /// Returns whether the call's steps send nothing large to its caller, which may have gone.
+    fn is_contender(&self, key: CallKey) -> bool {
+        self.locks
+            .calls
+            .get(&key)
+            .is_some_and(|call| matches!(call.head.method, Method::Lock | Method::Campaign))
+    }
+}
+
+impl Output for Intercept<'_> {
+    fn send(&mut self, key: CallKey, response: Response) {
+        match self.locks.calls.contains_key(&key) {
+            true => self.deliver(key, |recipe, send| recipe.on_response(response, send)),
+            false => self.out.send(key, response),
+        }
+    }
+
+    fn send_shared(&mut self, key: CallKey, responses: Vec<SharedResponse>) {
+        match self.locks.calls.contains_key(&key) {
+            true => responses.into_iter().for_each(|response| self.send(key, response.into())),
+            false => self.out.send_shared(key, responses),
+        }
+    }
+
+    fn respond(&mut self, key: CallKey, response: Response, permit: Permit) {
+        match self.locks.calls.contains_key(&key) {
+            true => self.send(key, response),
+            false => self.out.respond(key, response, permit),
+        }
+    }
+
+    fn finish(&mut self, key: CallKey, result: Result<(), Status>) {
+        match (self.locks.calls.contains_key(&key), result) {
+            // A step succeeds only after the response that has ended it.
+            (true, Ok(())) => {}
+            (true, Err(status)) => self.deliver(key, |recipe, _| recipe.on_error(status)),
+            (false, result) => self.out.finish(key, result),
+        }
+    }
+
+    fn has_capacity(&mut self, key: CallKey) -> bool {
+        self.is_contender(key) || self.out.has_capacity(key)
+    }
+
+    fn has_own_capacity(&mut self, key: CallKey) -> bool {
+        self.is_contender(key) || self.out.has_own_capacity(key)
+    }
+
+    fn is_full(&mut self, key: CallKey) -> bool {
+        self.out.is_full(key)
+    }
+
+    fn is_reading(&mut self, key: CallKey) -> bool {
+        self.out.is_reading(key)
+    }
+
+    fn pause_requests(&mut self, key: CallKey, is_paused: bool) {
+        if !self.locks.calls.contains_key(&key) {
+            self.out.pause_requests(key, is_paused);
+        }
+    }
+}

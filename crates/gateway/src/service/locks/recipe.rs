@@ -1,0 +1,471 @@
+//! What each method of the Lock and Election services asks of the KV, Lease and Watch services. It does no I/O.
+//!
+//! The queue has the layout of etcd's clients and of [`kvstore_client::Client::lock`]: one key for each lease under
+//! `NAME/`, of which the oldest holds the lock. A waiter watches the newest older key and its own. It is granted the lock
+//! only by a transaction that finds both that its key exists and that no older one does.
+//!
+//! # Calls with the same lease
+//!
+//! They share a key, so a call that is cancelled must not simply delete it: the caller may have retried through another
+//! gateway, and been granted the lock there. Every call therefore writes the key when it joins, even if that exists, and
+//! a cancelled call deletes it only if
+//!
+//! - its write is still the last one, so that no later call has joined, and
+//! - it created the key, or an older key still exists, so that no earlier call can have been granted the lock.
+//!
+//! An earlier call may still be waiting then. It sees that the deleted key was last written by another call, and joins
+//! again if an older key existed. Otherwise that call was granted the lock, and the caller has released it.
+
+use bytes::Bytes;
+use kvstore_client::{Error, StoreError};
+
+use crate::api::{
+    CampaignResponse, Code, Compare, CompareResult, CompareTarget, DeleteRangeRequest, Event, EventType,
+    FilterType, KeyValue, LeaderKey, LeaderResponse, LeaseGrantRequest, LockResponse, Method,
+    ObserveResponse, ProclaimResponse, PutRequest, RangeRequest, Request, RequestOp, ResignResponse,
+    Response, ResponseHeader, SortOrder, SortTarget, Status, TxnRequest, TxnResponse, UnlockResponse,
+    WatchCreateRequest, WatchRequest,
+};
+use crate::service::convert::{self, detached};
+
+/// The TTL of the lease that is granted for a request without one, in seconds. As in etcd, it is never renewed.
+const DEFAULT_TTL: i64 = 60;
+
+/// The step that a [`Recipe`] is at.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Step {
+    GrantLease,
+    /// Writes the caller's key, and finds its predecessor if the key is new.
+    Join,
+    /// Reads whether the caller's key exists, and its predecessor.
+    ReadPosition,
+    /// Waits for the deletion of the caller's key or its predecessor, after the revision at which both existed.
+    Wait {
+        predecessor: Bytes,
+        after: i64,
+    },
+    /// Reads from the history how the caller's key was deleted, after a read has found it missing.
+    FindDeletion,
+    /// Reads whether the caller's key had a predecessor when it was deleted, after another call had written it.
+    ReadPastPosition {
+        deleted: i64,
+    },
+    Leave,
+    Unlock,
+    Proclaim,
+    Resign,
+    ReadLeader,
+    /// Waits for the first candidate, after the revision at which there was none.
+    AwaitLeader {
+        after: i64,
+    },
+    /// Reports the values of the leader's key, until it is deleted.
+    FollowLeader {
+        after: i64,
+    },
+    Done,
+}
+
+/// What follows a response or an error.
+pub(super) enum Next {
+    /// The current step continues.
+    Continue,
+    /// A new step starts.
+    Step,
+    /// A new step starts after a pause.
+    Retry,
+    /// The call ends. Call [`Recipe::abandon`].
+    End(Result<(), Status>),
+}
+
+/// The state of one call. Fields that its method has no use for are empty.
+pub(super) struct Recipe {
+    method: Method,
+    step: Step,
+    name: Bytes,
+    value: Bytes,
+    lease: i64,
+    /// The caller's key, or the leader's key that an observer was sent last.
+    key: Bytes,
+    /// The `create_revision` of the caller's key. A later key with the same name has a different one.
+    token: i64,
+    /// The `mod_revision` of `key` when this call wrote or reported it.
+    written: i64,
+    /// Whether the call ended while it was joining, so that it must leave once it has joined.
+    is_abandoned: bool,
+}
+
+impl Recipe {
+    /// Checks a request to the Lock or Election service.
+    pub(super) fn new(request: Request) -> Result<Self, Status> {
+        let method = request.method();
+        let of = |name, lease| LeaderKey { name, lease, ..LeaderKey::default() };
+        let given = |leader: Option<LeaderKey>| leader.ok_or(error("\"leader\" field must be provided"));
+        let (step, LeaderKey { name, key, rev, lease }, value) = match request {
+            Request::Lock(lock) => (Step::Join, of(lock.name, lock.lease), Bytes::new()),
+            Request::Campaign(campaign) => (Step::Join, of(campaign.name, campaign.lease), campaign.value),
+            Request::Unlock(unlock) => {
+                (Step::Unlock, LeaderKey { key: unlock.key, ..LeaderKey::default() }, Bytes::new())
+            }
+            Request::Proclaim(proclaim) => (Step::Proclaim, given(proclaim.leader)?, proclaim.value),
+            Request::Resign(resign) => (Step::Resign, given(resign.leader)?, Bytes::new()),
+            Request::Leader(leader) => (Step::ReadLeader, of(leader.name, 0), Bytes::new()),
+            Request::Observe(observe) => (Step::ReadLeader, of(observe.name, 0), Bytes::new()),
+            _ => unreachable!("the transport decodes a request by the method of its call"),
+        };
+        let needs_lease = lease == 0 && matches!(step, Step::Join | Step::Proclaim);
+        let mut recipe = Self {
+            method,
+            step,
+            name: detached(&name),
+            value,
+            lease,
+            key,
+            token: rev,
+            written: 0,
+            is_abandoned: false,
+        };
+        if needs_lease {
+            recipe.step = Step::GrantLease;
+        } else if recipe.step == Step::Join {
+            recipe.key = recipe.key_of_lease();
+        }
+        Ok(recipe)
+    }
+
+    /// Returns `NAME/<lease id in hex>`. As in etcd, the id has a sign and no leading zeros.
+    fn key_of_lease(&self) -> Bytes {
+        let sign = if self.lease < 0 { "-" } else { "" };
+        [&self.name, format!("/{sign}{:x}", self.lease.unsigned_abs()).as_bytes()].concat().into()
+    }
+
+    /// Returns the method and the requests of the current step, or `None` if no step is left.
+    pub(super) fn requests(&self) -> Option<(Method, Vec<Request>)> {
+        let (key, token) = (self.key.clone(), self.token);
+        let exists = || Compare { create_revision: Some(token), ..compare(&key, CompareTarget::Create) };
+        let txn = |compare, success, failure| {
+            (Method::Txn, vec![TxnRequest { compare: vec![compare], success, failure }.into()])
+        };
+        let put = PutRequest {
+            key: key.clone(),
+            value: self.value.clone(),
+            lease: self.lease,
+            ..Default::default()
+        };
+        let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
+        let deletion = |key: &Bytes, after| {
+            let (filters, prev_kv) = (vec![FilterType::Noput as i32], *key == self.key);
+            watch(after, WatchCreateRequest { key: key.clone(), filters, prev_kv, ..Default::default() })
+        };
+        Some(match &self.step {
+            Step::GrantLease => {
+                (Method::LeaseGrant, vec![LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }.into()])
+            }
+            Step::Join => {
+                let get = RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
+                let touch = PutRequest { ignore_value: self.method == Method::Lock, ..put.clone() };
+                txn(
+                    Compare { create_revision: Some(0), ..compare(&key, CompareTarget::Create) },
+                    vec![range_op(self.newest(0)), put_op(put)],
+                    vec![range_op(get), put_op(touch)],
+                )
+            }
+            // The first revision has no keys, so the bound is never 0, which would mean none.
+            Step::ReadPosition => txn(exists(), vec![range_op(self.newest(token - 1))], vec![]),
+            Step::Wait { predecessor, after } => {
+                (Method::Watch, vec![deletion(&key, *after), deletion(predecessor, *after)])
+            }
+            Step::FindDeletion => (Method::Watch, vec![deletion(&key, self.written)]),
+            &Step::ReadPastPosition { deleted } => {
+                (Method::Range, vec![RangeRequest { revision: deleted, ..self.newest(token - 1) }.into()])
+            }
+            Step::Leave => {
+                let is_last_write =
+                    Compare { mod_revision: Some(self.written), ..compare(&key, CompareTarget::Mod) };
+                txn(is_last_write, vec![self.unless_granted(delete_op(delete))], vec![])
+            }
+            Step::Unlock => (Method::DeleteRange, vec![delete.into()]),
+            Step::Proclaim => txn(exists(), vec![put_op(put)], vec![]),
+            Step::Resign => txn(exists(), vec![delete_op(delete)], vec![]),
+            Step::ReadLeader => {
+                let sort_order = SortOrder::Ascend as i32;
+                (Method::Range, vec![RangeRequest { sort_order, keys_only: false, ..self.newest(0) }.into()])
+            }
+            Step::AwaitLeader { after } => {
+                let (key, range_end) = self.queue();
+                let queue = WatchCreateRequest { key, range_end, ..Default::default() };
+                (Method::Watch, vec![watch(*after, queue)])
+            }
+            Step::FollowLeader { after } => {
+                (Method::Watch, vec![watch(*after, WatchCreateRequest { key, ..Default::default() })])
+            }
+            Step::Done => return None,
+        })
+    }
+
+    /// Wraps `op`, so that it runs only if no earlier call with the same lease can have been granted the lock.
+    fn unless_granted(&self, op: RequestOp) -> RequestOp {
+        if self.written == self.token {
+            return op;
+        }
+        let (start, range_end) = self.queue();
+        let none_is_older = Compare {
+            result: CompareResult::Greater as i32,
+            create_revision: Some(self.token - 1),
+            range_end,
+            ..compare(&start, CompareTarget::Create)
+        };
+        let nested = TxnRequest { compare: vec![none_is_older], success: vec![], failure: vec![op] };
+        RequestOp { request_txn: Some(nested.into()), ..RequestOp::default() }
+    }
+
+    /// Returns the start and the end of the keys that start with `NAME/`.
+    fn queue(&self) -> (Bytes, Bytes) {
+        ([&self.name, &b"/"[..]].concat().into(), [&self.name, &b"0"[..]].concat().into())
+    }
+
+    /// Returns a range that selects the newest key in the queue, up to `max_create_revision` unless that is 0.
+    fn newest(&self, max_create_revision: i64) -> RangeRequest {
+        let (key, range_end) = self.queue();
+        let (sort_target, sort_order) = (SortTarget::Create as i32, SortOrder::Descend as i32);
+        let all = RangeRequest { key, range_end, sort_target, sort_order, ..Default::default() };
+        RangeRequest { limit: 1, keys_only: true, max_create_revision, ..all }
+    }
+
+    /// Handles a response to the current step, and passes any responses for the caller to `send`.
+    pub(super) fn on_response(&mut self, response: Response, send: &mut dyn FnMut(Response)) -> Next {
+        let response = match (&self.step, response) {
+            (Step::GrantLease, Response::LeaseGrant(granted)) => {
+                self.lease = granted.id;
+                if self.method == Method::Proclaim {
+                    return self.go_to(Step::Proclaim);
+                }
+                self.key = self.key_of_lease();
+                return self.go_to(Step::Join);
+            }
+            (Step::Join | Step::ReadPosition, Response::Txn(result)) => {
+                return self.on_position(result, send);
+            }
+            (Step::ReadPastPosition { .. }, Response::Range(older)) => {
+                return if older.kvs.is_empty() { fail(self.expired()) } else { self.go_to(Step::Join) };
+            }
+            (Step::Leave, Response::Txn(_)) => return self.go_to(Step::Done),
+            (Step::FindDeletion, Response::Watch(watch)) if watch.canceled => return fail(self.expired()),
+            // The history was compacted, or the caller has no share of the watches left. Reading works in any case.
+            (_, Response::Watch(watch)) if watch.canceled => return self.retry(),
+            (_, Response::Watch(watch)) => {
+                let mut events = watch.events.into_iter();
+                let next = events.find_map(|event| self.on_event(watch.header.clone(), event, send));
+                return next.map_or(Next::Continue, |step| step.map_or_else(fail, |step| self.go_to(step)));
+            }
+            (Step::ReadLeader, Response::Range(mut range)) if self.method == Method::Observe => {
+                let after = revision(&range.header);
+                let Some(leader) = range.kvs.pop() else { return self.go_to(Step::AwaitLeader { after }) };
+                self.report(range.header, leader, send);
+                return self.go_to(Step::FollowLeader { after });
+            }
+            (Step::ReadLeader, Response::Range(mut range)) => match range.kvs.pop() {
+                None => return fail(error("election: no leader")),
+                kv => LeaderResponse { header: range.header, kv }.into(),
+            },
+            (Step::Unlock, Response::DeleteRange(deleted)) => {
+                UnlockResponse { header: deleted.header }.into()
+            }
+            (Step::Proclaim, Response::Txn(result)) if !result.succeeded => {
+                return fail(error("election: not leader"));
+            }
+            (Step::Proclaim, Response::Txn(result)) => ProclaimResponse { header: result.header }.into(),
+            (Step::Resign, Response::Txn(result)) => ResignResponse { header: result.header }.into(),
+            _ => return fail(convert::unexpected_response()),
+        };
+        send(response);
+        Next::End(Ok(()))
+    }
+
+    /// Handles the result of [`Step::Join`] or [`Step::ReadPosition`].
+    fn on_position(&mut self, result: TxnResponse, send: &mut dyn FnMut(Response)) -> Next {
+        let (after, is_join) = (revision(&result.header), self.step == Step::Join);
+        if !is_join && !result.succeeded {
+            return self.go_to(Step::FindDeletion);
+        }
+        // A missing result must not be read as an empty queue, which would grant the lock.
+        let Some(range) = result.responses.first().and_then(|first| first.response_range.as_ref()) else {
+            self.step = Step::Done;
+            return fail(convert::unexpected_response());
+        };
+        let found = range.kvs.first();
+        if is_join {
+            self.written = after;
+            self.token = found.filter(|_| !result.succeeded).map_or(after, |own| own.create_revision);
+            if self.is_abandoned {
+                return self.go_to(Step::Leave);
+            } else if !result.succeeded {
+                return self.go_to(Step::ReadPosition);
+            }
+        }
+        if let Some(predecessor) = found {
+            return self.go_to(Step::Wait { predecessor: detached(&predecessor.key), after });
+        }
+        let (header, key) = (result.header, self.key.clone());
+        send(if self.method == Method::Lock {
+            LockResponse { header, key }.into()
+        } else {
+            let leader = LeaderKey { name: self.name.clone(), key, rev: self.token, lease: self.lease };
+            CampaignResponse { header: at_revision(header, self.written), leader: Some(leader) }.into()
+        });
+        self.step = Step::Done;
+        Next::End(Ok(()))
+    }
+
+    /// Handles an event of the current step's watches. Returns the next step, or `None` if this one continues.
+    fn on_event(
+        &mut self,
+        header: Option<ResponseHeader>,
+        event: Event,
+        send: &mut dyn FnMut(Response),
+    ) -> Option<Result<Step, Status>> {
+        let (pair, is_put) = (event.kv?, event.r#type == EventType::Put as i32);
+        let after = pair.mod_revision;
+        match self.step {
+            Step::Wait { .. } if pair.key != self.key => Some(Ok(Step::ReadPosition)),
+            Step::Wait { .. } | Step::FindDeletion => {
+                let was_shared = event.prev_kv.is_some_and(|last| last.mod_revision != self.written);
+                Some(if was_shared {
+                    Ok(Step::ReadPastPosition { deleted: after })
+                } else {
+                    Err(self.expired())
+                })
+            }
+            _ if is_put => {
+                self.report(at_revision(header, after), pair, send);
+                matches!(self.step, Step::AwaitLeader { .. }).then_some(Ok(Step::FollowLeader { after }))
+            }
+            _ => Some(Ok(Step::ReadLeader)),
+        }
+    }
+
+    /// Sends `leader` to an observer, unless that was the last response.
+    fn report(&mut self, header: Option<ResponseHeader>, leader: KeyValue, send: &mut dyn FnMut(Response)) {
+        if (&leader.key, leader.mod_revision) != (&self.key, self.written) {
+            (self.key, self.written) = (detached(&leader.key), leader.mod_revision);
+            send(ObserveResponse { header, kv: Some(leader) }.into());
+        }
+    }
+
+    /// Handles the failure of the current step.
+    pub(super) fn on_error(&mut self, status: Status) -> Next {
+        let is_queued = matches!(
+            self.step,
+            Step::ReadPosition | Step::Wait { .. } | Step::ReadPastPosition { .. } | Step::Leave
+        );
+        let is_too_expensive = status == convert::status(&Error::Store(StoreError::TooExpensive));
+        match status.code {
+            // A waiter has been admitted, so it keeps its place if the caller's other calls use up a share.
+            Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED if is_queued && !is_too_expensive => {
+                return self.retry();
+            }
+            // The write may have been applied, and only its result tells which key to wait for or delete.
+            Code::UNAVAILABLE if self.step == Step::Join && !self.is_abandoned => return self.retry(),
+            _ if matches!(self.step, Step::ReadPastPosition { .. }) => return fail(self.expired()),
+            Code::UNAVAILABLE if self.method == Method::Observe => return self.retry(),
+            _ if matches!(self.step, Step::Join | Step::Leave) => self.step = Step::Done,
+            _ => {}
+        }
+        // etcd's services lose the codes of the errors that they pass on. The others keep theirs here, because
+        // callers need them to decide on a retry.
+        let loses_code = status == Status::LEASE_NOT_FOUND || status == Status::EMPTY_KEY;
+        fail(if loses_code { Status { code: Code::UNKNOWN, ..status } } else { status })
+    }
+
+    /// Repeats the current step. A watch may have missed an event, so it is replaced by the read before it.
+    fn retry(&mut self) -> Next {
+        match self.step {
+            Step::Wait { .. } => self.step = Step::ReadPosition,
+            Step::AwaitLeader { .. } | Step::FollowLeader { .. } => self.step = Step::ReadLeader,
+            _ => {}
+        }
+        Next::Retry
+    }
+
+    /// Handles the end of the call, after which the only steps are those that leave the queue. `is_sent` says whether
+    /// the current step may have reached a node. Returns whether that step must continue.
+    pub(super) fn abandon(&mut self, is_sent: bool) -> bool {
+        (self.is_abandoned, self.value) = (true, Bytes::new());
+        self.step = match self.step {
+            // Only its result tells what to delete, and a delete that was sent now could overtake it.
+            Step::Join if is_sent => return true,
+            Step::ReadPosition | Step::Wait { .. } | Step::Leave => Step::Leave,
+            _ => Step::Done,
+        };
+        false
+    }
+
+    /// Returns the caller's key, or an empty one if the call has none yet.
+    pub(super) fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    /// Returns whether the current step writes the caller's key to join the queue.
+    pub(super) fn is_joining(&self) -> bool {
+        self.step == Step::Join
+    }
+
+    /// Omits all further steps.
+    pub(super) fn stop(&mut self) {
+        self.step = Step::Done;
+    }
+
+    fn go_to(&mut self, step: Step) -> Next {
+        self.step = step;
+        Next::Step
+    }
+
+    /// Ends the steps of a waiter whose key has been deleted, and returns its error.
+    fn expired(&mut self) -> Status {
+        self.step = Step::Done;
+        error(if self.method == Method::Lock {
+            "mutex: session is expired"
+        } else {
+            "election: session is expired"
+        })
+    }
+}
+
+/// Returns an error of these services, which all have the same code in etcd.
+fn error(text: &'static str) -> Status {
+    Status::new(Code::UNKNOWN, text)
+}
+
+fn fail(status: Status) -> Next {
+    Next::End(Err(status))
+}
+
+fn revision(header: &Option<ResponseHeader>) -> i64 {
+    header.as_ref().map_or(0, |header| header.revision)
+}
+
+fn at_revision(header: Option<ResponseHeader>, revision: i64) -> Option<ResponseHeader> {
+    header.map(|header| ResponseHeader { revision, ..header })
+}
+
+/// Returns a test for equality, without its operand.
+fn compare(key: &Bytes, target: CompareTarget) -> Compare {
+    Compare { key: key.clone(), target: target as i32, ..Compare::default() }
+}
+
+fn watch(after: i64, create: WatchCreateRequest) -> Request {
+    let create_request = Some(WatchCreateRequest { start_revision: after + 1, ..create });
+    WatchRequest { create_request, ..WatchRequest::default() }.into()
+}
+
+fn range_op(request: RangeRequest) -> RequestOp {
+    RequestOp { request_range: Some(request.into()), ..RequestOp::default() }
+}
+
+fn put_op(request: PutRequest) -> RequestOp {
+    RequestOp { request_put: Some(request.into()), ..RequestOp::default() }
+}
+
+fn delete_op(request: DeleteRangeRequest) -> RequestOp {
+    RequestOp { request_delete_range: Some(request.into()), ..RequestOp::default() }
+}

@@ -1,0 +1,79 @@
+//! Translates the results of the Cluster and Maintenance services.
+
+use kvstore_client::{LogIndex, NodeId, Revision};
+use kvstore_core::wire::client::{MemberList, NodeStatus, QuotaStatus};
+use kvstore_core::wire::entry::MemberRole;
+
+use super::cluster::Cluster;
+use super::convert::signed;
+use crate::api::{API_VERSION, AlarmMember, AlarmType, Member, ResponseHeader, Status, StatusResponse};
+
+/// Translates the leader's list of the members. Each gets the URLs of all gateways, because clients replace
+/// their endpoints with the members' client URLs.
+pub(super) fn from_leader(list: &MemberList, gateways: &[String]) -> Vec<Member> {
+    let records = list.members.iter().map(|member| &member.record);
+    records
+        .map(|record| Member {
+            is_learner: record.role != MemberRole::Voter,
+            ..member(record.id, &record.address, gateways)
+        })
+        .collect()
+}
+
+/// Translates the members in a node's status, which does not say which of them vote.
+pub(super) fn from_status(status: &NodeStatus, gateways: &[String]) -> Vec<Member> {
+    status.members.iter().map(|known| member(known.id, &known.address, gateways)).collect()
+}
+
+fn member(id: NodeId, address: &str, gateways: &[String]) -> Member {
+    // A node that has been invited has no address until it joins.
+    let peer_url = (!address.is_empty()).then(|| format!("kvstore://{address}"));
+    Member {
+        id: id.0,
+        name: format!("node-{id}"),
+        peer_urls: peer_url.into_iter().collect(),
+        client_urls: gateways.to_vec(),
+        is_learner: false,
+    }
+}
+
+/// Returns whether leadership can be transferred to `id`.
+pub(super) fn is_voter(list: &MemberList, id: NodeId) -> bool {
+    list.members.iter().any(|member| member.record.id == id && member.record.role == MemberRole::Voter)
+}
+
+/// Returns the active alarms. They belong to the member that the gateway claims to be in `header`.
+pub(super) fn alarms(header: Option<&ResponseHeader>, quota: &QuotaStatus) -> Vec<AlarmMember> {
+    let member_id = header.map_or(0, |header| header.member_id);
+    Vec::from_iter(
+        (!quota.alarm.is_empty()).then_some(AlarmMember { member_id, alarm: AlarmType::NoSpace as i32 }),
+    )
+}
+
+/// Returns the status of the gateway, given the state of the node that was asked.
+pub(super) fn status_response(
+    cluster: &Cluster,
+    leader: Option<NodeId>,
+    revision: Revision,
+    applied: LogIndex,
+) -> StatusResponse {
+    let header = cluster.header(revision);
+    // The history is left out: it fills what the live data leaves of the quota, so the store would always look full.
+    let db_size = signed(cluster.quota().live_bytes).max(1);
+    let no_leader = leader.is_none().then(|| Status::NO_LEADER.message.into_owned());
+    let alarms = alarms(header.as_ref(), cluster.quota());
+    let alarms = alarms.iter().map(|alarm| format!("memberID:{} alarm:NOSPACE ", alarm.member_id));
+    StatusResponse {
+        raft_term: header.as_ref().map_or(0, |header| header.raft_term),
+        header,
+        version: API_VERSION.to_owned(),
+        db_size,
+        leader: leader.map_or(0, |leader| leader.0),
+        raft_index: applied.0,
+        raft_applied_index: applied.0,
+        errors: no_leader.into_iter().chain(alarms).collect(),
+        db_size_in_use: db_size,
+        is_learner: false,
+        db_size_quota: signed(cluster.quota().quota_bytes),
+    }
+}

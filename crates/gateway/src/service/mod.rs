@@ -1,0 +1,395 @@
+//! Handles the calls of etcd's API, whichever transport they arrive on.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `handler`, with `kv`, `lease`, `members` and `convert` | translates unary calls, without I/O |
+//! | `unary`, with `lane` | decides when a unary call runs, and limits what the calls hold |
+//! | `keep_alive`, `watch` | the two kinds of stream |
+//! | `locks` | the Lock and Election services, which are built on unary calls and watch streams |
+//! | `snapshot` | relays a snapshot in etcd's format from a node |
+//! | `health` | gRPC's standard health checks |
+//! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
+//!
+//! Nothing here deals with a failover. The driver retries every request until its deadline, and applies a write
+//! at most once.
+
+pub(crate) mod cluster;
+pub(crate) mod convert;
+mod cost;
+mod handler;
+mod health;
+mod keep_alive;
+mod kv;
+mod lane;
+mod lease;
+mod locks;
+mod members;
+mod snapshot;
+mod unary;
+mod watch;
+
+use std::time::Duration;
+
+use kvstore_client::nonblocking::{Driver, Instant, Registration, TOKENS_PER_DRIVER};
+use kvstore_client::{Credential, Error};
+use kvstore_net::Readiness;
+use mio::Token;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use self::cluster::Cluster;
+use self::health::Health;
+use self::keep_alive::KeepAlives;
+use self::locks::{Locks, Steps};
+use self::snapshot::Snapshots;
+use self::unary::UnaryCalls;
+use self::watch::Watches;
+use crate::api::{Method, ResponseHeader, Status};
+use crate::call::{CallKey, Input, Output};
+use crate::shares::Limits;
+
+/// How long a request waits for the cluster if its caller gave no deadline. It is the same as in etcd.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(7);
+/// How often the open calls are checked for a deadline that has passed while they were waiting in the gateway.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of successive pairs of drivers that get different poll tokens, so that none sees a late event of another.
+const DRIVER_GENERATIONS: usize = 512;
+
+/// How the service reaches the cluster, and how callers reach the gateways.
+#[derive(Clone, Debug)]
+pub struct ServiceConfig {
+    /// The `HOST:PORT` of one or more nodes.
+    pub endpoints: Vec<String>,
+    /// The gateway's key and certificate for the nodes, or `None` for plain text.
+    pub tls: Option<Credential>,
+    /// The URLs of all gateways, which the member list reports.
+    pub advertise: Vec<String>,
+    /// The limits that all callers share.
+    pub limits: Limits,
+    /// The options that have the same meaning in etcd.
+    pub tuning: Tuning,
+}
+
+/// The options of etcd that change what its API does.
+#[derive(Clone, Copy, Debug)]
+pub struct Tuning {
+    /// The most compares in a transaction, and operations in each of its branches.
+    pub max_txn_ops: usize,
+    /// How often an idle watch with `progress_notify` is sent its progress. It must not be zero.
+    pub progress_interval: Duration,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self { max_txn_ops: 128, progress_interval: Duration::from_secs(5) }
+    }
+}
+
+/// The state of the service, for the metrics page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServiceMetrics {
+    /// The number of watches.
+    pub watches: usize,
+    /// The number of streams that carry them.
+    pub watch_streams: usize,
+    /// The number of open unary calls.
+    pub calls_in_flight: usize,
+    /// The number of bytes of requests that wait to be written to the nodes.
+    pub unsent_bytes: usize,
+    /// Whether a leader has responded in the last 3 seconds.
+    pub has_leader: bool,
+    /// The number of terms in which a leader of the current cluster has responded.
+    pub leader_changes: u64,
+    /// The number of writes that the current cluster did not confirm before their deadline or their cancellation.
+    pub failed_writes: u64,
+    /// What the cluster's keys, values and leases count towards its quota, in bytes.
+    pub live_bytes: u64,
+    /// The cluster's quota in bytes, or 0 until the gateway has learned it.
+    pub quota_bytes: u64,
+}
+
+/// The handlers of all methods, and the client on which they run.
+///
+/// In each iteration of its loop, the owner passes poll events to [`on_event`](Self::on_event) and the inputs of
+/// calls to [`on_input`](Self::on_input), and then calls [`turn`](Self::turn).
+pub struct Service {
+    config: ServiceConfig,
+    registration: Registration,
+    /// The number of pairs of drivers before the current one, modulo [`DRIVER_GENERATIONS`].
+    generation: usize,
+    /// The source of the drivers' seeds.
+    rng: StdRng,
+    cluster: Cluster,
+    health: Health,
+    unary: UnaryCalls,
+    keep_alives: KeepAlives,
+    watches: Watches,
+    locks: Locks,
+    snapshots: Snapshots,
+    next_expiry: Instant,
+    is_shutting_down: bool,
+}
+
+impl Service {
+    /// Creates the service, which connects in its first turn. It uses 1,024 times [`TOKENS_PER_DRIVER`] poll
+    /// tokens, starting at `registration.first_token`. `seed` must be random, because the client ids follow from it.
+    ///
+    /// # Errors
+    /// Fails if there is no endpoint, or one is not `HOST:PORT`.
+    pub fn new(
+        config: ServiceConfig,
+        registration: Registration,
+        seed: u64,
+        now: Instant,
+    ) -> Result<Self, Error> {
+        let mut rng = StdRng::seed_from_u64(seed);
+        Ok(Self {
+            cluster: Cluster::new(connect(&config, &registration, 0, &mut rng)?, now),
+            unary: UnaryCalls::new(&config),
+            keep_alives: KeepAlives::new(&config.limits),
+            watches: Watches::new(now, &config),
+            locks: Locks::new(&config.limits),
+            snapshots: Snapshots::new(&config.limits),
+            health: Health::default(),
+            config,
+            registration,
+            generation: 0,
+            rng,
+            next_expiry: now,
+            is_shutting_down: false,
+        })
+    }
+
+    /// Records a poll event with one of the service's tokens, for the next turn.
+    pub fn on_event(&mut self, token: Token, readiness: Readiness) {
+        self.cluster.on_event(token, readiness);
+    }
+
+    /// Handles one input of a call. Ignores the inputs of a call that has ended.
+    pub fn on_input(&mut self, now: Instant, call: CallKey, input: Input, out: &mut dyn Output) {
+        let part = match &input {
+            Input::Opened(head)
+                if (head.method.is_streaming() || head.method.is_waiter()) && self.is_shutting_down =>
+            {
+                return out.finish(call, Err(Status::STOPPED));
+            }
+            Input::Opened(head) => Part::of(head.method),
+            Input::Request(request) => Part::of(request.method()),
+            // The steps of these calls are in other parts too, under the same key.
+            _ if self.locks.contains(call) => Part::Locks,
+            _ if self.health.contains(call) => Part::Health,
+            _ if self.unary.contains(call) => Part::Unary,
+            _ if self.keep_alives.contains(call) => Part::KeepAlives,
+            _ if self.snapshots.contains(call) => Part::Snapshots,
+            _ => Part::Watches,
+        };
+        match part {
+            Part::Health => self.health.on_input(call, input, out),
+            Part::Unary => self.unary.on_input(now, call, input, &mut self.cluster, out),
+            Part::KeepAlives => self.keep_alives.on_input(now, call, input, &mut self.cluster, out),
+            Part::Snapshots => self.snapshots.on_input(now, call, input, &mut self.cluster, out),
+            Part::Watches => self.watches.on_input(call, input, &mut self.cluster, out),
+            Part::Locks => {
+                _ = self
+                    .with_locks(now, out, |locks, steps, out| locks.on_input(now, call, input, steps, out))
+            }
+        }
+    }
+
+    /// Applies `change` to the locks, and then advances them. Returns whether that started or cancelled a step.
+    fn with_locks(
+        &mut self,
+        now: Instant,
+        out: &mut dyn Output,
+        change: impl FnOnce(&mut Locks, &mut Steps, &mut dyn Output),
+    ) -> bool {
+        let steps =
+            &mut Steps { unary: &mut self.unary, watches: &mut self.watches, cluster: &mut self.cluster };
+        change(&mut self.locks, steps, out);
+        self.locks.advance(now, steps, out)
+    }
+
+    /// Sends the new requests to the nodes, and handles their responses. Returns when the next turn is due, even
+    /// without an event or input.
+    pub fn turn(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
+        if self.next_expiry <= now {
+            self.unary.expire(now, &mut self.cluster, &mut self.locks.intercept(now, out));
+            self.with_locks(now, out, |locks, steps, out| locks.expire(now, steps, out));
+            self.keep_alives.expire(now, &mut self.cluster, out);
+            self.snapshots.expire(now, &mut self.cluster, out);
+            self.next_expiry = now + EXPIRY_INTERVAL;
+        }
+        self.cluster.start_probe(now);
+        if self.cluster.is_identified() {
+            self.keep_alives.start_queued(now, &mut self.cluster);
+            self.unary.start_queued(now, &mut self.cluster, &mut self.locks.intercept(now, out));
+            self.snapshots.start_queued(now, &mut self.cluster);
+        }
+        let mut due = self.cluster.turn(now);
+        self.dispatch_results(now, out);
+        self.health.set_ready(self.is_ready(now), out);
+        self.unary.release_abandoned(&self.cluster);
+        self.snapshots.release_abandoned(now, &mut self.cluster);
+        // Until the cluster id is known, the watches can only report that there is no leader.
+        if self.cluster.is_identified() || self.cluster.is_leaderless(now) {
+            due = due.min(self.watches.turn(now, &mut self.cluster, &mut self.locks.intercept(now, out)));
+        }
+        if self.with_locks(now, out, |_, _, _| {}) {
+            return now;
+        }
+        let can_start = self.unary.can_start() || self.keep_alives.can_start() || self.snapshots.can_start();
+        if self.cluster.is_identified() && can_start || self.cluster.driver.has_watch_requests() {
+            return now;
+        }
+        if self.unary.len() + self.keep_alives.len() + self.locks.len() + self.snapshots.len() > 0 {
+            due = due.min(self.next_expiry);
+        }
+        due.min(self.cluster.next_probe())
+    }
+
+    /// Passes each of the drivers' results to the owner of its request.
+    fn dispatch_results(&mut self, now: Instant, out: &mut dyn Output) {
+        while let Some((id, result)) = self.cluster.next_finished() {
+            if let Err(Error::ClusterReplaced(both)) = &result {
+                self.follow_new_cluster(now, both, out);
+            } else if self.unary.has_started(id) {
+                self.unary.on_finished(
+                    now,
+                    id,
+                    result,
+                    &mut self.cluster,
+                    &mut self.locks.intercept(now, out),
+                );
+            } else if let Some(call) = self.snapshots.owner(id) {
+                self.snapshots.on_finished(now, call, result, &mut self.cluster, out);
+            } else if let Some(probe) = self.cluster.probe(id) {
+                self.cluster.on_probed(now, probe, &result);
+            } else {
+                self.keep_alives.on_finished(now, id, result, &mut self.cluster, out);
+            }
+        }
+    }
+
+    /// Starts again with new drivers, because another cluster has taken the place of the old one. Its history
+    /// differs, so all calls end, and callers see a new cluster id when they retry.
+    fn follow_new_cluster(&mut self, now: Instant, both: &str, out: &mut dyn Output) {
+        log::warn!("the cluster was replaced ({both}); ending all calls and connecting to the new one");
+        self.with_locks(now, out, |locks, _, out| locks.end_all(now, &convert::CLUSTER_REPLACED, out));
+        self.unary.end_all(&convert::CLUSTER_REPLACED, &mut self.cluster, out);
+        self.end_streams(convert::CLUSTER_REPLACED, out);
+        self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
+        let drivers = connect(&self.config, &self.registration, self.generation, &mut self.rng);
+        self.cluster = Cluster::new(drivers.expect("the first drivers accepted these endpoints"), now);
+        self.watches = Watches::new(now, &self.config);
+    }
+
+    fn end_streams(&mut self, status: Status, out: &mut dyn Output) {
+        self.keep_alives.end_all(&status, &mut self.cluster, out);
+        self.snapshots.end_all(&status, &mut self.cluster, out);
+        self.watches.end_all(status, &mut self.cluster, out);
+    }
+
+    /// Ends all streams and waiters and rejects new ones, so that their callers resume at another gateway. Other unary
+    /// calls go on.
+    pub fn shut_down(&mut self, now: Instant, out: &mut dyn Output) {
+        self.is_shutting_down = true;
+        self.with_locks(now, out, |locks, steps, out| locks.shut_down(now, steps, out));
+        self.health.shut_down(out);
+        self.end_streams(Status::STOPPED, out);
+    }
+
+    /// Returns whether no call is open, and no waiter is still leaving its queue.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.unary.len()
+            + self.keep_alives.len()
+            + self.watches.stream_count()
+            + self.locks.len()
+            + self.snapshots.len()
+            == 0
+    }
+
+    /// Closes the client's sessions, which the cluster would otherwise keep for ten minutes. Call it last.
+    pub fn close(&mut self, now: Instant) {
+        self.cluster.driver.close_sessions(now);
+    }
+
+    /// Returns whether a linearizable request has succeeded in the last 3 seconds, and no shutdown has begun. The
+    /// service makes such a request itself several times per second.
+    #[must_use]
+    pub fn is_ready(&self, now: Instant) -> bool {
+        self.cluster.is_ready(now) && !self.is_shutting_down
+    }
+
+    /// Returns the header for a response that needs no request to the nodes.
+    #[must_use]
+    pub fn header(&self) -> Option<ResponseHeader> {
+        self.cluster.header(self.cluster.revision())
+    }
+
+    /// Returns the current values for the metrics page.
+    #[must_use]
+    pub fn metrics(&self, now: Instant) -> ServiceMetrics {
+        ServiceMetrics {
+            watches: self.watches.watch_count(),
+            watch_streams: self.watches.stream_count(),
+            calls_in_flight: self.unary.len(),
+            unsent_bytes: self.cluster.unsent_bytes(),
+            has_leader: self.cluster.is_ready(now),
+            leader_changes: self.cluster.leader_changes(),
+            failed_writes: self.cluster.failed_writes(),
+            live_bytes: self.cluster.quota().live_bytes,
+            quota_bytes: self.cluster.quota().quota_bytes,
+        }
+    }
+}
+
+/// The part of the [`Service`] that owns a call.
+enum Part {
+    Health,
+    Unary,
+    KeepAlives,
+    Watches,
+    Locks,
+    Snapshots,
+}
+
+impl Part {
+    fn of(method: Method) -> Self {
+        match method {
+            Method::HealthCheck | Method::HealthWatch => Self::Health,
+            Method::LeaseKeepAlive => Self::KeepAlives,
+            Method::Snapshot => Self::Snapshots,
+            Method::Watch => Self::Watches,
+            Method::Lock | Method::Unlock => Self::Locks,
+            Method::Campaign | Method::Proclaim | Method::Leader | Method::Observe | Method::Resign => {
+                Self::Locks
+            }
+            _ => Self::Unary,
+        }
+    }
+}
+
+/// Creates the two drivers of a [`Cluster`], with the poll tokens of `generation`.
+fn connect(
+    config: &ServiceConfig,
+    registration: &Registration,
+    generation: usize,
+    rng: &mut StdRng,
+) -> Result<[Driver; 2], Error> {
+    let mut driver = |number: usize| {
+        let first_token = Token(registration.first_token.0 + number * TOKENS_PER_DRIVER);
+        Driver::with_seed(
+            &config.endpoints,
+            config.tls.clone(),
+            Registration { first_token, ..registration.clone() },
+            rng.next_u64(),
+        )
+    };
+    Ok([driver(2 * generation)?, driver(2 * generation + 1)?])
+}
+
+/// Returns the status of a call that was still waiting in the gateway at its deadline.
+fn timeout_status(is_leaderless: bool) -> Status {
+    if is_leaderless { Status::NO_LEADER } else { Status::TIMED_OUT }
+}

@@ -1,0 +1,276 @@
+//! The calls that download a snapshot in etcd's format.
+//!
+//! A node encodes the file as an *export*. The gateway requests one chunk at a time, and only when the caller has
+//! capacity for it. The file ends with its checksum, so a call that fails leaves nothing that looks complete.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvstore_client::Error;
+use kvstore_client::nonblocking::{Completion, ExportId, ExportStep, Instant, RequestBody, ResponseBody};
+use kvstore_core::wire::client::ETCD_CHECKSUM_BYTES;
+use kvstore_support::terminal::with_hint;
+
+use super::cluster::{Cluster, NodeRequest, RequestId};
+use super::{DEFAULT_TIMEOUT, convert, timeout_status};
+use crate::api::{Code, SnapshotResponse, Status};
+use crate::call::{CallHead, CallKey, Input, Output};
+use crate::shares::{Limit, Limits, Permit, Quota};
+
+/// How long a node may take for one chunk. Before the first, it reads all pairs.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a call may wait for its caller. A node releases an idle export after 30 seconds.
+const MAX_STALL: Duration = Duration::from_secs(25);
+
+/// What a call is waiting for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Waiting {
+    /// The caller's request, or capacity for the next chunk, since this time.
+    Caller(Instant),
+    /// The start of the request for the next chunk, since this time.
+    Turn(Instant),
+    /// The response to that request.
+    Node(RequestId),
+}
+
+/// One download.
+struct Download {
+    head: CallHead,
+    /// Set once the caller's request has arrived.
+    permit: Option<Permit>,
+    /// Set once a node has sent the first chunk.
+    export: Option<ExportId>,
+    sent_bytes: u64,
+    waiting: Waiting,
+    /// Whether the call has ended. The download then waits for the node only to learn which export to release.
+    is_abandoned: bool,
+}
+
+/// All downloads.
+///
+/// Invariant: an abandoned download is waiting for a node.
+pub(super) struct Snapshots {
+    quota: Quota,
+    downloads: BTreeMap<CallKey, Download>,
+}
+
+impl Snapshots {
+    pub(super) fn new(limits: &Limits) -> Self {
+        Self { quota: limits.quota(Limit::Snapshots), downloads: BTreeMap::new() }
+    }
+
+    /// Returns the number of downloads.
+    pub(super) fn len(&self) -> usize {
+        self.downloads.len()
+    }
+
+    pub(super) fn contains(&self, key: CallKey) -> bool {
+        self.downloads.contains_key(&key)
+    }
+
+    /// Handles an input of a download.
+    pub(super) fn on_input(
+        &mut self,
+        now: Instant,
+        key: CallKey,
+        input: Input,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        match (input, self.downloads.get_mut(&key)) {
+            (Input::Opened(head), _) => {
+                let waiting = Waiting::Caller(now);
+                let download = Download {
+                    head,
+                    permit: None,
+                    export: None,
+                    sent_bytes: 0,
+                    waiting,
+                    is_abandoned: false,
+                };
+                self.downloads.insert(key, download);
+            }
+            // The request has no fields, so a JSON call may omit it.
+            (Input::Request(_) | Input::RequestsEnded, Some(download @ Download { permit: None, .. })) => {
+                match self.quota.take(download.head.caller, 1) {
+                    Ok(permit) => (download.permit, download.waiting) = (Some(permit), Waiting::Turn(now)),
+                    Err(status) => self.end(now, key, Err(status), cluster, out),
+                }
+            }
+            (
+                Input::Writable,
+                Some(download @ Download { export: Some(_), waiting: Waiting::Caller(_), .. }),
+            ) => {
+                download.waiting = Waiting::Turn(now);
+            }
+            (Input::Cancelled, Some(_)) => self.release(now, key, cluster),
+            _ => {}
+        }
+    }
+
+    /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
+    pub(super) fn can_start(&self) -> bool {
+        self.downloads.values().any(|download| matches!(download.waiting, Waiting::Turn(_)))
+    }
+
+    /// Requests the next chunk of each download that is ready for it.
+    pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster) {
+        for download in self.downloads.values_mut() {
+            if let Waiting::Turn(_) = download.waiting {
+                let offset = download.sent_bytes;
+                let step =
+                    download.export.map_or(ExportStep::Begin, |export| ExportStep::Read { export, offset });
+                download.waiting =
+                    Waiting::Node(download.request(now, CHUNK_TIMEOUT, RequestBody::Export(step), cluster));
+            }
+        }
+    }
+
+    /// Returns the call that waits for the request `id`.
+    pub(super) fn owner(&self, id: RequestId) -> Option<CallKey> {
+        self.downloads.iter().find(|(_, download)| download.waiting == Waiting::Node(id)).map(|(key, _)| *key)
+    }
+
+    /// Handles the result of the request that `key` waits for.
+    pub(super) fn on_finished(
+        &mut self,
+        now: Instant,
+        key: CallKey,
+        result: Result<Completion, Error>,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        let download = self.downloads.get_mut(&key).expect("the call is waiting");
+        download.waiting = Waiting::Caller(now);
+        let (remaining_bytes, blob) = match result.map(|reply| reply.value) {
+            Ok(ResponseBody::ExportChunk { export, remaining_bytes, chunk }) => {
+                download.export = Some(export);
+                (remaining_bytes, chunk)
+            }
+            Ok(_) => return self.end(now, key, Err(convert::unexpected_response()), cluster, out),
+            Err(error) => {
+                let status = download.failure(&error);
+                return self.end(now, key, Err(status), cluster, out);
+            }
+        };
+        if download.is_abandoned {
+            return self.release(now, key, cluster);
+        }
+        download.sent_bytes += blob.len() as u64;
+        // As in etcd, the count omits the checksum, which is the last response.
+        let response =
+            SnapshotResponse { remaining_bytes: remaining_bytes.saturating_sub(ETCD_CHECKSUM_BYTES), blob };
+        out.send(key, response.into());
+        if remaining_bytes == 0 {
+            // Nothing waits for the response. If the request is lost, the last backup only appears older than it is.
+            download.request(now, DEFAULT_TIMEOUT, RequestBody::RecordBackup, cluster);
+            self.end(now, key, Ok(()), cluster, out);
+        } else if out.has_capacity(key) {
+            download.waiting = Waiting::Turn(now);
+        }
+    }
+
+    /// Releases the abandoned downloads that no node is working for, so that their requests are not retried.
+    pub(super) fn release_abandoned(&mut self, now: Instant, cluster: &mut Cluster) {
+        let mut cancelled = Vec::new();
+        for (key, download) in self.downloads.iter_mut().filter(|(_, download)| download.is_abandoned) {
+            if let Waiting::Node(id) = download.waiting
+                && !cluster.awaits_response(id)
+            {
+                cluster.cancel(id);
+                download.waiting = Waiting::Caller(now);
+                cancelled.push(*key);
+            }
+        }
+        for key in cancelled {
+            self.release(now, key, cluster);
+        }
+    }
+
+    /// Ends the calls whose deadline has passed, whose caller has stalled, or that cannot begin without a leader.
+    pub(super) fn expire(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
+        let is_leaderless = cluster.is_leaderless(now);
+        let failure = |download: &Download| match download.waiting {
+            _ if download.is_abandoned => None,
+            _ if download.head.deadline.is_some_and(|deadline| deadline <= now) => {
+                Some(timeout_status(is_leaderless))
+            }
+            Waiting::Caller(since) if since + MAX_STALL <= now => {
+                let message = format!("kv_gateway: the snapshot was not read for {} s", MAX_STALL.as_secs());
+                Some(Status::new(Code::DEADLINE_EXCEEDED, message))
+            }
+            Waiting::Turn(since) if !cluster.is_identified() && since + DEFAULT_TIMEOUT <= now => {
+                Some(Status::NO_LEADER)
+            }
+            _ => None,
+        };
+        let failed = self.downloads.iter().filter_map(|(key, download)| Some((*key, failure(download)?)));
+        for (key, status) in failed.collect::<Vec<_>>() {
+            self.end(now, key, Err(status), cluster, out);
+        }
+    }
+
+    /// Ends every call with `status`, without waiting for the nodes.
+    pub(super) fn end_all(&mut self, status: &Status, cluster: &mut Cluster, out: &mut dyn Output) {
+        for (key, download) in std::mem::take(&mut self.downloads) {
+            if let Waiting::Node(id) = download.waiting {
+                cluster.cancel(id);
+            }
+            out.finish(key, Err(status.clone()));
+        }
+    }
+
+    fn end(
+        &mut self,
+        now: Instant,
+        key: CallKey,
+        result: Result<(), Status>,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        self.release(now, key, cluster);
+        out.finish(key, result);
+    }
+
+    /// Forgets a download and releases its export, or does so once the node has responded.
+    fn release(&mut self, now: Instant, key: CallKey, cluster: &mut Cluster) {
+        let download = self.downloads.get_mut(&key).expect("the download exists");
+        if let Waiting::Node(_) = download.waiting {
+            download.is_abandoned = true;
+            return;
+        }
+        if let Some(export) = download.export {
+            // Nothing waits for the response. If the request is lost, the export expires.
+            download.request(now, DEFAULT_TIMEOUT, RequestBody::Export(ExportStep::End { export }), cluster);
+        }
+        self.downloads.remove(&key);
+    }
+}
+
+impl Download {
+    fn request(
+        &self,
+        now: Instant,
+        timeout: Duration,
+        body: RequestBody,
+        cluster: &mut Cluster,
+    ) -> RequestId {
+        let started = cluster.start(now, now + timeout, self.head.identity.clone(), NodeRequest::Other(body));
+        started.expect("the driver accepts any request of a download").id
+    }
+
+    /// Returns the status for a failed request. No other node can continue an export, so the caller must start again.
+    fn failure(&self, error: &Error) -> Status {
+        let Some(ExportId { node, .. }) = self.export.filter(|_| !matches!(error, Error::Forbidden(_)))
+        else {
+            return convert::status(error);
+        };
+        let message = format!(
+            "kvstore: node {node} stopped sending the snapshot after {} bytes ({}). Save it again",
+            self.sent_bytes,
+            with_hint(error)
+        );
+        log::warn!("{message}");
+        Status::new(Code::UNAVAILABLE, message)
+    }
+}

@@ -1,0 +1,545 @@
+//! Schedules the unary calls: their deadlines, their turn at the nodes, and the memory that they hold.
+//!
+//! # Fairness
+//!
+//! Each [`Class`] of calls has its own [`Lane`], in which callers take turns, and which starts fewer calls while
+//! their results are large. Calls that can be expensive for the nodes have lanes of their own, by their [`Cost`].
+//!
+//! The size of a result is unknown until a node has computed it. So a read first asks only for a small result. If
+//! the node has a larger one, the read is repeated in a lane that has few calls at the nodes. A small read therefore
+//! waits only for those few. Nothing else waits for them, because reads have their own connections to the nodes.
+//! While that lane has a spare place, a read borrows it and asks for its whole result, which saves the repetition.
+//!
+//! A call that times out or is cancelled keeps its place in the lane until the nodes have responded. Otherwise a
+//! caller could give them unlimited work by cancelling each call.
+//!
+//! # Callers that do not read
+//!
+//! A large read does not start until its caller has capacity. If the caller has none when the result arrives, that
+//! is discarded, and read again later. A write cannot be repeated, so one that can return pairs does not start until
+//! its caller has capacity, and only a few of one connection are at the nodes at a time. Neither kind of call
+//! waits for capacity for longer than [`BLOCKED_TIMEOUT`], unless its caller is reading earlier responses.
+//!
+//! # Streamed ranges
+//!
+//! `RangeStream` is a large read that sends each page instead of keeping it. It holds nothing here while it waits for
+//! capacity, so only its caller's deadline limits the wait for its own last page to be read. A wait for the responses of
+//! other calls ends after [`BLOCKED_TIMEOUT`], because the caller may never read those.
+//!
+//! # Serializable reads
+//!
+//! They are served linearizably while the cluster has a leader. Otherwise a caller would miss its own writes,
+//! which it does not at a single etcd member, because reads and writes go to different nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvstore_client::nonblocking::{Completion, Instant};
+use kvstore_client::{Error, StoreError};
+use kvstore_core::types::account::Caller;
+
+use super::cluster::{Cluster, NodeRequest, RequestId, Started};
+use super::cost::Cost;
+use super::handler::Handler;
+use super::lane::Lane;
+use super::{DEFAULT_TIMEOUT, ServiceConfig, convert, timeout_status};
+use crate::api::Status;
+use crate::call::{CallHead, CallKey, Input, Output};
+use crate::shares::{Limit, Permit, Quota};
+
+/// The largest small result, in bytes. It is sent even to a caller that has no capacity, because the transport's
+/// limit on calls also limits such results.
+const SMALL_RESULT_BYTES: u32 = 64 << 10;
+/// How long a serializable read waits for a linearizable response before it tries a stale one, and vice versa.
+const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
+/// How long a call waits for its caller to read, however late its deadline is. Without this, a few frozen callers
+/// could hold all of [`Limit::Calls`] or [`Limit::ResultBytes`] indefinitely.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The calls that share a [`Lane`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Class {
+    /// A read whose result is limited to [`SMALL_RESULT_BYTES`].
+    Read,
+    /// A read that has had a larger result, or has borrowed a place.
+    LargeRead,
+    Write,
+    /// A write whose result can be large.
+    WriteWithPairs,
+    ReadWithFewScans,
+    ReadWithManyScans,
+    WriteWithFewScans,
+    WriteWithManyScans,
+}
+
+impl Class {
+    /// All classes, in the order of their declaration.
+    const ALL: [Self; 8] = [
+        Self::Read,
+        Self::LargeRead,
+        Self::Write,
+        Self::WriteWithPairs,
+        Self::ReadWithFewScans,
+        Self::ReadWithManyScans,
+        Self::WriteWithFewScans,
+        Self::WriteWithManyScans,
+    ];
+
+    fn of(handler: &Handler, cost: Cost) -> Self {
+        match (handler.has_effect(), cost) {
+            (false, Cost::Small) => Self::Read,
+            (false, Cost::FewScans) => Self::ReadWithFewScans,
+            (false, Cost::ManyScans) => Self::ReadWithManyScans,
+            (true, Cost::Small) if handler.is_write_with_pairs() => Self::WriteWithPairs,
+            (true, Cost::Small) => Self::Write,
+            (true, Cost::FewScans) => Self::WriteWithFewScans,
+            (true, Cost::ManyScans) => Self::WriteWithManyScans,
+        }
+    }
+
+    /// Returns whether the calls of this class ask only for a small result.
+    fn is_small_read(self) -> bool {
+        matches!(self, Self::Read | Self::ReadWithFewScans | Self::ReadWithManyScans)
+    }
+
+    /// Creates the lane of this class. A node stops reading from a connection that has 1,024 unanswered requests, so
+    /// the limits for writes leave space for lease renewals and watches.
+    fn new_lane(self) -> Lane {
+        match self {
+            Self::Read => Lane::new(256, 128),
+            // A small read cannot overtake the large ones that are already at the nodes, so those must be few: 8
+            // at first, and more only while their results are smaller than a page.
+            Self::LargeRead => Lane::new(32, 32).expecting(1 << 20),
+            Self::Write => Lane::new(512, 256),
+            // A response has at most about 3 MiB, so a connection that stops reading is sent about 96 MiB more by
+            // this lane, and 120 MiB by those for writes with scans.
+            Self::WriteWithPairs => Lane::new(128, 32),
+            Self::ReadWithFewScans => Lane::new(64, 32),
+            Self::WriteWithFewScans => Lane::new(64, 32),
+            // A node runs these one at a time if they are expensive, so more would only wait there.
+            Self::ReadWithManyScans | Self::WriteWithManyScans => Lane::new(16, 8),
+        }
+    }
+}
+
+/// What a call that has its request is waiting for.
+#[derive(Clone, Copy)]
+enum Stage {
+    Queued,
+    /// The call has waited for [`Input::Writable`] since this time.
+    Blocked(Instant),
+    Started(Started),
+}
+
+/// A call whose request has arrived.
+struct Call {
+    head: CallHead,
+    handler: Handler,
+    stage: Stage,
+    class: Class,
+    /// The class to which the call returns, while it has borrowed a place of [`Class::LargeRead`].
+    own_class: Option<Class>,
+    /// When the call fails. If the caller gave no deadline, each page of a result moves it, and so does the end of
+    /// a wait for capacity.
+    deadline: Instant,
+    /// Whether the next request is served from one node's local state.
+    is_stale: bool,
+    request_bytes: usize,
+    /// The call's shares of [`Limit::Calls`] and [`Limit::RequestBytes`].
+    _permits: [Permit; 2],
+    /// Its share of [`Limit::ResultBytes`].
+    result_permit: Permit,
+}
+
+/// A call that has ended, but whose request a node may still be working on.
+struct Abandoned {
+    id: RequestId,
+    caller: Caller,
+    class: Class,
+    request_bytes: usize,
+}
+
+/// All open unary calls. To change a call, [`take`](Self::take) it out and [`put`](Self::put) it back.
+///
+/// Invariant: `lanes` and `started` describe exactly the calls in `calls`, except that `lanes` also counts
+/// `abandoned` as started.
+pub(super) struct UnaryCalls {
+    /// The calls whose request has not arrived yet, with their deadlines.
+    opened: BTreeMap<CallKey, (CallHead, Instant)>,
+    calls: BTreeMap<CallKey, Box<Call>>,
+    lanes: [Lane; Class::ALL.len()],
+    started: BTreeMap<RequestId, CallKey>,
+    abandoned: Vec<Abandoned>,
+    call_quota: Quota,
+    request_quota: Quota,
+    result_quota: Quota,
+    /// The URLs of all gateways.
+    advertise: Vec<String>,
+    max_txn_ops: usize,
+}
+
+impl UnaryCalls {
+    pub(super) fn new(ServiceConfig { advertise, limits, tuning, .. }: &ServiceConfig) -> Self {
+        Self {
+            opened: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            lanes: Class::ALL.map(Class::new_lane),
+            started: BTreeMap::new(),
+            abandoned: Vec::new(),
+            call_quota: limits.quota(Limit::Calls),
+            request_quota: limits.quota(Limit::RequestBytes),
+            result_quota: limits.quota(Limit::ResultBytes),
+            advertise: advertise.clone(),
+            max_txn_ops: tuning.max_txn_ops,
+        }
+    }
+
+    /// Returns the number of open calls.
+    pub(super) fn len(&self) -> usize {
+        self.opened.len() + self.calls.len()
+    }
+
+    pub(super) fn contains(&self, key: CallKey) -> bool {
+        self.opened.contains_key(&key) || self.calls.contains_key(&key)
+    }
+
+    /// Returns whether the call is open, and its request may have reached a node.
+    pub(super) fn is_sent(&self, key: CallKey) -> bool {
+        self.calls
+            .get(&key)
+            .is_some_and(|call| matches!(call.stage, Stage::Started(_)) || call.handler.is_applied())
+    }
+
+    /// Handles an input of a unary call.
+    pub(super) fn on_input(
+        &mut self,
+        now: Instant,
+        key: CallKey,
+        input: Input,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        match input {
+            // Calls without a request are limited by the transport. If they counted here, a caller could fill
+            // the limit without sending anything.
+            Input::Opened(head) => {
+                let deadline = deadline(&head, now);
+                self.opened.insert(key, (head, deadline));
+            }
+            Input::Request(request) => {
+                let Some((head, _)) = self.opened.remove(&key) else { return };
+                let is_leaderless = cluster.is_leaderless(now);
+                let cost = Cost::of(&request);
+                if let Err(status) = Handler::new(request, head.caller, self.max_txn_ops)
+                    .and_then(|handler| self.accept(now, key, head, handler, cost, is_leaderless))
+                {
+                    out.finish(key, Err(status));
+                }
+            }
+            Input::Writable => {
+                if self.calls.get(&key).is_some_and(|call| matches!(call.stage, Stage::Blocked(_))) {
+                    let mut call = self.take(key);
+                    call.deadline = deadline(&call.head, now);
+                    self.enqueue(key, call);
+                }
+            }
+            Input::RequestsEnded => {}
+            Input::Cancelled => self.remove(key, cluster),
+        }
+    }
+
+    fn accept(
+        &mut self,
+        now: Instant,
+        key: CallKey,
+        head: CallHead,
+        handler: Handler,
+        cost: Cost,
+        is_leaderless: bool,
+    ) -> Result<(), Status> {
+        let request_bytes = handler.request_bytes();
+        if head.requires_leader && is_leaderless {
+            return Err(Status::NO_LEADER);
+        }
+        let _permits =
+            [self.call_quota.take(head.caller, 1)?, self.request_quota.take(head.caller, request_bytes)?];
+        let result_permit = self.result_quota.take(head.caller, 0)?;
+        let (deadline, is_stale) = (deadline(&head, now), is_leaderless && handler.is_serializable());
+        let (stage, class) = (Stage::Queued, Class::of(&handler, cost));
+        let call = Call {
+            head,
+            handler,
+            stage,
+            class,
+            own_class: None,
+            deadline,
+            is_stale,
+            request_bytes,
+            _permits,
+            result_permit,
+        };
+        self.put(key, Box::new(call));
+        Ok(())
+    }
+
+    /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
+    pub(super) fn can_start(&self) -> bool {
+        self.next_to_start().is_some()
+    }
+
+    fn next_to_start(&self) -> Option<CallKey> {
+        self.lanes.iter().find_map(Lane::next)
+    }
+
+    /// Starts the requests of queued calls, as far as the limits allow.
+    pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
+        while let Some(key) = self.next_to_start() {
+            let mut call = self.take(key);
+            self.lanes[call.class as usize].pass_turn(call.head.caller);
+            if call.deadline <= now {
+                out.finish(key, Err(call.handler.failure(timeout_status(cluster.is_leaderless(now)))));
+                continue;
+            }
+            let needs_capacity = call.class == Class::LargeRead || call.handler.is_write_with_pairs();
+            if needs_capacity && !out.has_capacity(key) {
+                self.block(now, key, call);
+                continue;
+            }
+            // A read with many scans could keep the place for too long.
+            if matches!(call.class, Class::Read | Class::ReadWithFewScans)
+                && self.lanes[Class::LargeRead as usize].has_spare_place(call.head.caller)
+                && out.has_capacity(key)
+            {
+                call.own_class = Some(std::mem::replace(&mut call.class, Class::LargeRead));
+            }
+            let deadline = match call.may_fall_back() {
+                true => call.deadline.min(now + SERIALIZABLE_ATTEMPT),
+                false => call.deadline,
+            };
+            match cluster.start(now, deadline, call.head.identity.clone(), call.request()) {
+                Ok(started) => {
+                    call.stage = Stage::Started(started);
+                    self.put(key, call);
+                }
+                Err(error) => out.finish(key, Err(call.handler.failure(convert::status(&error)))),
+            }
+        }
+    }
+
+    /// Returns whether the request `id` belongs to a unary call.
+    pub(super) fn has_started(&self, id: RequestId) -> bool {
+        self.started.contains_key(&id)
+    }
+
+    /// Handles the result of the request `id`, for which [`has_started`](Self::has_started) must hold.
+    pub(super) fn on_finished(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        result: Result<Completion, Error>,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        let key = self.started[&id];
+        let mut call = self.take(key);
+        let Stage::Started(started) = call.stage else { unreachable!("`started` lists only started calls") };
+        if result.is_err() {
+            self.abandon(id, &call);
+        }
+        call.class = call.own_class.take().unwrap_or(call.class);
+        match &result {
+            Ok(reply) => {
+                cluster.on_success(now, started, reply);
+                let result_bytes = reply.value.payload_bytes();
+                let is_large_read = call.handler.assembled_bytes() + result_bytes
+                    > SMALL_RESULT_BYTES as usize
+                    && !call.handler.has_effect();
+                if is_large_read {
+                    call.class = Class::LargeRead;
+                }
+                self.lanes[call.class as usize].on_result(result_bytes);
+                if is_large_read && !out.has_capacity(key) {
+                    return self.block(now, key, call);
+                }
+            }
+            Err(Error::Store(StoreError::ResultTooLarge)) if call.class.is_small_read() => {
+                call.class = Class::LargeRead;
+                return self.enqueue(key, call);
+            }
+            Err(error) if error.is_transient() && call.may_fall_back() && now < call.deadline => {
+                call.is_stale = !call.is_stale;
+                return self.enqueue(key, call);
+            }
+            Err(_) => {}
+        }
+        match call.handler.on_result(result, cluster, &self.advertise) {
+            Ok(Some(response)) => out.respond(key, response, call.result_permit),
+            Ok(None) => {
+                if let Some(part) = call.handler.take_part() {
+                    out.send(key, part);
+                    // However small this page was, the next one must wait for capacity.
+                    call.class = Class::LargeRead;
+                }
+                if let Err(status) = self.reserve_result(&mut call, cluster, out) {
+                    return out.finish(key, Err(call.handler.failure(status)));
+                }
+                call.deadline = deadline(&call.head, now);
+                self.enqueue(key, call);
+            }
+            Err(status) => out.finish(key, Err(status)),
+        }
+    }
+
+    /// Counts the pages that `call` holds towards its caller's share. A write that has been applied cannot be repeated,
+    /// so the reads that hold the most fail before it does.
+    fn reserve_result(
+        &mut self,
+        call: &mut Call,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) -> Result<(), Status> {
+        while let Err(status) =
+            self.result_quota.resize(&mut call.result_permit, call.handler.assembled_bytes())
+        {
+            if !call.handler.is_applied() {
+                return Err(status);
+            }
+            let reads = self.calls.iter().filter(|(_, other)| !other.handler.is_applied());
+            match reads.map(|(key, read)| (read.handler.assembled_bytes(), *key)).max() {
+                Some((1.., key)) => self.fail(key, status, cluster, out),
+                _ => return Err(status),
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails the calls whose deadline has passed, and those that require a leader if there is none.
+    pub(super) fn expire(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
+        for (key, _) in self.opened.extract_if(.., |_, (_, deadline)| *deadline <= now) {
+            out.finish(key, Err(Status::TIMED_OUT));
+        }
+        for (key, call) in &mut self.calls {
+            if matches!(call.stage, Stage::Blocked(_))
+                && (out.is_reading(*key) || call.handler.is_streamed() && out.is_full(*key))
+            {
+                (call.stage, call.deadline) = (Stage::Blocked(now), deadline(&call.head, now));
+            }
+        }
+        let is_leaderless = cluster.is_leaderless(now);
+        let failure = |call: &Call| match (call.stage, call.head.requires_leader && is_leaderless) {
+            // A caller may take "no leader" to mean that its write was not applied.
+            (Stage::Started(_), true) if call.handler.has_effect() => Some(Status::TIMED_OUT),
+            (_, true) => Some(Status::NO_LEADER),
+            // The driver ends a started request by its deadline, and knows what delayed it.
+            (Stage::Started(_), false) => None,
+            (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= now => Some(Status::TIMED_OUT),
+            (Stage::Blocked(_), false) if call.handler.is_streamed() => {
+                call.head.deadline.is_some_and(|deadline| deadline <= now).then_some(Status::TIMED_OUT)
+            }
+            (_, false) => (call.deadline <= now).then(|| timeout_status(is_leaderless)),
+        };
+        let failed: Vec<_> =
+            self.calls.iter().filter_map(|(key, call)| Some((*key, failure(call)?))).collect();
+        for (key, status) in failed {
+            self.fail(key, status, cluster, out);
+        }
+    }
+
+    /// Ends every call with `status`.
+    pub(super) fn end_all(&mut self, status: &Status, cluster: &mut Cluster, out: &mut dyn Output) {
+        for key in self.opened.keys().chain(self.calls.keys()).copied().collect::<Vec<_>>() {
+            self.fail(key, status.clone(), cluster, out);
+        }
+    }
+
+    /// Ends an open call with the [failure](Handler::failure) for `status`.
+    fn fail(&mut self, key: CallKey, status: Status, cluster: &mut Cluster, out: &mut dyn Output) {
+        let status = match self.calls.get(&key) {
+            Some(call) => call.handler.failure(status),
+            None => status,
+        };
+        self.remove(key, cluster);
+        out.finish(key, Err(status));
+    }
+
+    /// Forgets a call, and stops retrying its request.
+    fn remove(&mut self, key: CallKey, cluster: &mut Cluster) {
+        if self.opened.remove(&key).is_some() {
+            return;
+        }
+        let call = self.take(key);
+        if let Stage::Started(started) = call.stage {
+            cluster.cancel(started.id);
+            self.abandon(started.id, &call);
+        }
+    }
+
+    /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned) finds it finished.
+    fn abandon(&mut self, id: RequestId, call: &Call) {
+        let (caller, class, request_bytes) = (call.head.caller, call.class, call.request_bytes);
+        self.lanes[class as usize].add_started(caller, request_bytes);
+        self.abandoned.push(Abandoned { id, caller, class, request_bytes });
+    }
+
+    /// Frees the places of the ended calls that no node is working on any more.
+    pub(super) fn release_abandoned(&mut self, cluster: &Cluster) {
+        for call in self.abandoned.extract_if(.., |call| !cluster.is_abandoned(call.id)) {
+            self.lanes[call.class as usize].remove_started(call.caller, call.request_bytes);
+        }
+    }
+
+    fn enqueue(&mut self, key: CallKey, mut call: Box<Call>) {
+        call.stage = Stage::Queued;
+        self.put(key, call);
+    }
+
+    fn block(&mut self, now: Instant, key: CallKey, mut call: Box<Call>) {
+        call.stage = Stage::Blocked(now);
+        self.put(key, call);
+    }
+
+    fn put(&mut self, key: CallKey, call: Box<Call>) {
+        let lane = &mut self.lanes[call.class as usize];
+        match call.stage {
+            Stage::Queued => lane.add_queued(call.head.caller, key),
+            Stage::Blocked(_) => {}
+            Stage::Started(started) => {
+                self.started.insert(started.id, key);
+                lane.add_started(call.head.caller, call.request_bytes);
+            }
+        }
+        self.calls.insert(key, call);
+    }
+
+    fn take(&mut self, key: CallKey) -> Box<Call> {
+        let call = self.calls.remove(&key).expect("the call is open and has its request");
+        let lane = &mut self.lanes[call.class as usize];
+        match call.stage {
+            Stage::Queued => lane.remove_queued(call.head.caller, key),
+            Stage::Blocked(_) => {}
+            Stage::Started(started) => {
+                self.started.remove(&started.id);
+                lane.remove_started(call.head.caller, call.request_bytes);
+            }
+        }
+        call
+    }
+}
+
+impl Call {
+    /// Returns the next request to the nodes.
+    fn request(&self) -> NodeRequest {
+        let request = self.handler.request(self.is_stale);
+        if self.class.is_small_read() { request.limited_to(SMALL_RESULT_BYTES) } else { request }
+    }
+
+    /// Returns whether the call alternates between linearizable and stale requests until one succeeds. A stale
+    /// request is not always better, because only the configured endpoints serve it.
+    fn may_fall_back(&self) -> bool {
+        self.handler.is_serializable() && !self.head.requires_leader
+    }
+}
+
+fn deadline(head: &CallHead, now: Instant) -> Instant {
+    head.deadline.unwrap_or(now + DEFAULT_TIMEOUT)
+}

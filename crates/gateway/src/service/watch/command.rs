@@ -1,0 +1,69 @@
+//! The requests of a watch stream, validated and reduced to what must be kept while they wait.
+
+use bytes::Bytes;
+use kvstore_client::Revision;
+use kvstore_core::wire::MAX_KEY_BYTES;
+use kvstore_core::wire::client::MAX_BOUND_BYTES;
+
+use crate::api::{FilterType, Status, WatchCreateRequest, WatchRequest};
+use crate::call::EventFilter;
+use crate::service::convert;
+
+/// A valid request, or the reason why a create request is not.
+pub(super) enum Command {
+    /// Creates a watch with this id, or with the next free one.
+    Create(Option<i64>, Selection),
+    Reject(String),
+    Cancel(i64),
+    Progress,
+}
+
+/// What a create request asks for.
+pub(super) struct Selection {
+    pub(super) filter: EventFilter,
+    /// The first revision to report, or 0 for the one after the current revision.
+    pub(super) start: Revision,
+    pub(super) with_progress: bool,
+    pub(super) may_fragment: bool,
+}
+
+impl Command {
+    /// Returns `None` for a request of an unknown kind, which etcd also ignores.
+    pub(super) fn new(request: WatchRequest) -> Option<Self> {
+        match request {
+            WatchRequest { create_request: Some(create), .. } => Some(match Selection::new(&create) {
+                Ok(selection) => Self::Create(Some(create.watch_id).filter(|id| *id != 0), selection),
+                Err(reason) => Self::Reject(reason),
+            }),
+            WatchRequest { cancel_request: Some(cancel), .. } => Some(Self::Cancel(cancel.watch_id)),
+            WatchRequest { progress_request, .. } => progress_request.map(|_| Self::Progress),
+        }
+    }
+}
+
+impl Selection {
+    fn new(request: &WatchCreateRequest) -> Result<Self, String> {
+        let longest = request.key.len().max(request.range_end.len());
+        let limit = if request.range_end.is_empty() { MAX_KEY_BYTES } else { MAX_BOUND_BYTES };
+        if longest > limit {
+            return Err(format!("the watched key has {longest} bytes, but the limit is {limit}"));
+        }
+        let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
+        let keys = convert::key_range(key, request.range_end.clone());
+        if keys.is_empty() {
+            return Err("mvcc: watcher range is empty".to_owned());
+        }
+        let start = u64::try_from(request.start_revision).map_err(|_| Status::COMPACTED.message)?;
+        Ok(Self {
+            start: Revision(start),
+            with_progress: request.progress_notify,
+            may_fragment: request.fragment,
+            filter: EventFilter {
+                keys,
+                with_previous: request.prev_kv,
+                omits_puts: request.filters.contains(&(FilterType::Noput as i32)),
+                omits_deletes: request.filters.contains(&(FilterType::Nodelete as i32)),
+            },
+        })
+    }
+}

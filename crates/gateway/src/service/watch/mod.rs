@@ -1,0 +1,300 @@
+//! The Watch service.
+//!
+//! A *stream* is one call, and carries any number of watches. Each of them is a watch of the driver, which resumes
+//! it on another node after a failure, so a failover is invisible here.
+//!
+//! # Revisions in headers
+//!
+//! A client that reconnects resumes after the last revision that it saw in an event or a header. A header that is
+//! too high therefore loses events, and one that is too low repeats them. [`stream`] describes how the response to a
+//! progress request, which applies to all watches of its stream, avoids both.
+//!
+//! # Idle watches
+//!
+//! A watch whose keys do not change keeps the revision at which its client would resume, until the history drops that
+//! revision. The loss of the gateway would then end the watch as compacted. So the nodes report the history's
+//! *horizon*, which is half of its size limit back, and a watch that would resume before it is sent its progress. That
+//! is one response per idle watch for each half of the history, however quickly or slowly it fills.
+//!
+//! # Slow readers
+//!
+//! Changes are taken from the driver only while the transport has capacity. Those of a slow caller stay there, so the
+//! driver grants no further credit, the node stops sending, and the store's history holds the rest.
+//!
+//! Credit belongs to one watch and cannot be taken back. So in three cases a watch is also *suspended*: the driver's
+//! watch is cancelled, and is opened again from the same position once the caller has read everything.
+//!
+//! - The unread changes of its stream or of all streams exceed their limit. Each of thousands of watches could
+//!   otherwise use its 1 MiB.
+//! - It has no credit, and another stream waits for progress. A node reports the progress of a connection's slowest
+//!   watch, and that of each other watch only twice per second.
+//! - It is receiving a large revision, which credit does not interrupt. [`large`] holds that once for all watches.
+
+mod command;
+mod events;
+mod large;
+mod stream;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kvstore_client::Revision;
+use kvstore_client::nonblocking::{Instant, WatchId};
+
+use self::large::LargeRevisions;
+use self::stream::Stream;
+use super::ServiceConfig;
+use super::cluster::Cluster;
+use crate::api::{Request, Status, WatchResponse};
+use crate::call::{CallKey, Input, Output};
+use crate::shares::{Limit, Quota};
+
+/// How often to check the conditions that nothing reports: that there is no leader, that an idle watch has reached a
+/// revision, and that a large revision is unused.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The pause after a search for watches behind the horizon, for each watch of the gateway. It is several times the
+/// cost of a notification, so that frequent compactions cannot occupy the event loop.
+const REFRESH_PAUSE_PER_WATCH: Duration = Duration::from_micros(10);
+
+/// All watch streams. A turn visits only the streams for which something has happened.
+///
+/// Invariant: every call in `requiring_leader` and `shared` is in `streams`.
+pub(super) struct Watches {
+    streams: BTreeMap<CallKey, Stream>,
+    /// The streams that end if the cluster has no leader.
+    requiring_leader: BTreeSet<CallKey>,
+    shared: Shared,
+    next_check: Instant,
+    /// How often an idle watch with `progress_notify` is sent its progress.
+    notify_interval: Duration,
+    next_notify: Instant,
+    /// The earliest time for the next search for watches behind the horizon.
+    next_refresh: Instant,
+}
+
+/// The indexes and totals that all streams update.
+struct Shared {
+    /// The stream of each of the driver's watches, and its id on that stream. A probe has no id.
+    owners: BTreeMap<WatchId, (CallKey, Option<i64>)>,
+    /// The streams whose progress response is waiting for a watch to catch up.
+    awaiting_progress: BTreeSet<CallKey>,
+    watches: Quota,
+    key_bytes: Quota,
+    large: LargeRevisions,
+    /// The bytes of changes that all streams have left in the driver.
+    unread_bytes: u64,
+    /// The driver's watches whose unread changes have used up their credit.
+    without_credit: BTreeSet<WatchId>,
+    /// The last stream in this turn whose progress request had to wait for the nodes.
+    asking_nodes: Option<CallKey>,
+    /// No watch that accepts progress notifications would resume below this revision. `None` if there is no such watch.
+    lowest_resume: Option<Revision>,
+    /// Whether a watch of the driver has been opened since the driver's last turn, so that its request is unsent.
+    has_opened: bool,
+}
+
+/// What a stream needs besides its own state.
+struct Context<'a> {
+    cluster: &'a mut Cluster,
+    out: &'a mut dyn Output,
+    shared: &'a mut Shared,
+}
+
+impl Context<'_> {
+    /// Sends `response`, with `revision` in its header.
+    fn send(&mut self, call: CallKey, revision: Revision, response: WatchResponse) {
+        self.out.send(call, WatchResponse { header: self.cluster.header(revision), ..response }.into());
+    }
+}
+
+impl Watches {
+    pub(super) fn new(now: Instant, ServiceConfig { limits, tuning, .. }: &ServiceConfig) -> Self {
+        Self {
+            streams: BTreeMap::new(),
+            requiring_leader: BTreeSet::new(),
+            shared: Shared {
+                owners: BTreeMap::new(),
+                awaiting_progress: BTreeSet::new(),
+                watches: limits.quota(Limit::Watches),
+                key_bytes: limits.quota(Limit::WatchKeyBytes),
+                large: LargeRevisions::new(limits.get(Limit::EventBytes)),
+                unread_bytes: 0,
+                without_credit: BTreeSet::new(),
+                asking_nodes: None,
+                lowest_resume: None,
+                has_opened: false,
+            },
+            next_check: now,
+            notify_interval: tuning.progress_interval,
+            next_notify: now + tuning.progress_interval,
+            next_refresh: now,
+        }
+    }
+
+    /// Handles an input of a watch stream.
+    pub(super) fn on_input(
+        &mut self,
+        call: CallKey,
+        input: Input,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        match input {
+            Input::Opened(head) => {
+                if head.requires_leader {
+                    self.requiring_leader.insert(call);
+                }
+                self.streams.insert(call, Stream::new(call, head));
+            }
+            Input::Request(Request::Watch(request)) => {
+                self.serve(call, cluster, out, |stream, _| stream.on_request(request));
+            }
+            Input::Request(_) => unreachable!("the transport decodes a request by the method of its call"),
+            // The watches continue. A JSON caller always ends its requests before it reads.
+            Input::RequestsEnded => {}
+            Input::Writable => self.serve(call, cluster, out, |_, _| {}),
+            Input::Cancelled => self.remove(call, cluster, out),
+        }
+    }
+
+    /// Sends what the driver's last turn has received, and does the periodic work. Returns when the next turn is due.
+    pub(super) fn turn(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) -> Instant {
+        self.shared.has_opened = false;
+        while let Some(source) = cluster.driver.next_updated_watch() {
+            if self.shared.large.is_fetch(source) {
+                self.shared.large.on_updated(&mut cluster.driver);
+                continue;
+            }
+            let (call, id) = self.shared.owners[&source];
+            self.serve(call, cluster, out, |stream, context| stream.on_updated(id, context));
+        }
+        for (source, revision) in self.shared.large.find_receivers(&cluster.driver) {
+            if let Some(&(call, Some(id))) = self.shared.owners.get(&source) {
+                self.serve(call, cluster, out, |stream, context| {
+                    stream.on_large_revision(id, revision, context)
+                });
+            }
+        }
+        // Measuring a response visits all of its events, so a turn does that for only one stream.
+        if let Some(call) = self.shared.large.next_ready() {
+            self.serve(call, cluster, out, Stream::take_large_revision);
+        }
+        if self.next_check <= now {
+            self.next_check = now + CHECK_INTERVAL;
+            self.shared.large.drop_unused(now);
+            for call in self.shared.awaiting_progress.clone() {
+                self.serve(call, cluster, out, |_, _| {});
+            }
+            if cluster.is_leaderless(now) {
+                while let Some(&call) = self.requiring_leader.first() {
+                    self.end(call, Err(Status::NO_LEADER), cluster, out);
+                }
+            }
+        }
+        self.unblock_progress(cluster, out);
+        if self.next_notify <= now {
+            self.next_notify = now + self.notify_interval;
+            let context = &mut Context { cluster, out, shared: &mut self.shared };
+            self.streams.values_mut().for_each(|stream| stream.notify_idle_watches(context));
+        }
+        // This needs no timer, because the nodes' notices cause a turn every 100 ms.
+        if self.next_refresh <= now && self.refresh_idle_watches(cluster, out) {
+            self.next_refresh = now + REFRESH_PAUSE_PER_WATCH * self.shared.watches.used() as u32;
+        }
+        if self.shared.has_opened || self.shared.large.has_ready() {
+            now
+        } else if self.requiring_leader.is_empty()
+            && self.shared.awaiting_progress.is_empty()
+            && self.shared.large.is_empty()
+        {
+            self.next_notify
+        } else {
+            self.next_notify.min(self.next_check)
+        }
+    }
+
+    /// Suspends the watches without credit if they would delay the progress request of another stream.
+    fn unblock_progress(&mut self, cluster: &mut Cluster, out: &mut dyn Output) {
+        let Some(asking) = self.shared.asking_nodes.take() else { return };
+        let mut has_suspended = false;
+        for source in self.shared.without_credit.clone() {
+            if let Some(&(call, Some(id))) = self.shared.owners.get(&source)
+                && call != asking
+            {
+                self.serve(call, cluster, out, |stream, context| stream.suspend(id, context));
+                has_suspended = true;
+            }
+        }
+        // A node may already have responded with the low revision of such a watch.
+        if has_suspended {
+            for call in self.shared.awaiting_progress.clone() {
+                self.serve(call, cluster, out, Stream::ask_again);
+            }
+        }
+    }
+
+    /// Sends their progress to the watches that would resume before the horizon. Returns whether it had to search.
+    fn refresh_idle_watches(&mut self, cluster: &mut Cluster, out: &mut dyn Output) -> bool {
+        let horizon = cluster.driver.watch_horizon();
+        if self.shared.lowest_resume.is_none_or(|lowest| horizon <= lowest) {
+            return false;
+        }
+        let context = &mut Context { cluster, out, shared: &mut self.shared };
+        let lowest = self.streams.values_mut().filter_map(|stream| stream.refresh(horizon, context)).min();
+        self.shared.lowest_resume = lowest;
+        true
+    }
+
+    /// Ends all streams with `status`.
+    pub(super) fn end_all(&mut self, status: Status, cluster: &mut Cluster, out: &mut dyn Output) {
+        self.refresh_idle_watches(cluster, out);
+        while let Some((&call, _)) = self.streams.first_key_value() {
+            self.end(call, Err(status.clone()), cluster, out);
+        }
+        self.shared.large.cancel_fetch(&mut cluster.driver);
+        debug_assert_eq!((self.shared.owners.len(), self.shared.unread_bytes), (0, 0));
+    }
+
+    pub(super) fn watch_count(&self) -> usize {
+        self.shared.watches.used()
+    }
+
+    pub(super) fn stream_count(&self) -> usize {
+        self.streams.len()
+    }
+
+    /// Applies `change` to a stream, unless it has ended, and then lets the stream do all that it can.
+    fn serve(
+        &mut self,
+        call: CallKey,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+        change: impl FnOnce(&mut Stream, &mut Context),
+    ) {
+        let Some(stream) = self.streams.get_mut(&call) else { return };
+        let context = &mut Context { cluster, out, shared: &mut self.shared };
+        change(stream, context);
+        if let Some(result) = stream.advance(context) {
+            self.end(call, result, cluster, out);
+        }
+    }
+
+    fn end(
+        &mut self,
+        call: CallKey,
+        result: Result<(), Status>,
+        cluster: &mut Cluster,
+        out: &mut dyn Output,
+    ) {
+        self.remove(call, cluster, out);
+        out.finish(call, result);
+    }
+
+    fn remove(&mut self, call: CallKey, cluster: &mut Cluster, out: &mut dyn Output) {
+        self.requiring_leader.remove(&call);
+        if let Some(stream) = self.streams.remove(&call) {
+            stream.close(&mut Context { cluster, out, shared: &mut self.shared });
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Starts gateways and etcd clusters for the tests, and injects failures into a cluster.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread;
+
+use anyhow::{Context, Result, ensure};
+use kv_gateway::api::{RangeRequest, Status, StatusRequest};
+use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
+use kvstore_core::wire::client::RoleName;
+use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports, has_ended};
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+use testkit::setup::{self, ChildGuard, eventually};
+
+/// The path of the `kv_gateway` binary.
+pub(crate) const GATEWAY: &str = env!("CARGO_BIN_EXE_kv_gateway");
+
+/// A `kv_gateway` process, which is killed on drop.
+pub(crate) struct Gateway {
+    process: ChildGuard,
+    port: Arc<Port>,
+    log: Mutex<mpsc::Receiver<String>>,
+}
+
+impl Gateway {
+    /// Starts a gateway for all nodes of `cluster`, and waits until it listens.
+    pub(crate) fn start(cluster: &Cluster) -> Result<Self> {
+        Self::start_with(cluster, &[])
+    }
+
+    /// Like [`start`](Self::start), but with more command-line options.
+    pub(crate) fn start_with(cluster: &Cluster, options: &[&str]) -> Result<Self> {
+        Self::start_with_limit(cluster, options, None)
+    }
+
+    /// Like [`start_with`](Self::start_with), but can lower the limit on open files.
+    pub(crate) fn start_with_limit(
+        cluster: &Cluster,
+        options: &[&str],
+        open_files: Option<u32>,
+    ) -> Result<Self> {
+        Self::start_on(free_ports(1)?.remove(0).into(), &endpoints(cluster), options, open_files)
+    }
+
+    /// Like [`start`](Self::start), for the nodes at these `HOST:PORT` addresses.
+    pub(crate) fn start_for(endpoints: &[String]) -> Result<Self> {
+        Self::start_on(free_ports(1)?.remove(0).into(), endpoints, &[], None)
+    }
+
+    /// Stops the gateway with `signal`, and starts one without options on the same port.
+    pub(crate) fn restart(mut self, cluster: &Cluster, signal: Signal) -> Result<Self> {
+        kill_process(self.pid(), signal)?;
+        self.wait_for_exit()?;
+        Self::start_on(self.port, &endpoints(cluster), &[], None)
+    }
+
+    /// Starts a standby gateway for the client port of each member of `etcd`.
+    pub(crate) fn stand_by(cluster: &Cluster, etcd: &Etcd, options: &[&str]) -> Result<Vec<Self>> {
+        let (ports, options) = (&etcd.ports[..etcd.members.len()], [&["--standby"], options].concat());
+        ports
+            .iter()
+            .map(|port| Self::start_on(Arc::clone(port), &endpoints(cluster), &options, None))
+            .collect()
+    }
+
+    fn start_on(
+        port: Arc<Port>,
+        endpoints: &[String],
+        options: &[&str],
+        open_files: Option<u32>,
+    ) -> Result<Self> {
+        let address = format!("127.0.0.1:{}", port.number());
+        let mut command = Command::new(GATEWAY);
+        if let Some(limit) = open_files {
+            command = Command::new("sh");
+            command.args(["-c", &format!("ulimit -n {limit}; exec \"$@\""), "sh", GATEWAY]);
+        }
+        command.args(["--endpoints", &endpoints.join(","), "--listen", &address]).args(options);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut process = ChildGuard(command.spawn().context("cannot start the gateway")?);
+
+        // The test harness captures `eprintln!`, and shows the gateway's log only if the test fails.
+        let errors = BufReader::new(process.0.stderr.take().context("no stderr")?);
+        let (sender, log) = mpsc::channel();
+        thread::spawn(move || {
+            for line in errors.lines().map_while(Result::ok) {
+                eprintln!("gateway: {line}");
+                _ = sender.send(line);
+            }
+        });
+        let output = BufReader::new(process.0.stdout.take().context("no stdout")?);
+        let (sender, lines) = mpsc::channel();
+        thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        let line = lines.recv_timeout(TIMEOUT).context("the gateway did not print its ready line")?;
+        let state = if options.contains(&"--standby") { "standing by for" } else { "listening on" };
+        ensure!(line == format!("kv_gateway: {state} {address}"), "unexpected ready line: {line}");
+        Ok(Self { process, port, log: Mutex::new(log) })
+    }
+
+    pub(crate) fn port(&self) -> u16 {
+        self.port.number()
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.port())
+    }
+
+    /// Opens a new connection.
+    pub(crate) fn client(&self) -> Result<GrpcClient> {
+        GrpcClient::connect(&self.url(), None)
+    }
+
+    pub(crate) fn pid(&self) -> Pid {
+        Pid::from_child(&self.process.0)
+    }
+
+    /// Returns the most memory that the gateway has used so far.
+    pub(crate) fn peak_mib(&self) -> Result<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid().as_raw_nonzero()))?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
+        Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? >> 10)
+    }
+
+    /// Consumes the log up to the first line that contains `text`, and returns those lines.
+    pub(crate) fn wait_for_log(&mut self, text: &str) -> Result<String> {
+        let (log, mut lines) = (self.log.get_mut().expect("it is never locked"), String::new());
+        while !lines.contains(text) {
+            lines +=
+                &log.recv_timeout(TIMEOUT).with_context(|| format!("the gateway did not log {text:?}"))?;
+            lines.push('\n');
+        }
+        Ok(lines)
+    }
+
+    /// Waits for the process to exit, and returns its exit status.
+    pub(crate) fn wait_for_exit(&mut self) -> Result<ExitStatus> {
+        ensure!(has_ended(self.pid(), TIMEOUT)?, "the gateway is still running after {TIMEOUT:?}");
+        Ok(self.process.0.wait()?)
+    }
+}
+
+pub(crate) fn endpoints(cluster: &Cluster) -> Vec<String> {
+    nodes(cluster).map(|node| cluster.endpoint(node)).collect()
+}
+
+/// Returns the indexes of the nodes that have been started at least once.
+fn nodes(cluster: &Cluster) -> impl Iterator<Item = usize> {
+    (0..).take_while(|node| cluster.data(*node).exists())
+}
+
+/// An etcd cluster, which is killed on drop. Check [`testkit::has_etcd`] before starting one.
+pub(crate) struct Etcd {
+    members: Vec<ChildGuard>,
+    /// The client ports of all members, followed by their peer ports.
+    ports: Vec<Arc<Port>>,
+    /// The program, and the options that all members share.
+    command: Vec<String>,
+    /// How to connect, if the members serve their clients over TLS.
+    tls: Option<TlsFiles>,
+    directory: TempDir,
+}
+
+impl Etcd {
+    /// Starts `members` members, and waits until each serves linearizable reads.
+    pub(crate) fn start(members: usize) -> Result<Self> {
+        Self::start_with(members, &[], None)
+    }
+
+    /// Like [`start`](Self::start), but with more command-line options. If they enable TLS, `tls` must have a
+    /// client's files.
+    pub(crate) fn start_with(members: usize, options: &[&str], tls: Option<TlsFiles>) -> Result<Self> {
+        Self::start_program("etcd", members, options, tls)
+    }
+
+    /// Like [`start_with`](Self::start_with), but runs `program`.
+    pub(crate) fn start_program(
+        program: &str,
+        members: usize,
+        options: &[&str],
+        tls: Option<TlsFiles>,
+    ) -> Result<Self> {
+        // A sync costs nothing in memory.
+        let prefix = "kvstore-etcd-";
+        let directory =
+            TempDir::with_prefix_in(prefix, "/dev/shm").or_else(|_| TempDir::with_prefix(prefix))?;
+        let ports = free_ports(2 * members)?.into_iter().map(Arc::new).collect();
+        let command = [&[program], options].concat().into_iter().map(str::to_owned).collect();
+        let mut etcd = Self { members: Vec::new(), ports, command, tls, directory };
+        etcd.members = (0..members).map(|member| etcd.spawn(member)).collect::<Result<_>>()?;
+        (0..members).try_for_each(|member| etcd.wait_for(member))?;
+        Ok(etcd)
+    }
+
+    fn spawn(&self, member: usize) -> Result<ChildGuard> {
+        let members = self.ports.len() / 2;
+        let peer_url = |member: usize| format!("http://127.0.0.1:{}", self.ports[members + member].number());
+        let peers: Vec<String> =
+            (0..members).map(|member| format!("m{member}={}", peer_url(member))).collect();
+        let (client, peer) = (self.url(member), peer_url(member));
+        let mut command = Command::new(&self.command[0]);
+        command.args(["--name", &format!("m{member}"), "--initial-cluster", &peers.join(",")]);
+        command.arg("--data-dir").arg(self.directory.path().join(member.to_string()));
+        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.args(&self.command[1..]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(ChildGuard(command.spawn().context("cannot start etcd")?))
+    }
+
+    /// Waits until a member serves linearizable reads, or rejects them for lack of a user.
+    fn wait_for(&self, member: usize) -> Result<()> {
+        let read = RangeRequest { key: "ready".into(), ..RangeRequest::default() };
+        eventually("an etcd member that serves reads", || {
+            let result = GrpcClient::connect(&self.url(member), self.tls.as_ref()).ok()?.call(&read);
+            (result.is_ok() || result == Err(Status::USER_EMPTY)).then_some(())
+        })
+    }
+
+    /// Kills these members unless they have exited, starts them again, and waits until they serve.
+    pub(crate) fn restart(&mut self, members: &[usize]) -> Result<()> {
+        for &member in members {
+            self.members[member].0.kill()?;
+            self.members[member].0.wait()?;
+            self.members[member] = self.spawn(member)?;
+        }
+        members.iter().try_for_each(|member| self.wait_for(*member))
+    }
+
+    /// Restarts a member with another client port.
+    pub(crate) fn move_to(&mut self, member: usize, port: Port) -> Result<()> {
+        self.ports[member] = Arc::new(port);
+        self.restart(&[member])
+    }
+
+    /// Returns the shell command that kills these members.
+    pub(crate) fn kill_command(&self, members: &[usize]) -> String {
+        members.iter().fold("kill -KILL".to_owned(), |command, member| {
+            format!("{command} {}", self.members[*member].0.id())
+        })
+    }
+
+    /// Waits until a member leads, and returns its index.
+    pub(crate) fn leader(&self) -> Result<usize> {
+        let leads = |member: &usize| {
+            let status = GrpcClient::connect(&self.url(*member), self.tls.as_ref())
+                .ok()?
+                .call(&StatusRequest {})
+                .ok()?;
+            Some(status.header?.member_id == status.leader)
+        };
+        eventually("etcd's leader", || (0..self.members.len()).find(|member| leads(member) == Some(true)))
+    }
+
+    /// Returns the client URLs of all members.
+    pub(crate) fn urls(&self) -> Vec<String> {
+        (0..self.members.len()).map(|member| self.url(member)).collect()
+    }
+
+    /// Returns the client port of the member with this index.
+    pub(crate) fn port(&self, member: usize) -> u16 {
+        self.ports[member].number()
+    }
+
+    /// Returns the client URL of the member with this index.
+    pub(crate) fn url(&self, member: usize) -> String {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        format!("{scheme}://127.0.0.1:{}", self.port(member))
+    }
+
+    /// Opens a new connection to the first member.
+    pub(crate) fn client(&self) -> Result<GrpcClient> {
+        GrpcClient::connect(&self.url(0), self.tls.as_ref())
+    }
+}
+
+/// Kills the leader, and restarts it once another node leads. Returns when it has caught up.
+pub(crate) fn kill_leader(cluster: &mut Cluster) -> Result<()> {
+    let leader = find_leader(cluster, None)?;
+    cluster.signal(leader, Signal::KILL)?;
+    cluster.wait_for_exit(leader)?;
+    if nodes(cluster).count() > 1 {
+        find_leader(cluster, Some(leader))?;
+    }
+    cluster.start(leader)?;
+    wait_until_caught_up(cluster, leader)
+}
+
+/// Suspends the leader, and resumes it once another node leads. Returns when it has caught up.
+pub(crate) fn freeze_leader(cluster: &mut Cluster) -> Result<()> {
+    let leader = find_leader(cluster, None)?;
+    setup::stop(cluster, leader)?;
+    find_leader(cluster, Some(leader))?;
+    cluster.signal(leader, Signal::CONT)?;
+    wait_until_caught_up(cluster, leader)
+}
+
+/// Waits until a node other than `except` leads, and returns the one with the newest term.
+fn find_leader(cluster: &Cluster, except: Option<usize>) -> Result<usize> {
+    eventually("a leader", || {
+        let running = nodes(cluster).filter(|node| Some(*node) != except && cluster.pid(*node).is_ok());
+        let statuses = running.filter_map(|node| Some((node, cluster.status(node).ok()?)));
+        let leaders = statuses.filter(|(_, status)| status.role == RoleName::Leader);
+        leaders.max_by_key(|(_, status)| status.term).map(|(node, _)| node)
+    })
+}
+
+/// Waits until `node` has applied what is committed now. Unlike [`Cluster::wait_until_whole`], this also returns
+/// while clients keep writing.
+fn wait_until_caught_up(cluster: &Cluster, node: usize) -> Result<()> {
+    let target = cluster.status(find_leader(cluster, None)?)?;
+    eventually("a node that has caught up", || {
+        let status = cluster.status(node).ok()?;
+        (status.leader.is_some() && status.term >= target.term && status.applied >= target.commit)
+            .then_some(())
+    })
+}
+
+#[test]
+fn the_node_binary_has_been_built() {
+    let path = setup::program();
+    assert!(
+        path.is_file(),
+        "{} is missing, because cargo builds it only for the root package's tests. Run `cargo build` first, or run \
+         `cargo test` without `-p`.",
+        path.display()
+    );
+}

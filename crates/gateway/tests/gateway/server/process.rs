@@ -1,0 +1,177 @@
+//! The limits that all connections share, and the shutdown.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Instant;
+
+use anyhow::{Error, Result};
+use kv_gateway::api::{
+    Code, LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Status,
+};
+use kv_gateway::server::limits::{CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, READING_BYTES, READING_TIME};
+use kvstore_client::Operation;
+use rustix::process::{Signal, kill_process};
+use testkit::setup;
+
+use super::frames;
+use super::json::Http;
+use crate::harness::Gateway;
+
+fn put(key: &'static str, value_bytes: usize) -> PutRequest {
+    PutRequest { key: key.into(), value: vec![0; value_bytes].into(), ..PutRequest::default() }
+}
+
+#[test]
+fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Result<()> {
+    // The holders must fill it before their calls time out, even on a busy machine.
+    const BUDGET: u64 = 32 << 20;
+    let (cluster, _) = setup::running(1)?;
+    let gateway = Gateway::start_with(&cluster, &["--limit", &format!("buffer-bytes={BUDGET}")])?;
+    let (mut client, mut http) = (gateway.client()?, Http::connect(&gateway)?);
+    let id = client.call(&LeaseGrantRequest { ttl: 600, id: 0 })?.id;
+    let mut renewals = client.open::<LeaseKeepAliveRequest>()?;
+
+    // Each of these connections fills the window of 200 streams with an incomplete request, which is 13 MiB.
+    let mut holders = Vec::new();
+    let data = |stream| {
+        frames::frame(frames::DATA, 0, stream, &[&frames::prefix(1 << 20)[..], &[0; 16_378]].concat())
+    };
+    for _ in 0..3 {
+        let mut socket = TcpStream::connect(("127.0.0.1", gateway.port()))?;
+        socket.write_all(&frames::preface())?;
+        // A write fails once the gateway has closed the connection.
+        _ = frames::streams(200).try_for_each(|stream| {
+            socket.write_all(&[frames::open(stream, Method::Put), data(stream).repeat(4)].concat())
+        });
+        holders.push(socket);
+        client.send(&mut renewals, &LeaseKeepAliveRequest { id })?;
+        assert_eq!(client.receive(&mut renewals)?.map(|renewal| renewal.id), Some(id));
+    }
+    http.await_metric("kv_gateway_evicted_connections_total", |count| count > 0)?;
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes < BUDGET)?;
+    client.call(&put("a", 1))?;
+
+    drop((holders, renewals, client));
+    http.await_metric("kv_gateway_connections", |count| count == 1)?;
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes < 4 << 10)
+}
+
+#[test]
+fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let gateway = Gateway::start(&cluster)?;
+    let (mut client, mut http) = (gateway.client()?, Http::connect(&gateway)?);
+    client.call(&put("large", 1_500_000))?;
+    let get = RangeRequest { key: "large".into(), ..RangeRequest::default() };
+    let gets: Vec<u8> = frames::streams(1_000).flat_map(|stream| frames::call(stream, &get)).collect();
+    let mut socket = TcpStream::connect(("127.0.0.1", gateway.port()))?;
+    socket.write_all(&[frames::preface(), gets].concat())?;
+
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes >= CONNECTION_UNSENT_BYTES as u64)?;
+    client.call(&put("a", 1))?;
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes < 2 * CONNECTION_UNSENT_BYTES as u64)?;
+    http.await_metric("kv_gateway_evicted_connections_total", |count| count == 0)
+}
+
+#[test]
+fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_budget() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let gateway = Gateway::start_with(&cluster, &["--limit", "buffer-bytes=5000000"])?;
+    let (native, mut http) = (cluster.client()?, Http::connect(&gateway)?);
+    (0..12).try_for_each(|key| native.put(format!("k{key}"), vec![0; 1 << 20]).map(drop))?;
+    let first =
+        |limit| RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..RangeRequest::default() };
+
+    // These results count against `result-bytes`.
+    let mut callers = Vec::new();
+    for _ in 0..3 {
+        let mut client = gateway.client()?;
+        let mut call = client.open()?;
+        client.send(&mut call, &first(12))?;
+        callers.push((client, call));
+    }
+    for (mut client, mut call) in callers {
+        assert_eq!(client.receive(&mut call)?.map(|range| range.kvs.len()), Some(12));
+    }
+
+    // This one counts against the budget. Its caller reads less than half of it in two grace periods.
+    let mut slow = TcpStream::connect(("127.0.0.1", gateway.port()))?;
+    slow.write_all(&[frames::preface(), frames::call(1, &first(7))].concat())?;
+    http.await_metric("kv_gateway_held_bytes", |bytes| bytes > 7 << 20)?;
+    let began = Instant::now();
+    while began.elapsed() < 2 * OVER_BUDGET_GRACE {
+        slow.write_all(&[0, 1].map(|stream| frames::window_update(stream, READING_BYTES as u32)).concat())?;
+        slow.read_exact(&mut vec![0; READING_BYTES])?;
+        std::thread::sleep(OVER_BUDGET_GRACE / 20);
+    }
+    http.await_metric("kv_gateway_evicted_connections_total", |count| count == 0)
+}
+
+#[test]
+fn slow_reader_that_makes_all_clients_wait_is_closed() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    // The result is between 1.5 and 2 times as large.
+    let gateway = Gateway::start_with(&cluster, &["--limit", "buffer-bytes=4400000"])?;
+    let (native, mut http) = (cluster.client()?, Http::connect(&gateway)?);
+    (0..7).try_for_each(|key| native.put(format!("k{key}"), vec![0; 1 << 20]).map(drop))?;
+    let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
+    let (began, mut slow) = (Instant::now(), TcpStream::connect(("127.0.0.1", gateway.port()))?);
+    slow.write_all(&[frames::preface(), frames::call(1, &all)].concat())?;
+    let mut read = || {
+        std::thread::sleep(READING_TIME / 20);
+        slow.write_all(&[0, 1].map(|stream| frames::window_update(stream, READING_BYTES as u32)).concat())?;
+        slow.read_exact(&mut vec![0; READING_BYTES])
+    };
+    assert!((0..100).any(|_| read().is_err()), "the caller has read most of its result");
+    assert!(began.elapsed() >= READING_TIME, "the caller had no time to read");
+    http.await_metric("kv_gateway_evicted_connections_total", |count| count == 1)
+}
+
+#[test]
+fn caller_that_takes_leases_until_it_fails_leaves_some_for_others() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let set_limit =
+        |max_leases| cluster.client()?.write(Operation::SetLeaseLimit { max_leases }).map_err(Error::from);
+    set_limit(64)?;
+    let gateway = Gateway::start(&cluster)?;
+    let (mut greedy, mut other) = (gateway.client()?, gateway.client()?);
+    let grant = LeaseGrantRequest { ttl: 600, id: 0 };
+    (0..56).try_for_each(|_| greedy.call(&grant).map(drop))?;
+    let status = greedy.call(&grant).expect_err("the caller has used its share");
+    assert_eq!(status.code, Code::RESOURCE_EXHAUSTED);
+    assert!(
+        status.message.contains("64 leases") && status.message.contains("kv_client lease limit"),
+        "{status}"
+    );
+
+    let lease = other.call(&grant)?.id;
+    other.call(&PutRequest { lease, ..put("lock", 0) })?;
+    set_limit(128)?;
+    greedy.call(&grant)?;
+    Ok(())
+}
+
+#[test]
+fn sigterm_ends_streams_and_finishes_calls_in_flight() -> Result<()> {
+    let (cluster, node) = setup::running(1)?;
+    let mut gateway = Gateway::start(&cluster)?;
+    let mut client = gateway.client()?;
+    let mut renewals = client.open::<LeaseKeepAliveRequest>()?;
+    client.call(&put("a", 1))?;
+    let [mut watch, mut writer, mut idle] = [(); 3].map(|()| Http::connect(&gateway).unwrap());
+    watch.request("POST /v3/watch", r#"{"create_request":{"key":"YQ=="}}"#)?;
+    watch.message()?;
+
+    setup::stop(&cluster, node)?;
+    writer.send("POST /v3/kv/put", "localhost", r#"{"key":"Yg=="}"#)?;
+    idle.await_metric("kv_gateway_calls_in_flight", |count| count == 1)?;
+    kill_process(gateway.pid(), Signal::TERM)?;
+    assert_eq!(watch.message()?["error"]["message"], "etcdserver: server stopped");
+    cluster.signal(node, Signal::CONT)?;
+
+    assert_eq!(client.receive(&mut renewals), Err(Status::STOPPED));
+    assert_eq!(writer.receive()?.0, 200);
+    assert!(idle.receive().is_err() && Http::connect(&gateway).is_err());
+    assert!(gateway.wait_for_exit()?.success());
+    Ok(())
+}

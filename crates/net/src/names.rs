@@ -1,0 +1,103 @@
+//! Host name resolution, both blocking and on background threads.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+
+use kvstore_core::worker::Worker;
+
+/// Resolves `HOST:PORT` to its distinct addresses, in the system's order of preference. This call blocks.
+///
+/// # Errors
+/// Fails if `address` has no valid port or the host cannot be resolved.
+pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+    let port: u16 = port.parse().map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+    // Strip the brackets around an IPv6 address. The address may include an interface name (`fe80::1%lo`),
+    // which only the system resolver can parse.
+    let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let mut found = Vec::new();
+    let addresses = (host, port).to_socket_addrs();
+    for address in addresses.map_err(|error| io::Error::new(io::ErrorKind::NotFound, reason(&error)))? {
+        if !found.contains(&address) {
+            found.push(address);
+        }
+    }
+    match found.is_empty() {
+        true => Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address")),
+        false => Ok(found),
+    }
+}
+
+/// The addresses that a name resolved to, or an error message.
+type LookupResult = Result<Vec<SocketAddr>, String>;
+
+/// The name lookups in progress. Each runs on a separate thread, so that a slow lookup does not delay the
+/// others.
+#[derive(Debug, Default)]
+pub struct Resolver(BTreeMap<String, Worker<(), LookupResult>>);
+
+impl Resolver {
+    /// Starts to resolve `HOST:PORT`, unless that lookup is already running. `wake` is called when it
+    /// completes.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be spawned. No result is reported in that case.
+    pub fn look_up(&mut self, address: String, wake: impl Fn() + Send + 'static) -> io::Result<()> {
+        if self.0.contains_key(&address) {
+            return Ok(());
+        }
+        let name = address.clone();
+        let find = move |()| resolve(&name).map_err(|error| error.to_string());
+        let worker = Worker::start("name", 1, find, wake)?;
+        worker.submit(()).expect("a new worker's queue is empty");
+        self.0.insert(address, worker);
+        Ok(())
+    }
+
+    /// Removes and returns the completed lookups, each with its name.
+    pub fn take_found(&mut self) -> Vec<(String, LookupResult)> {
+        let found = self.0.iter().filter_map(|(name, worker)| Some((name.clone(), worker.next_done()?)));
+        let found: Vec<(String, LookupResult)> = found.collect();
+        self.0.retain(|name, _| found.iter().all(|(other, _)| other != name));
+        found
+    }
+}
+
+/// Returns the resolver's error message without the prefix that the standard library adds.
+fn reason(error: &io::Error) -> String {
+    let error = error.to_string();
+    error.strip_prefix("failed to lookup address information: ").unwrap_or(&error).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn ipv6_address_resolves_with_and_without_an_interface() {
+        assert_eq!(resolve("[::1]:9001").unwrap(), ["[::1]:9001".parse().unwrap()]);
+        let with_interface = resolve("[fe80::1%lo]:9001").unwrap();
+        assert!(with_interface[0].is_ipv6() && with_interface[0].to_string().starts_with("[fe80::1%"));
+        assert!(resolve("localhost:").is_err());
+    }
+
+    #[test]
+    fn each_name_is_resolved_once_in_the_background() {
+        let (woken, wakes) = mpsc::sync_channel(8);
+        let mut names = Resolver::default();
+        for name in ["localhost:9002", "localhost:9002", "no-such-name.invalid:9003"] {
+            let woken = woken.clone();
+            names.look_up(name.to_owned(), move || woken.send(()).unwrap()).unwrap();
+        }
+        wakes.iter().take(2).for_each(drop);
+        let found = names.take_found();
+        let asked = ["localhost:9002", "no-such-name.invalid:9003"];
+        assert_eq!(found.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>(), asked);
+        let of_localhost = found[0].1.as_ref().unwrap();
+        assert!(of_localhost.iter().all(|address| address.ip().is_loopback() && address.port() == 9002));
+        assert!(found[1].1.is_err());
+    }
+}

@@ -1,0 +1,463 @@
+//! The TCP implementation of the socket trait. This is the only module in `net` that uses mio.
+//!
+//! mio registers all sockets as edge-triggered. `TCP_NODELAY` is set because each iteration of the event loop
+//! already batches its output. Keep-alive and the user timeout only clean up connections to machines that
+//! have vanished; failed nodes are detected by Raft heartbeats.
+
+use std::io::{self, Read, Write};
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use kvstore_core::time::Duration;
+use mio::event::Event;
+use mio::net::{TcpListener, TcpStream};
+use mio::{Interest, Registry, Token};
+use socket2::{Domain, SockRef, TcpKeepalive, Type};
+
+use super::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
+
+/// The event token of the main listener. It cannot collide with a connection's token, because connection
+/// slots count up from 0 and never get this high.
+pub const LISTENER: Token = Token(usize::MAX);
+/// The event token of the `--http` listener.
+pub const HTTP_LISTENER: Token = Token(usize::MAX - 3);
+
+// A token must hold a whole connection id, including its generation.
+const _: () = assert!(usize::BITS >= u64::BITS);
+
+/// The number of connections that the kernel queues until they are accepted.
+const BACKLOG: i32 = 1024;
+/// The minimum file descriptor numbers that `above_connections` tries for the listener, in order. It uses the
+/// first one that the open file limit allows.
+const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
+/// The `TCP_NOTSENT_LOWAT` that `limit_unsent` sets, in bytes.
+const UNSENT_BYTES: u32 = 128 << 10;
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
+const KEEPALIVE_PROBES: u32 = 3;
+/// The default `TCP_USER_TIMEOUT`. This option overrides the keep-alive probe count, so it equals the total
+/// keep-alive time: 5 s idle plus 3 probes 4 s apart.
+const USER_TIMEOUT: Duration = Duration::from_secs(17);
+
+/// The node's listeners, and the mio registry that all sockets are registered with.
+#[derive(Debug)]
+pub struct TcpDriver {
+    registry: Registry,
+    listener: TcpListener,
+    side: Option<TcpListener>,
+}
+
+/// A listening socket that is not registered with a poll yet.
+#[derive(Debug)]
+pub struct Port(socket2::Socket);
+
+impl Port {
+    /// Binds to `address` and starts listening.
+    ///
+    /// # Errors
+    /// Fails if the address is in use (`AddrInUse`), is not local (`AddrNotAvailable`), or is not permitted
+    /// (`PermissionDenied`).
+    pub fn take(address: SocketAddr) -> io::Result<Self> {
+        let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.set_nonblocking(true)?;
+        // Let a restarted node bind its port while old connections are still in TIME-WAIT.
+        socket.set_reuse_address(true)?;
+        socket.bind(&address.into())?;
+        socket.listen(BACKLOG)?;
+        Ok(Self(socket))
+    }
+
+    /// Returns a second file descriptor for the same listening socket.
+    ///
+    /// # Errors
+    /// Fails if the process cannot open another file descriptor.
+    pub fn try_clone(&self) -> io::Result<Self> {
+        self.0.try_clone().map(Self)
+    }
+
+    /// Accepts a connection without registering it with a poll.
+    ///
+    /// # Errors
+    /// Returns `WouldBlock` if no connection is waiting.
+    pub fn accept(&self) -> io::Result<TcpSocket> {
+        let (socket, _) = self.0.accept()?;
+        socket.set_nonblocking(true)?;
+        socket.set_tcp_nodelay(true)?;
+        Ok(std::net::TcpStream::from(socket).into())
+    }
+}
+
+impl AsFd for Port {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+impl TcpDriver {
+    /// Creates a driver and registers the node's main listener with `registry`.
+    ///
+    /// # Errors
+    /// Fails if mio cannot register the listener.
+    pub fn listen(registry: Registry, Port(socket): Port) -> io::Result<Self> {
+        let above = above_connections(&socket).map_or(socket, socket2::Socket::from);
+        let mut listener = TcpListener::from_std(above.into());
+        registry.register(&mut listener, LISTENER, Interest::READABLE)?;
+        Ok(Self { registry, listener, side: None })
+    }
+
+    /// Registers the additional listener that the `--http` option configures.
+    ///
+    /// # Errors
+    /// Fails if mio cannot register the listener.
+    pub fn listen_for_http(&mut self, Port(socket): Port) -> io::Result<()> {
+        let mut listener = TcpListener::from_std(socket.into());
+        self.registry.register(&mut listener, HTTP_LISTENER, Interest::READABLE)?;
+        self.side = Some(listener);
+        Ok(())
+    }
+}
+
+/// Duplicates `file` to a descriptor number above those of connections. Returns `None` if the open file limit
+/// is too low.
+///
+/// Linux closes a killed process's descriptors from the highest number down. If the listener were closed
+/// last, peers would lose their connections first and redial immediately. A SYN that reaches a closing
+/// listener is dropped silently and only retransmitted after one second. If the listener is closed first, the
+/// redial is refused, and peers know immediately that the process is dead.
+pub fn above_connections(file: impl AsFd) -> Option<OwnedFd> {
+    LISTENER_DESCRIPTORS.iter().find_map(|least| rustix::io::fcntl_dupfd_cloexec(&file, *least).ok())
+}
+
+/// A non-blocking TCP connection.
+#[derive(Debug)]
+pub struct TcpSocket {
+    stream: TcpStream,
+}
+
+impl TcpSocket {
+    /// Starts to connect to `address`, and registers the socket for events under `token`.
+    ///
+    /// # Errors
+    /// The attempt can fail immediately, with the same errors as `finish_connect`.
+    pub fn connect(registry: &Registry, token: Token, address: SocketAddr) -> io::Result<Self> {
+        Self::register(registry, token, TcpStream::connect(address)?)
+    }
+
+    /// Makes writes block while the kernel holds 128 KiB that it has not transmitted, instead of several MiB.
+    /// The writer then sees the progress of a slow connection, and closing it discards the rest.
+    ///
+    /// # Errors
+    /// Fails if the operating system rejects the option.
+    pub fn limit_unsent(&self) -> io::Result<()> {
+        SockRef::from(&self.stream).set_tcp_notsent_lowat(UNSENT_BYTES)
+    }
+
+    fn register(registry: &Registry, token: Token, mut stream: TcpStream) -> io::Result<Self> {
+        let options = SockRef::from(&stream);
+        options.set_tcp_nodelay(true)?;
+        let keepalive = TcpKeepalive::new()
+            .with_time(KEEPALIVE_IDLE)
+            .with_interval(KEEPALIVE_INTERVAL)
+            .with_retries(KEEPALIVE_PROBES);
+        options.set_tcp_keepalive(&keepalive)?;
+        options.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
+        registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
+        Ok(Self { stream })
+    }
+}
+
+/// Wraps a socket that is already connected and non-blocking.
+impl From<std::net::TcpStream> for TcpSocket {
+    fn from(stream: std::net::TcpStream) -> Self {
+        Self { stream: TcpStream::from_std(stream) }
+    }
+}
+
+impl AsFd for TcpSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.as_fd()
+    }
+}
+
+impl Socket for TcpSocket {
+    type Driver = TcpDriver;
+
+    fn dial(driver: &mut TcpDriver, id: ConnectionId, address: SocketAddr) -> io::Result<Self> {
+        Self::connect(&driver.registry, token(id), address)
+    }
+
+    fn accept(driver: &mut TcpDriver, listener_kind: ListenerKind, id: ConnectionId) -> io::Result<Self> {
+        let listener = match listener_kind {
+            ListenerKind::Main => &driver.listener,
+            ListenerKind::Http => driver.side.as_ref().ok_or(io::ErrorKind::WouldBlock)?,
+        };
+        let (stream, _) = listener.accept()?;
+        Self::register(&driver.registry, token(id), stream)
+    }
+
+    fn set_user_timeout(&self, timeout: Duration) -> io::Result<()> {
+        SockRef::from(&self.stream).set_tcp_user_timeout(Some(timeout))
+    }
+
+    fn is_at_loopback(&self) -> bool {
+        self.stream.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
+    }
+
+    fn peer_address(&self) -> Option<SocketAddr> {
+        self.stream.peer_addr().ok()
+    }
+}
+
+impl SocketIo for TcpSocket {
+    fn finish_connect(&mut self) -> io::Result<bool> {
+        finish_connect(&self.stream)
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.read(buffer)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.write(bytes)
+    }
+}
+
+fn token(id: ConnectionId) -> Token {
+    Token(id.to_u64() as usize)
+}
+
+/// Returns whether a non-blocking connect has succeeded. A writable event can also mean failure, or be
+/// spurious, so this checks both the socket error and the peer address, as mio's `TcpStream::connect`
+/// documentation recommends.
+///
+/// A connection to an unused local port can connect to itself if the kernel picks that port as the source
+/// port. This is reported as "connection refused", and the socket is set to close without TIME-WAIT.
+/// Otherwise it would block the node that needs the port for a minute.
+///
+/// # Errors
+/// Returns the reason why the attempt failed.
+pub fn finish_connect(socket: &impl AsFd) -> io::Result<bool> {
+    let socket = SockRef::from(socket);
+    if let Some(error) = socket.take_error()? {
+        return Err(error);
+    }
+    match socket.peer_addr() {
+        Ok(other) if socket.local_addr()? == other => {
+            socket.set_linger(Some(Duration::ZERO))?;
+            Err(io::ErrorKind::ConnectionRefused.into())
+        }
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Converts a mio event to readiness flags. A socket error sets both `readable` and `writable`, so that the
+/// next read or write returns that error.
+#[must_use]
+pub fn readiness(event: &Event) -> Readiness {
+    Readiness {
+        readable: event.is_readable() || event.is_read_closed() || event.is_error(),
+        writable: event.is_writable() || event.is_write_closed() || event.is_error(),
+        read_closed: event.is_read_closed(),
+        write_closed: event.is_write_closed() || event.is_error(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+    use std::net::{Ipv4Addr, TcpListener as StdListener, TcpStream as StdStream};
+
+    use mio::{Events, Poll};
+    use slab::Slab;
+
+    use super::super::Stream;
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    fn address_where(is_free: impl Fn(&SocketAddr) -> bool) -> SocketAddr {
+        let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
+        let mut addresses = (first..30_000).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        addresses.find(is_free).expect("a free port")
+    }
+
+    fn free_address() -> SocketAddr {
+        address_where(|address| StdListener::bind(address).is_ok())
+    }
+
+    /// Returns a bound socket that is not listening, and its address. No other test can take the address
+    /// while the socket exists.
+    fn bound() -> (socket2::Socket, SocketAddr) {
+        let socket = socket2::Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        // Find a free port by binding this socket. It has no `SO_REUSEADDR`, so it skips ports that still
+        // have connections in TIME-WAIT.
+        let address = address_where(|address| socket.bind(&(*address).into()).is_ok());
+        (socket, address)
+    }
+
+    /// A minimal event loop with one listener and its streams.
+    struct Loop {
+        poll: Poll,
+        driver: TcpDriver,
+        streams: Slab<Stream<TcpSocket>>,
+        address: SocketAddr,
+    }
+
+    impl Loop {
+        /// Listens on a free port, retrying if another test takes the port between the probe and the bind.
+        fn new() -> Self {
+            for _ in 0..20 {
+                let poll = Poll::new().unwrap();
+                let address = free_address();
+                let registry = poll.registry().try_clone().unwrap();
+                if let Ok(driver) = Port::take(address).and_then(|port| TcpDriver::listen(registry, port)) {
+                    return Self { poll, driver, streams: Slab::new(), address };
+                }
+            }
+            panic!("no free port");
+        }
+
+        fn next_id(&self) -> ConnectionId {
+            ConnectionId { generation: 0, slot: self.streams.vacant_key() as u32 }
+        }
+
+        /// Dispatches events to the streams until `done` returns true. Listener events only wake the loop.
+        fn wait(&mut self, mut done: impl FnMut(&mut Self) -> bool) {
+            let mut events = Events::with_capacity(16);
+            while !done(self) {
+                self.poll.poll(&mut events, Some(TIMEOUT)).unwrap();
+                assert!(!events.is_empty(), "timed out waiting for an event");
+                for event in events.iter().filter(|event| event.token() != LISTENER) {
+                    let id = ConnectionId::from_u64(event.token().0 as u64);
+                    if let Some(stream) = self.streams.get_mut(id.slot as usize) {
+                        stream.on_event(readiness(event));
+                    }
+                }
+            }
+        }
+
+        /// Accepts a connection and returns its slot.
+        fn accept(&mut self) -> usize {
+            let mut place = None;
+            self.wait(|this| {
+                let id = this.next_id();
+                let socket = TcpSocket::accept(&mut this.driver, ListenerKind::Main, id);
+                place = socket.ok().map(|socket| this.streams.insert(Stream::connected(socket)));
+                place.is_some()
+            });
+            place.unwrap()
+        }
+
+        /// Connects to `address` and returns the connection's slot.
+        fn dial(&mut self, address: SocketAddr) -> io::Result<usize> {
+            let id = self.next_id();
+            let socket = TcpSocket::dial(&mut self.driver, id, address)?;
+            let place = self.streams.insert(Stream::dialled(socket));
+            let mut end = Ok(false);
+            self.wait(|this| {
+                end = this.streams[place].finish_connect();
+                !matches!(end, Ok(false))
+            });
+            end.map(|_| place)
+        }
+
+        /// Reads until the stream ends, and returns the error that ended it.
+        fn read_to_the_end(&mut self, place: usize) -> io::Error {
+            let mut end = None;
+            self.wait(|this| {
+                while this.streams[place].is_readable() && end.is_none() {
+                    end = this.streams[place].read(&mut [0; 4096]).err();
+                }
+                end.is_some()
+            });
+            end.unwrap()
+        }
+    }
+
+    #[test]
+    fn real_socket_delivers_all_bytes_before_eof() {
+        const BYTES: usize = 8 << 20;
+        let mut this = Loop::new();
+        let dialled = this.dial(this.address).unwrap();
+        let accepted = this.accept();
+        this.streams[dialled].output().put(&vec![7; BYTES]);
+        this.wait(|this| {
+            this.streams[dialled].flush().unwrap();
+            while this.streams[accepted].is_readable() {
+                this.streams[accepted].read(&mut [0; 1 << 16]).unwrap();
+            }
+            this.streams[accepted].input.len() == BYTES
+        });
+        this.streams[dialled].output().put(b"last");
+        this.streams[dialled].flush().unwrap();
+        this.streams.remove(dialled);
+        assert_eq!(this.read_to_the_end(accepted).kind(), ErrorKind::UnexpectedEof);
+        assert_eq!(this.streams[accepted].input.len(), BYTES + 4);
+    }
+
+    #[test]
+    fn sockets_have_nodelay_keepalive_and_a_user_timeout() {
+        let mut this = Loop::new();
+        let id = this.next_id();
+        let dialled = TcpSocket::dial(&mut this.driver, id, this.address).unwrap();
+        let accepted = this.accept();
+        let accepted = this.streams[accepted].socket();
+        for stream in [&dialled.stream, &accepted.stream] {
+            let options = SockRef::from(stream);
+            assert!(options.tcp_nodelay().unwrap() && options.keepalive().unwrap());
+            assert_eq!(options.tcp_user_timeout().unwrap(), Some(USER_TIMEOUT));
+        }
+        for socket in [&dialled, accepted] {
+            socket.set_user_timeout(Duration::from_secs(2)).unwrap();
+            let timeout = SockRef::from(&socket.stream).tcp_user_timeout().unwrap();
+            assert_eq!(timeout, Some(Duration::from_secs(2)));
+        }
+    }
+
+    #[test]
+    fn dial_to_a_closed_port_is_refused() {
+        let mut this = Loop::new();
+        let (_reserved, address) = bound();
+        assert_eq!(this.dial(address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    }
+
+    #[test]
+    fn reset_by_the_peer_is_an_error_and_not_eof() {
+        let mut this = Loop::new();
+        let client = StdStream::connect(this.address).unwrap();
+        let accepted = this.accept();
+        SockRef::from(&client).set_linger(Some(Duration::ZERO)).unwrap();
+        drop(client);
+        assert_eq!(this.read_to_the_end(accepted).kind(), ErrorKind::ConnectionReset);
+    }
+
+    #[test]
+    fn accept_without_a_pending_connection_would_block() {
+        let mut this = Loop::new();
+        let id = this.next_id();
+        let error = TcpSocket::accept(&mut this.driver, ListenerKind::Main, id).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::WouldBlock);
+    }
+
+    #[test]
+    fn listening_on_an_address_in_use_fails() {
+        let this = Loop::new();
+        assert_eq!(Port::take(this.address).unwrap_err().kind(), ErrorKind::AddrInUse);
+    }
+
+    #[test]
+    fn self_connected_dial_is_refused_and_frees_its_port() {
+        let (socket, address) = bound();
+        socket.connect(&address.into()).unwrap();
+        assert_eq!(finish_connect(&socket).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(
+            Port::take(address).unwrap_err().kind(),
+            ErrorKind::AddrInUse,
+            "the socket holds the port until it is dropped"
+        );
+        drop(socket);
+        Port::take(address).unwrap();
+    }
+}

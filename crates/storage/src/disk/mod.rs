@@ -1,0 +1,532 @@
+//! The file system interface of the storage layer, and its real implementation.
+//!
+//! [`Disk`] is small so that the simulator can implement it and inject the faults of real disks. All other
+//! storage code accesses files through this trait, which [`FileDisk`] implements for a real directory.
+
+mod node_files;
+mod workers;
+
+use std::ffi::OsStr;
+use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use kvstore_core::worker::Wake;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+
+use self::node_files::{check_files, make_private};
+use self::workers::Workers;
+use super::error::io_error_hint;
+use super::{BackupError, FinishedJob, Job, OpenError};
+
+/// One flat directory of files. File names contain no path separators.
+///
+/// An implementation guarantees only the following:
+/// - Written bytes are visible to later reads, and survive a crash once [`Disk::sync`] on that file has
+///   succeeded. Before that, any subset of them may survive. Overwriting durable bytes with the same values
+///   never loses them.
+/// - After a failed `sync`, the bytes written since the last successful one may be lost, even if reads return
+///   them and later syncs succeed.
+/// - A create, rename or remove survives a crash once [`Disk::sync_dir`] has succeeded.
+/// - An open handle still refers to the same file after a rename.
+pub trait Disk: Sized {
+    /// A handle to an open file.
+    type File;
+
+    /// Returns the names of all files, in any order.
+    fn list(&mut self) -> io::Result<Vec<String>>;
+
+    /// Creates an empty file. Fails if the name exists.
+    fn create(&mut self, name: &str) -> io::Result<Self::File>;
+
+    /// Creates an empty file for the caller's exclusive use, replacing one left by a process that has exited.
+    /// Returns `None` if another process may still be using the file. The default implementation assumes that
+    /// no other process uses the directory.
+    fn claim(&mut self, name: &str) -> io::Result<Option<Self::File>> {
+        match self.remove(name) {
+            Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(cause),
+            _ => self.create(name).map(Some),
+        }
+    }
+
+    /// Opens an existing file for reading and writing.
+    fn open(&mut self, name: &str) -> io::Result<Self::File>;
+
+    /// Returns the size of a file in bytes.
+    fn size(&mut self, file: &Self::File) -> io::Result<u64>;
+
+    /// Reads up to `into.len()` bytes at `offset`. Returns the number of bytes read, or 0 at the end of the
+    /// file.
+    fn read_at(&mut self, file: &Self::File, offset: u64, into: &mut [u8]) -> io::Result<usize>;
+
+    /// Writes some or all of `bytes` at `offset`, extending the file if needed. Returns the number of bytes
+    /// written.
+    fn write_at(&mut self, file: &Self::File, offset: u64, bytes: &[u8]) -> io::Result<usize>;
+
+    /// Makes all earlier writes to a file durable.
+    fn sync(&mut self, file: &Self::File) -> io::Result<()>;
+
+    /// Renames a file, replacing any existing file called `to`.
+    fn rename(&mut self, from: &str, to: &str) -> io::Result<()>;
+
+    /// Removes a file's name. Open handles to the file remain valid.
+    fn remove(&mut self, name: &str) -> io::Result<()>;
+
+    /// Truncates `bytes` from the end of a removed but still open file, to free its space gradually. Returns
+    /// `false` if nothing was truncated, as in the default implementation.
+    fn shorten(&mut self, _file: &Self::File, _bytes: u64) -> bool {
+        false
+    }
+
+    /// Makes all earlier creates, renames and removals durable.
+    fn sync_dir(&mut self) -> io::Result<()>;
+
+    /// Returns the free space on the disk, in bytes.
+    fn free_space(&mut self) -> io::Result<u64>;
+
+    /// Returns the path of the file `name`, for use in messages.
+    fn path_of(&self, name: &str) -> String;
+
+    /// Switches to running jobs in the background, if this disk supports it. `wake` is called whenever a job
+    /// completes.
+    fn start_workers(&mut self, _wake: &Wake) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Starts a job. Returns its result if it ran synchronously; otherwise [`Disk::next_done`] returns the
+    /// result later. Jobs of one kind complete in the order in which they were started.
+    fn begin(&mut self, job: Job<Self::File>) -> Option<FinishedJob<Self::File>> {
+        Some(job.run(self))
+    }
+
+    /// Returns the result of the next completed background job, if there is one.
+    fn next_done(&mut self) -> Option<FinishedJob<Self::File>> {
+        None
+    }
+}
+
+/// Fills `into` with the bytes at `offset`. Fails with `UnexpectedEof` if the file is too short.
+pub(super) fn read_exact<D: Disk>(
+    disk: &mut D,
+    file: &D::File,
+    mut offset: u64,
+    mut into: &mut [u8],
+) -> io::Result<()> {
+    while !into.is_empty() {
+        match disk.read_at(file, offset, into) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(count) => {
+                offset += count as u64;
+                into = &mut into[count..];
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Writes all of `bytes` at `offset`, continuing after short writes.
+pub(super) fn write_all<D: Disk>(
+    disk: &mut D,
+    file: &D::File,
+    mut offset: u64,
+    mut bytes: &[u8],
+) -> io::Result<()> {
+    while !bytes.is_empty() {
+        match disk.write_at(file, offset, bytes) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(count) => {
+                offset += count as u64;
+                bytes = &bytes[count..];
+            }
+            // A signal interrupted the call before it wrote anything, so it is safe to retry.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// The file mode: data files are accessible only to their owner.
+const PRIVATE: u32 = 0o600;
+
+/// The name of the lock file that marks a directory as in use. It contains the process id.
+const LOCK: &str = "lock";
+
+/// A real directory. A data directory stays locked while this value exists. Both the lock file and the
+/// directory itself are locked, because the lock file could be removed.
+#[derive(Debug)]
+pub struct FileDisk {
+    path: PathBuf,
+    directory: Arc<File>,
+    /// The open lock file. `None` for a backup's directory, and for a read-only directory that has no lock
+    /// file.
+    lock: Option<Arc<File>>,
+    is_read_only: bool,
+    workers: Option<Box<Workers>>,
+}
+
+impl FileDisk {
+    fn of(path: &Path, directory: File, lock: Option<File>, is_read_only: bool) -> Self {
+        let (directory, lock) = (Arc::new(directory), lock.map(Arc::new));
+        Self { path: path.to_owned(), directory, lock, is_read_only, workers: None }
+    }
+
+    /// Returns a second handle to this directory, for a worker thread. The directory stays locked until all
+    /// handles are dropped.
+    fn share(&self) -> Self {
+        let (directory, lock) = (Arc::clone(&self.directory), self.lock.clone());
+        Self { path: self.path.clone(), directory, lock, is_read_only: self.is_read_only, workers: None }
+    }
+
+    /// Opens and locks the directory `path`, creating it and its parents if needed.
+    ///
+    /// # Errors
+    /// - [`OpenError::Locked`] if another process is using the directory.
+    /// - [`OpenError::Directory`] if `path` is not a directory or is not accessible.
+    /// - [`OpenError::Read`] if the lock file is not accessible.
+    /// - [`OpenError::NoFile`] if something other than a regular file has the name of a data file.
+    pub fn open(path: &Path) -> Result<Self, OpenError> {
+        let rejected = |cause: io::Error| directory_error(path, &cause);
+        create_durably(path).map_err(rejected)?;
+        check_access(path).map_err(rejected)?;
+        let directory = File::open(path).map_err(rejected)?;
+        lock_directory(path, directory.try_lock())?;
+        check_files(path)?;
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false).mode(PRIVATE);
+        let mut lock = options.open(path.join(LOCK)).map_err(|cause| lock_error(path, cause))?;
+        take_lock(path, lock.try_lock())?;
+        make_private(path);
+        // The process id in the lock file is only used in error messages, so ignore write errors. A node must
+        // be able to start on a full disk, because running it may free space.
+        let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
+        Ok(Self::of(path, directory, Some(lock), false))
+    }
+
+    /// Opens an existing directory read-only, without modifying even the lock file. A shared lock prevents a
+    /// node from starting in it. All operations that would modify the directory fail.
+    ///
+    /// # Errors
+    /// The same as for [`FileDisk::open`].
+    pub fn read_only(path: &Path) -> Result<Self, OpenError> {
+        let rejected = |cause: io::Error| directory_error(path, &cause);
+        if !std::fs::metadata(path).map_err(rejected)?.is_dir() {
+            return Err(rejected(io::ErrorKind::NotADirectory.into()));
+        }
+        let directory = File::open(path).map_err(rejected)?;
+        lock_directory(path, directory.try_lock_shared())?;
+        check_files(path)?;
+        // An unreadable lock file is an error, because another user's process may hold the lock.
+        let lock = match File::open(path.join(LOCK)) {
+            Ok(lock) => Some(lock),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => None,
+            Err(cause) => return Err(lock_error(path, cause)),
+        };
+        take_lock(path, lock.as_ref().map_or(Ok(()), File::try_lock_shared))?;
+        Ok(Self::of(path, directory, lock, true))
+    }
+
+    /// Opens the parent directory of a standalone file, such as a backup, without locking it. Returns the
+    /// directory and the file's name.
+    ///
+    /// # Errors
+    /// [`BackupError::File`] if the directory cannot be opened or `path` has no valid file name.
+    pub fn of_file(path: &Path) -> Result<(Self, String), BackupError> {
+        let (parent, name) = (parent_of(path), path.file_name().and_then(OsStr::to_str));
+        let failed = |action, path: &Path, cause| {
+            let path = path.display().to_string();
+            BackupError::File { action, path, cause }
+        };
+        let Some(name) = name else {
+            let what =
+                if path.is_dir() { io::ErrorKind::IsADirectory } else { io::ErrorKind::InvalidFilename };
+            return Err(failed("use", path, what.into()));
+        };
+        let directory = File::open(parent).map_err(|cause| failed("open the directory", parent, cause))?;
+        Ok((Self::of(parent, directory, None, false), name.to_owned()))
+    }
+
+    /// Makes this handle read-only, so that all modifications fail.
+    #[must_use]
+    pub fn for_reading(self) -> Self {
+        Self { is_read_only: true, ..self }
+    }
+
+    /// Checks that the current user may create files in the directory, and write to its lock file and to the
+    /// files in `names`.
+    ///
+    /// # Errors
+    /// Returns the error that a node would report if it started in this directory.
+    pub fn check_writable<'a>(path: &Path, names: impl Iterator<Item = &'a str>) -> Result<(), OpenError> {
+        let rejected = |cause: io::Error| directory_error(path, &cause);
+        check_access(path).map_err(rejected)?;
+        // Sync the directory to detect a file system that has switched to read-only after an error, which the
+        // access check does not reveal. The sync modifies nothing.
+        File::open(path).and_then(|directory| directory.sync_all()).map_err(rejected)?;
+        let lock = path.join(LOCK);
+        if lock.exists() {
+            check_access(&lock).map_err(|cause| lock_error(path, cause))?;
+        }
+        for file in names.map(|name| path.join(name)) {
+            let path = file.display().to_string();
+            check_access(&file).map_err(|cause| OpenError::Read { path, cause })?;
+        }
+        Ok(())
+    }
+
+    fn writable(&self) -> io::Result<()> {
+        if self.is_read_only { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(()) }
+    }
+}
+
+fn check_access(path: &Path) -> io::Result<()> {
+    Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
+}
+
+fn take_lock(path: &Path, taken: Result<(), TryLockError>) -> Result<(), OpenError> {
+    match taken {
+        Ok(()) => Ok(()),
+        Err(TryLockError::WouldBlock) => Err(locked_error(path)),
+        Err(TryLockError::Error(cause)) => Err(directory_error(path, &cause)),
+    }
+}
+
+/// Checks the result of locking the directory itself. Some file systems, such as NFS, cannot lock
+/// directories; there only the lock file protects it.
+fn lock_directory(path: &Path, taken: Result<(), TryLockError>) -> Result<(), OpenError> {
+    match taken {
+        Err(TryLockError::WouldBlock) => Err(locked_error(path)),
+        _ => Ok(()),
+    }
+}
+
+fn parent_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Creates `path` and any missing parents, and syncs the new directory entries.
+fn create_durably(path: &Path) -> io::Result<()> {
+    let parent = parent_of(path);
+    if path.is_dir() {
+        // An earlier process may have crashed between creating the directory and syncing its parent. Creating
+        // the directory would have required access to the parent. If the parent cannot be opened, kvstore
+        // therefore did not create the directory, and there is nothing to sync.
+        return File::open(parent).map_or(Ok(()), |parent| match parent.sync_all() {
+            // A read-only file system image does not support syncing. kvstore cannot have created the
+            // directory there, so ignore the error.
+            Err(cause) if cause.kind() == io::ErrorKind::InvalidInput => Ok(()),
+            synced => synced,
+        });
+    }
+    create_durably(parent)?;
+    match DirBuilder::new().mode(0o700).create(path) {
+        // Another node that is starting concurrently may have created the same parent.
+        Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
+        created => created?,
+    }
+    File::open(parent)?.sync_all()
+}
+
+fn directory_error(path: &Path, cause: &io::Error) -> OpenError {
+    let hint = io_error_hint(cause).unwrap_or("fix the cause");
+    OpenError::Directory { path: path.display().to_string(), cause: cause.to_string(), hint }
+}
+
+/// Converts a failure to open the lock file into an error. The error names the lock file if it exists and
+/// access was denied, and the directory otherwise.
+fn lock_error(path: &Path, cause: io::Error) -> OpenError {
+    let lock = path.join(LOCK);
+    match lock.exists() && cause.kind() == io::ErrorKind::PermissionDenied {
+        true => OpenError::Read { path: lock.display().to_string(), cause },
+        false => directory_error(path, &cause),
+    }
+}
+
+fn locked_error(path: &Path) -> OpenError {
+    let holder = std::fs::read_to_string(path.join(LOCK)).ok();
+    // Read-only commands also lock the directory, but do not write their process id. The stored id may
+    // therefore belong to a node that has exited.
+    let is_alive = |pid: &u32| {
+        let pid = i32::try_from(*pid).ok().and_then(Pid::from_raw);
+        pid.is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH))
+    };
+    let pid = holder.and_then(|holder| holder.trim().parse().ok()).filter(is_alive);
+    OpenError::Locked { path: path.display().to_string(), pid }
+}
+
+impl Disk for FileDisk {
+    type File = File;
+
+    fn list(&mut self) -> io::Result<Vec<String>> {
+        // Skip subdirectories and names that are not UTF-8: kvstore creates neither.
+        let names = std::fs::read_dir(&self.path)?.map(|entry| {
+            let entry = entry?;
+            let name = entry.file_name().into_string().ok();
+            Ok(name.filter(|_| !entry.file_type().is_ok_and(|kind| kind.is_dir())))
+        });
+        names.filter_map(Result::transpose).collect()
+    }
+
+    fn create(&mut self, name: &str) -> io::Result<File> {
+        self.writable()?;
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create_new(true).mode(PRIVATE).open(self.path.join(name))
+    }
+
+    fn claim(&mut self, name: &str) -> io::Result<Option<File>> {
+        self.writable()?;
+        let path = self.path.join(name);
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).mode(PRIVATE);
+        let is_there = |file: &File| {
+            let inode = file.metadata().map(|file| file.ino()).ok();
+            std::fs::symlink_metadata(&path).is_ok_and(|found| Some(found.ino()) == inode)
+        };
+        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        match options.clone().custom_flags(flags.bits().cast_signed()).open(&path) {
+            Ok(left) => {
+                if !left.metadata()?.is_file() {
+                    return Err(io::ErrorKind::AlreadyExists.into());
+                }
+                // Leave the existing file alone if another process has locked or replaced it, because that
+                // process may still be writing.
+                if left.try_lock().is_err() || !is_there(&left) {
+                    return Ok(None);
+                }
+                // Remove the leftover file instead of reusing it: other users may be able to read it, or have
+                // it open. The new file is accessible only to its owner.
+                std::fs::remove_file(&path)?;
+            }
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => {}
+            Err(cause) => return Err(cause),
+        }
+        let file = match options.create_new(true).open(&path) {
+            Err(cause) if cause.kind() == io::ErrorKind::AlreadyExists => return Ok(None),
+            created => created?,
+        };
+        // Between creating and locking the new file, another process may have mistaken it for a leftover, and
+        // locked or removed it.
+        let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock)) || !is_there(&file);
+        Ok((!is_taken).then_some(file))
+    }
+
+    fn open(&mut self, name: &str) -> io::Result<File> {
+        let mut options = OpenOptions::new();
+        // Without `O_NONBLOCK`, opening a named pipe would block.
+        options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
+        let file = options.read(true).write(!self.is_read_only).open(self.path.join(name))?;
+        match file.metadata()?.file_type() {
+            kind if kind.is_file() => Ok(file),
+            kind if kind.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+            _ => Err(io::Error::other("it is not a regular file")),
+        }
+    }
+
+    fn size(&mut self, file: &File) -> io::Result<u64> {
+        Ok(file.metadata()?.len())
+    }
+
+    fn read_at(&mut self, file: &File, offset: u64, into: &mut [u8]) -> io::Result<usize> {
+        FileExt::read_at(file, into, offset)
+    }
+
+    fn write_at(&mut self, file: &File, offset: u64, bytes: &[u8]) -> io::Result<usize> {
+        FileExt::write_at(file, bytes, offset)
+    }
+
+    fn sync(&mut self, file: &File) -> io::Result<()> {
+        // `fdatasync` is enough: it also stores the file size, which is needed to read the data.
+        file.sync_data()
+    }
+
+    fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
+        self.writable()?;
+        std::fs::rename(self.path.join(from), self.path.join(to))
+    }
+
+    fn remove(&mut self, name: &str) -> io::Result<()> {
+        self.writable()?;
+        std::fs::remove_file(self.path.join(name))
+    }
+
+    fn shorten(&mut self, file: &File, bytes: u64) -> bool {
+        // Do not truncate a file that the operator has kept through a hard link.
+        let found = file.metadata().ok().filter(|found| found.nlink() == 0 && found.len() > bytes);
+        found.is_some_and(|found| file.set_len(found.len() - bytes).is_ok())
+    }
+
+    fn sync_dir(&mut self) -> io::Result<()> {
+        self.directory.sync_all()
+    }
+
+    fn free_space(&mut self) -> io::Result<u64> {
+        let file_system = rustix::fs::fstatvfs(&self.directory)?;
+        if file_system.f_blocks == 0 {
+            // the file system reports no size, as in-memory ones may
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        Ok(file_system.f_bavail.saturating_mul(file_system.f_frsize))
+    }
+
+    fn path_of(&self, name: &str) -> String {
+        let path = if name.is_empty() { self.path.clone() } else { self.path.join(name) };
+        path.display().to_string()
+    }
+
+    fn start_workers(&mut self, wake: &Wake) -> io::Result<()> {
+        self.workers = Some(Box::new(Workers::start(self, wake)?));
+        Ok(())
+    }
+
+    fn begin(&mut self, job: Job<File>) -> Option<FinishedJob<File>> {
+        let Some(workers) = &self.workers else { return Some(job.run(self)) };
+        workers.begin(job);
+        None
+    }
+
+    fn next_done(&mut self) -> Option<FinishedJob<File>> {
+        self.workers.as_deref().and_then(Workers::next_done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::OwnedFd;
+
+    use super::*;
+
+    #[test]
+    fn file_is_shortened_only_after_its_last_link_is_removed() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let mut disk = FileDisk::open(directory.path()).unwrap();
+        let file = disk.create("file").unwrap();
+        disk.write_at(&file, 0, b"12345").unwrap();
+        std::fs::hard_link(directory.path().join("file"), directory.path().join("kept")).unwrap();
+        disk.remove("file").unwrap();
+        assert!(!disk.shorten(&file, 2));
+        disk.remove("kept").unwrap();
+        assert_eq!([(); 3].map(|()| disk.shorten(&file, 2)), [true, true, false]);
+        assert_eq!(disk.size(&file).unwrap(), 1);
+    }
+
+    /// Syncing a pipe always fails, so an error proves that the system call is really made.
+    #[test]
+    fn failed_sync_system_call_is_reported() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let mut disk = FileDisk::open(directory.path()).unwrap();
+        let file = disk.create("file").unwrap();
+        disk.sync(&file).unwrap();
+        disk.sync_dir().unwrap();
+        let (pipe, _) = io::pipe().unwrap();
+        let pipe = File::from(OwnedFd::from(pipe));
+        assert!(disk.sync(&pipe).is_err());
+        disk.directory = Arc::new(pipe);
+        assert!(disk.sync_dir().is_err());
+    }
+}

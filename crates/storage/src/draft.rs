@@ -1,0 +1,144 @@
+//! A draft is a snapshot file that is still being written. The log does not depend on a draft, so running out
+//! of disk space while writing one is not fatal.
+
+use std::fmt;
+use std::sync::Arc;
+
+use byteorder::{ByteOrder, LittleEndian};
+use bytes::Bytes;
+use kvstore_core::wire::entry::{Snapshot, SnapshotId};
+
+use super::jobs::{JobOutcome, free};
+use super::{Disk, StorageOptions, WriteError, wal};
+
+/// The temporary name of a snapshot file until it is complete and synced.
+pub(super) const UNFINISHED_SNAPSHOT: &str = "snapshot.tmp";
+
+/// An iterator over the bytes of a snapshot file.
+pub(super) type DraftSource = Box<dyn Iterator<Item = Bytes> + Send>;
+
+/// A snapshot file that no log record refers to yet.
+pub(super) struct Draft<F> {
+    /// The open file, or `None` until the first write creates it.
+    file: Option<Arc<F>>,
+    written_bytes: u64,
+    /// The last four bytes written. When a locally created snapshot is complete, they are the checksum of the
+    /// whole file.
+    checksum: u32,
+    /// The bytes that remain to be written.
+    source: Option<DraftSource>,
+    /// The name that the complete file gets. `None` until the last bytes of the file have been queued.
+    name: Option<String>,
+}
+
+impl<F> Draft<F> {
+    /// Returns an empty draft. The file is created by the first write.
+    pub(super) fn new() -> Self {
+        Self { file: None, written_bytes: 0, checksum: 0, source: None, name: None }
+    }
+
+    /// Queues more bytes to write. Pass the final `name` together with the last bytes of the file.
+    pub(super) fn give(&mut self, source: DraftSource, name: Option<String>) {
+        assert!(
+            self.source.is_none() && self.name.is_none(),
+            "the draft must have written its earlier bytes and must not be complete"
+        );
+        (self.source, self.name) = (Some(source), name);
+    }
+
+    /// Returns whether queued bytes remain to be written.
+    pub(super) fn has_more(&self) -> bool {
+        self.source.is_some()
+    }
+
+    /// Returns whether the file is complete and durable under its final name.
+    pub(super) fn is_named(&self) -> bool {
+        self.source.is_none() && self.name.is_some()
+    }
+
+    /// Returns the file, or `None` before the first write.
+    pub(super) fn file(&self) -> Option<&Arc<F>> {
+        self.file.as_ref()
+    }
+
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.written_bytes
+    }
+
+    /// Returns the id of a locally created snapshot. The file must be complete.
+    pub(super) fn id(&self, snapshot: &Snapshot) -> SnapshotId {
+        let Snapshot { index, term, .. } = *snapshot;
+        SnapshotId { index, term, bytes: self.written_bytes, checksum: self.checksum }
+    }
+
+    /// Writes and syncs the next part of the snapshot file, and renames the file after the last part. Parts
+    /// are small because a sync of the log may have to wait for the sync of a part.
+    ///
+    /// Removes the file if fewer than `needed_bytes` are free for the rest of the snapshot and the log. Free
+    /// space is checked before every part, because other programs write to the same disk.
+    pub(super) fn write<D: Disk<File = F>>(
+        mut self,
+        disk: &mut D,
+        options: StorageOptions,
+        needed_bytes: u64,
+    ) -> Result<JobOutcome<F>, WriteError> {
+        // If the free space is unknown, assume that there is enough.
+        let has_space = disk.free_space().map_or(true, |free| free >= needed_bytes);
+        let written = if has_space { self.write_part(disk, options) } else { Ok(false) };
+        match written {
+            Ok(true) => {}
+            Err(error) if !error.is_full => return Err(error),
+            Ok(false) | Err(_) => {
+                wal::remove(disk, UNFINISHED_SNAPSHOT)?;
+                return Ok(JobOutcome::NoSpaceForSnapshot);
+            }
+        }
+        if let (None, Some(name)) = (&self.source, &self.name) {
+            wal::rename(disk, options, UNFINISHED_SNAPSHOT, name)?;
+        }
+        Ok(JobOutcome::Written(self))
+    }
+
+    fn write_part<D: Disk<File = F>>(
+        &mut self,
+        disk: &mut D,
+        options: StorageOptions,
+    ) -> Result<bool, WriteError> {
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(Arc::new(wal::create(disk, UNFINISHED_SNAPSHOT)?)),
+        };
+        let upto = self.written_bytes + options.part_bytes();
+        while let Some(source) = self.source.as_mut().filter(|_| self.written_bytes < upto) {
+            match source.next() {
+                Some(bytes) => {
+                    let offset = usize::try_from(self.written_bytes).expect("a file offset fits in usize");
+                    wal::write(disk, UNFINISHED_SNAPSHOT, file, offset, &bytes)?;
+                    self.written_bytes += bytes.len() as u64;
+                    self.checksum = bytes.last_chunk().map_or(0, |end: &[u8; 4]| LittleEndian::read_u32(end));
+                }
+                None => self.source = None,
+            }
+        }
+        wal::sync(disk, options, UNFINISHED_SNAPSHOT, file)?;
+        Ok(true)
+    }
+
+    /// Removes the file and drops the bytes that were not written.
+    pub(super) fn discard<D: Disk<File = F>>(
+        self,
+        disk: &mut D,
+        options: StorageOptions,
+    ) -> Result<(), WriteError> {
+        let name = self.name.as_deref().filter(|_| self.is_named()).unwrap_or(UNFINISHED_SNAPSHOT);
+        let Some(file) = &self.file else { return Ok(()) };
+        wal::remove(disk, name)?;
+        free(disk, options, file)
+    }
+}
+
+impl<F> fmt::Debug for Draft<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Draft").field("written_bytes", &self.written_bytes).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,174 @@
+//! Disk work that runs in the background, so that the event loop does not block on it.
+//!
+//! A [`Job`] owns all the data that it needs, and only modifies files that the log does not depend on yet, or
+//! no longer depends on. If a crash interrupts a job, the next start removes or finishes its work. Worker
+//! threads and the simulator run the same job code.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+
+use bytes::Bytes;
+use kvstore_core::wire::entry::{Entry, SnapshotId};
+
+use super::draft::Draft;
+use super::entry_index::EntryRead;
+use super::loading::{self, Decode, Rebuild};
+use super::reading::SnapshotRead;
+use super::wal::{self, Obsolete};
+use super::{Disk, StorageOptions, WriteError, spares};
+
+/// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for each freed
+/// block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but only 5 ms with steps
+/// of this size.
+const FREED_BYTES: u64 = 4 << 20;
+
+/// A unit of background work, started with [`Disk::begin`].
+#[derive(Debug)]
+pub struct Job<F> {
+    pub(super) options: StorageOptions,
+    pub(super) work: JobWork<F>,
+}
+
+/// The queue that a job runs in. Jobs of one kind run in order; different kinds run independently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobKind {
+    /// Writes, loads and frees snapshot files.
+    Snapshots,
+    /// Preallocates files for future log segments, and removes obsolete files.
+    Files,
+    /// Reads log entries and snapshots for followers.
+    Reads,
+    /// Does long computations, such as encoding a backup.
+    Compute,
+    /// Frees large values.
+    Drops,
+}
+
+/// The result of a completed [`Job`].
+#[derive(Debug)]
+pub struct FinishedJob<F>(pub(super) Result<JobOutcome<F>, WriteError>);
+
+pub(super) enum JobWork<F> {
+    /// Creates a spare (a preallocated file for a future log segment), syncing after every `part_bytes`.
+    MakeSpare { part_bytes: u64 },
+    /// Removes obsolete files, or renames old log segments for reuse.
+    Clear(Vec<Obsolete>),
+    /// Writes the next part of a snapshot file if the disk has at least `needed_bytes` free.
+    Write { draft: Draft<F>, needed_bytes: u64 },
+    /// Removes the file of an abandoned snapshot.
+    Discard(Draft<F>),
+    /// Reads one chunk of a snapshot file.
+    Read(SnapshotRead<F>),
+    /// Reads entries from a log segment.
+    ReadEntries(EntryRead),
+    /// Decodes the state in a received snapshot file.
+    Decode(SnapshotId, Decode),
+    /// Rebuilds the state from the current snapshot and the log.
+    Reread(Rebuild),
+    /// Unlinks a replaced snapshot. The file stays open, so its blocks are not freed yet.
+    Unlink(String, Arc<F>),
+    /// Frees and closes an unlinked snapshot file.
+    Close(Arc<F>),
+    /// Does work without I/O that would take too long on the event loop.
+    Compute(Box<dyn FnOnce() + Send>),
+    /// Frees a large value. Dropping the job has the same effect as running it.
+    Drop(Box<dyn Send>),
+}
+
+#[derive(Debug)]
+pub(super) enum JobOutcome<F> {
+    /// The job prepared the spare (preallocated) segment files named in `made`. If there are fewer than
+    /// `expected`, the disk is full.
+    Spares { expected: usize, made: Vec<String> },
+    /// One more part of the snapshot file has been written and synced.
+    Written(Draft<F>),
+    /// The rest of the snapshot does not fit on the disk, so its file was removed.
+    NoSpaceForSnapshot,
+    /// A chunk of a snapshot file, and the channel to deliver it on.
+    Read(Sender<Bytes>, Bytes),
+    /// A read of log entries and its result. An error is fatal only if the log still has the segment.
+    Entries(EntryRead, Result<Vec<Entry>, WriteError>),
+    /// The job has no result to report.
+    Nothing,
+}
+
+impl<F> Job<F> {
+    /// Returns the queue that this job runs in.
+    #[must_use]
+    pub fn kind(&self) -> JobKind {
+        match self.work {
+            JobWork::Write { .. }
+            | JobWork::Discard(_)
+            | JobWork::Close(_)
+            | JobWork::Decode(..)
+            | JobWork::Reread(_) => JobKind::Snapshots,
+            JobWork::MakeSpare { .. } | JobWork::Clear(_) | JobWork::Unlink(..) => JobKind::Files,
+            JobWork::Read(_) | JobWork::ReadEntries(_) => JobKind::Reads,
+            JobWork::Compute(_) => JobKind::Compute,
+            JobWork::Drop(_) => JobKind::Drops,
+        }
+    }
+
+    /// Runs the job on the calling thread, blocking until it completes.
+    pub fn run<D: Disk<File = F>>(self, disk: &mut D) -> FinishedJob<F> {
+        let options = self.options;
+        FinishedJob(match self.work {
+            JobWork::MakeSpare { part_bytes } => spares::make(disk, options, part_bytes)
+                .map(|made| JobOutcome::Spares { expected: 1, made: made.into_iter().collect() }),
+            JobWork::Clear(obsolete) => wal::clear(disk, options, obsolete)
+                .map(|made| JobOutcome::Spares { expected: made.len(), made }),
+            JobWork::Write { draft, needed_bytes } => draft.write(disk, options, needed_bytes),
+            JobWork::Discard(draft) => draft.discard(disk, options).map(|()| JobOutcome::Nothing),
+            JobWork::Read(extract) => extract.read(disk),
+            JobWork::ReadEntries(read) => Ok(read.run(disk)),
+            JobWork::Decode(id, decode) => {
+                loading::decode(disk, id, decode);
+                Ok(JobOutcome::Nothing)
+            }
+            JobWork::Reread(rebuild) => loading::reread(disk, rebuild).map(|()| JobOutcome::Nothing),
+            JobWork::Unlink(name, _open) => {
+                wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| JobOutcome::Nothing)
+            }
+            JobWork::Close(file) => free(disk, options, &file).map(|()| JobOutcome::Nothing),
+            JobWork::Compute(work) => {
+                work();
+                Ok(JobOutcome::Nothing)
+            }
+            JobWork::Drop(unwanted) => {
+                drop(unwanted);
+                Ok(JobOutcome::Nothing)
+            }
+        })
+    }
+}
+
+/// Frees the blocks of an unlinked snapshot file in small steps.
+pub(super) fn free<D: Disk>(disk: &mut D, options: StorageOptions, file: &D::File) -> Result<(), WriteError> {
+    while disk.shorten(file, FREED_BYTES) {
+        match wal::sync(disk, options, "", file) {
+            Err(error) if !error.is_full => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+impl<F> fmt::Debug for JobWork<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::MakeSpare { .. } => "MakeSpare",
+            Self::Clear(_) => "Clear",
+            Self::Read(_) => "Read",
+            Self::ReadEntries(_) => "ReadEntries",
+            Self::Decode(..) => "Decode",
+            Self::Reread(_) => "Reread",
+            Self::Unlink(..) => "Unlink",
+            Self::Close(_) => "Close",
+            Self::Write { .. } => "Write",
+            Self::Discard(_) => "Discard",
+            Self::Compute(_) => "Compute",
+            Self::Drop(_) => "Drop",
+        })
+    }
+}

@@ -1,0 +1,458 @@
+//! Durable storage: the write-ahead log, snapshots and crash recovery.
+//!
+//! Raft requires that "persistent state on all servers" is "updated on stable storage before responding to
+//! RPCs" (Figure 2 of the Raft paper). All such state is stored as records in a single **log**: the
+//! directory's identity and boot number, the term and vote, the entries, and the peers' high-water marks.
+//! Each turn of the event loop needs at most one record, one write and one sync, and there is no second file
+//! that could disagree with the log.
+//!
+//! The log is split into numbered, fixed-size **segments** (see `segment` for the format). A segment is made
+//! from a **spare**, a preallocated file (`spares`), so that a sync never has to update file metadata. Later
+//! records override earlier ones: new entries replace the log from their first index on, and a new hard state
+//! replaces the old one. Even a truncation is therefore an append.
+//!
+//! Opening a directory reads the whole log (`recovery`). The log records how far it has been synced, which
+//! distinguishes a torn write from damage. A torn tail was never acknowledged and is dropped. Damage prevents
+//! the start, because a node that has lost part of its log could help to elect a leader that lacks committed
+//! entries.
+//!
+//! **A failed write or sync is fatal.** After a failed sync, Linux marks the pages as clean, and the next
+//! sync succeeds without storing them. [`Storage`] therefore rejects all later calls and the process must
+//! exit. The next process rewrites every record that it can read but cannot prove to be durable. The one
+//! exception is a full disk during the write of a snapshot or a spare: the unfinished file is removed and the
+//! log continues.
+//!
+//! A **snapshot** replaces the log up to an index (see `snapshot_file` for the format). Once a record refers
+//! to it, the older segments can be released and reused (`snapshots`). Until then, their entries can be read
+//! (`entry_index`). Every segment starts with a state record,
+//! so any segment can be the oldest. Checksums are salted with the segment number and the preceding record,
+//! so old data in a reused file is never mistaken for a record.
+//!
+//! One kind of damage cannot be detected. If power is lost before the next write or sync marker, damage to
+//! the last record looks like a torn write. Safety then depends on the other nodes.
+
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
+mod backup;
+mod disk;
+mod draft;
+mod entry_index;
+mod error;
+mod inspect;
+mod jobs;
+mod loading;
+mod reading;
+mod recovery;
+mod restore;
+mod salvage;
+mod segment;
+mod snapshot_file;
+mod snapshots;
+mod spares;
+mod state;
+mod wal;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::sync::{Arc, Weak};
+
+pub use backup::{BackupError, BackupWriter, read_backup};
+use bytes::Bytes;
+pub use disk::{Disk, FileDisk};
+use entry_index::EntryIndex;
+pub use error::{OpenError, WriteError};
+pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, Start, TornTail, has_joined, inspect};
+pub use jobs::{FinishedJob, Job, JobKind};
+use jobs::{JobOutcome, JobWork};
+use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot};
+use kvstore_core::worker::Wake;
+pub use reading::OpenSnapshot;
+use recovery::ClassifiedFiles;
+pub use restore::{RestoreError, restore};
+pub use salvage::{Damage, Loss, Salvaged, salvage};
+use segment::{PAGE_BYTES, RecordKind, record_bytes};
+use snapshot_file::is_snapshot_name;
+pub use snapshot_file::{SnapshotCheck, SnapshotFileError, encode as encode_backup};
+use snapshots::SnapshotInProgress;
+use state::{DurableState, LogSummary};
+use wal::{Obsolete, Wal};
+
+/// The default size of a log segment. `StorageOptions::for_log` chooses a smaller size for a small log.
+const MAX_SEGMENT_BYTES: u64 = 16 << 20;
+
+/// The memory for the most recent entries in [`Recovered::entries`], in bytes.
+const RECOVERED_BYTES: usize = 4 << 20;
+
+/// Settings for the storage layer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StorageOptions {
+    /// The size of new segments in bytes. It is rounded up to whole pages, with a minimum of four.
+    pub segment_bytes: u64,
+    /// Whether writes are synced; false only with `--unsafe-no-fsync`. Without syncs, a machine crash can
+    /// damage the log or lose its end.
+    pub sync: bool,
+    /// The cluster versions that this build supports. A log with any other version is rejected.
+    pub versions: VersionRange,
+}
+
+impl Default for StorageOptions {
+    fn default() -> Self {
+        Self { segment_bytes: MAX_SEGMENT_BYTES, sync: true, versions: VersionRange::SUPPORTED }
+    }
+}
+
+impl StorageOptions {
+    /// Returns options for a log that is compacted at `log_bytes`. A segment is at most a quarter of that
+    /// size, so that compaction can release whole segments.
+    #[must_use]
+    pub fn for_log(log_bytes: u64) -> Self {
+        Self { segment_bytes: (log_bytes / 4).min(MAX_SEGMENT_BYTES), ..Self::default() }
+    }
+
+    /// Returns how many bytes of a snapshot file to write between syncs. The amount is small, because a sync
+    /// of the log may have to wait for a sync of the snapshot.
+    fn part_bytes(self) -> u64 {
+        self.segment_bytes / 16
+    }
+
+    fn rounded(self) -> Self {
+        let page_bytes = PAGE_BYTES as u64;
+        let segment_bytes = self.segment_bytes.max(4 * page_bytes).next_multiple_of(page_bytes);
+        Self { segment_bytes, ..self }
+    }
+}
+
+/// The durable state that was read from a data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recovered {
+    /// The id of the node that owns the directory.
+    pub node: NodeId,
+    /// The random id that the directory was given when it was created.
+    pub incarnation: Incarnation,
+    /// The boot number of this run, which increases each time the directory is opened. It is already durable.
+    pub boot: BootNumber,
+    /// The most recently stored term and vote.
+    pub hard_state: HardState,
+    /// The snapshot that precedes the entries, if there is one.
+    pub snapshot: Option<RecoveredSnapshot>,
+    /// The log entries after the snapshot, or from index 1 if there is none.
+    ///
+    /// The log may not fit in memory, so [`Storage::open`] omits commands that precede the last 4 MiB, and
+    /// [`Storage::read_entries`] reads them later. It never omits the first entry of a term, or a command that this
+    /// program cannot decode. `inspect` omits nothing.
+    pub entries: Vec<Entry>,
+    /// The furthest progress known for each peer, sorted by id. Used to detect a peer that was rolled back.
+    pub peers: Vec<(Member, HighWaterMark)>,
+    /// The record of which cluster the directory has joined, or `None` if it has not joined one.
+    pub join_record: Option<JoinRecord>,
+}
+
+/// A complete, verified snapshot that was read from disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecoveredSnapshot {
+    /// The snapshot's last index, term, timestamp and configuration.
+    pub snapshot: Snapshot,
+    /// The serialized state machine, in the chunks in which it was written.
+    pub state: Vec<Bytes>,
+}
+
+/// A result of background disk work that the caller must handle.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StorageEvent {
+    /// The pending snapshot is complete and durable. It takes effect once [`Storage::save_snapshot`] or
+    /// [`Storage::install_snapshot`] records it in the log.
+    SnapshotWritten,
+    /// The pending snapshot does not fit on the disk and was abandoned.
+    NoSpaceForSnapshot,
+    /// The next log segment does not fit on the disk.
+    NoSpaceForSegment,
+    /// The contiguous entries that [`Storage::read_entries`] asked for. The log may have replaced them since.
+    EntriesRead(Vec<Entry>),
+}
+
+/// The changes that one turn of the event loop stores atomically.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Batch<'a> {
+    /// The new term and vote, or `None` if they are unchanged.
+    pub hard_state: Option<HardState>,
+    /// The new record of which cluster the directory has joined, or `None` if it is unchanged.
+    pub join_record: Option<JoinRecord>,
+    /// New entries. They replace any stored entries from their first index on.
+    pub entries: &'a [Entry],
+    /// The peers whose high-water mark (furthest known progress) has advanced, each with its new mark.
+    pub peers: &'a [(Member, HighWaterMark)],
+}
+
+impl Batch<'_> {
+    /// Returns whether the batch contains nothing to store.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        let has_state = self.hard_state.is_some() || self.join_record.is_some();
+        !has_state && self.entries.is_empty() && self.peers.is_empty()
+    }
+}
+
+/// Returns whether `name` is a file name that the storage layer uses.
+fn is_node_file_name(name: &str) -> bool {
+    recovery::UNFINISHED.contains(&name)
+        || name == spares::SPARE
+        || spares::is_recycled_name(name)
+        || wal::segment_number(name).is_some()
+        || is_snapshot_name(name)
+        || name == restore::UNFINISHED_RESTORE
+}
+
+/// The open write-ahead log and snapshots of one node.
+///
+/// Invariant: after one write has failed, nothing more is written and all later writes fail.
+#[derive(Debug)]
+pub struct Storage<D: Disk> {
+    disk: D,
+    wal: Wal<D::File>,
+    summary: LogSummary,
+    index: EntryIndex,
+    /// The first index of each read of entries in flight.
+    entry_reads: BTreeSet<LogIndex>,
+    /// The snapshot that is being created locally or received from the leader.
+    writing: Option<SnapshotInProgress<D::File>>,
+    /// Whether a background job is writing part of a snapshot file. That snapshot may have been abandoned
+    /// since the job started.
+    is_disk_writing: bool,
+    /// The results of jobs that the disk ran synchronously.
+    done: VecDeque<FinishedJob<D::File>>,
+    /// The open snapshot files, each with its snapshot's index.
+    opened: Vec<(LogIndex, Arc<D::File>)>,
+    /// The number of snapshot reads in flight.
+    reads: usize,
+    /// The number of jobs in flight that prepare or remove segment files.
+    segment_jobs: usize,
+    /// Obsolete snapshot files whose blocks are still being freed.
+    freeing: Vec<Weak<D::File>>,
+    failed: Option<WriteError>,
+}
+
+impl<D: Disk> Storage<D> {
+    /// Opens and recovers the data directory of `node`, initializing it if it is new. On return, the
+    /// recovered state and the new boot number are durable.
+    ///
+    /// `incarnation` must be random. A new directory adopts it as its id; otherwise it only determines how
+    /// much the boot number increases (see [`BootNumber::next`]). If this call is interrupted by a crash,
+    /// even on the first start, the next call completes the work.
+    ///
+    /// # Errors
+    /// See [`OpenError`]. A directory that fails validation is not modified.
+    pub fn open(
+        mut disk: D,
+        node: NodeId,
+        options: StorageOptions,
+        incarnation: Incarnation,
+    ) -> Result<(Self, Recovered), OpenError> {
+        recovery::check_restored(&mut disk)?;
+        Self::open_any(disk, node, options, incarnation)
+    }
+
+    /// Opens and recovers a data directory without checking for an unfinished restore, so that the restore
+    /// itself can use it.
+    fn open_any(
+        mut disk: D,
+        node: NodeId,
+        options: StorageOptions,
+        incarnation: Incarnation,
+    ) -> Result<(Self, Recovered), OpenError> {
+        let options = options.rounded();
+        let mut survey = None;
+        recovery::survey(&mut disk, Some(node), options.versions, RECOVERED_BYTES, &mut survey)?;
+        let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
+        let ClassifiedFiles { spares, useless } = recovery::sort_files(&mut disk, options, snapshot)?;
+        // Remove old snapshots only after `resume` has synced the log. Until then, the log record that refers
+        // to the newer snapshot may not be durable, and a crash could make an old snapshot necessary again.
+        let is_last = |name: &String| is_snapshot_name(name);
+        let (replaced, unfinished): (Vec<_>, Vec<_>) = useless.into_iter().partition(is_last);
+        recovery::remove(&mut disk, &unfinished)?;
+        let found = survey.as_mut().map(|survey| (survey.snapshot.take(), survey.take_entries()));
+        let (snapshot, entries) = found.unwrap_or_default();
+        let index = survey.as_mut().map(|survey| std::mem::take(&mut survey.index)).unwrap_or_default();
+        let (wal, summary) = match survey {
+            Some(survey) => recovery::resume(&mut disk, options, survey, spares, incarnation.0)?,
+            None => {
+                let mut summary = LogSummary::new(DurableState::new(node, incarnation));
+                summary.state.boot = summary.state.boot.next(0);
+                (Wal::bootstrap(&mut disk, options, &summary, spares)?, summary)
+            }
+        };
+        recovery::remove(&mut disk, &replaced)?;
+        let recovered = recovered(&summary.state, snapshot, entries);
+        let storage = Self {
+            disk,
+            wal,
+            summary,
+            index,
+            entry_reads: BTreeSet::new(),
+            writing: None,
+            is_disk_writing: false,
+            done: VecDeque::new(),
+            opened: Vec::new(),
+            freeing: Vec::new(),
+            reads: 0,
+            segment_jobs: 0,
+            failed: None,
+        };
+        Ok((storage, recovered))
+    }
+
+    /// Stores a batch atomically, with one write and one sync. Does nothing if the batch is empty. Once this
+    /// returns, the batch is durable and may be acknowledged.
+    ///
+    /// # Errors
+    /// Fails if this or any earlier write or sync failed. The process must then exit.
+    ///
+    /// # Panics
+    /// Panics if the batch contradicts the stored state: a gap in the entries, a decreasing term, an entry
+    /// with a term above the hard state's, a second vote in one term, or an entry 1 that is not a
+    /// configuration.
+    pub fn persist(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
+        if batch.is_empty() {
+            return self.usable();
+        }
+        let contradiction = self.summary.contradiction(batch);
+        assert!(contradiction.is_none(), "this must never be stored: {}", contradiction.unwrap_or_default());
+        let payload = state::encode_batch(batch);
+        self.write(|wal, disk, summary| wal.append(disk, summary, (RecordKind::Batch, &payload)))?;
+        self.summary.apply(batch);
+        let (segment, end) = self.wal.end();
+        self.index.add(batch.entries, segment, end - record_bytes(payload.len())..end);
+        Ok(())
+    }
+
+    /// Returns the index and term after which all entries are on disk, followed by those of the first entry of each
+    /// later term.
+    #[must_use]
+    pub fn term_starts(&self) -> &[(LogIndex, Term)] {
+        self.summary.term_starts()
+    }
+
+    /// Drops the high-water mark (furthest known progress) of a removed member. The change is stored when the
+    /// next log segment is started.
+    pub fn forget(&mut self, member: Member) {
+        self.summary.state.peers.remove(&member);
+    }
+
+    /// Writes a small marker record that says how far the log is synced, unless the log already contains that
+    /// position. The marker itself is not synced, so this is cheap. Call this before acknowledging stored
+    /// data, so that recovery does not mistake damage to that data for an interrupted write.
+    ///
+    /// # Errors
+    /// The same as for [`Storage::persist`].
+    pub fn mark_synced(&mut self) -> Result<(), WriteError> {
+        self.write(|wal, disk, _| wal.mark_synced(disk))
+    }
+
+    /// Starts to preallocate the file for the next log segment, unless one is ready or in progress, or the
+    /// log has barely grown since startup. Call this in every turn of the event loop. A [`StorageEvent`]
+    /// reports a full disk.
+    pub fn prepare_segment(&mut self) {
+        if self.wal.wants_spare() {
+            self.wal.spares().expect_one();
+            let part_bytes = self.wal.spares().part_bytes();
+            self.begin(JobWork::MakeSpare { part_bytes });
+        }
+    }
+
+    /// Removes all spare (preallocated) segment files except one, to free space on a nearly full disk.
+    pub fn give_back(&mut self) {
+        let surplus = self.wal.spares().take_surplus();
+        if !surplus.is_empty() {
+            self.begin(JobWork::Clear(surplus.into_iter().map(Obsolete::File).collect()));
+        }
+    }
+
+    /// Moves disk jobs to background threads, if the disk supports that. `wake` is called when a job
+    /// completes; call [`Storage::next_event`] to get the result.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be spawned.
+    pub fn start_workers(&mut self, wake: &Wake) -> io::Result<()> {
+        self.disk.start_workers(wake)
+    }
+
+    /// Returns whether a disk job ran synchronously and its result is waiting. Such a job does not wake the
+    /// event loop, so call [`Storage::next_event`] before sleeping.
+    #[must_use]
+    pub fn has_news(&self) -> bool {
+        !self.done.is_empty()
+    }
+
+    /// Processes completed disk jobs and returns the next event, if any. Call this in every turn.
+    ///
+    /// # Errors
+    /// The same as for [`Storage::persist`].
+    pub fn next_event(&mut self) -> Result<Option<StorageEvent>, WriteError> {
+        self.usable()?;
+        self.close_replaced();
+        while let Some(FinishedJob(outcome)) = self.done.pop_front().or_else(|| self.disk.next_done()) {
+            self.failed = outcome.as_ref().err().cloned();
+            let event = match outcome? {
+                JobOutcome::Written(draft) => self.on_part_written(Some(draft)),
+                JobOutcome::NoSpaceForSnapshot => self.on_part_written(None),
+                JobOutcome::Spares { expected, made } => {
+                    self.segment_jobs -= 1;
+                    let is_full = made.len() < expected;
+                    self.wal.spares().on_made(expected, made);
+                    is_full.then_some(StorageEvent::NoSpaceForSegment)
+                }
+                JobOutcome::Read(to, bytes) => {
+                    self.reads -= 1;
+                    // Sending fails if the reader has gone away, which is harmless.
+                    _ = to.send(bytes);
+                    None
+                }
+                JobOutcome::Entries(read, entries) => self.on_entries_read(&read, entries)?,
+                JobOutcome::Nothing => None,
+            };
+            if event.is_some() {
+                return Ok(event);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Starts a disk job, unless an earlier write has failed.
+    fn begin(&mut self, work: JobWork<D::File>) {
+        if self.failed.is_none() {
+            self.segment_jobs += usize::from(matches!(work, JobWork::MakeSpare { .. } | JobWork::Clear(_)));
+            let job = Job { options: self.wal.options(), work };
+            self.done.extend(self.disk.begin(job));
+        }
+    }
+
+    /// Returns the configured size of a log segment, in bytes.
+    #[must_use]
+    pub fn segment_bytes(&self) -> u64 {
+        self.wal.segment_bytes()
+    }
+
+    fn usable(&self) -> Result<(), WriteError> {
+        self.failed.clone().map_or(Ok(()), Err)
+    }
+
+    fn write<T>(
+        &mut self,
+        act: impl FnOnce(&mut Wal<D::File>, &mut D, &LogSummary) -> Result<T, WriteError>,
+    ) -> Result<T, WriteError> {
+        self.usable()?;
+        let result = act(&mut self.wal, &mut self.disk, &self.summary);
+        self.failed = result.as_ref().err().cloned();
+        result
+    }
+}
+
+fn recovered(state: &DurableState, snapshot: Option<RecoveredSnapshot>, entries: Vec<Entry>) -> Recovered {
+    let DurableState { node, incarnation, boot, hard_state, join_record, .. } = *state;
+    let peers = state.peers.iter().map(|(id, high_water_mark)| (*id, *high_water_mark)).collect();
+    Recovered { node, incarnation, boot, hard_state, snapshot, entries, peers, join_record }
+}

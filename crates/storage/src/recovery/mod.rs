@@ -1,0 +1,520 @@
+//! Crash recovery: rebuilds a node's durable state from its data directory.
+//!
+//! [`survey`] and [`sort_files`] read and validate the directory without modifying it. `inspect` calls them
+//! too, so its verdict matches that of a real start. [`remove`] and [`resume`] then clean up, sync everything
+//! that may not be durable, and reopen the log for writing. A rejected directory is never modified.
+//!
+//! **Torn tail or damage?** A crash can only corrupt the unsynced end of the last segment. Let *b* be the
+//! first missing or invalid record. It is a torn tail **if and only if** it is in the last segment and no
+//! header in that segment, before or after *b*, says that the log was synced up to *b* or beyond. Such a
+//! record was never acknowledged and is dropped. Anything else is damage, and the node does not start.
+//!
+//! Dropped bytes stay in the file until they are overwritten, but cannot become valid again. The next record
+//! starts at the same offset and contains the new boot number, so the checksum chain diverges. Any sync
+//! positions in the dropped bytes remain true.
+
+mod entries;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::wire::DecodeError;
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Entry, Payload, SnapshotId};
+use kvstore_core::wire::layout::take_whole;
+
+use self::entries::ReplayedEntries;
+use super::disk::{self, Disk};
+use super::draft::UNFINISHED_SNAPSHOT;
+use super::entry_index::EntryIndex;
+use super::restore::UNFINISHED_RESTORE;
+use super::segment::{
+    HeaderError, PAGE_BYTES, Record, RecordKind, Scan, SegmentHeader, page_floor, record_bytes, scan,
+};
+use super::snapshot_file::{SnapshotCheck, SnapshotFileError, is_snapshot_name, snapshot_name};
+use super::spares::{SPARE, Spares, UNFINISHED_SPARE, is_recycled_name};
+use super::state::{DurableState, LogSummary, StoredBatch};
+use super::wal::{
+    self, Active, RecordChain, RetainedSegment, UNFINISHED_SEGMENT, Wal, segment_name, segment_number,
+};
+use super::{Batch, OpenError, RecoveredSnapshot, StorageOptions, WriteError, segment, snapshot_file};
+
+/// The names of temporary files. The log never depends on them, so recovery removes them.
+pub(super) const UNFINISHED: [&str; 3] = [UNFINISHED_SPARE, UNFINISHED_SNAPSHOT, UNFINISHED_SEGMENT];
+
+/// The state that has been replayed from a data directory so far.
+#[derive(Debug)]
+pub(super) struct Survey<F> {
+    summary: LogSummary,
+    /// The log entries replayed so far from the segments on disk.
+    entries: ReplayedEntries,
+    pub(super) index: EntryIndex,
+    /// The index just before the first replayed entry, or of the snapshot once it has been loaded.
+    base: LogIndex,
+    /// The snapshot that precedes the entries, once it has been loaded.
+    pub(super) snapshot: Option<RecoveredSnapshot>,
+    held: VecDeque<RetainedSegment>,
+    last: Segment<F>,
+    /// Segments that were written with syncing disabled, and so may not be durable.
+    unproven: Vec<(String, F)>,
+}
+
+/// A segment that has been read into memory and scanned.
+#[derive(Debug)]
+pub(super) struct Segment<F> {
+    pub(super) name: String,
+    file: F,
+    pub(super) header: SegmentHeader,
+    pub(super) bytes: Vec<u8>,
+    pub(super) scan: Scan,
+}
+
+/// The files other than segments, divided into those to keep and those to remove.
+#[derive(Debug)]
+pub(super) struct ClassifiedFiles {
+    /// The spare (preallocated) segment files to keep. All have the configured segment size.
+    pub(super) spares: Spares,
+    /// The files to remove: temporary files, preallocated segment files that are surplus or have the wrong
+    /// size, and snapshots other than the current one.
+    pub(super) useless: Vec<String>,
+}
+
+/// Decides which snapshots, temporary files and spare (preallocated) segment files to keep and which to
+/// remove.
+pub(super) fn sort_files<D: Disk>(
+    disk: &mut D,
+    options: StorageOptions,
+    snapshot: Option<SnapshotId>,
+) -> Result<ClassifiedFiles, OpenError> {
+    let named = snapshot.map(|snapshot| snapshot_name(snapshot.index));
+    let (mut spares, mut useless) = (Spares::default(), Vec::new());
+    for name in list(disk)? {
+        let is_spare = name == SPARE || is_recycled_name(&name);
+        if is_spare {
+            let file = read(disk, &name, |disk| disk.open(&name))?;
+            let size_bytes = read(disk, &name, |disk| disk.size(&file))?;
+            if size_bytes == options.segment_bytes && spares.is_below_limit() {
+                spares.add(name);
+                continue;
+            }
+        }
+        let is_unnamed = is_snapshot_name(&name) && Some(&name) != named.as_ref();
+        if is_spare || is_unnamed || UNFINISHED.contains(&name.as_str()) {
+            useless.push(name);
+        }
+    }
+    Ok(ClassifiedFiles { spares, useless })
+}
+
+/// Removes the named files, ignoring any that do not exist.
+pub(super) fn remove<D: Disk>(disk: &mut D, names: &[String]) -> Result<(), WriteError> {
+    names.iter().try_for_each(|name| wal::remove(disk, name))
+}
+
+/// Returns the numbers of all segment files in ascending order.
+pub(super) fn segment_numbers<D: Disk>(disk: &mut D) -> Result<Vec<u64>, OpenError> {
+    let mut numbers: Vec<u64> = list(disk)?.iter().filter_map(|name| segment_number(name)).collect();
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+/// Replays the whole log into `survey`, which stays `None` for a new directory. If `node` is given, the log
+/// must belong to that node. After an error, `survey` holds the state replayed so far. `entry_bytes` limits
+/// the memory for the most recent entries.
+pub(super) fn survey<D: Disk>(
+    disk: &mut D,
+    node: Option<NodeId>,
+    versions: VersionRange,
+    entry_bytes: usize,
+    survey: &mut Option<Survey<D::File>>,
+) -> Result<(), OpenError> {
+    for number in segment_numbers(disk)? {
+        let node = node.or(survey.as_ref().map(|survey| survey.last.header.node));
+        let segment = read_segment(disk, number, node)?;
+        match survey {
+            None => survey.insert(begin(disk, segment, entry_bytes)?).replay(disk)?,
+            Some(survey) => follow(disk, survey, segment)?,
+        }
+    }
+    let Some(survey) = survey else { return check_new(disk) };
+    let Segment { name, scan, .. } = &survey.last;
+    if scan.claimed > scan.last {
+        let what = format!("record {} was stored and cannot be read", scan.last + 1);
+        return Err(damaged(disk, name, scan.end, what));
+    }
+    survey.join_snapshot(disk)?;
+    survey.check_cluster_version(disk, versions)
+}
+
+/// Checks that a directory without log segments is really new. A snapshot or an old segment kept for reuse
+/// proves that a log existed, so the directory is then reported as damaged.
+fn check_new<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
+    let names = list(disk)?;
+    if let Some(name) = names.iter().filter(|name| is_snapshot_name(name)).max() {
+        let what = "the log that continues after this snapshot is missing";
+        return Err(damaged(disk, name, 0, what.to_owned()));
+    }
+    match names.iter().filter(|name| is_recycled_name(name)).max() {
+        Some(name) => Err(damaged(disk, name, 0, "the rest of its log is missing".to_owned())),
+        None => Ok(()),
+    }
+}
+
+/// Makes the recovered state durable and records a new boot number, whose increment depends on the random
+/// value `drawn`. Returns the log, open for appending, and its summary.
+pub(super) fn resume<D: Disk>(
+    disk: &mut D,
+    options: StorageOptions,
+    survey: Survey<D::File>,
+    spares: Spares,
+    drawn: u64,
+) -> Result<(Wal<D::File>, LogSummary), WriteError> {
+    let Survey { mut summary, last: Segment { name, file, header, bytes, scan }, unproven, held, .. } =
+        survey;
+    // The previous process may have created or renamed files without syncing the directory.
+    wal::sync_names(disk, options)?;
+    for (name, file) in &unproven {
+        wal::sync(disk, options, name, file)?;
+    }
+    if let Some(SnapshotId { index, .. }) = summary.state.snapshot {
+        // Sync the snapshot too, because the previous process may have run with `--unsafe-no-fsync`.
+        let name = snapshot_name(index);
+        let file = disk.open(&name).map_err(|cause| wal::failed(disk, "open", &name, &cause))?;
+        wal::sync(disk, options, &name, &file)?;
+    }
+    let first_unproven = scan.records.iter().find(|record| record.header.link.number > scan.claimed);
+    let tail = bytes[page_floor(scan.end)..scan.end].to_vec();
+    let active = Active { file, name, header, offset: scan.end, tail };
+    let chain = RecordChain { checksum: scan.chain, last: scan.last };
+    let mut wal = Wal::resume(options, active, chain, scan.claimed, (spares, held));
+    if let Some(record) = first_unproven {
+        let from = page_floor(record.offset);
+        wal.rewrite(disk, from, &bytes[from..scan.end])?;
+    }
+    summary.state.boot = summary.state.boot.next(drawn);
+    wal.append(disk, &summary, (RecordKind::State, &summary.state.encode()))?;
+    wal.mark_synced(disk)?;
+    Ok((wal, summary))
+}
+
+/// Reads and scans one segment. If `node` is given, the segment must belong to that node.
+pub(super) fn read_segment<D: Disk>(
+    disk: &mut D,
+    number: u64,
+    node: Option<NodeId>,
+) -> Result<Segment<D::File>, OpenError> {
+    let name = segment_name(number);
+    let file = read(disk, &name, |disk| disk.open(&name))?;
+    let size_bytes = read(disk, &name, |disk| disk.size(&file))?;
+    if size_bytes < PAGE_BYTES as u64 {
+        return Err(damaged(disk, &name, size_bytes as usize, "the file is truncated".to_owned()));
+    }
+    let mut bytes = vec![0; PAGE_BYTES];
+    read(disk, &name, |disk| disk::read_exact(disk, &file, 0, &mut bytes))?;
+    let header = SegmentHeader::decode(&bytes).map_err(|error| match error {
+        HeaderError::Damaged => damaged(disk, &name, 0, "its header page is invalid".to_owned()),
+        HeaderError::Version(version) => {
+            OpenError::UnknownVersion { path: disk.path_of(&name), version, read: segment::VERSION }
+        }
+    })?;
+    if header.segment != number || header.size_bytes != size_bytes || size_bytes % PAGE_BYTES as u64 != 0 {
+        let (was, of) = (header.segment, header.size_bytes);
+        let what = format!(
+            "the file's name or size ({size_bytes} bytes) does not match its header (segment {was}, {of} \
+             bytes)"
+        );
+        return Err(damaged(disk, &name, 0, what));
+    }
+    if let Some(asked) = node.filter(|node| *node != header.node) {
+        return Err(OpenError::OtherNode { path: disk.path_of(&name), found: header.node, asked });
+    }
+    bytes.resize(size_bytes as usize, 0);
+    let rest = &mut bytes[PAGE_BYTES..];
+    read(disk, &name, |disk| disk::read_exact(disk, &file, PAGE_BYTES as u64, rest))?;
+    let scan = scan(&bytes, &header);
+    Ok(Segment { name, file, header, bytes, scan })
+}
+
+fn begin<D: Disk>(
+    disk: &D,
+    segment: Segment<D::File>,
+    entry_bytes: usize,
+) -> Result<Survey<D::File>, OpenError> {
+    let summary = if segment.header.segment == 1 {
+        LogSummary::new(DurableState::new(segment.header.node, segment.header.incarnation))
+    } else {
+        oldest_state(disk, &segment)?
+    };
+    Ok(Survey {
+        base: summary.state.last.0,
+        summary,
+        entries: ReplayedEntries::new(entry_bytes),
+        index: EntryIndex::default(),
+        snapshot: None,
+        held: VecDeque::from([RetainedSegment::of(&segment.header)]),
+        last: segment,
+        unproven: Vec::new(),
+    })
+}
+
+/// Decodes the state record at the start of the oldest segment, where replay begins. `join_snapshot` checks
+/// later that a snapshot covers the entries before this segment.
+fn oldest_state<D: Disk>(disk: &D, segment: &Segment<D::File>) -> Result<LogSummary, OpenError> {
+    let first = segment.scan.records.first().filter(|record| record.header.kind == RecordKind::State);
+    let Some(record) = first else { return Err(stateless(disk, &segment.name)) };
+    let payload = Bytes::copy_from_slice(&segment.bytes[record.payload.clone()]);
+    let state = DurableState::decode(payload).map_err(|cause| {
+        let (path, offset) = (disk.path_of(&segment.name), record.offset as u64);
+        OpenError::not_understood(path, offset, cause)
+    })?;
+    if state.node != segment.header.node || state.incarnation != segment.header.incarnation {
+        let what = "its state record belongs to another directory".to_owned();
+        return Err(damaged(disk, &segment.name, record.offset, what));
+    }
+    Ok(LogSummary::resume(state))
+}
+
+fn stateless<D: Disk>(disk: &D, name: &str) -> OpenError {
+    damaged(disk, name, PAGE_BYTES, "the state record at the start of the segment is missing".to_owned())
+}
+
+fn follow<D: Disk>(disk: &D, survey: &mut Survey<D::File>, next: Segment<D::File>) -> Result<(), OpenError> {
+    let last = std::mem::replace(&mut survey.last, next);
+    let next = &survey.last;
+    let continues = next.header.segment == last.header.segment + 1
+        && next.header.incarnation == last.header.incarnation
+        && next.header.first_record == last.scan.last + 1
+        && next.header.previous == last.scan.chain;
+    if !continues {
+        let what =
+            format!("record {} is damaged or missing: {} does not follow", last.scan.last + 1, next.name);
+        return Err(damaged(disk, &last.name, last.scan.end, what));
+    }
+    if next.header.synced_upto < next.header.first_record {
+        survey.unproven.push((last.name, last.file));
+    }
+    survey.held.push_back(RetainedSegment::of(&survey.last.header));
+    survey.replay(disk)
+}
+
+impl<F> Survey<F> {
+    /// Returns the id of the latest snapshot that the log refers to.
+    pub(super) fn snapshot_id(&self) -> Option<SnapshotId> {
+        self.summary.state.snapshot
+    }
+
+    /// Returns the replayed state, without the entries and the snapshot's contents.
+    pub(super) fn summary(&self) -> &LogSummary {
+        &self.summary
+    }
+
+    /// Takes the replayed entries that follow the snapshot.
+    pub(super) fn take_entries(&mut self) -> Vec<Entry> {
+        self.entries.take_after(self.base)
+    }
+
+    /// Returns the most recently read segment.
+    pub(super) fn last(&self) -> &Segment<F> {
+        &self.last
+    }
+
+    /// Applies the records of the most recently read segment.
+    fn replay<D: Disk<File = F>>(&mut self, disk: &D) -> Result<(), OpenError> {
+        let records = std::mem::take(&mut self.last.scan.records);
+        if records.first().is_none_or(|first| first.header.kind != RecordKind::State) {
+            return Err(stateless(disk, &self.last.name));
+        }
+        for record in &records {
+            let payload = Bytes::copy_from_slice(&self.last.bytes[record.payload.clone()]);
+            let contradiction = match record.header.kind {
+                RecordKind::State => self.replay_state(payload),
+                RecordKind::Batch => self.replay_batch(record.offset, payload),
+                RecordKind::Snapshot => self.replay_snapshot(payload),
+                RecordKind::Marker => unreachable!("a scan never returns marker records"),
+            };
+            self.reject(disk, record, contradiction)?;
+        }
+        self.last.scan.records = records;
+        Ok(())
+    }
+
+    fn replay_state(&mut self, payload: Bytes) -> Result<Option<String>, DecodeError> {
+        let state = DurableState::decode(payload)?;
+        let known = &self.summary.state;
+        if state.node != known.node || state.incarnation != known.incarnation || state.boot < known.boot {
+            return Ok(Some("its state record belongs to another directory".to_owned()));
+        }
+        if state.last != known.last || state.snapshot != known.snapshot {
+            return Ok(Some("its state record belongs to another log".to_owned()));
+        }
+        let batch = Batch { hard_state: Some(state.hard_state), ..Batch::default() };
+        let contradiction = self.summary.contradiction(&batch);
+        self.summary.state = state;
+        Ok(contradiction)
+    }
+
+    fn replay_batch(&mut self, offset: usize, payload: Bytes) -> Result<Option<String>, DecodeError> {
+        let bytes = offset..offset + record_bytes(payload.len());
+        let stored = StoredBatch::decode(payload)?;
+        let contradiction = self.summary.contradiction(&stored.as_batch());
+        if contradiction.is_none() {
+            self.summary.apply(&stored.as_batch());
+            self.index.add(&stored.entries, &self.last.header, bytes);
+            for entry in stored.entries {
+                self.base = self.base.min(entry.index.prev());
+                self.entries.push(entry);
+            }
+        }
+        Ok(contradiction)
+    }
+
+    fn replay_snapshot(&mut self, payload: Bytes) -> Result<Option<String>, DecodeError> {
+        // `resets_log` means that the snapshot replaces all earlier entries.
+        let (id, resets_log): (SnapshotId, bool) = take_whole(payload)?;
+        let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
+        if contradiction.is_none() {
+            self.summary.apply_snapshot(id, resets_log);
+            if resets_log {
+                self.entries.truncate_from(LogIndex::ZERO);
+                self.index = EntryIndex::default();
+                self.base = id.index;
+            }
+        }
+        Ok(contradiction)
+    }
+
+    /// Loads the snapshot that the log refers to, and skips the entries that it covers. Without a snapshot,
+    /// the log must start at index 1.
+    fn join_snapshot<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), OpenError> {
+        let snapshot = self.summary.state.snapshot;
+        let start = snapshot.map_or(LogIndex::ZERO, |snapshot| snapshot.index);
+        let oldest = segment_name(self.held[0].segment);
+        if self.base > start {
+            let (first, last) = (start.next(), self.base);
+            let what = format!("entries {first} to {last} are missing: they were in earlier segments");
+            return Err(damaged(disk, &oldest, 0, what));
+        }
+        if start > self.summary.state.last.0 {
+            let what = format!("it refers to a snapshot up to entry {start}, but the log ends before that");
+            return Err(damaged(disk, &oldest, 0, what));
+        }
+        self.base = start;
+        if let Some(id) = snapshot {
+            let recovered = read_named_snapshot(disk, &id)?;
+            self.snapshot = Some(recovered);
+        }
+        Ok(())
+    }
+
+    /// Checks that this build supports the cluster version in the latest configuration. A build that no
+    /// longer supports that version would write data that the other members cannot read.
+    fn check_cluster_version<D: Disk<File = F>>(
+        &self,
+        disk: &D,
+        versions: VersionRange,
+    ) -> Result<(), OpenError> {
+        let of_entry = |entry: &Entry| match &entry.payload {
+            Payload::Configuration(configuration) => Some(configuration.cluster_version),
+            Payload::NoOp { .. } | Payload::Command(_) => None,
+        };
+        let of_snapshot = self.snapshot.as_ref().map(|known| known.snapshot.configuration.cluster_version);
+        let mut after_snapshot = self.entries.iter().rev().take_while(|entry| entry.index > self.base);
+        let cluster_version = after_snapshot.find_map(of_entry).or(of_snapshot);
+        let checked = cluster_version.map_or(Ok(()), |cluster_version| versions.check(cluster_version));
+        checked.map_err(|cause| OpenError::ClusterVersion { path: disk.path_of(&self.last.name), cause })
+    }
+
+    fn reject<D: Disk<File = F>>(
+        &self,
+        disk: &D,
+        record: &Record,
+        contradiction: Result<Option<String>, DecodeError>,
+    ) -> Result<(), OpenError> {
+        match contradiction {
+            Ok(None) => Ok(()),
+            Ok(Some(what)) => Err(damaged(disk, &self.last.name, record.offset, what)),
+            Err(cause) => {
+                let (path, offset) = (disk.path_of(&self.last.name), record.offset as u64);
+                Err(OpenError::not_understood(path, offset, cause))
+            }
+        }
+    }
+}
+
+/// Returns an error if the directory contains `restore.part`, the file that marks an unfinished restore.
+pub(super) fn check_restored<D: Disk>(disk: &mut D) -> Result<(), OpenError> {
+    match list(disk)?.iter().any(|name| name == UNFINISHED_RESTORE) {
+        true => Err(OpenError::UnfinishedRestore { path: disk.path_of("") }),
+        false => Ok(()),
+    }
+}
+
+/// Reads the snapshot `id` and checks that the file matches that id.
+fn read_named_snapshot<D: Disk>(disk: &mut D, id: &SnapshotId) -> Result<RecoveredSnapshot, OpenError> {
+    let name = snapshot_name(id.index);
+    if !list(disk)?.contains(&name) {
+        return Err(damaged(disk, &name, 0, "the snapshot that the log depends on is missing".to_owned()));
+    }
+    let (snapshot, found) = read_snapshot(disk, &name)?;
+    if found != *id {
+        let what = format!("the file contains snapshot {found:?}, but the log expects {id:?}");
+        return Err(damaged(disk, &name, 0, what));
+    }
+    Ok(snapshot)
+}
+
+/// Reads and verifies a whole snapshot file.
+pub(super) fn read_snapshot<D: Disk>(
+    disk: &mut D,
+    name: &str,
+) -> Result<(RecoveredSnapshot, SnapshotId), OpenError> {
+    const SLICE_BYTES: u64 = 256 << 10;
+    let file = read(disk, name, |disk| disk.open(name))?;
+    let size_bytes = read(disk, name, |disk| disk.size(&file))?;
+    let (mut check, mut state, mut offset) = (SnapshotCheck::default(), Vec::new(), 0);
+    while offset < size_bytes {
+        let mut slice = vec![0; SLICE_BYTES.min(size_bytes - offset) as usize];
+        read(disk, name, |disk| disk::read_exact(disk, &file, offset, &mut slice))?;
+        offset += slice.len() as u64;
+        let payloads = check.feed(&slice).map_err(|error| snapshot_error(disk, name, error))?;
+        // Copy each payload out of the read buffer. A slice would keep the whole buffer allocated until the
+        // state machine is built.
+        state.extend(payloads.iter().map(|payload| Bytes::copy_from_slice(payload)));
+    }
+    let (snapshot, id) = check.finish().map_err(|error| snapshot_error(disk, name, error))?;
+    Ok((RecoveredSnapshot { snapshot, state }, id))
+}
+
+fn snapshot_error<D: Disk>(disk: &D, name: &str, error: SnapshotFileError) -> OpenError {
+    let path = disk.path_of(name);
+    match error {
+        SnapshotFileError::Damaged { offset, what } => {
+            OpenError::Damaged { path, offset, what: what.to_owned() }
+        }
+        SnapshotFileError::NotASnapshot => OpenError::Damaged { path, offset: 0, what: error.to_string() },
+        SnapshotFileError::UnknownVersion(version) => {
+            OpenError::UnknownVersion { path, version, read: snapshot_file::VERSION }
+        }
+        SnapshotFileError::NotUnderstood(cause) => OpenError::not_understood(path, 0, cause),
+    }
+}
+
+pub(super) fn list<D: Disk>(disk: &mut D) -> Result<Vec<String>, OpenError> {
+    read(disk, "", Disk::list)
+}
+
+pub(super) fn read<D: Disk, T>(
+    disk: &mut D,
+    name: &str,
+    act: impl FnOnce(&mut D) -> std::io::Result<T>,
+) -> Result<T, OpenError> {
+    act(disk).map_err(|cause| OpenError::Read { path: disk.path_of(name), cause })
+}
+
+fn damaged<D: Disk>(disk: &D, name: &str, offset: usize, what: String) -> OpenError {
+    OpenError::Damaged { path: disk.path_of(name), offset: offset as u64, what }
+}
+
+#[cfg(test)]
+mod tests;

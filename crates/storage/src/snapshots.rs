@@ -1,0 +1,380 @@
+//! Saves local snapshots, installs received ones, and releases the log that they replace.
+//!
+//! Crash safety depends on this order:
+//!
+//! 1. The file is written and synced in parts, under a temporary name.
+//! 2. The file is renamed and the directory is synced.
+//! 3. A log record identifies the file by size and checksum, and says that it replaces the log up to its
+//!    index.
+//! 4. The previous snapshot is released. The older segments follow when the caller no longer wants their entries.
+//!
+//! A crash between two steps leaves either an unreferenced file or obsolete segments, and the next process
+//! cleans up both.
+//!
+//! The event loop blocks only for step 3. Steps 1 and 2 are background jobs ([`super::jobs`]) whose
+//! completion is reported by [`StorageEvent::SnapshotWritten`].
+
+use std::sync::mpsc::{self, Receiver};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::entry::{Snapshot, SnapshotId};
+use kvstore_core::wire::layout::to_bytes;
+
+use super::disk::Disk;
+use super::draft::Draft;
+use super::entry_index::EntryIndex;
+use super::jobs::JobWork;
+use super::segment::RecordKind;
+use super::snapshot_file::{self, SnapshotCheck, SnapshotFileError, snapshot_name};
+use super::wal::Obsolete;
+use super::{Storage, StorageEvent, WriteError};
+
+/// A node stops accepting snapshot chunks once this many received bytes are waiting to be written to disk.
+/// The last accepted chunk may exceed the limit.
+const MAX_WAITING_BYTES: usize = 4 << 20;
+
+/// The snapshot that is being created locally or received from the leader.
+///
+/// Invariant: `draft` is `None` exactly while a disk job owns it.
+#[derive(Debug)]
+pub(super) struct SnapshotInProgress<F> {
+    content: Content,
+    /// The expected file size, which is an estimate for a local snapshot.
+    expected_bytes: u64,
+    /// The disk space that the snapshot file uses so far, including the part that is being written.
+    taken_bytes: u64,
+    /// Received bytes that have not been passed to a disk job yet.
+    waiting: Vec<Bytes>,
+    draft: Option<Draft<F>>,
+}
+
+#[derive(Debug)]
+enum Content {
+    /// A snapshot of the local state machine.
+    Local(Snapshot),
+    /// A snapshot that is still being received, and is verified as it arrives.
+    Partial(SnapshotId, SnapshotCheck),
+    /// A snapshot that has been received completely.
+    Whole(SnapshotId, Snapshot),
+}
+
+impl<F> SnapshotInProgress<F> {
+    fn new(content: Content, expected_bytes: u64, draft: Draft<F>) -> Self {
+        Self { content, expected_bytes, taken_bytes: 0, waiting: Vec::new(), draft: Some(draft) }
+    }
+
+    /// Verifies the next received bytes and queues them for writing. Returns the chunks of serialized state
+    /// that are now complete.
+    fn receive(&mut self, bytes: Bytes) -> Result<Vec<Bytes>, SnapshotFileError> {
+        let Content::Partial(id, check) = &mut self.content else {
+            panic!("received snapshot bytes while no transfer is in progress")
+        };
+        let payloads = check.feed(&bytes)?;
+        if check.fed_bytes() >= id.bytes {
+            let (snapshot, id) = std::mem::take(check).finish()?;
+            self.content = Content::Whole(id, snapshot);
+        }
+        self.waiting.push(bytes);
+        Ok(payloads)
+    }
+
+    /// Passes the received bytes to the draft (the unfinished snapshot file). If the draft then has bytes to
+    /// write, removes and returns it for a disk job.
+    fn take_draft(&mut self) -> Option<Draft<F>> {
+        let draft = self.draft.as_mut()?;
+        if !draft.has_more() && !draft.is_named() && !self.waiting.is_empty() {
+            let name = match &self.content {
+                Content::Whole(id, _) => Some(snapshot_name(id.index)),
+                Content::Local(_) | Content::Partial(..) => None,
+            };
+            draft.give(Box::new(std::mem::take(&mut self.waiting).into_iter()), name);
+        }
+        self.draft.take_if(|draft| draft.has_more())
+    }
+}
+
+impl<D: Disk> Storage<D> {
+    /// Returns the id of the current snapshot, if there is one.
+    #[must_use]
+    pub fn snapshot_id(&self) -> Option<SnapshotId> {
+        self.summary.state.snapshot
+    }
+
+    /// Starts to write a snapshot of the local state, abandoning any pending snapshot. All entries that the
+    /// snapshot covers must be durable. `state` yields about `expected_bytes` in chunks, and is iterated and
+    /// dropped by the disk worker. A [`StorageEvent`] reports the result.
+    pub fn write_snapshot(
+        &mut self,
+        snapshot: Snapshot,
+        expected_bytes: u64,
+        state: impl Iterator<Item = Bytes> + Send + 'static,
+    ) {
+        self.abandon_snapshot();
+        let mut draft = Draft::new();
+        let name = snapshot_name(snapshot.index);
+        draft.give(Box::new(snapshot_file::encode(&snapshot, state)), Some(name));
+        self.writing = Some(SnapshotInProgress::new(Content::Local(snapshot), expected_bytes, draft));
+        self.continue_writing();
+    }
+
+    /// Starts to receive the snapshot `id` from another node, abandoning any pending snapshot.
+    pub fn begin_receive(&mut self, id: SnapshotId) {
+        self.abandon_snapshot();
+        let content = Content::Partial(id, SnapshotCheck::begin(Some(id)));
+        self.writing = Some(SnapshotInProgress::new(content, id.bytes, Draft::new()));
+    }
+
+    /// Returns whether more received snapshot bytes can be queued. This applies back-pressure when the disk
+    /// is slow.
+    #[must_use]
+    pub fn can_receive(&self) -> bool {
+        let waiting = self.writing.iter().flat_map(|writing| &writing.waiting);
+        waiting.map(Bytes::len).sum::<usize>() < MAX_WAITING_BYTES
+    }
+
+    /// Queues the next bytes of a received snapshot without blocking, and returns the verified chunks of
+    /// serialized state that are now complete. A [`StorageEvent`] reports when the whole file is durable, or
+    /// that the disk is full.
+    ///
+    /// # Errors
+    /// Fails, and abandons the snapshot, if the bytes are damaged or do not match the announced snapshot.
+    ///
+    /// # Panics
+    /// Panics if no snapshot is being received, or if it is already complete.
+    pub fn write_received(&mut self, bytes: Bytes) -> Result<Vec<Bytes>, SnapshotFileError> {
+        let received = self.writing.as_mut().expect("a snapshot transfer is in progress").receive(bytes);
+        match received {
+            Ok(_) => self.continue_writing(),
+            Err(_) => self.abandon_snapshot(),
+        }
+        received
+    }
+
+    /// Returns the metadata of the snapshot being received, once its header page and first chunk have
+    /// arrived.
+    #[must_use]
+    pub fn received_snapshot(&self) -> Option<&Snapshot> {
+        match &self.writing.as_ref()?.content {
+            Content::Local(_) => None,
+            Content::Partial(_, check) => check.snapshot(),
+            Content::Whole(_, snapshot) => Some(snapshot),
+        }
+    }
+
+    /// Returns the id of the snapshot that has been received completely, if there is one.
+    pub(super) fn received_id(&self) -> Option<SnapshotId> {
+        if let Content::Whole(id, _) = self.writing.as_ref()?.content { Some(id) } else { None }
+    }
+
+    /// Records the completed local snapshot in the log. The entries that it covers stay readable until
+    /// [`Storage::release_log`] releases them.
+    ///
+    /// # Errors
+    /// The same as for [`Storage::persist`].
+    ///
+    /// # Panics
+    /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, or if the snapshot does not match
+    /// this log.
+    pub fn save_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
+        let (id, snapshot) = self.take_written();
+        self.record_snapshot(id, false)?;
+        Ok((id, snapshot))
+    }
+
+    /// Records the completed snapshot and discards the whole log. The next entry is the one after the
+    /// snapshot.
+    ///
+    /// # Errors
+    /// The same as for [`Storage::persist`].
+    ///
+    /// # Panics
+    /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, if the snapshot is not newer than
+    /// the current one, or if its term is above the hard state's.
+    pub fn install_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
+        let (id, snapshot) = self.take_written();
+        self.record_snapshot(id, true)?;
+        self.index = EntryIndex::default();
+        self.release_log(id.index);
+        Ok((id, snapshot))
+    }
+
+    fn take_written(&mut self) -> (SnapshotId, Snapshot) {
+        let Some(SnapshotInProgress { content, draft: Some(draft), .. }) = self.writing.take() else {
+            panic!("there is no written snapshot to record");
+        };
+        assert!(draft.is_named(), "the snapshot must be completely written before it is recorded");
+        match content {
+            Content::Local(snapshot) => (draft.id(&snapshot), snapshot),
+            Content::Whole(id, snapshot) => (id, snapshot),
+            Content::Partial(..) => unreachable!("a partial snapshot never has its final file name"),
+        }
+    }
+
+    /// Abandons the pending snapshot, if any, and removes its file.
+    pub fn abandon_snapshot(&mut self) {
+        // If a disk job is writing the file right now, `on_part_written` removes the file when that job
+        // completes.
+        if let Some(draft) = self.writing.take().and_then(|writing| writing.draft) {
+            self.discard(draft);
+        }
+    }
+
+    fn discard(&mut self, draft: Draft<D::File>) {
+        if let Some(file) = draft.file() {
+            self.note_freeing(file);
+        }
+        self.begin(JobWork::Discard(draft));
+    }
+
+    /// Starts a job for the next part of the snapshot, unless one is running or there is nothing to write.
+    fn continue_writing(&mut self) {
+        let Some(writing) = self.writing.as_mut().filter(|_| !self.is_disk_writing) else { return };
+        let Some(draft) = writing.take_draft() else { return };
+        let expected_bytes = writing.expected_bytes;
+        let needed_bytes = self.reserve_bytes(expected_bytes, 1);
+        if let Some(writing) = &mut self.writing {
+            writing.taken_bytes += self.wal.options().part_bytes();
+        }
+        self.is_disk_writing = true;
+        self.begin(JobWork::Write { draft, needed_bytes });
+    }
+
+    /// Handles the completion of a snapshot write job. `draft` is `None` if the disk was full.
+    pub(super) fn on_part_written(&mut self, draft: Option<Draft<D::File>>) -> Option<StorageEvent> {
+        self.is_disk_writing = false;
+        let event = match (self.writing.as_mut().filter(|writing| writing.draft.is_none()), draft) {
+            (Some(writing), Some(draft)) => {
+                writing.taken_bytes = draft.written_bytes();
+                let draft = writing.draft.insert(draft);
+                draft.is_named().then_some(StorageEvent::SnapshotWritten)
+            }
+            (Some(_), None) => {
+                self.writing = None;
+                Some(StorageEvent::NoSpaceForSnapshot)
+            }
+            // The snapshot was abandoned while the job was running.
+            (None, Some(draft)) => {
+                self.discard(draft);
+                None
+            }
+            (None, None) => None,
+        };
+        self.continue_writing();
+        event
+    }
+
+    /// Drops a large value on a background thread, so that freeing it does not stall the event loop. If that thread
+    /// has fallen far behind, the value is dropped immediately instead.
+    pub fn drop_in_background(&mut self, unwanted: impl Send + 'static) {
+        self.begin(JobWork::Drop(Box::new(unwanted)));
+    }
+
+    /// Runs `work` on a background thread, and returns the channel for its result. The event loop is woken when the
+    /// result is ready. The queue of jobs is short, so the caller must limit how many it starts.
+    pub fn run_in_background<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Receiver<T> {
+        let (sender, result) = mpsc::channel();
+        // Sending fails if the caller does not want the result, which is harmless.
+        self.begin(JobWork::Compute(Box::new(move || _ = sender.send(work()))));
+        result
+    }
+
+    /// Returns whether a snapshot of `bytes` and one more log segment fit on the disk. Returns `true` if the
+    /// free space is unknown.
+    pub fn has_space_for(&mut self, bytes: u64) -> bool {
+        let needed_bytes = self.reserve_bytes(bytes, 1);
+        self.free_bytes().is_none_or(|free| free >= needed_bytes)
+    }
+
+    /// Returns the free disk space in bytes, or `None` if it is unknown.
+    pub fn free_bytes(&mut self) -> Option<u64> {
+        self.disk.free_space().ok()
+    }
+
+    /// Returns how many more bytes the log can hold, in its existing files and in `free_bytes` of free space.
+    #[must_use]
+    pub fn log_capacity_bytes(&self, free_bytes: u64) -> u64 {
+        self.wal.capacity_bytes(free_bytes)
+    }
+
+    /// Returns the disk space that is about to be freed: the remaining size of replaced or abandoned
+    /// snapshots that have no readers.
+    pub fn freeing_bytes(&mut self) -> u64 {
+        let files = self.freeing.iter().filter_map(Weak::upgrade);
+        files.filter_map(|file| self.disk.size(&file).ok()).sum()
+    }
+
+    /// Counts a file in [`Storage::freeing_bytes`] until it is closed.
+    pub(super) fn note_freeing(&mut self, file: &Arc<D::File>) {
+        let file = Arc::downgrade(file);
+        self.freeing.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&file));
+        self.freeing.push(file);
+    }
+
+    /// Returns the additional disk space needed for a snapshot of `snapshot_bytes` and for `segments` more
+    /// log segments. Space already taken by preallocated segment files and by the pending snapshot is
+    /// subtracted.
+    #[must_use]
+    pub fn reserve_bytes(&self, snapshot_bytes: u64, segments: u64) -> u64 {
+        let missing_bytes = (segments * self.wal.segment_bytes()).saturating_sub(self.wal.spare_bytes());
+        let taken_bytes = self.writing.as_ref().map_or(0, |writing| writing.taken_bytes);
+        snapshot_bytes.saturating_sub(taken_bytes).saturating_add(missing_bytes)
+    }
+
+    /// Appends the record for a snapshot whose file is durable, and releases the previous snapshot.
+    fn record_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> Result<(), WriteError> {
+        let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
+        assert!(
+            contradiction.is_none(),
+            "this must never be recorded: {}",
+            contradiction.unwrap_or_default()
+        );
+        let payload = to_bytes(&(id, resets_log));
+        self.write(|wal, disk, summary| wal.append(disk, summary, (RecordKind::Snapshot, &payload)))?;
+        if let Some(before) = self.summary.apply_snapshot(id, resets_log) {
+            let name = snapshot_name(before.index);
+            let work = match self.snapshot_file(before.index) {
+                Ok(file) => {
+                    // `file` and `self.opened` hold one reference each. Any others belong to readers.
+                    let has_readers = Arc::strong_count(&file) > 2;
+                    if !has_readers {
+                        self.note_freeing(&file);
+                    }
+                    JobWork::Unlink(name, file)
+                }
+                // The old snapshot cannot be opened to free it gradually, so remove it in one step.
+                Err(_) => JobWork::Clear(vec![Obsolete::File(name)]),
+            };
+            self.begin(work);
+        }
+        Ok(())
+    }
+
+    /// Releases the log segments whose entries are all at or below `upto` and covered by the current snapshot. Some
+    /// files are kept for reuse as future segments, and the rest are removed.
+    ///
+    /// Does nothing while the disk is far behind with earlier releases, so repeat the call in every turn.
+    pub fn release_log(&mut self, upto: LogIndex) {
+        const MAX_JOBS: usize = 16;
+        if self.segment_jobs >= MAX_JOBS {
+            return;
+        }
+        let Some(SnapshotId { index, .. }) = self.summary.state.snapshot else { return };
+        let upto = upto.min(index);
+        let released = self.wal.release(upto);
+        if !released.is_empty() {
+            self.index.release_before(self.wal.oldest_segment());
+            self.summary.release_before(upto);
+            self.begin(JobWork::Clear(released));
+        }
+    }
+}
+
+/// Returns whether `snapshot` covers the entry at index `entry`.
+pub(super) fn is_replaced(entry: LogIndex, snapshot: Option<SnapshotId>) -> bool {
+    snapshot.is_some_and(|snapshot| entry <= snapshot.index)
+}

@@ -1,0 +1,492 @@
+//! Appends to the write-ahead log, with one write and one sync per turn of the event loop.
+//!
+//! Segment files are preallocated, because a sync is cheap only if no size, block allocation or name changes.
+//! A new segment starts as a **spare** (see `spares`). Its header page, a state record and the record that
+//! did not fit into the previous segment are written and synced, and only then is the file renamed. The start
+//! of a segment is therefore always complete, and any error there is damage rather than a torn write. A
+//! segment that a snapshot covers is recycled as a spare.
+//!
+//! The next spare is requested as soon as the last one is used. If it is still not ready in time, the disk is
+//! very slow, and allocating a full segment would stall the event loop. The log then continues in a small
+//! segment that is created synchronously, which gives the spare time to finish.
+
+use std::collections::VecDeque;
+use std::io;
+
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::Writer;
+
+use super::disk::{self, Disk};
+use super::error::io_error_hint;
+use super::segment::{
+    PAGE_BYTES, RecordKind, RecordLink, Salt, SegmentHeader, header_checksum, page_ceil, page_floor,
+    put_record, record_bytes,
+};
+use super::spares::{SPARE, Spares, ZEROES, recycled_name};
+use super::state::LogSummary;
+use super::{StorageOptions, WriteError};
+
+/// The temporary name of a segment that is created synchronously, because no preallocated file is ready or a
+/// batch is too large for one.
+pub(super) const UNFINISHED_SEGMENT: &str = "large.tmp";
+/// The size of a segment that is created synchronously because no preallocated file is ready.
+const SMALL_BYTES: u64 = 1 << 20;
+/// After startup, preallocating the next segment is delayed until the log has grown by this many bytes, or
+/// the active segment has only this many left. Startup often coincides with elections and membership changes,
+/// whose syncs should not have to wait for the preallocation.
+const GROWTH_BYTES: usize = 128 << 10;
+
+/// Returns the file name for a segment number.
+pub(super) fn segment_name(segment: u64) -> String {
+    format!("{segment:010}.wal")
+}
+
+/// Returns the segment number in a file name, or `None` if it is not a segment's name.
+pub(super) fn segment_number(name: &str) -> Option<u64> {
+    let number = name.strip_suffix(".wal")?.parse().ok()?;
+    (segment_name(number) == name).then_some(number)
+}
+
+/// The end of the checksum chain, which the next record links to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RecordChain {
+    /// The header checksum of the last record.
+    pub(super) checksum: u32,
+    /// The number of the last record.
+    pub(super) last: u64,
+}
+
+/// The segment that records are appended to.
+///
+/// Invariant: `tail` holds the bytes between the last page boundary and `offset`. Every write starts with
+/// those bytes and covers whole pages. A partly filled page therefore never has to be read back from disk.
+/// Whole-page writes also erase stale data after the last record.
+#[derive(Debug)]
+pub(super) struct Active<F> {
+    pub(super) file: F,
+    /// The file name, cached because every write needs it for a possible error message.
+    pub(super) name: String,
+    pub(super) header: SegmentHeader,
+    /// The byte offset of the next record.
+    pub(super) offset: usize,
+    /// The bytes of the current page that precede `offset`.
+    pub(super) tail: Vec<u8>,
+}
+
+/// The metadata of a segment that is still part of the log. It determines when a snapshot makes the segment
+/// obsolete, and whether the file can then be reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RetainedSegment {
+    /// The segment number, which determines the file name.
+    pub(super) segment: u64,
+    /// The file size in bytes. Only files of the configured segment size are reused.
+    pub(super) size_bytes: u64,
+    /// The index that the next log entry would get when this segment was created.
+    pub(super) first_index: LogIndex,
+}
+
+impl RetainedSegment {
+    pub(super) fn of(header: &SegmentHeader) -> Self {
+        let SegmentHeader { segment, size_bytes, first_index, .. } = *header;
+        Self { segment, size_bytes, first_index }
+    }
+}
+
+/// A file that the log no longer depends on.
+#[derive(Debug)]
+pub(super) enum Obsolete {
+    /// The number of a segment whose file is kept for reuse as a future segment.
+    Segment(u64),
+    /// A file to remove.
+    File(String),
+}
+
+/// Removes obsolete files or renames them for reuse, and returns the new names of the renamed files. Syncs
+/// the directory after each file, so that a crash cannot leave a gap in the segment numbers.
+pub(super) fn clear<D: Disk>(
+    disk: &mut D,
+    options: StorageOptions,
+    obsolete: Vec<Obsolete>,
+) -> Result<Vec<String>, WriteError> {
+    let mut spares = Vec::new();
+    for file in obsolete {
+        match file {
+            Obsolete::Segment(segment) => {
+                let spare = recycled_name(segment);
+                rename(disk, options, &segment_name(segment), &spare)?;
+                spares.push(spare);
+            }
+            Obsolete::File(name) => {
+                remove(disk, &name)?;
+                sync_names(disk, options)?;
+            }
+        }
+    }
+    Ok(spares)
+}
+
+/// The write-ahead log, open for appending.
+///
+/// Invariants:
+/// - With syncing enabled, at most one record is unsynced, and only while `append` runs.
+/// - `marked <= synced <= chain.last`, and the log never claims that an unsynced record is durable.
+/// - Every segment keeps its last page free for a marker, which records how far the log is synced.
+#[derive(Debug)]
+pub(super) struct Wal<F> {
+    options: StorageOptions,
+    active: Active<F>,
+    chain: RecordChain,
+    /// All records up to this number are durable.
+    synced: u64,
+    /// The highest record number that the log on disk itself reports as synced, in a record header or a sync
+    /// marker.
+    marked: u64,
+    /// A reusable one-page buffer for writing sync markers. All markers have the same length, so the rest of
+    /// the page stays zero.
+    marker_page: Vec<u8>,
+    spares: Spares,
+    /// The offset in the active segment at which preallocation of the next segment file starts.
+    spare_wanted_from: usize,
+    /// All segments, from the oldest to the active one.
+    held: VecDeque<RetainedSegment>,
+}
+
+impl<F> Wal<F> {
+    /// Creates the first segment of a new directory.
+    pub(super) fn bootstrap<D: Disk<File = F>>(
+        disk: &mut D,
+        options: StorageOptions,
+        summary: &LogSummary,
+        mut spares: Spares,
+    ) -> Result<Self, WriteError> {
+        let opening = Opening { options, segment: 1, chain: RecordChain { checksum: 0, last: 0 }, synced: 0 };
+        let (active, chain) = opening.begin(disk, &mut spares, summary, None)?;
+        let synced = if options.sync { chain.last } else { 0 };
+        let held = VecDeque::from([RetainedSegment::of(&active.header)]);
+        Ok(Self::resume(options, active, chain, synced, (spares, held)))
+    }
+
+    /// Reopens a log for appending. `synced` is the last record known to be durable, and `held` lists the
+    /// segments.
+    pub(super) fn resume(
+        options: StorageOptions,
+        active: Active<F>,
+        chain: RecordChain,
+        synced: u64,
+        (spares, held): (Spares, VecDeque<RetainedSegment>),
+    ) -> Self {
+        assert!(synced <= chain.last, "record {synced} is durable, but the last is {}", chain.last);
+        let marker_page = vec![0; PAGE_BYTES];
+        let nearly_full = (active.header.size_bytes as usize).saturating_sub(GROWTH_BYTES);
+        let spare_wanted_from = nearly_full.min(active.offset + GROWTH_BYTES);
+        Self { options, active, chain, synced, marked: synced, marker_page, spares, spare_wanted_from, held }
+    }
+
+    pub(super) fn options(&self) -> StorageOptions {
+        self.options
+    }
+
+    /// Returns the configured segment size in bytes.
+    pub(super) fn segment_bytes(&self) -> u64 {
+        self.options.segment_bytes
+    }
+
+    /// Returns the tracker of the spare (preallocated) segment files.
+    pub(super) fn spares(&mut self) -> &mut Spares {
+        &mut self.spares
+    }
+
+    /// Returns whether it is time to preallocate a file for the next segment.
+    pub(super) fn wants_spare(&self) -> bool {
+        self.spares.len() == 0 && self.active.offset >= self.spare_wanted_from
+    }
+
+    /// Returns the disk space used by spare (preallocated) segment files, including those still being
+    /// prepared.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        self.spares.len() as u64 * self.options.segment_bytes
+    }
+
+    /// Returns how many more bytes the log can hold if the disk has `free_bytes` left.
+    pub(super) fn capacity_bytes(&self, free_bytes: u64) -> u64 {
+        let active_bytes =
+            self.active.header.size_bytes.saturating_sub((self.active.offset + PAGE_BYTES) as u64);
+        // Without a preallocated file, the log grows one small segment at a time, so round the free space
+        // down to whole small segments.
+        let usable_bytes = free_bytes - free_bytes % self.options.segment_bytes.min(SMALL_BYTES);
+        usable_bytes.saturating_add(active_bytes + self.spare_bytes())
+    }
+
+    /// Returns the number of the oldest segment that has not been released.
+    pub(super) fn oldest_segment(&self) -> u64 {
+        self.held[0].segment
+    }
+
+    /// Returns the header of the active segment, and the offset at which its last record ends.
+    pub(super) fn end(&self) -> (&SegmentHeader, usize) {
+        (&self.active.header, self.active.offset)
+    }
+
+    /// Releases the oldest segments that have no entry beyond `upto`, and decides which
+    /// files to reuse. A segment is released if the next segment starts at index `upto + 1` or earlier.
+    pub(super) fn release(&mut self, upto: LogIndex) -> Vec<Obsolete> {
+        let mut released = Vec::new();
+        while self.held.get(1).is_some_and(|next| next.first_index <= upto.next()) {
+            let RetainedSegment { segment, size_bytes, .. } =
+                self.held.pop_front().expect("the loop condition found two segments");
+            let is_kept = size_bytes == self.options.segment_bytes && self.spares.is_below_limit();
+            released.push(match is_kept {
+                true => Obsolete::Segment(segment),
+                false => Obsolete::File(segment_name(segment)),
+            });
+            if is_kept {
+                self.spares.expect_one();
+            }
+        }
+        released
+    }
+
+    /// Rewrites and syncs `records`, the bytes of the active segment from offset `from` to the end of the
+    /// log.
+    ///
+    /// The previous process may have exited after a failed sync. The records are then readable from the page
+    /// cache, but may not be on disk. The kernel considers those pages already written, so another sync would
+    /// skip them. Only writing the records again makes them durable.
+    pub(super) fn rewrite<D: Disk<File = F>>(
+        &mut self,
+        disk: &mut D,
+        from: usize,
+        records: &[u8],
+    ) -> Result<(), WriteError> {
+        assert_eq!(
+            from + records.len(),
+            self.active.offset,
+            "the rewritten range must end at the end of the log"
+        );
+        write(disk, &self.active.name, &self.active.file, from, records)?;
+        self.sync_active(disk)
+    }
+
+    /// Appends and syncs one record, starting a new segment if it does not fit.
+    pub(super) fn append<D: Disk<File = F>>(
+        &mut self,
+        disk: &mut D,
+        summary: &LogSummary,
+        (kind, payload): (RecordKind, &[u8]),
+    ) -> Result<(), WriteError> {
+        let end = self.active.offset + record_bytes(payload.len());
+        if page_ceil(end) + PAGE_BYTES > self.active.header.size_bytes as usize {
+            return self.roll(disk, summary, (kind, payload));
+        }
+        let start = page_floor(self.active.offset);
+        let mut out = Writer::with_capacity(page_ceil(end) - start);
+        out.put(&self.active.tail);
+        let place = (self.active.header.salt(), self.active.offset);
+        let link = RecordLink {
+            previous: self.chain.checksum,
+            number: self.chain.last + 1,
+            synced_upto: self.synced,
+        };
+        let checksum = put_record(&mut out, place, link, kind, payload);
+        let bytes = padded_to_page(out);
+        write(disk, &self.active.name, &self.active.file, start, &bytes)?;
+
+        self.active.offset = end;
+        self.active.tail.clear();
+        self.active.tail.extend_from_slice(&bytes[page_floor(end) - start..end - start]);
+        self.chain = RecordChain { checksum, last: link.number };
+        self.marked = self.synced;
+        self.sync_active(disk)
+    }
+
+    /// Writes a marker record that says how far the log is synced, unless the log already contains that
+    /// position. The marker itself is not synced.
+    pub(super) fn mark_synced<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), WriteError> {
+        if self.marked == self.synced {
+            return Ok(());
+        }
+        let offset = page_ceil(self.active.offset);
+        let mut out = Writer::with_capacity(record_bytes(0));
+        let link =
+            RecordLink { previous: self.chain.checksum, number: self.chain.last, synced_upto: self.synced };
+        put_record(&mut out, (self.active.header.salt(), offset), link, RecordKind::Marker, &[]);
+        self.marker_page[..out.len()].copy_from_slice(out.as_slice());
+        write(disk, &self.active.name, &self.active.file, offset, &self.marker_page)?;
+        self.marked = self.synced;
+        Ok(())
+    }
+
+    fn roll<D: Disk<File = F>>(
+        &mut self,
+        disk: &mut D,
+        summary: &LogSummary,
+        record: (RecordKind, &[u8]),
+    ) -> Result<(), WriteError> {
+        let segment = self.active.header.segment + 1;
+        let opening = Opening { options: self.options, segment, chain: self.chain, synced: self.synced };
+        self.spares.on_roll();
+        self.spare_wanted_from = 0;
+        let (active, chain) = opening.begin(disk, &mut self.spares, summary, Some(record))?;
+        if self.options.sync {
+            (self.synced, self.marked) = (chain.last, chain.last);
+        }
+        self.held.push_back(RetainedSegment::of(&active.header));
+        (self.active, self.chain) = (active, chain);
+        Ok(())
+    }
+
+    fn sync_active<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), WriteError> {
+        sync(disk, self.options, &self.active.name, &self.active.file)?;
+        if self.options.sync {
+            self.synced = self.chain.last;
+        }
+        Ok(())
+    }
+}
+
+/// The parameters for starting a new segment.
+struct Opening {
+    options: StorageOptions,
+    segment: u64,
+    chain: RecordChain,
+    synced: u64,
+}
+
+impl Opening {
+    /// Writes the header page, a state record and `record` to a preallocated file, syncs it, and renames it
+    /// to the segment's name. Creates a new file if no preallocated one is ready or the data does not fit.
+    fn begin<D: Disk>(
+        &self,
+        disk: &mut D,
+        spares: &mut Spares,
+        summary: &LogSummary,
+        record: Option<(RecordKind, &[u8])>,
+    ) -> Result<(Active<D::File>, RecordChain), WriteError> {
+        let state = summary.state.encode();
+        let records: Vec<(RecordKind, &[u8])> =
+            [(RecordKind::State, &state[..])].into_iter().chain(record).collect();
+        let end = PAGE_BYTES + records.iter().map(|(_, payload)| record_bytes(payload.len())).sum::<usize>();
+        let needed_bytes = (page_ceil(end) + PAGE_BYTES) as u64;
+        let segment_bytes = self.options.segment_bytes;
+        let spare = if needed_bytes <= segment_bytes { spares.take() } else { None };
+        let size_bytes = match &spare {
+            Some(_) => segment_bytes,
+            None => needed_bytes.max(segment_bytes.min(SMALL_BYTES)),
+        };
+
+        let header = self.header(summary, size_bytes, records.len() as u64);
+        let (mut bytes, chain) = self.encode(&header, &records);
+        let (blank, file) = match spare {
+            Some(name) => {
+                let file = disk.open(&name).map_err(|cause| failed(disk, "open", &name, &cause))?;
+                (name, file)
+            }
+            None => {
+                bytes.resize(size_bytes as usize, 0);
+                (UNFINISHED_SEGMENT.to_owned(), create(disk, UNFINISHED_SEGMENT)?)
+            }
+        };
+        write(disk, &blank, &file, 0, &bytes)?;
+        sync(disk, self.options, &blank, &file)?;
+        let name = segment_name(self.segment);
+        rename(disk, self.options, &blank, &name)?;
+        let tail = bytes[page_floor(end)..end].to_vec();
+        Ok((Active { file, name, header, offset: end, tail }, chain))
+    }
+
+    fn header(&self, summary: &LogSummary, size_bytes: u64, records: u64) -> SegmentHeader {
+        let last = self.chain.last + records;
+        SegmentHeader {
+            segment: self.segment,
+            size_bytes,
+            node: summary.state.node,
+            incarnation: summary.state.incarnation,
+            first_index: summary.next_index(),
+            first_record: self.chain.last + 1,
+            synced_upto: if self.options.sync { last } else { self.synced },
+            previous: self.chain.checksum,
+            cluster: summary.state.join_record.map(|join_record| join_record.cluster),
+        }
+    }
+
+    fn encode(&self, header: &SegmentHeader, records: &[(RecordKind, &[u8])]) -> (Vec<u8>, RecordChain) {
+        let page = header.encode();
+        let mut chain = RecordChain { checksum: header_checksum(&page), last: self.chain.last };
+        let mut out = Writer::new();
+        out.put(&page);
+        for (kind, payload) in records {
+            let place: (Salt, usize) = (header.salt(), out.len());
+            let link =
+                RecordLink { previous: chain.checksum, number: chain.last + 1, synced_upto: self.synced };
+            chain = RecordChain {
+                checksum: put_record(&mut out, place, link, *kind, payload),
+                last: link.number,
+            };
+        }
+        (padded_to_page(out), chain)
+    }
+}
+
+fn padded_to_page(mut out: Writer) -> Vec<u8> {
+    let padding = page_ceil(out.len()) - out.len();
+    out.put(&ZEROES[..padding]);
+    out.into_bytes().into()
+}
+
+pub(super) fn create<D: Disk>(disk: &mut D, name: &str) -> Result<D::File, WriteError> {
+    let created = disk.create(name);
+    created.map_err(|cause| failed(disk, "create", name, &cause))
+}
+
+pub(super) fn write<D: Disk>(
+    disk: &mut D,
+    name: &str,
+    file: &D::File,
+    offset: usize,
+    bytes: &[u8],
+) -> Result<(), WriteError> {
+    let written = disk::write_all(disk, file, offset as u64, bytes);
+    written.map_err(|cause| failed(disk, "write", name, &cause))
+}
+
+pub(super) fn sync<D: Disk>(
+    disk: &mut D,
+    options: StorageOptions,
+    name: &str,
+    file: &D::File,
+) -> Result<(), WriteError> {
+    let synced = if options.sync { disk.sync(file) } else { Ok(()) };
+    synced.map_err(|cause| failed(disk, "sync", name, &cause))
+}
+
+/// Removes a file that the log does not depend on. A missing file is not an error.
+pub(super) fn remove<D: Disk>(disk: &mut D, name: &str) -> Result<(), WriteError> {
+    match disk.remove(name) {
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(failed(disk, "remove", name, &cause)),
+        _ => Ok(()),
+    }
+}
+
+/// Syncs the directory, unless syncing is disabled.
+pub(super) fn sync_names<D: Disk>(disk: &mut D, options: StorageOptions) -> Result<(), WriteError> {
+    let synced = if options.sync { disk.sync_dir() } else { Ok(()) };
+    synced.map_err(|cause| failed(disk, "sync the directory of", SPARE, &cause))
+}
+
+pub(super) fn rename<D: Disk>(
+    disk: &mut D,
+    options: StorageOptions,
+    from: &str,
+    to: &str,
+) -> Result<(), WriteError> {
+    let renamed = disk.rename(from, to);
+    renamed.map_err(|cause| failed(disk, "rename", from, &cause))?;
+    sync_names(disk, options)
+}
+
+/// Builds the error for a failed disk operation, with a hint if the cause has an obvious fix.
+pub(super) fn failed<D: Disk>(disk: &D, action: &'static str, name: &str, cause: &io::Error) -> WriteError {
+    let is_full = matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    let hint = io_error_hint(cause).map(|hint| format!(" ({hint} first)")).unwrap_or_default();
+    WriteError { action, path: disk.path_of(name), cause: format!("{cause}{hint}"), is_full }
+}

@@ -1,0 +1,25 @@
+//! What the programs `kvstore`, `kv_client` and `kv_gateway` have in common: command lines and logging, metrics
+//! and HTTP/1.1, and the reloading of certificates.
+//!
+//! This crate is not a stable API.
+
+// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
+mod exposition;
+pub mod histogram;
+pub mod http1;
+#[expect(clippy::disallowed_methods, reason = "this module waits for real processes in real time")]
+pub mod local_cluster;
+pub mod process;
+mod rate_limited_log;
+mod reloader;
+mod renewal;
+pub mod terminal;
+
+pub use exposition::Exposition;
+pub use rate_limited_log::RateLimitedLog;
+pub use reloader::{REMINDER_PERIOD, Reloader};
+pub use renewal::Renewal;

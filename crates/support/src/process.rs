@@ -1,0 +1,105 @@
+//! The CPU time, memory and file descriptors that this process uses, and its limits.
+
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit};
+use rustix::system::sysinfo;
+use rustix::time::{ClockId, clock_gettime};
+
+/// Returns the CPU time that this process has used.
+pub(super) fn processor_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+}
+
+/// Returns the resident memory of this process in bytes, or `None` if `/proc` is not mounted. Reading `/proc`
+/// never waits for a disk, so the event loop may call this.
+pub(super) fn resident_bytes() -> Option<u64> {
+    status_bytes("VmRSS:")
+}
+
+/// Returns the part of [`resident_bytes`] that is not backed by files, and that the system therefore cannot reclaim.
+pub fn anonymous_bytes() -> Option<u64> {
+    status_bytes("RssAnon:")
+}
+
+fn status_bytes(field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let kib = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"))?;
+    kib.trim().parse::<u64>().ok()?.checked_mul(1024)
+}
+
+/// Returns whether the kernel may give this process transparent huge pages.
+pub fn has_huge_pages() -> bool {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let mode = read("/sys/kernel/mm/transparent_hugepage/enabled");
+    (mode.contains("[always]") || mode.contains("[madvise]"))
+        && !read("/proc/self/status").contains("THP_enabled:\t0")
+}
+
+/// Returns the number of open file descriptors, or `None` if `/proc` cannot be read.
+pub(super) fn open_descriptors() -> Option<u64> {
+    const DIRECTORY: &str = "/proc/self/fd";
+    // Since Linux 6.2, the directory's size is that number. A listing takes time for each descriptor, and opens one.
+    match std::fs::metadata(DIRECTORY).ok()?.len() {
+        0 => (std::fs::read_dir(DIRECTORY).ok()?.count() as u64).checked_sub(1),
+        count => Some(count),
+    }
+}
+
+/// Returns the limit on open file descriptors, or `None` if there is none.
+pub(super) fn max_descriptors() -> Option<u64> {
+    getrlimit(Resource::Nofile).current
+}
+
+/// Returns the most memory that this process may use, in bytes: that of the machine, or the limit of a container or
+/// systemd unit if it is lower. Like `/proc`, the cgroup file system never waits for a disk.
+pub fn memory_limit_bytes() -> u64 {
+    let machine = sysinfo();
+    #[cfg_attr(target_pointer_width = "64", expect(clippy::useless_conversion))]
+    let machine_bytes = u64::from(machine.totalram).saturating_mul(machine.mem_unit.into());
+    let limit = cgroup_limit_bytes(|path| std::fs::read_to_string(path).ok());
+    limit.map_or(machine_bytes, |limit| limit.min(machine_bytes))
+}
+
+/// Returns the lowest memory limit of this process's cgroup and its ancestors, or `None` if they have none. `read`
+/// returns the contents of a file. The formats are those of cgroups(7), for both versions of cgroups.
+fn cgroup_limit_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+    let memberships = read(Path::new("/proc/self/cgroup"))?;
+    let limits = memberships.lines().filter_map(|line| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        let (root, file) = match controllers {
+            "" => ("/sys/fs/cgroup", "memory.max"),
+            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        // In a container, the root is the container's cgroup, whatever the path says.
+        let files = Path::new(group).ancestors().map(|group| Path::new(root).join(group).join(file));
+        files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(memberships: &str, limits: &[(&str, &str)]) -> Option<u64> {
+        cgroup_limit_bytes(|path| match path.strip_prefix("/sys/fs/cgroup") {
+            Ok(path) => {
+                limits.iter().find(|(name, _)| path == Path::new(name)).map(|(_, text)| format!("{text}\n"))
+            }
+            Err(_) => Some(memberships.to_owned()),
+        })
+    }
+
+    #[test]
+    fn memory_limit_is_the_lowest_of_the_cgroup_and_its_ancestors() {
+        let unit = [("a/b/memory.max", "max"), ("a/memory.max", "200"), ("memory.max", "300")];
+        assert_eq!(limit("0::/a/b\n", &unit), Some(200));
+        assert_eq!(limit("0::/\n", &unit), Some(300));
+        assert_eq!(limit("0::/a/b\n", &unit[..1]), None);
+        let container = [("memory/memory.limit_in_bytes", "100")];
+        assert_eq!(limit("5:cpu:/x\n4:memory:/docker/x\n0::/\n", &container), Some(100));
+    }
+}

@@ -1,0 +1,57 @@
+//! What the binaries add to the client's errors: advice that names their flags and commands, and JSON names.
+//!
+//! This is in the library so that the compiler checks the matches, which it cannot do in another crate.
+
+use kvstore_client::{Error, StoreError};
+
+/// Returns the message of `error`, followed by the flags or commands that can fix it.
+#[must_use]
+pub fn with_hint(error: &Error) -> String {
+    format!("{error}{}", hint(error))
+}
+
+/// Formats `error` with its causes. If the last one is a client's error, adds its hint like [`with_hint`].
+#[must_use]
+pub fn chain_with_hint(error: &anyhow::Error) -> String {
+    format!("{error:#}{}", error.root_cause().downcast_ref().map_or("", hint))
+}
+
+/// Returns the text that continues the message of `error`, or an empty string.
+fn hint(error: &Error) -> &'static str {
+    match error {
+        Error::NoLeader => {
+            " (see `kv_client status`). If their addresses have changed, restart them with the new addresses \
+             in --peers"
+        }
+        Error::LeaderUnreachable { .. } => ", or correct its --advertise",
+        // Any other text comes from a node, and already says what that node is waiting for.
+        Error::NoCluster(why) if why.ends_with("has no data") => {
+            "; run `kv_client status` to see what it is waiting for"
+        }
+        Error::DifferentClusters(_) => " (see `kv_client status`)",
+        Error::MembersMoved => ": check `member list`, and repeat the command if you still want this change",
+        Error::Store(StoreError::TooManyLeases { .. }) => {
+            " with `kv_client lease limit N` (leases may fill at most half of the quota)"
+        }
+        Error::Store(StoreError::TooManyWatches { .. }) => " with the node's option --max-watches",
+        Error::Store(StoreError::QuotaExceeded { .. }) => {
+            ", or raise the option --max-data-bytes on every voter"
+        }
+        Error::Store(StoreError::Following) => "; see `kv_client status`",
+        _ => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_hint_names_a_flag() {
+        let error = Error::Store(StoreError::QuotaExceeded { quota_bytes: 9 });
+        let plain = "the write would exceed the cluster's quota of 9 bytes; delete keys";
+        let hinted = format!("{plain}, or raise the option --max-data-bytes on every voter");
+        assert_eq!((error.to_string().as_str(), &with_hint(&error)), (plain, &hinted));
+        assert_eq!(chain_with_hint(&anyhow::Error::new(error).context("put")), format!("put: {hinted}"));
+    }
+}
