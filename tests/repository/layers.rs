@@ -1,5 +1,6 @@
-//! Checks the imports in `src`: layers import only from lower layers, sibling folders do not import each
-//! other in a cycle, and I/O stays in a few modules so that the simulator can replace it.
+//! Checks what the compiler does not: the dependencies between crates, the layers inside a crate, that sibling
+//! folders do not import each other in a cycle, and that I/O stays in a few modules so that the simulator can
+//! replace it.
 //!
 //! The check reads paths from the text of each file, in `use` declarations and elsewhere. It skips unit
 //! tests, and it does not follow glob imports or `as` renames. `clippy.toml` has the other rules for
@@ -9,56 +10,75 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::iter::Peekable;
 use std::path::Path;
+use std::process::Command;
 
-/// Each top-level module, and the other top-level modules that it may import.
-const LAYERS: &[(&str, &str)] = &[
-    ("histogram", ""),
-    ("time", ""),
-    ("types", ""),
-    ("worker", ""),
-    ("timer_wheel", "time types"),
-    ("tls", "types"),
-    ("wire", "time types"),
-    ("http1", "wire"),
-    ("kv", "wire timer_wheel time types"),
-    ("net", "wire timer_wheel tls time types worker"),
-    ("raft", "wire timer_wheel time types"),
-    ("storage", "wire timer_wheel time types worker"),
-    ("replica", "kv raft storage wire timer_wheel histogram time types"),
-    ("client", "net wire tls time types"),
-    ("server", "replica http1 kv net raft storage wire timer_wheel tls histogram time types worker"),
-    ("terminal", "client wire"),
-    ("local_cluster", "client wire tls time types"),
+use serde_json::Value;
+
+/// Each crate in `crates/`, and the others that it or its tests may depend on. None may depend on the node.
+const CRATES: &[(&str, &str)] = &[
+    ("core", ""),
+    ("net", "core"),
+    ("storage", "core"),
+    ("client", "core net"),
+    ("support", "core net client"),
+    ("testkit", "core net storage client support"),
+    ("gateway", "core net client support testkit"),
 ];
 
-/// Each source of I/O or real time, and the paths in `src` that may use it. The binaries may use all of them.
+/// The modules that are layers inside their crate, and the parts of kvstore that each may import.
+const LAYERS: &[(&str, &str)] = &[
+    ("kvstore_core::time", ""),
+    ("kvstore_core::types", ""),
+    ("kvstore_core::worker", ""),
+    ("kvstore_core::timer_wheel", "kvstore_core::time kvstore_core::types"),
+    ("kvstore_core::wire", "kvstore_core::time kvstore_core::types"),
+    ("kvstore_core::raft", "kvstore_core::wire kvstore_core::time kvstore_core::types"),
+    ("kvstore_net::tls", "kvstore_core::types"),
+    ("kvstore_storage", "kvstore_core::wire kvstore_core::time kvstore_core::types kvstore_core::worker"),
+    ("kvstore::kv", "kvstore_core::wire kvstore_core::time kvstore_core::types"),
+    ("kvstore::replica", "kvstore::kv kvstore_core kvstore_storage kvstore_support::histogram"),
+    (
+        "kvstore::server",
+        "kvstore::replica kvstore::kv kvstore_core kvstore_net kvstore_storage kvstore_support",
+    ),
+    // `backup --keep` must load a backup with the same code as a node, to prove that a node can.
+    (
+        "kvstore::bin::kv_client",
+        "kvstore::client kvstore_client kvstore_core kvstore_net kvstore_storage kvstore_support \
+         kvstore::kv::SessionLimits kvstore::kv::SnapshotReader",
+    ),
+];
+
+/// Each source of I/O or real time, and parts of the paths that may use it. The binaries may use all of them.
 const IO: &[(&str, &str)] = &[
     (
         "std::fs",
-        "local_cluster/ storage/disk/ tls/credential.rs server/startup/ server/metrics/process.rs terminal/generate.rs",
+        "local_cluster/ storage/src/disk/ tls/credential.rs server/startup/ support/src/process.rs terminal/generate.rs",
     ),
-    ("std::net", "local_cluster/ net/ server/ client/driver/ wire/address.rs types/account.rs"),
+    ("std::net", "local_cluster/ crates/net/ server/ client/src/driver/ wire/address.rs types/account.rs"),
     (
         "std::thread",
-        "local_cluster/ worker.rs storage/disk/ tls/credential/source.rs client/driver/ client/shared/ terminal/",
+        "local_cluster/ core/src/worker.rs storage/src/disk/ tls/credential/source.rs client/src/driver/ \
+         client/src/shared/ terminal/",
     ),
     (
-        "crate::time::Clock",
-        "server/mod.rs server/startup/ client/driver/ client/shared/ client/nonblocking.rs",
+        "kvstore_core::time::Clock",
+        "server/mod.rs server/startup/ client/src/driver/ client/src/shared/ client/src/nonblocking.rs",
     ),
     (
         "mio",
-        "net/tcp.rs server/mod.rs server/startup/ client/driver/ client/shared/polling.rs client/nonblocking.rs",
+        "net/src/tcp.rs server/mod.rs server/startup/ client/src/driver/ client/src/shared/polling.rs \
+         client/src/nonblocking.rs",
     ),
-    ("socket2", "local_cluster/ net/tcp.rs"),
-    ("rustls", "tls/"),
+    ("socket2", "local_cluster/ net/src/tcp.rs"),
+    ("rustls", "net/src/tls/"),
 ];
 
 /// A path that a source file mentions.
 struct Import {
-    /// The file, relative to `src`.
+    /// The file, relative to the root of the repository.
     file: String,
-    /// The absolute path, such as `crate::net::Stream` or `std::fs`.
+    /// The absolute path, such as `kvstore_net::Stream` or `std::fs`.
     target: String,
 }
 
@@ -67,10 +87,14 @@ fn is_within(path: &str, prefix: &str) -> bool {
     path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
-/// Returns the module that `file` defines. Each binary counts as a module below `crate::bin`.
+/// Returns the module that `file` defines. Each binary counts as a module below `kvstore::bin`.
 fn module_of(file: &str) -> String {
-    let path = format!("crate::{}", file.trim_end_matches(".rs").replace('/', "::"));
-    path.trim_end_matches("::mod").trim_end_matches("::main").to_owned()
+    let path = match file.strip_prefix("crates/") {
+        Some(path) => format!("kvstore_{}", path.replacen("/src", "", 1)),
+        None => file.replacen("src", "kvstore", 1),
+    };
+    let path = path.trim_end_matches(".rs").replace('/', "::");
+    path.trim_end_matches("::mod").trim_end_matches("::main").trim_end_matches("::lib").to_owned()
 }
 
 /// Reads one path or `use` tree, such as `a::{b, c::d}`, and appends each path in it to `paths`.
@@ -121,8 +145,8 @@ fn imports(files: &[(String, String)]) -> Vec<Import> {
             let path: Vec<&str> = path.split("::").collect();
             let supers = path.iter().take_while(|segment| **segment == "super").count();
             let (base, rest) = match path[0] {
-                "crate" if file.starts_with("bin/") => (&module[..3], &path[1..]),
-                "kvstore" => (&module[..1], &path[1..]),
+                "crate" if file.starts_with("src/bin/") => (&module[..3], &path[1..]),
+                "crate" => (&module[..1], &path[1..]),
                 "self" => (&module[..], &path[1..]),
                 "super" => (&module[..module.len() - supers], &path[supers..]),
                 child if modules.contains(&format!("{}::{child}", module.join("::"))) => {
@@ -139,19 +163,13 @@ fn imports(files: &[(String, String)]) -> Vec<Import> {
 /// Returns the imports that break [`LAYERS`] or [`IO`].
 fn forbidden(imports: &[Import]) -> BTreeSet<String> {
     let is_forbidden = |Import { file, target }: &&Import| {
-        let imported = target.strip_prefix("crate::").and_then(|path| path.split("::").next());
-        let layer = file.split(['/', '.']).next().unwrap_or_default();
-        if layer == "bin" {
-            let is_server_only =
-                imported.is_some_and(|name| ["server", "replica", "raft", "kv"].contains(&name));
-            // `backup --keep` must load a backup with the same code as a node, to prove that a node can.
-            let verifies_backup = file == "bin/kv_client/backup/retention.rs"
-                && ["crate::kv::SessionLimits", "crate::kv::SnapshotReader"].contains(&target.as_str());
-            return file.starts_with("bin/kv_client/") && is_server_only && !verifies_backup;
-        }
-        let lower = LAYERS.iter().find(|(name, _)| *name == layer).map_or("", |(_, lower)| lower);
-        let is_in = |homes: &str| homes.split(' ').any(|home| file.starts_with(home));
-        imported.is_some_and(|name| name != layer && !lower.split(' ').any(|lower| lower == name))
+        let module = module_of(file);
+        let breaks_layer = |(layer, lower): &(&str, &str)| {
+            is_within(&module, layer)
+                && !lower.split(' ').chain([*layer]).any(|allowed| is_within(target, allowed))
+        };
+        let is_in = |homes: &str| homes.split(' ').chain(["src/bin/"]).any(|home| file.contains(home));
+        target.starts_with("kvstore") && LAYERS.iter().any(breaks_layer)
             || IO.iter().any(|(io, homes)| is_within(target, io) && !is_in(homes))
     };
     imports
@@ -199,15 +217,16 @@ fn cycles(imports: &[Import]) -> BTreeSet<String> {
     edges.iter().filter(|((from, to), _)| reaches(*to, *from)).map(|(_, import)| import.clone()).collect()
 }
 
-/// Returns the path and text of each Rust file below `src/{folder}`, except unit tests.
+/// Returns the path and text of each Rust file below `folder`, except unit tests and their helpers. All paths
+/// are relative to the root of the repository.
 pub(crate) fn sources(folder: &Path) -> Vec<(String, String)> {
     let mut files = Vec::new();
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(folder);
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
     for entry in fs::read_dir(directory).expect("a readable directory") {
         let entry = entry.expect("a readable entry");
         let path = folder.join(entry.file_name());
         let name = path.display().to_string();
-        if name.trim_end_matches(".rs").ends_with("tests") {
+        if name.trim_end_matches(".rs").ends_with("tests") || name.ends_with("/test_util") {
             continue;
         } else if entry.path().is_dir() {
             files.extend(sources(&path));
@@ -218,17 +237,48 @@ pub(crate) fn sources(folder: &Path) -> Vec<(String, String)> {
     files
 }
 
+/// Returns the sources of the node and of the crates that it depends on.
+fn node_and_libraries() -> Vec<(String, String)> {
+    let libraries = ["core", "net", "storage", "client", "support"]
+        .map(|name| sources(&Path::new("crates").join(name).join("src")));
+    [sources(Path::new("src")), libraries.concat()].concat()
+}
+
+/// Cargo allows a dev-dependency on a dependant, and then compiles the crate twice for its unit tests.
+#[test]
+fn crates_depend_only_on_lower_crates() {
+    let mut command = Command::new(env!("CARGO"));
+    command.args(["metadata", "--no-deps", "--offline", "--format-version", "1"]);
+    let metadata: Value = serde_json::from_slice(&command.output().unwrap().stdout).unwrap();
+    let short_name = |package: &Value| {
+        package["name"].as_str().unwrap().trim_start_matches("kvstore-").trim_start_matches("kv_").to_owned()
+    };
+    for package in
+        metadata["packages"].as_array().unwrap().iter().filter(|package| package["name"] != "kvstore")
+    {
+        let name = short_name(package);
+        let (_, lower) = CRATES.iter().find(|(known, _)| *known == name).expect("every crate is in CRATES");
+        let ours = package["dependencies"].as_array().unwrap().iter().filter(|each| each["path"].is_string());
+        for dependency in ours.map(short_name) {
+            assert!(lower.split(' ').any(|lower| lower == dependency), "{name} depends on {dependency}");
+        }
+    }
+}
+
 #[test]
 fn imports_respect_the_layers() {
-    let imports = imports(&sources(Path::new("")));
-    assert!(imports.iter().any(|import| import.target == "crate::net::Stream"), "the sources were not found");
+    let imports = imports(&node_and_libraries());
+    assert!(
+        imports.iter().any(|import| import.target == "kvstore_net::Stream"),
+        "the sources were not found"
+    );
     let found = forbidden(&imports);
     assert!(found.is_empty(), "move the code to a higher layer, or pass in what it needs: {found:#?}");
 }
 
 #[test]
 fn sibling_folders_have_no_import_cycles() {
-    let found = cycles(&imports(&sources(Path::new(""))));
+    let found = cycles(&imports(&node_and_libraries()));
     assert!(found.is_empty(), "these imports form a cycle between folders: {found:#?}");
 }
 
@@ -236,24 +286,27 @@ fn sibling_folders_have_no_import_cycles() {
 fn checks_report_violations() {
     let files = [
         (
-            "raft/mod.rs",
-            "use std::{fmt, fs}; use crate::{types::Term, net::Stream}; // crate::server::Server",
+            "crates/core/src/raft/mod.rs",
+            "use std::{fmt, fs}; use crate::{types::Term, worker::Worker}; // crate::server::Server",
         ),
-        ("server/mod.rs", "pub use a::A; pub struct Shared;"),
-        ("server/a/mod.rs", "fn run() { super::b::run() }"),
-        ("server/b/mod.rs", "use crate::server::c::{self, C};"),
-        ("server/c/inner.rs", "use super::super::A;"),
-        ("server/d/mod.rs", "use super::{A, Shared};"),
+        ("src/server/mod.rs", "pub use a::A; pub struct Shared;"),
+        ("src/server/a/mod.rs", "fn run() { super::b::run() }"),
+        ("src/server/b/mod.rs", "use crate::server::c::{self, C};"),
+        ("src/server/c/inner.rs", "use super::super::A;"),
+        ("src/server/d/mod.rs", "use super::{A, Shared};"),
     ];
     let imports = imports(&files.map(|(file, text)| (file.to_owned(), text.to_owned())));
     assert_eq!(
         Vec::from_iter(forbidden(&imports)),
-        ["raft/mod.rs uses crate::net::Stream", "raft/mod.rs uses std::fs"]
+        [
+            "crates/core/src/raft/mod.rs uses kvstore_core::worker::Worker",
+            "crates/core/src/raft/mod.rs uses std::fs"
+        ]
     );
     let cycle = [
-        "server/a/mod.rs uses crate::server::b::run",
-        "server/b/mod.rs uses crate::server::c",
-        "server/c/inner.rs uses crate::server::A",
+        "src/server/a/mod.rs uses kvstore::server::b::run",
+        "src/server/b/mod.rs uses kvstore::server::c",
+        "src/server/c/inner.rs uses kvstore::server::A",
     ];
     assert_eq!(Vec::from_iter(cycles(&imports)), cycle);
 }

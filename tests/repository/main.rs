@@ -1,8 +1,9 @@
-//! Checks on the repository itself: the imports in `src`, the public API, and whether the docs match the code.
+//! Checks on the repository itself: its imports and its size, the public API, and whether the docs match the code.
 
 mod code_names;
 mod docs;
 mod layers;
+mod lines;
 mod protocol_doc;
 mod public_api;
 mod readme;
