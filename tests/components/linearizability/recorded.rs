@@ -1,22 +1,15 @@
-//! Checks histories with known verdicts that other projects recorded. They are stored outside the repository,
-//! and these tests are skipped if they are missing.
+//! Checks histories with known verdicts that other projects recorded. `histories/README.md` gives their source.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use testkit::checker::linearizability::{Model, Operation, Verdict, Violation, check};
-use testkit::skip;
 
 use super::{STEP_LIMIT, jepsen, kv_log, one_key};
 
-/// Returns the directory of a set of histories. If it is missing, reports that the test is skipped.
-fn folder(name: &str) -> Option<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/histories").join(name);
-    if !folder.is_dir() {
-        skip(&format!("no recorded histories in {}", folder.display()));
-        return None;
-    }
-    Some(folder)
+/// Returns the directory of a set of histories.
+fn folder(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/components/linearizability/histories").join(name)
 }
 
 fn read(path: &Path) -> String {
@@ -38,7 +31,7 @@ fn answered<M: Model>(operations: &[Operation<M>]) -> usize {
 
 #[test]
 fn jepsen_logs_of_etcd_get_their_known_verdicts() {
-    let Some(folder) = folder("jepsen") else { return };
+    let folder = folder("jepsen");
     let verdicts = read(&folder.join("verdicts.txt"));
     let (mut checked, mut wrong) = ([0, 0], Vec::new());
     for line in verdicts.lines() {
@@ -62,7 +55,7 @@ fn jepsen_logs_of_etcd_get_their_known_verdicts() {
 
 #[test]
 fn kv_histories_get_their_known_verdicts() {
-    let Some(folder) = folder("kv") else { return };
+    let folder = folder("kv");
     let mut files: Vec<PathBuf> =
         fs::read_dir(&folder).expect("a readable folder").map(|entry| entry.unwrap().path()).collect();
     files.sort();
