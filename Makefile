@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
 
-.PHONY: all deb dist test planted mutants demo soak fuzz compare capacity conformance moves growth ci clean
+.PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity conformance moves growth ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/testing.md).
 SOAK_SECONDS ?= 600
@@ -23,6 +23,10 @@ dist: deb
 test:
 	cargo test
 
+# Also runs the slow tests, in parallel. Needs cargo-nextest. `make test-all NAME=moving` runs the tests with that in their name.
+test-all:
+	tests/run $(NAME)
+
 # Applies each patch in tests/planted to a temporary tree, and checks that its test fails.
 # `make planted NAME=figure_8` runs only one.
 planted:
@@ -37,7 +41,7 @@ demo: all
 	./build/kvstore demo
 
 soak:
-	SIM_JUDGE_SPEED=1 SIM_FROM=$$(date +%s) SIM_SECONDS=$(SOAK_SECONDS) cargo test --release --test simulation many -- --nocapture
+	SIM_JUDGE_SPEED=1 SIM_FROM=$$(date +%s) SIM_SECONDS=$(SOAK_SECONDS) cargo test --release --test simulation many -- --ignored --nocapture
 	SOAK_SECONDS=$(SOAK_SECONDS) cargo test --release --test soak under_long_load -- --nocapture
 
 # Needs cargo-fuzz. The sanitizer is off because the crate has no unsafe code. RUSTC_BOOTSTRAP allows the unstable

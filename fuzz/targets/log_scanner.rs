@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| testkit::fuzz::log_scanner(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| kvstore_fuzz::log_scanner(data));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| testkit::fuzz::timer_wheel(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| kvstore_fuzz::timer_wheel(data));

@@ -109,23 +109,22 @@ fn turn_reads_at_most_the_shared_client_byte_budget() {
     }));
 }
 
-/// Starts a server with `CLIENTS` connected clients. Returns `None` if the limit on open files is too low.
-fn crowded() -> Option<(Server<FileDisk>, Vec<TcpStream>, TempDir)> {
+/// Starts a server with `CLIENTS` connected clients. Skips the test if the limit on open files is too low.
+fn crowded() -> (Server<FileDisk>, Vec<TcpStream>, TempDir) {
     let (mut server, address, directory) = open();
     // Both ends of each connection are in this process. The server has already raised the limit as far as it
     // can.
     let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     if most.is_some_and(|most| most < 2 * CLIENTS as u64 + 300) {
         testkit::skip(&format!("the limit on open files is too low: {most:?}"));
-        return None;
     }
     let clients = connect(&mut server, &address, CLIENTS);
-    Some((server, clients, directory))
+    (server, clients, directory)
 }
 
 #[test]
 fn one_byte_reads_count_against_the_shared_client_frame_budget() {
-    let Some((mut server, mut clients, _directory)) = crowded() else { return };
+    let (mut server, mut clients, _directory) = crowded();
     clients.iter_mut().for_each(|client| client.write_all(b"K").unwrap());
     assert!((0..1_000).any(|_| {
         server.reactor.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
@@ -139,7 +138,7 @@ fn one_byte_reads_count_against_the_shared_client_frame_budget() {
 
 #[test]
 fn one_poll_reports_every_ready_connection() {
-    let Some((mut server, mut clients, _directory)) = crowded() else { return };
+    let (mut server, mut clients, _directory) = crowded();
     let mut request = Writer::new();
     let body = RequestBody::Get { key: "key".into(), stale: true };
     let get = Request { id: 1, time_left_ms: 1_000, unresponsive_leader: None, body };

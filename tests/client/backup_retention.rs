@@ -206,9 +206,10 @@ fn unusable_arguments_are_rejected_before_any_request() {
 }
 
 #[test]
+#[ignore = "needs root: `make test-all` runs it"]
 fn old_backup_that_cannot_be_removed_is_an_error_and_the_others_are_still_removed() {
     if !rustix::process::getuid().is_root() {
-        return testkit::skip("only root can create files of two users");
+        testkit::skip("only root can create files of two users");
     }
     let old = [1, 2, 3].map(|number| name(PAST, CLUSTER, number));
     let directory = directory_with(&old);

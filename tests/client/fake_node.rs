@@ -18,6 +18,7 @@ use kvstore_core::wire::client::{
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::hello::{MemberAddress, ServerHello};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
+use kvstore_support::local_cluster::free_ports;
 use socket2::{Domain, Socket, Type};
 
 /// What a node does with a request.
@@ -50,19 +51,14 @@ pub(crate) fn written(revision: u64) -> Reaction {
 /// Returns a socket bound to a free port between 15000 and 30000. Connections to it are refused until it
 /// listens.
 pub(crate) fn bound() -> Socket {
-    const FIRST: u32 = 15_000;
-    const COUNT: u32 = 15_000;
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    // Fake nodes keep their ports until the process exits, so the search must cover the whole range.
-    let start = std::process::id() % 149 * 100;
-    for _ in 0..COUNT {
-        let port = FIRST + (start + NEXT.fetch_add(1, Ordering::Relaxed)) % COUNT;
-        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-        if socket.bind(&SocketAddr::from(([127, 0, 0, 1], port as u16)).into()).is_ok() {
-            return socket;
-        }
-    }
-    panic!("no port between 15000 and 30000 is free");
+    let port = free_ports(1).unwrap().remove(0);
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    socket.set_reuse_address(true).unwrap();
+    socket.bind(&SocketAddr::from(([127, 0, 0, 1], port.number())).into()).unwrap();
+    // The port stays reserved until the process exits, so that a client of a closed node never reaches another test.
+    testkit::setup::raise_descriptor_limit().unwrap();
+    std::mem::forget(port);
+    socket
 }
 
 /// Returns the `host:port` address of a socket from [`bound`].

@@ -11,10 +11,10 @@ use kvstore::client::{Client, Error, Options};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run};
+use testkit::writers::Writers;
 
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
-use crate::writers::Writers;
 
 /// Runs `kv_client backup` against `node`.
 pub(crate) fn backup(cluster: &Cluster, node: usize, file: &Path, options: &[&str]) -> Result<ProcessOutput> {
@@ -133,7 +133,7 @@ fn backup_overwrites_a_file_only_with_force() -> Result<()> {
 fn backup_with_retention_keeps_the_last_good_backup_on_a_full_disk() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let directory = cluster.directory().join("backups");
-    let Some(_disk) = SmallDisk::mount(&directory, "size=2m")? else { return Ok(()) };
+    let _disk = SmallDisk::mount(&directory, "size=2m")?;
     // Only one backup fits.
     fill(&cluster, 20, 60_000)?;
     let made = backup(&cluster, 0, &directory, &["--keep", "1"])?;

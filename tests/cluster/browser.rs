@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore_support::local_cluster::{TIMEOUT, free_ports};
 use rustix::process::{Signal, geteuid};
 use serde_json::{Value, json};
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{ChildGuard, bootstrapped, eventually, stop};
 
 use crate::config_examples::start_nginx;
@@ -48,11 +48,9 @@ fn command(port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
 }
 
 impl Browser {
-    /// Starts a browser. Returns `None` if `chromedriver` is not installed.
-    fn open() -> Result<Option<Self>> {
-        if !is_installed("chromedriver") {
-            return Ok(None);
-        }
+    /// Starts a browser. Skips the test if `chromedriver` is not installed.
+    fn open() -> Result<Self> {
+        require_program("chromedriver");
         let claimed = free_ports(1)?;
         let port = claimed[0].number();
         let driver =
@@ -65,7 +63,7 @@ impl Browser {
         let wanted = json!({ "alwaysMatch": { "goog:chromeOptions": { "args": arguments } } });
         let session = command(port, "POST", "/session", &json!({ "capabilities": wanted }))?;
         let session = session["sessionId"].as_str().context("no session")?.to_owned();
-        Ok(Some(Self { port, session, _driver: driver }))
+        Ok(Self { port, session, _driver: driver })
     }
 
     fn post(&self, path: &str, body: &Value) -> Result<Value> {
@@ -124,7 +122,7 @@ impl Drop for Browser {
 
 #[test]
 fn view_outlives_the_node_that_served_it_and_shows_an_election() -> Result<()> {
-    let Some(browser) = Browser::open()? else { return Ok(()) };
+    let browser = Browser::open()?;
     let mut cluster = bootstrapped(3)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(2)))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
@@ -159,7 +157,7 @@ fn view_outlives_the_node_that_served_it_and_shows_an_election() -> Result<()> {
 
 #[test]
 fn view_describes_stopped_partitioned_and_non_voting_nodes() -> Result<()> {
-    let Some(browser) = Browser::open()? else { return Ok(()) };
+    let browser = Browser::open()?;
     let cluster = bootstrapped(3)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
@@ -179,7 +177,7 @@ fn view_describes_stopped_partitioned_and_non_voting_nodes() -> Result<()> {
 
 #[test]
 fn view_is_legible_with_one_to_five_nodes() -> Result<()> {
-    let Some(browser) = Browser::open()? else { return Ok(()) };
+    let browser = Browser::open()?;
     let cluster = bootstrapped(5)?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
     browser.wait_for("Node 1 leads term 1. 5 of 5 nodes are connected; two may fail.")?;
@@ -195,7 +193,7 @@ fn view_is_legible_with_one_to_five_nodes() -> Result<()> {
 
 #[test]
 fn view_proxy_gets_events_from_every_node_of_a_tls_cluster() -> Result<()> {
-    let Some(browser) = Browser::open()? else { return Ok(()) };
+    let browser = Browser::open()?;
     let (cluster, files) = secured(3)?;
     let (_view, port) = view_proxy(&cluster, files.path())?;
     browser.visit(&format!("http://127.0.0.1:{port}/?proxy"))?;
@@ -212,9 +210,9 @@ fn view_proxy_gets_events_from_every_node_of_a_tls_cluster() -> Result<()> {
 
 #[test]
 fn view_behind_the_documented_nginx_proxy_gets_events_from_every_node() -> Result<()> {
-    let Some(browser) = Browser::open()? else { return Ok(()) };
+    let browser = Browser::open()?;
     let (cluster, files) = secured(3)?;
-    let Some((_nginx, port)) = start_nginx(&cluster, files.path())? else { return Ok(()) };
+    let (_nginx, port) = start_nginx(&cluster, files.path())?;
     browser.visit(&format!("http://127.0.0.1:{}/kvstore/", port.number()))?;
     browser.wait_for("Node 1 leads term 1. 3 of 3 nodes are connected; one may fail.")?;
     let heard =

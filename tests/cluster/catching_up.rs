@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{bootstrapped, eventually, kv, run};
 
 const VALUE_BYTES: usize = 256 << 10;
@@ -24,9 +24,7 @@ fn received_bytes(cluster: &Cluster, node: usize) -> Result<u64> {
 
 #[test]
 fn node_that_missed_some_writes_and_a_snapshot_is_sent_only_those_writes() -> Result<()> {
-    if !is_installed("ss") {
-        return Ok(());
-    }
+    require_program("ss");
     let mut cluster = bootstrapped(3)?;
     let client = cluster.client()?;
     let put = |number: usize| client.put(format!("key{number}"), "x".repeat(VALUE_BYTES)).map(drop);

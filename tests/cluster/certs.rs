@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore_net::tls::{Credential, Revoked};
 use tempfile::TempDir;
 use testkit::setup::{ProcessOutput, as_another, program, run};
-use testkit::{is_installed, skip};
+use testkit::{require_program, skip};
 
 use crate::tls::later;
 
@@ -56,9 +56,7 @@ fn company_file(directory: &Path, curve: &str, node_curve: &str) -> Result<PathB
 
 #[test]
 fn company_ca_certificate_is_accepted_unless_its_curve_is_unsupported() -> Result<()> {
-    if !is_installed("openssl") {
-        return Ok(());
-    }
+    require_program("openssl");
     let directory = TempDir::new()?;
     let credential = Credential::read(&company_file(directory.path(), "P-256", "P-256")?)?;
     ensure!(credential.certificate().identity.to_string() == "kvstore://prod/node/1");
@@ -110,9 +108,7 @@ fn certificates_are_private_and_valid_only_for_their_purpose() -> Result<()> {
         let words = words.replace("certs/", &format!("{}/", directory.join("certs").display()));
         Command::new("openssl").args(words.split(' ')).output().context("openssl")
     };
-    if !is_installed("openssl") {
-        return Ok(());
-    }
+    require_program("openssl");
     for (name, purpose, is_fit) in [
         ("node-1", "sslserver -verify_hostname node.kvstore", true),
         ("node-1", "sslserver -verify_ip 10.0.0.1", true),
@@ -315,14 +311,11 @@ fn check_recovery(words: &str, fault: &str) -> Result<()> {
 
 #[test]
 fn certs_command_can_be_repeated_after_a_kill_or_full_disk_at_any_point() -> Result<()> {
-    if !is_installed("strace") {
-        return Ok(());
-    }
+    require_program("strace");
     for words in [INIT, "node 2 ::1", "user alice", "renew admin", "renew authority", "revoke admin"] {
         let calls = traced(prepared(words)?.path(), words, None).map(|(_, calls)| calls).unwrap_or_default();
         if calls.is_empty() {
             skip("strace is not permitted to trace processes");
-            return Ok(());
         }
         concurrently(&calls, |(call, number)| {
             for fault in ["signal=KILL", "error=ENOSPC"] {
@@ -341,7 +334,7 @@ fn certificate_has_its_full_lifetime_even_if_the_ca_expires_sooner() -> Result<(
     let directory = directory.path();
     made(directory, "init prod ::1")?;
     for by in ["+9y", "+11y"] {
-        let Some(time) = later(by)? else { return Ok(()) };
+        let time = later(by)?;
         for words in ["node 2 ::1", "user alice --days 730", "renew node-2", "renew alice"] {
             let ended = certs_at(&time, directory, words)?;
             ensure!(ended.status == 0, "{words}: {ended:?}");
@@ -361,7 +354,7 @@ fn certificate_has_its_full_lifetime_even_if_the_ca_expires_sooner() -> Result<(
 
 #[test]
 fn expired_certificate_stays_in_the_revocation_list_until_it_is_full() -> Result<()> {
-    let Some(time) = later("+2d")? else { return Ok(()) };
+    let time = later("+2d")?;
     let directory = TempDir::new()?;
     let directory = directory.path();
     made(directory, "init prod ::1")?;

@@ -10,7 +10,7 @@ use kvstore_net::tls::Credential;
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{CALM, ProcessOutput, eventually, program, run};
 
 /// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`, PKCS #1 and PKCS
@@ -66,9 +66,7 @@ fn kv_as(cluster: &Cluster, files: &TempDir, user: &str, words: &str) -> Result<
 
 #[test]
 fn sibling_intermediate_is_trusted_only_once_it_is_appended_to_ca_crt() -> Result<()> {
-    if !is_installed("openssl") {
-        return Ok(());
-    }
+    require_program("openssl");
     let since = Instant::now();
     let (mut cluster, files) = start()?;
     cluster.wait_for_line(0, since, |line| line.contains("trusted CAs: \"CN=ours\""))?;
@@ -89,9 +87,7 @@ fn sibling_intermediate_is_trusted_only_once_it_is_appended_to_ca_crt() -> Resul
 
 #[test]
 fn intermediate_that_expires_soon_is_named_in_the_log_the_status_and_the_client() -> Result<()> {
-    if !is_installed("openssl") {
-        return Ok(());
-    }
+    require_program("openssl");
     let since = Instant::now();
     let (mut cluster, files) = start()?;
     let name = "the intermediate CA \"CN=ours\"";
@@ -104,9 +100,7 @@ fn intermediate_that_expires_soon_is_named_in_the_log_the_status_and_the_client(
 
 #[test]
 fn running_client_presents_its_new_certificate_when_it_reconnects() -> Result<()> {
-    if !is_installed("openssl") {
-        return Ok(());
-    }
+    require_program("openssl");
     let (mut cluster, files) = start()?;
     let file = |name: &str| files.path().join(name);
     let options = Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT);

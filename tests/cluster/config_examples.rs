@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore_net::tls::Credential;
 use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use tempfile::TempDir;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{ChildGuard, bootstrapped, eventually};
 
 use crate::http::page;
@@ -52,11 +52,9 @@ fn claim_port() -> Result<Port> {
     free_ports(1)?.pop().context("no free port")
 }
 
-/// Starts nginx with the documented configuration. Returns `None` if nginx is not installed.
-pub(crate) fn start_nginx(cluster: &Cluster, files: &Path) -> Result<Option<(ChildGuard, Port)>> {
-    if !is_installed("nginx") {
-        return Ok(None);
-    }
+/// Starts nginx with the documented configuration. Skips the test if nginx is not installed.
+pub(crate) fn start_nginx(cluster: &Cluster, files: &Path) -> Result<(ChildGuard, Port)> {
+    require_program("nginx");
     let port = claim_port()?;
     let listen = format!("listen 127.0.0.1:{};", port.number());
     let server = adapted("proxy_pass", cluster, files)?.replace("listen 8080;", &listen);
@@ -70,13 +68,13 @@ pub(crate) fn start_nginx(cluster: &Cluster, files: &Path) -> Result<Option<(Chi
     );
     let nginx = start("nginx", &["-e", "stderr", "-p", ".", "-c"], files, &config)?;
     eventually("nginx serves the view", || (page(port.number(), "/kvstore/").ok()?.0 == 200).then_some(()))?;
-    Ok(Some((nginx, port)))
+    Ok((nginx, port))
 }
 
 #[test]
 fn nginx_passes_on_the_events_of_each_node_without_buffering_them() -> Result<()> {
     let (cluster, files) = secured(3)?;
-    let Some((_nginx, port)) = start_nginx(&cluster, files.path())? else { return Ok(()) };
+    let (_nginx, port) = start_nginx(&cluster, files.path())?;
     for node in 0..3 {
         let mut stream = TcpStream::connect(("127.0.0.1", port.number()))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -111,9 +109,7 @@ fn check_haproxy_finds_the_leader(proxy: &str, directory: &Path) -> Result<()> {
 
 #[test]
 fn haproxy_finds_the_leader_with_and_without_tls() -> Result<()> {
-    if !is_installed("haproxy") {
-        return Ok(());
-    }
+    require_program("haproxy");
     let (cluster, files) = secured(3)?;
     check_haproxy_finds_the_leader(&adapted("httpchk", &cluster, files.path())?, files.path())?;
     let cluster = bootstrapped(3)?;
@@ -124,9 +120,7 @@ fn haproxy_finds_the_leader_with_and_without_tls() -> Result<()> {
 
 #[test]
 fn prometheus_scrapes_every_node_and_loads_the_alerts() -> Result<()> {
-    if !is_installed("prometheus") {
-        return Ok(());
-    }
+    require_program("prometheus");
     let (cluster, files) = secured(3)?;
     let port = claim_port()?;
     let config =
@@ -146,9 +140,7 @@ fn prometheus_scrapes_every_node_and_loads_the_alerts() -> Result<()> {
 /// The settings for a node are tested in `certs.rs`.
 #[test]
 fn openssl_settings_for_a_user_give_a_valid_certificate() -> Result<()> {
-    if !is_installed("openssl") {
-        return Ok(());
-    }
+    require_program("openssl");
     let directory = TempDir::new()?;
     fs::write(directory.path().join("alice.cnf"), example("URI = kvstore://prod/user/alice")?)?;
     let mut script =

@@ -97,7 +97,7 @@ fn demo_reports_a_failed_write_to_stdout_and_cleans_up() -> Result<()> {
 fn demo_reports_an_unusable_temporary_directory() -> Result<()> {
     let place = TempDir::new()?;
     rejected(demo(&place.path().join("nowhere")), place.path(), &["TMPDIR", "No such file or directory"])?;
-    let Some(disk) = SmallDisk::mount(place.path(), "size=1m")? else { return Ok(()) };
+    let disk = SmallDisk::mount(place.path(), "size=1m")?;
     rejected(
         demo(place.path()),
         place.path(),

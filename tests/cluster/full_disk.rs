@@ -21,23 +21,22 @@ const SIZE_FOR_ALL: &str = "size=480m";
 pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts a tmpfs of `size` at `path`. Returns `None` if mounting is not permitted.
-    pub(crate) fn mount(path: &Path, size: &str) -> Result<Option<Self>> {
+    /// Mounts a tmpfs of `size` at `path`. Skips the test if mounting is not permitted.
+    pub(crate) fn mount(path: &Path, size: &str) -> Result<Self> {
         fs::create_dir_all(path)?;
         let mut command = Command::new("mount");
         command.args(["-t", "tmpfs", "-o", size, "tmpfs"]).arg(path);
         match run(command, b"") {
-            Ok(ended) if ended.status == 0 => Ok(Some(Self(path.to_owned()))),
+            Ok(ended) if ended.status == 0 => Ok(Self(path.to_owned())),
             rejected => {
                 skip(&format!("no small file system can be mounted here: {rejected:?}"));
-                Ok(None)
             }
         }
     }
 
     /// Mounts an ext4 file system backed by `file`, so that a test can make it read-only or simulate a power
-    /// cut. Returns `None` if that is not possible on this machine.
-    pub(crate) fn mount_file(file: &Path, size_bytes: u64, path: &Path) -> Result<Option<Self>> {
+    /// cut. Skips the test if that is not possible on this machine.
+    pub(crate) fn mount_file(file: &Path, size_bytes: u64, path: &Path) -> Result<Self> {
         fs::create_dir_all(path)?;
         fs::File::create(file)?.set_len(size_bytes)?;
         let disk = Self(path.to_owned());
@@ -49,9 +48,8 @@ impl SmallDisk {
         });
         if let Err(rejected) = is_mounted {
             skip(&format!("no file system can be made in a file here: {rejected}"));
-            return Ok(None);
         }
-        Ok(Some(disk))
+        Ok(disk)
     }
 
     /// Mounts the image `file`. The long commit interval means that the journal is almost only written on a
@@ -114,13 +112,13 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Starts three nodes, and gives those in `nodes` a small disk. Returns `None` if mounting is not permitted.
+/// Starts three nodes, and gives those in `nodes` a small disk. Skips the test if mounting is not permitted.
 /// Drop the cluster before the disks.
-fn with_small_disks(nodes: &[usize]) -> Result<Option<(Cluster, Vec<SmallDisk>)>> {
+fn with_small_disks(nodes: &[usize]) -> Result<(Cluster, Vec<SmallDisk>)> {
     let mut cluster = prepared_with(3, &CALM)?;
     let mut disks = Vec::new();
     for node in nodes {
-        let Some(disk) = SmallDisk::mount(&cluster.data(*node), SIZE)? else { return Ok(None) };
+        let disk = SmallDisk::mount(&cluster.data(*node), SIZE)?;
         disks.push(disk);
     }
     (0..3).try_for_each(|node| cluster.start(node))?;
@@ -128,12 +126,12 @@ fn with_small_disks(nodes: &[usize]) -> Result<Option<(Cluster, Vec<SmallDisk>)>
     // Grow the log until the node preallocates its next segment, which uses disk space.
     cluster.client()?.put("ballast", vec![7; 200 << 10])?;
     eventually("a spare", || disks.iter().all(|disk| disk.0.join("spare.wal").exists()).then_some(()))?;
-    Ok(Some((cluster, disks)))
+    Ok((cluster, disks))
 }
 
 #[test]
 fn nodes_with_full_disks_reject_writes_and_recover_automatically() -> Result<()> {
-    let Some((mut cluster, disks)) = with_small_disks(&[0, 1])? else { return Ok(()) };
+    let (mut cluster, disks) = with_small_disks(&[0, 1])?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     let since = Instant::now();
     disks.iter().try_for_each(|disk| disk.fill(4 << 20))?;
@@ -165,7 +163,7 @@ fn nodes_with_full_disks_reject_writes_and_recover_automatically() -> Result<()>
 
 #[test]
 fn follower_exits_when_its_disk_is_full_and_catches_up_after_a_restart() -> Result<()> {
-    let Some((mut cluster, disks)) = with_small_disks(&[2])? else { return Ok(()) };
+    let (mut cluster, disks) = with_small_disks(&[2])?;
     let disk = &disks[0];
     disk.fill(0)?;
     let since = Instant::now();
@@ -199,7 +197,7 @@ fn is_low(line: &str) -> bool {
 fn nodes_sharing_a_full_disk_survive_and_accept_writes_again() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;
     let directory = cluster.directory().to_owned();
-    let Some(disk) = SmallDisk::mount(&directory, SIZE_FOR_ALL)? else { return Ok(()) };
+    let disk = SmallDisk::mount(&directory, SIZE_FOR_ALL)?;
     (0..3).try_for_each(|node| cluster.start(node))?;
     cluster.wait_until_whole()?;
     let client = &mut cluster.client()?;

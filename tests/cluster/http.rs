@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, ensure};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, free_ports};
 use rustix::process::Signal;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{PATIENT, bootstrapped, eventually, kv, prepared, prepared_with, run, stop};
 
 /// Sends `request`, and returns everything that the node sends until it closes the connection.
@@ -144,9 +144,7 @@ impl Scrape {
 
 /// Runs `promtool` and checks that it succeeds. Does nothing if it is not installed.
 fn promtool(arguments: &[&str], input: &str) -> Result<()> {
-    if !is_installed("promtool") {
-        return Ok(());
-    }
+    require_program("promtool");
     let mut command = Command::new("promtool");
     command.args(arguments);
     let ended = run(command, input.as_bytes())?;

@@ -7,7 +7,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{ChildGuard, bootstrapped, client_of, eventually, kv, run, stop};
 
 use crate::http::page;
@@ -67,9 +67,7 @@ fn curl(url: &str) -> Result<String> {
 
 #[test]
 fn loading_node_is_alive_but_not_ready_and_delays_neither_clients_nor_failover() -> Result<()> {
-    if !is_installed("strace") {
-        return Ok(());
-    }
+    require_program("strace");
     let mut cluster = bootstrapped(3)?;
     cluster.wait_until_whole()?;
     let loading = replace_leader_with_loading_node(&mut cluster, &[])?;
@@ -89,9 +87,8 @@ fn loading_node_is_alive_but_not_ready_and_delays_neither_clients_nor_failover()
 
 #[test]
 fn loading_node_with_tls_responds_to_probes_on_both_ports() -> Result<()> {
-    if !is_installed("strace") || !is_installed("curl") {
-        return Ok(());
-    }
+    require_program("strace");
+    require_program("curl");
     let (mut cluster, _files) = secured(3)?;
     let main = [0, 1, 2].map(|node| format!("https://{}", cluster.endpoint(node)));
     let wait_until_ready = |base: &String| {

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::Deadline;
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, has_ended};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{bootstrapped, eventually, kv, run, running, stop};
 
 use crate::background::{Background, kv_command};
@@ -268,9 +268,7 @@ impl Shell {
 
 #[test]
 fn locked_command_can_use_the_terminal_and_job_control() -> Result<()> {
-    if !is_installed("script") {
-        return Ok(());
-    }
+    require_program("script");
     let cluster = bootstrapped(1)?;
     let lock = format!("{} --port {} lock job --ttl 1h --", env!("CARGO_BIN_EXE_kv_client"), cluster.port(0));
     let mut terminal = Command::new("env");

@@ -10,11 +10,11 @@ use kvstore_core::wire::client::RoleName;
 use kvstore_support::local_cluster::{Cluster, free_ports, list_of_others};
 use rustix::process::Signal;
 use testkit::setup::{CALM, ProcessOutput, eventually, kv, program, run, stop, voters, with_options};
+use testkit::writers::{Writers, check_nothing_is_lost};
 
 use crate::full_disk::SmallDisk;
 use crate::http::page;
 use crate::inspect::inspect;
-use crate::writers::{Writers, check_nothing_is_lost};
 
 /// Prepares `places` nodes and bootstraps a cluster from the first `initial_members`. The other nodes list
 /// only node 1 as a peer.
@@ -339,7 +339,7 @@ fn wait_until_listed(cluster: &Cluster, what: &str) -> Result<String> {
 fn new_node_without_disk_space_is_reported_and_votes_once_it_has_space() -> Result<()> {
     // Small log segments make the leader discard its first entries early, so the new node needs a snapshot.
     let mut cluster = bootstrapped_with(1, 2, &["--snapshot-log-kib", "64"])?;
-    let Some(disk) = SmallDisk::mount(&cluster.data(1), "size=1m")? else { return Ok(()) };
+    let disk = SmallDisk::mount(&cluster.data(1), "size=1m")?;
     let value = "v".repeat(100_000);
     for key in 0..20 {
         ensure!(kv(&cluster, 0, &format!("put {key} {value}"))?.status == 0);

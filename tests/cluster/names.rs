@@ -23,17 +23,16 @@ struct Hosts {
 }
 
 impl Hosts {
-    /// Creates an empty hosts file. Returns `None` if mount namespaces are not available.
-    fn of(cluster: &Cluster) -> Result<Option<Self>> {
+    /// Creates an empty hosts file. Skips the test if mount namespaces are not available.
+    fn of(cluster: &Cluster) -> Result<Self> {
         let file = cluster.directory().join("hosts");
         fs::write(&file, "")?;
         let hosts = Self { file, names: Vec::new() };
         let seen = run(hosts.shown_to(&Command::new("true")), b"");
         if !seen.as_ref().is_ok_and(|ended| ended.status == 0) {
             skip(&format!("no mount namespace can be made here: {seen:?}"));
-            return Ok(None);
         }
-        Ok(Some(hosts))
+        Ok(hosts)
     }
 
     /// Makes `name` resolve to `addresses`. An empty list removes the name.
@@ -88,7 +87,7 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
 #[test]
 fn names_that_come_go_and_move_are_found_without_a_restart_of_the_others() -> Result<()> {
     let mut cluster = named()?;
-    let Some(mut hosts) = Hosts::of(&cluster)? else { return Ok(()) };
+    let mut hosts = Hosts::of(&cluster)?;
     // The names become resolvable one after another.
     for node in 0..3 {
         hosts.set(&format!("db{}", node + 1), &[&format!("127.0.1.{}", node + 1)])?;
@@ -123,7 +122,7 @@ fn names_that_come_go_and_move_are_found_without_a_restart_of_the_others() -> Re
 fn load_follows_a_node_to_its_new_address() -> Result<()> {
     let mut cluster =
         Cluster::new(program(), 1, |_, _| ["--insecure", "--host", "db1"].map(str::to_owned).to_vec())?;
-    let Some(mut hosts) = Hosts::of(&cluster)? else { return Ok(()) };
+    let mut hosts = Hosts::of(&cluster)?;
     hosts.set("db1", &["127.0.5.1"])?;
     hosts.start(&mut cluster, 0)?;
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
@@ -157,7 +156,7 @@ fn node_at_any_address_of_its_name_is_found() -> Result<()> {
             ["--host", "127.0.3.3", "--advertise", &own, "--peers", &list].map(str::to_owned).to_vec()
         }
     })?;
-    let Some(mut hosts) = Hosts::of(&cluster)? else { return Ok(()) };
+    let mut hosts = Hosts::of(&cluster)?;
     hosts.set("db1", &["127.0.3.1"])?;
     hosts.set("db2", &["127.0.3.2", "127.0.3.3", "127.0.3.4"])?;
     hosts.start(&mut cluster, 0)?;
@@ -171,7 +170,7 @@ fn node_at_any_address_of_its_name_is_found() -> Result<()> {
 #[test]
 fn node_waits_for_its_listen_address_and_logs_it() -> Result<()> {
     let cluster = named()?;
-    let Some(mut hosts) = Hosts::of(&cluster)? else { return Ok(()) };
+    let mut hosts = Hosts::of(&cluster)?;
     let mut command = hosts.shown_to(&cluster.command(0));
     let mut node = ChildGuard(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?);
     let mut log = BufReader::new(node.0.stderr.take().context("no stderr")?).lines();

@@ -18,7 +18,7 @@ use kvstore_net::tls::Credential;
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, program, run};
 
 use crate::certs::made;
@@ -264,9 +264,7 @@ fn anonymous(port: u16, bytes: &[u8]) -> Result<Vec<u8>> {
 
 #[test]
 fn only_probes_work_without_a_certificate() -> Result<()> {
-    if !is_installed("openssl") {
-        return Ok(());
-    }
+    require_program("openssl");
     let (cluster, files) = secured(1)?;
     ensure!(kv_as(&cluster, files.path(), "boss", "put secret 1234")?.status == 0);
     let port = cluster.port(0);

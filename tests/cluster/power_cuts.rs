@@ -10,9 +10,9 @@ use anyhow::Result;
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{prepared_with, stop};
+use testkit::writers::{Writers, check_nothing_is_lost};
 
 use crate::full_disk::SmallDisk;
-use crate::writers::{Writers, check_nothing_is_lost};
 
 /// Causes a snapshot and a new segment every few dozen writes, so that power cuts also interrupt those.
 const SMALL_LOG: [&str; 2] = ["--snapshot-log-kib", "64"];
@@ -28,7 +28,6 @@ fn power_cut_on_all_nodes_loses_no_acknowledged_write() -> Result<()> {
     let mut disks = Vec::new();
     for node in 0..3 {
         let disk = SmallDisk::mount_file(&image(&cluster, node), DISK_BYTES, &cluster.data(node))?;
-        let Some(disk) = disk else { return Ok(()) };
         disks.push(disk);
     }
     (0..3).try_for_each(|node| cluster.start(node))?;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{bootstrapped, run};
 
 /// Returns the language and the text of each fenced code block.
@@ -16,9 +16,7 @@ fn code_blocks(page: &str) -> Vec<(&str, &str)> {
 
 #[test]
 fn recipes_run_and_print_what_the_guide_shows() -> Result<()> {
-    if !is_installed("jq") {
-        return Ok(());
-    }
+    require_program("jq");
     let cluster = bootstrapped(3)?;
     let binaries = Path::new(env!("CARGO_BIN_EXE_kv_client")).parent().context("no directory")?;
     let path = format!("{}:{}", binaries.display(), env::var("PATH")?);

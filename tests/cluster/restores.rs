@@ -9,12 +9,12 @@ use anyhow::{Context, Result, ensure};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, client_of, kv, kv_client, prepared, program, run};
+use testkit::writers::{Writers, Written, check_nothing_is_lost};
 
 use crate::background::Background;
 use crate::backups::{backup, fill};
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
-use crate::writers::{Writers, Written, check_nothing_is_lost};
 
 /// Runs `kvstore restore` with the command-line options of `node`.
 fn restore(cluster: &Cluster, node: usize, file: &Path) -> Result<ProcessOutput> {
@@ -381,7 +381,7 @@ fn restore_on_a_full_disk_leaves_nothing_behind() -> Result<()> {
     let file = cluster.directory().join("all.backup");
     ensure!(backup(&cluster, 0, &file, &[])?.status == 0);
     let place = tempfile::tempdir()?;
-    let Some(_disk) = SmallDisk::mount(place.path(), "size=16k")? else { return Ok(()) };
+    let _disk = SmallDisk::mount(place.path(), "size=16k")?;
     let mut command = Command::new(program());
     command.arg("restore").arg(&file).args(["--id", "1", "--port", "9001", "--data-dir"]);
     command.arg(place.path().join("node-1"));

@@ -12,9 +12,9 @@ use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 use testkit::setup::{
     CALM, PATIENT, bootstrapped, bootstrapped_with, client_of, eventually, kv, prepared_with, running, stop,
 };
+use testkit::writers::{Writers, check_nothing_is_lost};
 
 use crate::raw::Raw;
-use crate::writers::{Writers, check_nothing_is_lost};
 
 #[test]
 fn rolling_restart_under_load_loses_no_write_and_shows_clients_no_error() -> Result<()> {

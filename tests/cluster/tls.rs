@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use testkit::setup::{
     CALM, ChildGuard, ProcessOutput, certify, eventually, program, raise_descriptor_limit, run,
 };
-use testkit::{is_installed, skip};
+use testkit::{require_program, skip};
 
 /// A cluster of three nodes with TLS, and the directory with its certificates.
 pub(crate) struct Secured {
@@ -249,22 +249,20 @@ fn ca_rotation_under_load_disconnects_clients_of_the_old_ca() -> Result<()> {
     load.context("no load")?.end()
 }
 
-/// Returns the environment variables that shift a process's clock by `by`, such as `+2y`. Returns `None` and
-/// skips the test if `faketime` is not installed.
-pub(crate) fn later(by: &str) -> Result<Option<[(&'static str, String); 3]>> {
-    if !is_installed("faketime") {
-        return Ok(None);
-    }
+/// Returns the environment variables that shift a process's clock by `by`, such as `+2y`. Skips
+/// the test if `faketime` is not installed.
+pub(crate) fn later(by: &str) -> Result<[(&'static str, String); 3]> {
+    require_program("faketime");
     let reported = Command::new("faketime").args(["-f", by, "printenv", "LD_PRELOAD"]).output()?;
     let library = String::from_utf8(reported.stdout)?.trim_end().to_owned();
     let shift = [("FAKETIME", by), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
     let [time, rest] = shift.map(|(name, value)| (name, value.to_owned()));
-    Ok(Some([("LD_PRELOAD", library), time, rest]))
+    Ok([("LD_PRELOAD", library), time, rest])
 }
 
 #[test]
 fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_renew() -> Result<()> {
-    let Some(later) = later("+2y")? else { return Ok(()) };
+    let later = later("+2y")?;
     let mut this = Secured::bootstrapped()?;
     for node in 0..3 {
         this.cluster.signal(node, Signal::TERM)?;
@@ -290,7 +288,7 @@ fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_rene
 fn status_warns_a_month_before_a_node_certificate_expires() -> Result<()> {
     let this = Secured::bootstrapped()?;
     for (by, is_reported) in [("+3600d", false), ("+3640d", true)] {
-        let Some(later) = later(by)? else { return Ok(()) };
+        let later = later(by)?;
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--port", &this.cluster.port(0).to_string(), "--timeout-ms", "20000", "status"]);
         let status = run_with(command.envs(later), Some(&this.file("admin.pem")))?;
@@ -310,7 +308,6 @@ fn storm_of_handshakes_causes_no_election_and_fails_no_request() -> Result<()> {
     let descriptors = raise_descriptor_limit()?;
     if descriptors < CROWD as u64 + 1_000 {
         skip(&format!("the limit on open files is {descriptors}"));
-        return Ok(());
     }
     let mut this = Secured::bootstrapped()?;
     let load = Load::begin(&this.cluster, &this.file("admin.pem"))?;

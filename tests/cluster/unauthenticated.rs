@@ -13,7 +13,7 @@ use kvstore_support::local_cluster::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::setup::{ChildGuard, bootstrapped, kv, run};
-use testkit::{is_installed, skip};
+use testkit::{require_program, skip};
 
 use crate::permissions::{kv_as, secured};
 use crate::raw;
@@ -62,9 +62,7 @@ impl Forger {
 
 #[test]
 fn node_rejects_forged_client_certificates() -> Result<()> {
-    if !is_installed("openssl") {
-        return Ok(());
-    }
+    require_program("openssl");
     let (mut cluster, files) = secured(1)?;
     let forger = Forger::new(files.path())?;
     let good = forger.issue("own", "URI:kvstore://prod/user/eve?can=write", "clientAuth")?;
@@ -96,9 +94,7 @@ fn node_rejects_forged_client_certificates() -> Result<()> {
 
 #[test]
 fn client_sends_no_data_to_a_node_with_a_forged_certificate() -> Result<()> {
-    if !is_installed("openssl") {
-        return Ok(());
-    }
+    require_program("openssl");
     let (_cluster, files) = secured(1)?;
     let forger = Forger::new(files.path())?;
     for (ca, names, why) in [
@@ -166,9 +162,7 @@ fn overheard(cluster: &Cluster, node: usize, talk: impl FnOnce() -> Result<()>) 
 
 #[test]
 fn eavesdropper_sees_no_keys_or_values_with_tls() -> Result<()> {
-    if !is_installed("strace") {
-        return Ok(());
-    }
+    require_program("strace");
     let open = bootstrapped(3)?;
     let put = "put key_of_alice value_of_alice";
     let talk = || {
@@ -178,7 +172,6 @@ fn eavesdropper_sees_no_keys_or_values_with_tls() -> Result<()> {
     };
     let Some(heard) = overheard(&open, 0, talk)? else {
         skip("strace is not permitted to trace processes");
-        return Ok(());
     };
     let times = |heard: &str| heard.matches("key_of_alice").count() + heard.matches("value_of_alice").count();
     ensure!(times(&heard) >= 6, "without TLS: from the client, and to two nodes: {heard}");

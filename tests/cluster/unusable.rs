@@ -152,7 +152,7 @@ fn unreadable_file_is_reported_with_a_hint() -> Result<()> {
 #[test]
 fn read_only_file_system_is_reported_with_a_hint() -> Result<()> {
     let mut cluster = prepared(1)?;
-    let Some(disk) = SmallDisk::mount(&cluster.data(0), "size=72m")? else { return Ok(()) };
+    let disk = SmallDisk::mount(&cluster.data(0), "size=72m")?;
     cluster.start(0)?;
     cluster.wait_until_whole()?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
@@ -197,7 +197,7 @@ fn read_only_file_system_is_reported_with_a_hint() -> Result<()> {
 fn node_exits_when_its_disk_turns_read_only_and_loses_no_write() -> Result<()> {
     let mut cluster = prepared(1)?;
     let (image, place) = (cluster.directory().join("image"), cluster.data(0));
-    let Some(disk) = SmallDisk::mount_file(&image, 160 << 20, &place)? else { return Ok(()) };
+    let disk = SmallDisk::mount_file(&image, 160 << 20, &place)?;
     cluster.start(0)?;
     cluster.wait_until_whole()?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);

@@ -5,11 +5,10 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::LazyLock;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{eventually, program};
 
 use crate::sandbox::{self, output_of, repository_path};
@@ -23,14 +22,16 @@ const WORKSTATION: &str = r#"cd /mnt
     export KVSTORE_ENDPOINTS=10.0.0.1:9001 KVSTORE_TLS=certs/admin.pem ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
     build/kv_client() { kv_client --timeout-ms 60000 "$@"; }"#;
 
-/// The directory with the package of the test build, which all tests share.
-static PACKAGE: LazyLock<Result<PathBuf>> = LazyLock::new(|| {
+/// Returns the directory with the package of the test build, which all tests share.
+fn package() -> Result<PathBuf> {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("debian");
-    let mut build = Command::new(repository_path("deploy/debian/build"));
-    build.arg(program().parent().context("no directory")?).arg(&directory);
-    output_of(build.env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;
+    testkit::fill_once_per_run(&directory, || {
+        let mut build = Command::new(repository_path("deploy/debian/build"));
+        build.arg(program().parent().context("no directory")?).arg(&directory);
+        output_of(build.env("DPKG_DEB_COMPRESSOR_TYPE", "none")).map(drop)
+    })?;
     Ok(directory)
-});
+}
 
 /// Returns the guide's first shell block that contains `marker`.
 fn guide(marker: &str) -> Result<&'static str> {
@@ -47,14 +48,13 @@ struct Machines {
 }
 
 impl Machines {
-    /// Boots `count` machines, each with the package file in `/root`. Returns `None` if the test must be skipped.
-    fn boot(count: usize) -> Result<Option<Self>> {
+    /// Boots `count` machines, each with the package file in `/root`.
+    fn boot(count: usize) -> Result<Self> {
         // The machines see only the system's programs.
         let tools = ["systemd-nspawn", "dh", "openssl", "/usr/bin/etcdctl"];
-        if !sandbox::is_available() || !tools.into_iter().all(is_installed) {
-            return Ok(None);
-        }
-        let package = PACKAGE.as_ref().map_err(|error| anyhow!("{error:#}"))?;
+        sandbox::require();
+        tools.into_iter().for_each(require_program);
+        let package = package()?;
         let shared = TempDir::new()?;
         let mut copy = Command::new("sh");
         copy.args(["-c", r#"mkdir build && cp "$0"/*.deb "$1" build"#]).arg(package).arg(program());
@@ -74,7 +74,7 @@ impl Machines {
                 "[ ! -e /usr/sbin/kvstore-setup ] || dpkg --purge kvstore; cp /mnt/build/*.deb .",
             )?;
         }
-        Ok(Some(machines))
+        Ok(machines)
     }
 
     /// Returns the process id of a machine's systemd.
@@ -165,18 +165,18 @@ impl Drop for Machines {
 }
 
 /// Boots one machine, installs the package, and creates certificates in `/root/certs`.
-fn installed() -> Result<Option<Machines>> {
-    let Some(machines) = Machines::boot(1)? else { return Ok(None) };
+fn installed() -> Result<Machines> {
+    let machines = Machines::boot(1)?;
     machines.run(
         1,
         "dpkg -i kvstore_*.deb; kvstore certs init prod 10.0.0.1 10.0.0.2; kvstore certs gateway 10.0.0.1",
     )?;
-    Ok(Some(machines))
+    Ok(machines)
 }
 
 #[test]
 fn guide_leads_from_five_commands_through_backup_and_restore_to_a_purge_that_keeps_the_data() -> Result<()> {
-    let Some(machines) = Machines::boot(3)? else { return Ok(()) };
+    let machines = Machines::boot(3)?;
     start_cluster(&machines)?;
     add_gateway(&machines)?;
     upgrade_and_renew(&machines)?;
@@ -318,7 +318,7 @@ fn remove_and_purge(machines: &Machines) -> Result<()> {
 
 #[test]
 fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Result<()> {
-    let Some(machines) = installed()? else { return Ok(()) };
+    let machines = installed()?;
     let states = machines.run(1, &format!("systemctl show -p ActiveState -p UnitFileState {UNITS}"))?;
     ensure!(states.matches("=inactive").count() == 4 && !states.contains("=enabled"), "{states}");
     // This also checks that the man pages in `Documentation=` exist.
@@ -379,7 +379,7 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
 
 #[test]
 fn setting_that_systemd_would_drop_or_that_would_lose_data_prevents_the_start() -> Result<()> {
-    let Some(machines) = installed()? else { return Ok(()) };
+    let machines = installed()?;
     machines.run(1, "kvstore-setup node certs/node-1.pem 10.0.0.1")?;
     for (unit, file, line, pattern, state) in [
         ("kvstore", "node", "export KVSTORE_NODE_JOIN=true", "node.env, line .* ignores .export", "failed"),
@@ -412,7 +412,7 @@ fn setting_that_systemd_would_drop_or_that_would_lose_data_prevents_the_start() 
 
 #[test]
 fn node_fails_clearly_on_a_bad_setting_or_disk_and_never_creates_a_second_cluster() -> Result<()> {
-    let Some(machines) = installed()? else { return Ok(()) };
+    let machines = installed()?;
     machines.run(1, "kvstore-setup node certs/node-1.pem 10.0.0.1")?;
 
     machines.run(1, "echo KVSTORE_NODE_PEER=10.0.0.2:9001 >>/etc/kvstore/node.env")?;

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use rustix::process::Signal;
 use serde_json::Value;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{ChildGuard, bootstrapped, eventually, program};
 
 use crate::json::{list, text};
@@ -71,9 +71,7 @@ fn each_alert_fires_when_it_should_and_not_otherwise() -> Result<()> {
     for alert in alert_names() {
         ensure!(CASES.contains(&format!("alertname=\"{alert}\"")), "no case expects {alert} to fire");
     }
-    if !is_installed("promtool") {
-        return Ok(());
-    }
+    require_program("promtool");
     for arguments in [
         "check config deploy/monitoring/prometheus.yml deploy/monitoring/prometheus-etcd.yml",
         "test rules tests/deploy/alerts.yml tests/deploy/backup_alert.yml",
@@ -364,9 +362,7 @@ fn check_queries(site: &Site) -> Result<()> {
 
 #[test]
 fn dashboard_and_alerts_find_their_data_through_an_outage_and_a_failover() -> Result<()> {
-    if !is_installed("prometheus") {
-        return Ok(());
-    }
+    require_program("prometheus");
     let healthy = [
         ("Leader", "== 1"),
         ("Nodes up", "== 1"),

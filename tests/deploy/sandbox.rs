@@ -54,21 +54,15 @@ mount -o remount,bind,ro "$root"
 exec "$@"
 "#;
 
-/// Returns whether this machine can run the sandbox. If it cannot, reports that the calling test is skipped.
-///
-/// # Panics
-/// If it cannot and `CI=true`.
-pub(crate) fn is_available() -> bool {
+/// Skips the calling test unless this machine can run the sandbox.
+pub(crate) fn require() {
     let tools = ["unshare", "nsenter", "setpriv", "ip", "dnsmasq", "strip", "dpkg-query"];
-    if !tools.into_iter().all(testkit::is_installed) {
-        return false;
-    }
+    tools.into_iter().for_each(testkit::require_program);
     let attempt = Command::new("unshare").args(["--net", "--mount", "true"]).output();
     let is_permitted = attempt.is_ok_and(|output| output.status.success());
     if !is_permitted {
-        testkit::skip_outside_ci("creating namespaces needs root");
+        testkit::skip("creating namespaces needs root");
     }
-    is_permitted
 }
 
 /// Returns the absolute path of a file, given its path in the repository.

@@ -7,7 +7,7 @@ use rand::RngExt;
 use testkit::setup::eventually;
 
 use crate::scenario::{Scenario, ScenarioConfig};
-use crate::syscalls::{Injection, can_inject};
+use crate::syscalls::{Injection, require_injection};
 
 fn inject(scenario: &Scenario, node: usize, fault: &str) -> Result<Injection> {
     scenario.note(&format!("fdatasync of node {}: {fault}", node + 1));
@@ -21,9 +21,7 @@ fn inject(scenario: &Scenario, node: usize, fault: &str) -> Result<Injection> {
 /// lost nothing.
 #[test]
 fn node_exits_on_a_failed_sync_and_loses_no_write() -> Result<()> {
-    if !can_inject()? {
-        return Ok(());
-    }
+    require_injection()?;
     ScenarioConfig::new("sync-fails").play(|scenario| {
         for turn in 0.. {
             if turn >= 2 && !scenario.goes_on() {
@@ -55,9 +53,7 @@ fn node_exits_on_a_failed_sync_and_loses_no_write() -> Result<()> {
 /// if the leader changes.
 #[test]
 fn slow_syncs_on_the_leader_keep_the_history_linearizable() -> Result<()> {
-    if !can_inject()? {
-        return Ok(());
-    }
+    require_injection()?;
     ScenarioConfig::new("sync-slow").play(|scenario| {
         while scenario.goes_on() {
             let leader = scenario.leader()?;

@@ -25,7 +25,6 @@ mod encryption;
 mod load;
 mod namespaces;
 mod networks;
-mod next_release;
 mod overload;
 mod pauses;
 mod record;

@@ -124,7 +124,6 @@ fn packet_loss_closes_links_and_they_reconnect_promptly() -> Result<()> {
     const CUT: Duration = Duration::from_secs(7);
     let Some(lab) = NetworkLab::build(3) else {
         skip("no network namespaces can be made here");
-        return Ok(());
     };
     let mut cluster = bootstrapped(&lab)?;
     let (leader, follower) = (0, 2);

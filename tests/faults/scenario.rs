@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
@@ -35,12 +36,22 @@ pub(crate) struct ScenarioConfig {
     pub(crate) all_respond: bool,
     /// Extra command-line options for all nodes.
     pub(crate) options: &'static [&'static str],
+    /// Returns the command with which a node first starts.
+    pub(crate) first_command: fn(&Cluster, usize) -> Command,
 }
 
 impl ScenarioConfig {
     /// Returns a configuration with three directly connected nodes and six clients.
     pub(crate) fn new(name: &'static str) -> Self {
-        Self { name, nodes: 3, clients: 6, links: false, all_respond: false, options: &[] }
+        Self {
+            name,
+            nodes: 3,
+            clients: 6,
+            links: false,
+            all_respond: false,
+            options: &[],
+            first_command: Cluster::command,
+        }
     }
 
     /// Runs `script`, and then checks the history and the nodes.
@@ -74,7 +85,9 @@ impl Scenario {
         let (seed, seconds) = (number_from("FAULT_SEED", 1)?, number_from("FAULT_SECONDS", 3)?);
         let began = Instant::now();
         let (mut cluster, mesh) = cluster_of(config)?;
-        (0..config.nodes).try_for_each(|node| cluster.start(node))?;
+        for node in 0..config.nodes {
+            cluster.start_as(node, (config.first_command)(&cluster, node))?;
+        }
         cluster.wait_until_whole()?;
         // Wait for the bootstrap election's log line, so that a scenario cannot mistake it for a later
         // election.

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
 use rustix::process::Pid;
-use testkit::{is_installed, skip};
+use testkit::{require_program, skip};
 
 /// A fault that affects the `fdatasync` calls of a process until this value is dropped.
 pub(crate) struct Injection {
@@ -50,20 +50,17 @@ impl Drop for Injection {
     }
 }
 
-/// Returns whether faults can be injected on this machine. If not, reports the test as skipped.
-pub(crate) fn can_inject() -> Result<bool> {
-    if !is_installed("strace") {
-        return Ok(false);
-    }
+/// Skips the test unless faults can be injected on this machine.
+pub(crate) fn require_injection() -> Result<()> {
+    require_program("strace");
     let mut child = Command::new("sleep").arg("60").spawn()?;
     let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw).context("no process id")?;
     let report = tempfile::NamedTempFile::new()?;
     let injection = Injection::attach(pid, "error=EIO", report.path());
     child.kill()?;
     child.wait()?;
-    let can = injection?.is_some();
-    if !can {
+    if injection?.is_none() {
         skip("strace is not permitted to trace processes");
     }
-    Ok(can)
+    Ok(())
 }

@@ -1,9 +1,10 @@
-//! Tests rolling upgrades to the next release under load.
+//! Tests rolling upgrades under load: from the previous release to this build, and from this build to the simulated
+//! release in `next_release.patch`, which raises the cluster version. `.ci/fetch releases` builds both.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
@@ -13,11 +14,17 @@ use rustix::process::Signal;
 use testkit::setup::{eventually, kv, prepared_with, program, run};
 
 use crate::deaths::leave;
-use crate::next_release::next_program;
 use crate::scenario::{Scenario, ScenarioConfig};
 
 /// Delays the automatic upgrade of the cluster version long enough to inspect the cluster first.
 const OPTIONS: [&str; 2] = ["--upgrade-after-secs", "2"];
+
+/// Returns the node of the `previous` or the `next` release. Skips the test if it has not been built.
+fn release(name: &str) -> PathBuf {
+    testkit::find_program(&format!("kvstore-{name}")).unwrap_or_else(|| {
+        testkit::skip(&format!("kvstore-{name} is not in PATH (run `PATH=$(.ci/fetch releases)/bin:$PATH`)"))
+    })
+}
 
 /// Returns the command that starts `node` with the binary `program`.
 fn command_of(cluster: &Cluster, node: usize, program: &Path) -> Command {
@@ -47,8 +54,34 @@ fn wait_for_cluster_version(cluster: &Cluster, said: &str) -> Result<()> {
 }
 
 #[test]
+fn cluster_of_the_previous_release_upgrades_and_goes_back_under_load_and_fails_no_request() -> Result<()> {
+    let config = ScenarioConfig {
+        first_command: |cluster, node| command_of(cluster, node, &release("previous")),
+        all_respond: true,
+        ..ScenarioConfig::new("upgrade-from-previous")
+    };
+    config.play(|scenario| {
+        for program in [program(), release("previous")] {
+            for node in 0..3 {
+                // The other release then has to read both a snapshot and a log.
+                ensure!(kv(&scenario.cluster, node, "snapshot")?.status == 0);
+                scenario.load.wait_for(20)?;
+                let version = scenario.cluster.status(node)?.version;
+                change_program(scenario, node, &program)?;
+                ensure!(scenario.cluster.status(node)?.version != version, "the release is still {version}");
+                // Each release leads the other one at some point.
+                let transfer = kv(&scenario.cluster, node, &format!("transfer {}", node + 1))?;
+                ensure!(transfer.status == 0, "{transfer:?}");
+                scenario.load.wait_for(50)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<()> {
-    let Some(next) = next_program()? else { return Ok(()) };
+    let next = release("next");
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         ScenarioConfig { options: &OPTIONS, all_respond: true, ..ScenarioConfig::new("upgrade") }.play(
             |scenario| {
@@ -104,7 +137,7 @@ const TOO_OLD: &str =
 
 #[test]
 fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_install() -> Result<()> {
-    let Some(next) = next_program()? else { return Ok(()) };
+    let next = release("next");
     let mut cluster = bootstrapped_by([&next; 3])?;
     wait_for_cluster_version(&cluster, "Cluster version 0.2\n")?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
@@ -150,7 +183,7 @@ fn compare_with_a_long_value(cluster: &Cluster, sequence: u64) -> Result<()> {
 
 #[test]
 fn log_replay_across_a_version_upgrade_gives_the_same_state() -> Result<()> {
-    let Some(next) = next_program()? else { return Ok(()) };
+    let next = release("next");
     let mut cluster = bootstrapped_by([&program(), &next, &next])?;
     wait_for_cluster_version(
         &cluster,

@@ -80,10 +80,29 @@ fn shrink_one_seed(seed: u64) {
     }
 }
 
+/// Runs `seeds`, and fails if any of them violates a rule.
+fn assert_seeds_pass(mode: Mode, seeds: impl IntoIterator<Item = u64>) {
+    for seed in seeds {
+        runner::run(mode, seed, false).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+#[test]
+fn a_few_seeds_with_whole_messages_violate_no_rule() {
+    assert_seeds_pass(Mode::Messages, 1..=5);
+}
+
+/// Each of these seeds catches one of the bugs in `tests/planted`.
+#[test]
+fn a_few_seeds_with_a_gateway_violate_no_rule() {
+    assert_seeds_pass(Mode::Gateway, [204, 1024, 6094]);
+}
+
 /// `SIM_SEEDS=n` runs n seeds and `SIM_SECONDS=n` runs for n seconds, starting at seed `SIM_FROM`. With
 /// `SIM_JUDGE_SPEED=1`, the test also fails if it is slower than expected of a release build.
 /// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories.
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn many_seeds_violate_no_rule() {
     let from = number("SIM_FROM").unwrap_or(1);
     let count = number("SIM_SEEDS");
@@ -109,6 +128,7 @@ fn many_seeds_violate_no_rule() {
 
 /// `SIM_KEPT_THIRD=n` runs only every third seed, beginning with the one at position `n % 3`.
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn seeds_that_failed_once_pass() {
     let lines = include_str!("kept_seeds.txt").lines().filter(|line| !line.starts_with('#'));
     let (first, step) = number("SIM_KEPT_THIRD").map_or((0, 1), |third| (third % 3, 3));

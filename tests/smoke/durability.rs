@@ -5,8 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use rustix::process::Signal;
 use testkit::setup::running;
-
-use crate::writers::{Writers, check_nothing_is_lost};
+use testkit::writers::{Writers, check_nothing_is_lost};
 
 #[test]
 fn all_nodes_killed_at_once_right_after_acknowledgements_lose_nothing() -> Result<()> {

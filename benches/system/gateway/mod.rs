@@ -116,11 +116,7 @@ impl Plan {
 /// Runs the chosen parts, and prints a table for each.
 pub(crate) fn run(words: &[String]) -> Result<()> {
     let options = Options::parse_from(["gateway".to_owned()].iter().chain(words));
-    if !go::is_installed() {
-        ensure!(options.test, "etcd's Go client is missing; install golang-go and golang-etcd-server-dev");
-        testkit::report_missing("etcd's Go client");
-        return Ok(());
-    }
+    ensure!(go::is_installed(), "etcd's Go client is missing; install golang-go and golang-etcd-server-dev");
     let plan = Plan::new(options)?;
     table::print_parts(&plan.options.parts, plan.is_quick(), |part| plan.measure(*part))
 }

@@ -14,41 +14,59 @@ pub mod percentile;
 pub mod setup;
 pub mod sim_disk;
 pub mod stalls;
+pub mod writers;
 
-use std::io::{self, Write};
-use std::path::PathBuf;
-use std::process::Command;
-use std::{env, thread};
+use std::env;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{self, Command};
 
-/// Reports that the calling test is skipped, with its name and the reason. The caller then returns early.
-pub fn skip(reason: &str) {
-    let line = format!("SKIPPED {}: {reason}\n", thread::current().name().unwrap_or("a test"));
-    // The test harness captures `eprintln!` and hides it for a test that passes. It does not capture this.
-    io::stderr().write_all(line.as_bytes()).expect("stderr is writable");
-}
+use anyhow::Result;
 
-/// Like [`skip`], for a test that CI must be able to run.
+/// Ends the calling test, because it cannot run on this machine.
 ///
-/// # Panics
-/// If `CI=true`, so that CI cannot pass without running the test.
-pub fn skip_outside_ci(reason: &str) {
-    assert!(env::var("CI").as_deref() != Ok("true"), "{reason}, and CI=true forbids skipping");
-    skip(reason);
+/// Rust's test harness cannot skip a test that has started, and a test that returned would count as passed. This
+/// function therefore panics, with a message that `make test-all` recognises and reports as a skip.
+pub fn skip(reason: &str) -> ! {
+    panic!("SKIPPED: {reason}");
 }
 
-/// Calls [`skip_outside_ci`] because a program or library is missing. `.ci/run` must install it.
-pub fn report_missing(name: &str) {
-    skip_outside_ci(&format!("{name} is not installed (see the `need` list in .ci/run)"));
+/// Skips the calling test, because a program or library is missing. `.ci/run` must install it.
+pub fn skip_for_missing(name: &str) -> ! {
+    skip(&format!("{name} is not installed (see the `need` list in .ci/run)"));
 }
 
-/// Returns whether `tool` is in `PATH`. If it is not, calls [`report_missing`].
-pub fn is_installed(tool: &str) -> bool {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let is_installed = env::split_paths(&path).any(|directory| directory.join(tool).is_file());
-    if !is_installed {
-        report_missing(tool);
+/// Returns the path of the program `name`, or `None` if it is not in `PATH`.
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    env::split_paths(&env::var_os("PATH")?).map(|directory| directory.join(name)).find(|path| path.is_file())
+}
+
+/// Skips the calling test unless the program `name` is in `PATH`.
+pub fn require_program(name: &str) {
+    if find_program(name).is_none() {
+        skip_for_missing(name);
     }
-    is_installed
+}
+
+/// Lets `fill` write the contents of `directory` once for all tests of this run, which may be separate processes.
+///
+/// # Errors
+/// Returns the error of `fill` or of the file system. The next caller then tries again.
+pub fn fill_once_per_run(directory: &Path, fill: impl FnOnce() -> Result<()>) -> Result<()> {
+    let run = env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| process::id().to_string());
+    let last_run = directory.with_extension("run");
+    fs::create_dir_all(directory.parent().expect("the directory is not the root"))?;
+    let lock = File::create(directory.with_extension("lock"))?;
+    lock.lock()?;
+    if !fs::read_to_string(&last_run).is_ok_and(|last_run| last_run == run) {
+        if directory.exists() {
+            fs::remove_dir_all(directory)?;
+        }
+        fs::create_dir(directory)?;
+        fill()?;
+        fs::write(last_run, run)?;
+    }
+    Ok(())
 }
 
 /// The version of etcd that tests and benches compare with. `.ci/fetch etcd` downloads it.
@@ -69,9 +87,9 @@ pub fn check_etcd() -> Result<(), String> {
     Err(format!("etcd {ETCD_VERSION} is not in PATH (run `PATH=$(.ci/fetch etcd)/bin:$PATH`)"))
 }
 
-/// Returns whether [`check_etcd`] succeeds. If it does not, calls [`skip_outside_ci`].
-pub fn has_etcd() -> bool {
-    check_etcd().inspect_err(|reason| skip_outside_ci(reason)).is_ok()
+/// Skips the calling test unless [`check_etcd`] succeeds.
+pub fn require_etcd() {
+    check_etcd().unwrap_or_else(|reason| skip(&reason));
 }
 
 /// Returns the path of the `kvstore` or `kv_client` binary that cargo built for the running test or bench.

@@ -7,15 +7,16 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvstore::client::{Client, KeyRange, Options, Range};
+use kvstore_client::{Client, KeyRange, Options, Range};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
-use testkit::setup::eventually;
+
+use crate::setup::eventually;
 
 /// Keys and values that were acknowledged.
-pub(crate) type Acknowledged = BTreeMap<String, String>;
+pub type Acknowledged = BTreeMap<String, String>;
 
 /// Several writers, each with a client of its own that knows all nodes.
-pub(crate) struct Writers {
+pub struct Writers {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<(Acknowledged, Vec<String>)>>,
 }
@@ -27,21 +28,15 @@ struct Shared {
 }
 
 /// The results of all writers.
-pub(crate) struct Written {
-    pub(crate) acknowledged: Acknowledged,
+pub struct Written {
+    pub acknowledged: Acknowledged,
     /// The error message of each failed write.
-    pub(crate) errors: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 impl Writers {
     /// Starts `count` writers, whose keys begin with `prefix`. A call may take as long as `timeout`.
-    pub(crate) fn start(
-        cluster: &Cluster,
-        nodes: usize,
-        count: usize,
-        prefix: &str,
-        timeout: Duration,
-    ) -> Self {
+    pub fn start(cluster: &Cluster, nodes: usize, count: usize, prefix: &str, timeout: Duration) -> Self {
         let shared = Arc::new(Shared::default());
         let endpoints: Vec<String> = (0..nodes).map(|node| cluster.endpoint(node)).collect();
         let writer = |number| {
@@ -54,14 +49,14 @@ impl Writers {
     }
 
     /// Waits until `more` further writes have been acknowledged.
-    pub(crate) fn wait_for(&self, more: usize) -> Result<()> {
+    pub fn wait_for(&self, more: usize) -> Result<()> {
         let acknowledged = || self.shared.acknowledged.load(Ordering::SeqCst);
         let goal = acknowledged() + more;
         eventually(&format!("{goal} acknowledged writes"), || (acknowledged() >= goal).then_some(()))
     }
 
     /// Stops the writers and returns their results.
-    pub(crate) fn stop(mut self) -> Written {
+    pub fn stop(mut self) -> Written {
         self.shared.stop.store(true, Ordering::SeqCst);
         let mut all = Written { acknowledged: Acknowledged::new(), errors: Vec::new() };
         for thread in self.threads.drain(..) {
@@ -104,8 +99,8 @@ fn write(
 }
 
 /// Checks that a node has every acknowledged write.
-pub(crate) fn check_nothing_is_lost(cluster: &Cluster, node: usize, written: &Written) -> Result<()> {
-    let client = testkit::setup::client_of(cluster, &[node], TIMEOUT)?;
+pub fn check_nothing_is_lost(cluster: &Cluster, node: usize, written: &Written) -> Result<()> {
+    let client = crate::setup::client_of(cluster, &[node], TIMEOUT)?;
     let pairs = client.range(Range::new(KeyRange::prefix("")))?.value.pairs;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let found: Acknowledged = pairs.iter().map(|pair| (text(&pair.key), text(&pair.value))).collect();

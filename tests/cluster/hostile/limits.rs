@@ -17,7 +17,6 @@ fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {
     let descriptors = raise_descriptor_limit()?;
     if descriptors < IDLE as u64 + 2_000 {
         skip(&format!("the limit on open files is {descriptors}"));
-        return Ok(());
     }
     let target = Target::new()?;
     target.withstands(|| {

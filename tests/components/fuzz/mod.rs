@@ -1,6 +1,7 @@
 //! Runs the fuzz targets of `fuzz/` on a stable toolchain, with the checked-in corpora and mutations of them.
 //! Save a failing input from `cargo fuzz` in its corpus as `regression-...` to keep testing it.
 
+#[expect(unreachable_pub, reason = "this module is also the library of the crate in `fuzz/`")]
 mod targets;
 
 use std::fs;
@@ -84,6 +85,7 @@ fn values_that_can_be_decoded_have_one_encoding() {
 }
 
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn unauthenticated_peers_deliver_no_messages() {
     try_target("handshake", targets::handshake, MADE_INPUTS);
 }

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use project::Project;
 use rustix::process::Signal;
 use serde_json::Value;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::eventually;
 
 use crate::guide::{self, CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
@@ -26,8 +26,10 @@ use crate::sandbox::{self, ContainerSpec, Mount, output_of, repository_path};
 const GUIDE: &str = include_str!("../../../docs/deploy/container.md");
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 
-fn is_available() -> bool {
-    sandbox::is_available() && is_installed("docker-compose") && is_installed("etcdctl")
+fn require_tools() {
+    sandbox::require();
+    require_program("docker-compose");
+    require_program("etcdctl");
 }
 
 /// Returns the commands in a section of the guide. They are indented, whereas output is fenced.
@@ -68,9 +70,7 @@ fn check_whole(project: &mut Project) -> Result<()> {
 
 #[test]
 fn five_commands_start_a_cluster_and_a_second_up_changes_nothing() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
+    require_tools();
     ensure!(commands("Starting a cluster").len() <= 5);
     let mut project = started()?;
     project.execute("docker compose up --wait")?;
@@ -101,9 +101,7 @@ fn five_commands_start_a_cluster_and_a_second_up_changes_nothing() -> Result<()>
 
 #[test]
 fn renewal_and_revocation_reach_the_running_containers() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
+    require_tools();
     let mut project = started()?;
     follow(&mut project, "Connecting etcd's clients")?;
     ensure!(client(&mut project, "get app/colour")? == "green\n");
@@ -123,9 +121,7 @@ fn renewal_and_revocation_reach_the_running_containers() -> Result<()> {
 
 #[test]
 fn upgrade_under_load_fails_no_request() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
+    require_tools();
     let mut project = started()?;
     let arguments = "--json bench --op mixed --clients 3 --rate 100 --seconds 3600";
     let arguments = arguments.split(' ').chain([CLIENT_TIMEOUT]).map(str::to_owned).collect();
@@ -169,9 +165,7 @@ fn upgrade_under_load_fails_no_request() -> Result<()> {
 
 #[test]
 fn cluster_returns_after_a_full_stop_with_new_or_exchanged_addresses() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
+    require_tools();
     let mut project = started()?;
     follow(&mut project, "Stopping and starting")?;
     check_whole(&mut project)?;
@@ -189,9 +183,7 @@ fn cluster_returns_after_a_full_stop_with_new_or_exchanged_addresses() -> Result
 
 #[test]
 fn health_checks_fail_without_a_majority() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
+    require_tools();
     let mut project = started()?;
     project.execute("docker compose rm --stop --force node-2")?;
     project.execute("docker compose rm --stop --force node-3")?;
@@ -202,9 +194,7 @@ fn health_checks_fail_without_a_majority() -> Result<()> {
 
 #[test]
 fn node_that_lost_its_volume_waits_until_it_is_replaced() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
+    require_tools();
     let mut project = started()?;
     project.execute("docker compose rm --stop --force node-3")?;
     project.execute("docker volume rm kvstore_data-3")?;
@@ -218,9 +208,7 @@ fn node_that_lost_its_volume_waits_until_it_is_replaced() -> Result<()> {
 
 #[test]
 fn backup_restores_the_cluster() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
+    require_tools();
     let mut project = started()?;
     follow(&mut project, "Taking a backup")?;
     client(&mut project, "put colour red")?;
@@ -240,9 +228,7 @@ fn failure(project: &mut Project, service: &str) -> Result<String> {
 
 #[test]
 fn missing_certificate_or_wrong_volume_owner_gives_one_line_that_names_the_setting() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
+    require_tools();
     let mut project = Project::new()?;
     ensure!(failure(&mut project, "certs")?.contains("certs init"));
     ensure!(failure(&mut project, "node-1")?.contains("KVSTORE_NODE_TLS"));
@@ -288,9 +274,7 @@ fn check_terminated_by_signals(project: &mut Project, spec: &ContainerSpec, log:
 
 #[test]
 fn signal_terminates_a_server_as_pid_1_before_its_event_loop_runs() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
+    require_tools();
     let mut project = Project::new()?;
     check_terminated_by_signals(
         &mut project,
@@ -307,9 +291,7 @@ fn signal_terminates_a_server_as_pid_1_before_its_event_loop_runs() -> Result<()
 
 #[test]
 fn signal_terminates_a_client_as_pid_1_and_releases_its_lock() -> Result<()> {
-    if !is_available() {
-        return Ok(());
-    }
+    require_tools();
     let mut project = started()?;
     let spec = project.spec("client")?;
     let command = |words: &str| with_command(spec.clone(), &format!("kv_client {CLIENT_TIMEOUT} {words}"));

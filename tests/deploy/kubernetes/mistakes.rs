@@ -9,7 +9,7 @@ const MANIFEST: &str = "deploy/kubernetes/kvstore.yaml";
 
 #[test]
 fn mistakes_on_kubernetes_are_explained_and_never_start_a_second_cluster() -> Result<()> {
-    let Some(operator) = Operator::start()? else { return Ok(()) };
+    let operator = Operator::start()?;
     check_that_invalid_manifests_fail(&operator)?;
     start_in_order(&operator)?;
     start_without_a_certificate_and_with_the_wrong_owner(&operator)?;

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{ChildGuard, run};
 
 use super::control_plane::ControlPlane;
@@ -29,14 +29,13 @@ pub(super) struct Operator {
 }
 
 impl Operator {
-    /// Starts a Kubernetes cluster without pods. Returns `None` if the calling test must be skipped.
-    pub(super) fn start() -> Result<Option<Self>> {
+    /// Starts a Kubernetes cluster without pods.
+    pub(super) fn start() -> Result<Self> {
         let tools = ["kube-apiserver", "kube-controller-manager", "kubectl", "openssl", "curl", "etcdctl"];
-        if !tools.into_iter().all(is_installed) || !sandbox::is_available() {
-            return Ok(None);
-        }
+        tools.into_iter().for_each(require_program);
+        sandbox::require();
         let plane = ControlPlane::start()?;
-        Ok(Some(Self { kubelet: Kubelet::start(plane.api())?, plane }))
+        Ok(Self { kubelet: Kubelet::start(plane.api())?, plane })
     }
 
     /// Runs all commands in a section of the guide, and returns the output of the last.

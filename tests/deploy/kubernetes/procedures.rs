@@ -20,7 +20,7 @@ const WRITE_PAUSE: Duration = Duration::from_millis(50);
 
 #[test]
 fn every_procedure_in_the_kubernetes_guide_works() -> Result<()> {
-    let Some(operator) = Operator::start()? else { return Ok(()) };
+    let operator = Operator::start()?;
     start(&operator)?;
     // `apply-secret` must be able to update a Secret that it did not create.
     operator.run("kubectl create secret generic kv-gateway-tls --from-literal=gateway.pem=outdated")?;

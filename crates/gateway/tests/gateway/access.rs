@@ -299,7 +299,7 @@ fn change_ends_the_tokens_and_calls_of_only_that_user_and_a_bad_file_changes_not
 
 #[test]
 fn common_name_is_the_user_only_with_client_cert_auth_and_without_a_token() -> Result<()> {
-    let Some(files) = Files::new() else { return Ok(()) };
+    let files = Files::new();
     let file = AccessFile::new(
         &("[[user]]\nname = 'alice'\nwrite = ['a']\n".to_owned() + &user("other", "write = ['b']")),
     )?;

@@ -13,9 +13,7 @@ use crate::harness::Etcd;
 
 #[test]
 fn calls_streams_and_errors_work_against_etcd() -> Result<()> {
-    if !testkit::has_etcd() {
-        return Ok(());
-    }
+    testkit::require_etcd();
     let etcd = Etcd::start(1)?;
     let mut client = etcd.client()?;
     let mut watch = client.open::<WatchRequest>()?;
@@ -40,9 +38,7 @@ fn calls_streams_and_errors_work_against_etcd() -> Result<()> {
 
 #[test]
 fn tls_verifies_etcd_and_shows_a_client_certificate() -> Result<()> {
-    if !testkit::has_etcd() {
-        return Ok(());
-    }
+    testkit::require_etcd();
     let (ca, directory) = (TestCa::new(), TempDir::new()?);
     let save = |name: &str, pem: String| -> Result<String> {
         let path = directory.path().join(name);

@@ -150,7 +150,7 @@ fn nodes(cluster: &Cluster) -> impl Iterator<Item = usize> {
     (0..).take_while(|node| cluster.data(*node).exists())
 }
 
-/// An etcd cluster, which is killed on drop. Check [`testkit::has_etcd`] before starting one.
+/// An etcd cluster, which is killed on drop. Check [`testkit::require_etcd`] before starting one.
 pub(crate) struct Etcd {
     members: Vec<ChildGuard>,
     /// The client ports of all members, followed by their peer ports.

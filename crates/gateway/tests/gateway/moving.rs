@@ -18,7 +18,7 @@ use kvstore_support::local_cluster::{Cluster, free_ports};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::setup::{CALM, bootstrapped, bootstrapped_with, eventually, running};
-use testkit::{has_etcd, report_missing};
+use testkit::{require_etcd, skip_for_missing};
 
 use crate::access::{AccessFile, Session, user};
 use crate::certificates::{Files, words};
@@ -166,14 +166,14 @@ fn move_random_workload(program: &str, seed: u64) -> Result<()> {
 
 #[test]
 fn stores_are_equal_at_every_revision_after_a_random_workload() -> Result<()> {
-    if has_etcd() { move_random_workload("etcd", 1) } else { Ok(()) }
+    require_etcd();
+    move_random_workload("etcd", 1)
 }
 
 #[test]
 fn older_etcd_moves_in_the_same_way() -> Result<()> {
     if !Path::new(OLD_ETCD).exists() {
-        report_missing(OLD_ETCD);
-        return Ok(());
+        skip_for_missing(OLD_ETCD);
     }
     move_random_workload(OLD_ETCD, 2)
 }
@@ -247,9 +247,7 @@ impl Drop for Writers {
 
 #[test]
 fn no_write_is_lost_when_a_process_is_killed_at_any_step_of_a_move() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
+    require_etcd();
     let mut etcd = Etcd::start_with(3, &["--heartbeat-interval=50", "--election-timeout=500"], None)?;
     let (mut cluster, _) = running(3)?;
     let _gateways = Gateway::stand_by(&cluster, &etcd, &[])?;
@@ -313,9 +311,7 @@ fn no_write_is_lost_when_a_process_is_killed_at_any_step_of_a_move() -> Result<(
 
 #[test]
 fn command_that_hangs_or_stops_only_some_members_leaves_one_store_in_charge() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
+    require_etcd();
     let mut etcd = Etcd::start_with(3, &["--heartbeat-interval=50", "--election-timeout=500"], None)?;
     let cluster = bootstrapped(1)?;
     let _gateways = Gateway::stand_by(&cluster, &etcd, &[])?;
@@ -344,9 +340,7 @@ fn command_that_hangs_or_stops_only_some_members_leaves_one_store_in_charge() ->
 
 #[test]
 fn second_cluster_neither_removes_the_fence_of_the_first_nor_switches_beside_it() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
+    require_etcd();
     let (etcd, first, second) = (Etcd::start(1)?, bootstrapped(1)?, bootstrapped(1)?);
     follow(&etcd, &first, &[])?;
     follow(&etcd, &second, &[])?;
@@ -359,9 +353,7 @@ fn second_cluster_neither_removes_the_fence_of_the_first_nor_switches_beside_it(
 
 #[test]
 fn each_obstacle_is_explained_and_leaves_etcd_in_charge() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
+    require_etcd();
     let (etcd, other) = (Etcd::start(1)?, Etcd::start(1)?);
     let cluster = bootstrapped_with(1, &[&CALM[..], &["--max-data-bytes", "1048576"]].concat())?;
     let (mut client, ours) = (etcd.client()?, cluster.client()?);
@@ -409,7 +401,8 @@ fn each_obstacle_is_explained_and_leaves_etcd_in_charge() -> Result<()> {
 
 #[test]
 fn etcd_with_certificates_and_passwords_is_fenced_only_on_a_private_port() -> Result<()> {
-    let Some(files) = Files::new().filter(|_| has_etcd()) else { return Ok(()) };
+    require_etcd();
+    let files = Files::new();
     let tls = files.options("--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @ca.crt");
     let mut etcd = Etcd::start_with(
         1,
@@ -473,9 +466,7 @@ fn etcd_with_certificates_and_passwords_is_fenced_only_on_a_private_port() -> Re
 /// Runs the `sh` blocks of the guide in one shell, with settings for this machine.
 #[test]
 fn commands_of_the_guide_move_to_kvstore_and_back() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
+    require_etcd();
     let guide = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/moving.md"))?;
     let blocks: Vec<_> = guide.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     let (etcd, cluster, directory, ports) =

@@ -22,7 +22,7 @@ use kvstore_core::wire::client::Request;
 use kvstore_support::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{self, ProcessOutput, eventually, run};
 
 use crate::access::{AccessFile, Session, user};
@@ -175,9 +175,7 @@ const DENIED: Result<(), Status> = Err(Status::PERMISSION_DENIED);
 
 #[test]
 fn each_etcdctl_command_needs_the_permission_of_both_certificates() -> Result<()> {
-    if !is_installed("etcdctl") {
-        return Ok(());
-    }
+    require_program("etcdctl");
     let secured = Secured::start()?;
     secured.client("admin")?.call(&LeaseGrantRequest { ttl: 600, id: 7 })?;
     let txn = "txn --interactive=false";
@@ -324,9 +322,7 @@ fn forbidden_watch_is_cancelled_even_if_it_was_requested_during_an_outage() -> R
 
 #[test]
 fn curl_needs_a_certificate_for_everything_except_probes() -> Result<()> {
-    if !is_installed("curl") {
-        return Ok(());
-    }
+    require_program("curl");
     let secured = Secured::start()?;
     let body = Some(r#"{"key": "YXBwL2FsaWNlL2E="}"#); // app/alice/a
     for (user, status) in [(Some("alice"), "200"), (Some("reader"), "403"), (None, "401")] {

@@ -14,7 +14,7 @@ use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
 use tempfile::TempDir;
-use testkit::has_etcd;
+use testkit::require_etcd;
 use testkit::setup::{self, ProcessOutput, bootstrapped};
 
 use crate::harness::{Etcd, Gateway, kill_leader};
@@ -110,9 +110,7 @@ fn fill(client: &mut GrpcClient, keys: usize) -> Result<()> {
 
 #[test]
 fn pairs_and_leases_are_equal_after_a_move_from_etcd_and_back() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
+    require_etcd();
     let keys = env::var("SNAPSHOT_KEYS").map_or(Ok(DEFAULT_KEYS), |keys| keys.parse())?;
     let (etcd, directory) = (Etcd::start(1)?, TempDir::new()?);
     let (from_etcd, from_kvstore) = (directory.path().join("in.db"), directory.path().join("out.db"));
@@ -161,9 +159,7 @@ fn pairs_and_leases_are_equal_after_a_move_from_etcd_and_back() -> Result<()> {
 
 #[test]
 fn empty_store_moves_to_etcd_and_its_data_directory_moves_back_with_warnings() -> Result<()> {
-    if !has_etcd() {
-        return Ok(());
-    }
+    require_etcd();
     let cluster = bootstrapped(1)?;
     let file = cluster.directory().join("empty.db");
     save(&Gateway::start(&cluster)?.url(), &file)?;

@@ -13,7 +13,7 @@ use super::source::Source;
 const PAGE_BYTES: usize = 4096;
 
 /// Runs the target. The input describes changes to a valid database. That has no checksum, which would catch them all.
-pub(crate) fn etcd_snapshot(data: &[u8]) {
+pub fn etcd_snapshot(data: &[u8]) {
     static DATABASE: OnceLock<Vec<u8>> = OnceLock::new();
     let mut file = DATABASE.get_or_init(database).clone();
     let mut source = Source::new(data);

@@ -9,7 +9,7 @@ use super::source::Source;
 const LIMIT: u32 = 300;
 
 /// Runs the target. The first byte selects whether the rest is a raw stream or the payloads of valid frames.
-pub(crate) fn frame_decoder(data: &[u8]) {
+pub fn frame_decoder(data: &[u8]) {
     let mut source = Source::new(data);
     let choice = source.byte();
     let stream = if choice & 1 == 1 { frames(&mut source) } else { source.bytes(usize::MAX).to_vec() };

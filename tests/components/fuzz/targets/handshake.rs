@@ -137,7 +137,7 @@ fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus<Scripted> {
 
 /// Runs the target. The first byte selects whether the cluster is bootstrapped, and the rest describes
 /// connections and their input.
-pub(crate) fn handshake(data: &[u8]) {
+pub fn handshake(data: &[u8]) {
     let mut source = Source::new(data);
     let is_bootstrapped = source.flag();
     let mut waiting = VecDeque::new();

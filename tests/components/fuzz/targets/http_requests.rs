@@ -5,7 +5,7 @@ use kvstore::server::http::{self, AfterResponse, HttpRequest, RequestOrigin};
 use kvstore_net::ListenerKind;
 
 /// Runs the target. The first byte is the offset at which the rest is split.
-pub(crate) fn http_requests(data: &[u8]) {
+pub fn http_requests(data: &[u8]) {
     let Some((at, bytes)) = data.split_first() else { return };
     let (first, second) = bytes.split_at(usize::from(*at).min(bytes.len()));
     for is_loopback in [false, true] {

@@ -32,7 +32,7 @@ struct Log {
 /// Applies the input as a list of changes to a log of several segments, then opens the log. If a change
 /// repairs a record's checksums, the recovered content is not checked: the only failures are a panic or a
 /// different result on the second open.
-pub(crate) fn log_scanner(data: &[u8]) {
+pub fn log_scanner(data: &[u8]) {
     static LOG: OnceLock<Log> = OnceLock::new();
     let log = LOG.get_or_init(write_log);
     let mut source = Source::new(data);

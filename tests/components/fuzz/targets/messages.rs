@@ -12,7 +12,7 @@ use kvstore_core::wire::{Reader, Writer};
 use super::source::Source;
 
 /// Runs the target. The first byte selects the type as which the rest is decoded.
-pub(crate) fn messages(data: &[u8]) {
+pub fn messages(data: &[u8]) {
     let mut source = Source::new(data);
     let choice = source.choice(11);
     let bytes = Bytes::copy_from_slice(source.bytes(usize::MAX));

@@ -25,12 +25,12 @@ fn node(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id) }
 }
 
-pub(crate) fn raft_step(data: &[u8]) {
+pub fn raft_step(data: &[u8]) {
     roles_taken(data);
 }
 
 /// Runs the target and returns the roles that the core had, so that a test can check the corpus's coverage.
-pub(crate) fn roles_taken(data: &[u8]) -> Vec<RoleName> {
+pub fn roles_taken(data: &[u8]) -> Vec<RoleName> {
     let mut roles = Vec::new();
     let mut source = Source::new(data);
     let voters = (1..=5).map(|id| (node(id), String::new()));

@@ -21,7 +21,7 @@ const OPTIONS: StorageOptions =
 const INDEX: u64 = 9;
 
 /// Runs the target. The first byte selects whether the rest mutates a snapshot file or the state in it.
-pub(crate) fn snapshot_reader(data: &[u8]) {
+pub fn snapshot_reader(data: &[u8]) {
     static STATE: OnceLock<Vec<u8>> = OnceLock::new();
     static FILE: OnceLock<Vec<u8>> = OnceLock::new();
     let state = STATE.get_or_init(write_state);

@@ -1,40 +1,40 @@
 //! Turns fuzzer input into a sequence of choices.
 
 /// Reads choices from the front of the input. After the end, every byte is zero.
-pub(crate) struct Source<'a>(&'a [u8]);
+pub struct Source<'a>(&'a [u8]);
 
 impl<'a> Source<'a> {
-    pub(crate) fn new(bytes: &'a [u8]) -> Self {
+    pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn byte(&mut self) -> u8 {
+    pub fn byte(&mut self) -> u8 {
         self.0.split_off_first().copied().unwrap_or(0)
     }
 
-    pub(crate) fn flag(&mut self) -> bool {
+    pub fn flag(&mut self) -> bool {
         self.byte() & 1 == 1
     }
 
     /// Returns a number below `count`, which must not be zero.
-    pub(crate) fn choice(&mut self, count: usize) -> usize {
+    pub fn choice(&mut self, count: usize) -> usize {
         usize::from(self.byte()) % count
     }
 
-    pub(crate) fn u16(&mut self) -> u16 {
+    pub fn u16(&mut self) -> u16 {
         u16::from_le_bytes([self.byte(), self.byte()])
     }
 
-    pub(crate) fn u64(&mut self) -> u64 {
+    pub fn u64(&mut self) -> u64 {
         u64::from_le_bytes([(); 8].map(|()| self.byte()))
     }
 
     /// Takes up to `most` bytes.
-    pub(crate) fn bytes(&mut self, most: usize) -> &'a [u8] {
+    pub fn bytes(&mut self, most: usize) -> &'a [u8] {
         let (bytes, rest) = self.0.split_at(most.min(self.0.len()));
         self.0 = rest;
         bytes
@@ -42,7 +42,7 @@ impl<'a> Source<'a> {
 
     /// Returns a number that is likely to expose bugs: usually close to `near`, and otherwise small, a
     /// boundary value, or arbitrary.
-    pub(crate) fn number(&mut self, near: u64) -> u64 {
+    pub fn number(&mut self, near: u64) -> u64 {
         const ENDS: [u64; 8] =
             [1 << 31, 1 << 32, (1 << 32) + 1, 1 << 63, u64::MAX - 1, u64::MAX, 1 << 16, 255];
         let choice = self.byte();

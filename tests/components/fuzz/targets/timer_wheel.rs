@@ -13,7 +13,7 @@ const NS_PER_TICK: u64 = 1_000_000;
 const BORDERS: [u64; 8] = [0, 1, 63, 64, 4095, 4096, 1 << 18, 1 << 24];
 
 /// Runs the target. The first two bytes select the start time, and the rest is a list of operations.
-pub(crate) fn timer_wheel(data: &[u8]) {
+pub fn timer_wheel(data: &[u8]) {
     let mut source = Source::new(data);
     let start = BORDERS[source.choice(BORDERS.len())] << source.choice(20);
     let mut now = Instant::from_nanos(start.saturating_mul(NS_PER_TICK));

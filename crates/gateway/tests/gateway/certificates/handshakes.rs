@@ -74,7 +74,7 @@ fn handshake(mut server: Tls, config: &Arc<ClientConfig>) -> Result<Tls, TlsErro
 
 #[test]
 fn every_key_format_serves_both_versions_and_no_session_is_resumed() -> Result<()> {
-    let Some(files) = Files::new() else { return Ok(()) };
+    let files = Files::new();
     for name in ["rsa", "sec1", "pkcs8", "ed25519", "nameless", "chained"] {
         let listener = files.listener(name, "--trusted-ca-file @ca.crt")?;
         for version in VERSIONS {
@@ -88,7 +88,7 @@ fn every_key_format_serves_both_versions_and_no_session_is_resumed() -> Result<(
 
 #[test]
 fn copied_certificate_is_useless_without_its_key() -> Result<()> {
-    let Some(files) = Files::new() else { return Ok(()) };
+    let files = Files::new();
     let listener = files.listener("sec1", "--trusted-ca-file @trusted.crt")?;
     for name in ["alice", "v1", "ca-as-leaf", "pinned", "second-ca"] {
         for version in VERSIONS {
@@ -102,7 +102,7 @@ fn copied_certificate_is_useless_without_its_key() -> Result<()> {
 
 #[test]
 fn common_name_is_a_user_only_with_client_cert_auth_but_always_has_its_own_share() -> Result<()> {
-    let Some(files) = Files::new() else { return Ok(()) };
+    let files = Files::new();
     let call = |options: &str, name| -> Result<_> {
         let listener = files.listener("sec1", options)?;
         let tls = handshake(listener.accept(), &files.config(&TLS13, name, name)?)?;
@@ -126,7 +126,7 @@ fn common_name_is_a_user_only_with_client_cert_auth_but_always_has_its_own_share
 /// This crate enables TLS 1.2 in `rustls`, and Cargo then enables it for the nodes too.
 #[test]
 fn listen_tls_accepts_version_1_2_and_a_node_does_not() -> Result<()> {
-    let Some(files) = Files::new() else { return Ok(()) };
+    let files = Files::new();
     let ca = TestCa::new();
     let node = ca.issue_with("kvstore://prod/node/1", |params| {
         params.subject_alt_names.push(rcgen::SanType::IpAddress([127, 0, 0, 1].into()));

@@ -2,43 +2,46 @@
 
 mod handshakes;
 
-use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::LazyLock;
 
 use anyhow::{Result, ensure};
 use kv_gateway::api::{Code, RangeRequest, Status};
 use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
 use tempfile::TempDir;
 use testkit::setup::{self, run};
-use testkit::{has_etcd, is_installed};
+use testkit::{require_etcd, require_program};
 
 use crate::harness::{Etcd, GATEWAY, Gateway};
 
-/// The name and contents of each file that `issue.sh` writes. It runs once for all tests.
-static ISSUED: LazyLock<Vec<(OsString, Vec<u8>)>> = LazyLock::new(|| {
-    let (directory, mut command) = (TempDir::new().unwrap(), Command::new("sh"));
-    command.args(["-c", include_str!("issue.sh")]).current_dir(directory.path());
-    let output = run(command, b"").unwrap();
-    assert_eq!(output.status, 0, "{output:?}");
-    let files = fs::read_dir(directory.path()).unwrap().map(Result::unwrap);
-    files.map(|file| (file.file_name(), fs::read(file.path()).unwrap())).collect()
-});
+/// Returns the directory with the files that `issue.sh` writes. The script runs once for all tests.
+fn issued() -> Result<PathBuf> {
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("certificates");
+    testkit::fill_once_per_run(&directory, || {
+        let mut command = Command::new("sh");
+        command.args(["-c", include_str!("issue.sh")]).current_dir(&directory);
+        let output = run(command, b"")?;
+        assert_eq!(output.status, 0, "{output:?}");
+        Ok(())
+    })?;
+    Ok(directory)
+}
 
 /// A directory with a copy of the issued files.
 pub(crate) struct Files(TempDir);
 
 impl Files {
-    /// Returns `None` if the test must be skipped.
-    pub(crate) fn new() -> Option<Self> {
-        is_installed("openssl").then(|| {
-            let directory = TempDir::new().unwrap();
-            ISSUED.iter().for_each(|(name, bytes)| fs::write(directory.path().join(name), bytes).unwrap());
-            Self(directory)
-        })
+    /// Copies the files. Skips the test if `openssl` is not installed.
+    pub(crate) fn new() -> Self {
+        require_program("openssl");
+        let directory = TempDir::new().unwrap();
+        for file in fs::read_dir(issued().unwrap()).unwrap().map(Result::unwrap) {
+            fs::write(directory.path().join(file.file_name()), fs::read(file.path()).unwrap()).unwrap();
+        }
+        Self(directory)
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -125,9 +128,9 @@ const REJECTED: [(&str, &str); 18] = [
 
 #[test]
 fn gateway_accepts_the_same_client_certificates_as_etcd() -> Result<()> {
-    let Some(files) = Files::new().filter(|_| is_installed("curl") && has_etcd()) else {
-        return Ok(());
-    };
+    require_program("curl");
+    require_etcd();
+    let files = Files::new();
     let options = files.options(
         "--cert-file @nameless.crt --key-file @nameless.key --trusted-ca-file @trusted.crt --client-crl-file @list.crl",
     );
@@ -154,7 +157,7 @@ fn gateway_accepts_the_same_client_certificates_as_etcd() -> Result<()> {
 
 #[test]
 fn callers_without_certificates_are_served_and_not_evicted_if_there_is_no_ca() -> Result<()> {
-    let Some(files) = Files::new() else { return Ok(()) };
+    let files = Files::new();
     let cluster = setup::bootstrapped(1)?;
     // Half of the connections may be ones that the listener has not accepted.
     let options = files.options("--cert-file @sec1.crt --key-file @sec1.key --limit connections=8");
@@ -170,7 +173,7 @@ fn callers_without_certificates_are_served_and_not_evicted_if_there_is_no_ca() -
 
 #[test]
 fn changed_files_take_effect_and_a_bad_one_leaves_the_old_in_force() -> Result<()> {
-    let Some(files) = Files::new() else { return Ok(()) };
+    let files = Files::new();
     // Kubernetes updates a mounted Secret by replacing a symbolic link to a directory.
     let mount = |version: &str, contents: [&str; 3]| -> Result<()> {
         fs::create_dir(files.path(version))?;
@@ -216,7 +219,7 @@ fn changed_files_take_effect_and_a_bad_one_leaves_the_old_in_force() -> Result<(
 
 #[test]
 fn unusable_file_stops_the_start_with_one_line() -> Result<()> {
-    let Some(files) = Files::new() else { return Ok(()) };
+    let files = Files::new();
     let mut list = fs::read(files.path("list.der"))?;
     fs::write(files.path("short.der"), &list[..list.len() - 1])?;
     // The last date in the list is that of a revocation. It becomes a boolean.

@@ -10,7 +10,7 @@ use kv_gateway::api::{
 use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::Value;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{bootstrapped, eventually, kv_client, program, run, running};
 
 use super::Process;
@@ -70,9 +70,7 @@ impl Etcdctl {
 
 #[test]
 fn etcdctl_watch_resumes_after_a_change_to_its_user_and_ends_after_a_removal() -> Result<()> {
-    if !is_installed("etcdctl") {
-        return Ok(());
-    }
+    require_program("etcdctl");
     let writer = user("writer", "write = ['']");
     let (cluster, file) = (bootstrapped(1)?, AccessFile::new(&(user("a", "read = ['']") + &writer))?);
     let mut etcdctl = Etcdctl(Gateway::start_with(&cluster, &["--access", &file.path()])?);
@@ -96,9 +94,7 @@ fn etcdctl_watch_resumes_after_a_change_to_its_user_and_ends_after_a_removal() -
 
 #[test]
 fn etcdctl_reads_writes_and_compacts() -> Result<()> {
-    if !testkit::has_etcd() {
-        return Ok(());
-    }
+    testkit::require_etcd();
     let (mut cluster, _) = running(3)?;
     let etcdctl = Etcdctl::new(&cluster)?;
     let first = etcdctl.json("put a 1")?["header"]["revision"].as_i64().context("no revision")?;
@@ -124,9 +120,7 @@ fn etcdctl_reads_writes_and_compacts() -> Result<()> {
 
 #[test]
 fn etcdctl_watch_and_keep_alive_continue_through_a_leader_kill() -> Result<()> {
-    if !is_installed("etcdctl") {
-        return Ok(());
-    }
+    require_program("etcdctl");
     let (mut cluster, _) = running(3)?;
     let etcdctl = Etcdctl::new(&cluster)?;
     let lease = etcdctl.grant(20)?;
@@ -155,9 +149,7 @@ fn etcdctl_watch_and_keep_alive_continue_through_a_leader_kill() -> Result<()> {
 
 #[test]
 fn etcdctl_lock_and_kv_client_lock_exclude_each_other() -> Result<()> {
-    if !is_installed("etcdctl") {
-        return Ok(());
-    }
+    require_program("etcdctl");
     let (mut cluster, _) = running(3)?;
     let etcdctl = Etcdctl::new(&cluster)?;
     let mut holder = etcdctl.start("lock job --ttl=600")?;
@@ -191,9 +183,7 @@ fn etcdctl_lock_and_kv_client_lock_exclude_each_other() -> Result<()> {
 
 #[test]
 fn lock_service_etcdctl_and_kv_client_take_turns_through_leader_kills() -> Result<()> {
-    if !is_installed("etcdctl") {
-        return Ok(());
-    }
+    require_program("etcdctl");
     let (mut cluster, _) = running(3)?;
     let etcdctl = Etcdctl::new(&cluster)?;
     let mut client = etcdctl.0.client()?;
@@ -242,9 +232,7 @@ fn lock_service_etcdctl_and_kv_client_take_turns_through_leader_kills() -> Resul
 
 #[test]
 fn etcdctl_elect_keeps_its_leader_until_it_resigns() -> Result<()> {
-    if !is_installed("etcdctl") {
-        return Ok(());
-    }
+    require_program("etcdctl");
     let (mut cluster, _) = running(3)?;
     let etcdctl = Etcdctl::new(&cluster)?;
     let mut first = etcdctl.start("elect primary first")?;
@@ -265,9 +253,7 @@ fn etcdctl_elect_keeps_its_leader_until_it_resigns() -> Result<()> {
 
 #[test]
 fn idle_etcdctl_watch_lock_and_election_survive_their_gateway_after_the_history_has_moved_on() -> Result<()> {
-    if !is_installed("etcdctl") {
-        return Ok(());
-    }
+    require_program("etcdctl");
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
     client.set_history_limit(64 << 10)?;
@@ -310,9 +296,7 @@ fn idle_etcdctl_watch_lock_and_election_survive_their_gateway_after_the_history_
 
 #[test]
 fn etcdctl_inspects_the_cluster_and_moves_its_leader() -> Result<()> {
-    if !is_installed("etcdctl") {
-        return Ok(());
-    }
+    require_program("etcdctl");
     let cluster = bootstrapped(3)?;
     let etcdctl = Etcdctl::new(&cluster)?;
     let url = etcdctl.0.url();
@@ -336,9 +320,7 @@ fn etcdctl_inspects_the_cluster_and_moves_its_leader() -> Result<()> {
 
 #[test]
 fn etcdctl_shows_the_replacement_for_an_unsupported_command() -> Result<()> {
-    if !is_installed("etcdctl") {
-        return Ok(());
-    }
+    require_program("etcdctl");
     let cluster = bootstrapped(1)?;
     let etcdctl = Etcdctl::new(&cluster)?;
     etcdctl.expect_error("member remove 1", "Unimplemented")?;

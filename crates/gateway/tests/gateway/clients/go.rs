@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::running;
 
-use super::{Process, report_missing, run_with_faults, source};
+use super::{Process, run_with_faults, skip_for_missing, source};
 use crate::access::{AccessFile, user};
 use crate::harness::Gateway;
 
@@ -16,12 +16,9 @@ const GOPATH: &str = "/usr/share/gocode";
 
 #[test]
 fn go_client_and_its_concurrency_recipes_work_through_leader_kills() -> Result<()> {
-    if !is_installed("go") {
-        return Ok(());
-    }
+    require_program("go");
     if !Path::new(GOPATH).join("src/go.etcd.io/etcd/clientv3").is_dir() {
-        report_missing("golang-etcd-server-dev");
-        return Ok(());
+        skip_for_missing("golang-etcd-server-dev");
     }
     let directory = tempfile::tempdir()?;
     let program = directory.path().join("client");

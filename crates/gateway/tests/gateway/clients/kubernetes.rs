@@ -12,8 +12,8 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use kvstore_support::local_cluster::{Cluster, free_ports};
-use testkit::is_installed;
 use testkit::kubernetes::{TOKEN, apiserver_command};
+use testkit::require_program;
 use testkit::setup::{run, running};
 
 use super::{Process, run_with_faults, source};
@@ -23,9 +23,7 @@ const COMPACTION_SECONDS: u32 = 5;
 
 #[test]
 fn kube_apiserver_does_not_notice_leader_kills_and_freezes() -> Result<()> {
-    if !["kube-apiserver", "kubeadm", "openssl", "python3"].into_iter().all(is_installed) {
-        return Ok(());
-    }
+    ["kube-apiserver", "kubeadm", "openssl", "python3"].into_iter().for_each(require_program);
     let (mut cluster, _) = running(3)?;
     let directory = tempfile::tempdir()?;
     let gateway = start_gateway(directory.path(), &cluster)?;

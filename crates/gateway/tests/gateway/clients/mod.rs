@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::report_missing;
 use testkit::setup::ChildGuard;
+use testkit::skip_for_missing;
 
 use crate::harness::{freeze_leader, kill_leader};
 

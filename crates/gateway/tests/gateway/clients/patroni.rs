@@ -10,10 +10,10 @@ use anyhow::{Result, ensure};
 use kvstore_support::local_cluster::{Port, free_ports};
 use rustix::process::{Signal, getuid};
 use tempfile::TempDir;
-use testkit::is_installed;
+use testkit::require_program;
 use testkit::setup::{eventually, run, running};
 
-use super::{Process, report_missing};
+use super::{Process, skip_for_missing};
 use crate::access::{AccessFile, user};
 use crate::certificates::{Files, words};
 use crate::harness::{Gateway, kill_leader};
@@ -27,14 +27,11 @@ const IS_REPLICA: &str = "a secondary, and following a leader";
 
 #[test]
 fn patroni_keeps_its_primary_through_leader_kills_and_replaces_a_dead_one() -> Result<()> {
-    if !is_installed("patroni") {
-        return Ok(());
-    }
+    require_program("patroni");
     let Some(programs) = postgresql_programs() else {
-        report_missing("PostgreSQL");
-        return Ok(());
+        skip_for_missing("PostgreSQL");
     };
-    let Some(files) = Files::new() else { return Ok(()) };
+    let files = Files::new();
     let (mut cluster, _) = running(3)?;
     let access = AccessFile::new(&user("patroni", "write = ['/service/']"))?;
     let options = format!("--cert-file @sec1.crt --key-file @sec1.key --access {}", access.path());

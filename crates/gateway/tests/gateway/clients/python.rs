@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::Result;
 use testkit::setup::running;
 
-use super::{report_missing, run_with_faults, source};
+use super::{run_with_faults, skip_for_missing, source};
 use crate::access::{AccessFile, user};
 use crate::certificates::{Files, words};
 use crate::harness::Gateway;
@@ -13,7 +13,7 @@ use crate::harness::Gateway;
 #[test]
 fn python_etcd3_works_through_a_leader_kill() -> Result<()> {
     // gRPC's Python library sends a token only over TLS.
-    let Some(files) = Files::new() else { return Ok(()) };
+    let files = Files::new();
     let access = AccessFile::new(&user("python", "write = ['']"))?;
     let options = format!("--cert-file @sec1.crt --key-file @sec1.key --access {}", access.path());
     run_script("etcd3", &files.options(&options), &files.options("@ca.crt"))
@@ -32,8 +32,7 @@ fn run_script(module: &str, options: &[String], arguments: &[String]) -> Result<
         import.is_ok_and(|output| output.status.success())
     };
     let Some(python) = ["/usr/bin/python3", "python3"].into_iter().find(has_module) else {
-        report_missing(&format!("the Python module {module}"));
-        return Ok(());
+        skip_for_missing(&format!("the Python module {module}"));
     };
     let (mut cluster, _) = running(3)?;
     let gateway = Gateway::start_with(&cluster, &words(options))?;

@@ -46,9 +46,7 @@ fn txn(success: impl IntoIterator<Item = RequestOp>) -> TxnRequest {
 
 #[test]
 fn results_above_3_mib_are_the_same_as_from_etcd() -> Result<()> {
-    if !testkit::has_etcd() {
-        return Ok(());
-    }
+    testkit::require_etcd();
     let cluster = setup::bootstrapped_with(1, &[&CALM[..], &["--unsafe-no-fsync"]].concat())?;
     let (gateway, etcd) = (Gateway::start(&cluster)?, Etcd::start(1)?);
     let servers = &mut [Server::connect(gateway.port())?, Server::connect(etcd.port(0))?];

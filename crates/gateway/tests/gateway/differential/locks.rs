@@ -94,9 +94,7 @@ fn transcript(port: u16, is_json: bool) -> Result<Vec<Value>> {
 
 #[test]
 fn locks_and_elections_get_the_same_responses_as_from_etcd() -> Result<()> {
-    if !testkit::has_etcd() {
-        return Ok(());
-    }
+    testkit::require_etcd();
     let cluster = setup::bootstrapped(1)?;
     let (gateway, etcd) = (Gateway::start(&cluster)?, Etcd::start(1)?);
     for is_json in [false, true] {

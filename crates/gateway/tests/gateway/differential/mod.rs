@@ -31,9 +31,7 @@ const REQUESTS_PER_STREAM: usize = 250;
 
 #[test]
 fn random_requests_get_the_same_responses_as_from_etcd() -> Result<()> {
-    if !testkit::has_etcd() {
-        return Ok(());
-    }
+    testkit::require_etcd();
     let requests = variable("DIFFERENTIAL_REQUESTS", DEFAULT_REQUESTS)?;
     let seed = variable("DIFFERENTIAL_SEED", 1)?;
     let cluster = setup::bootstrapped_with(1, &[&CALM[..], &["--unsafe-no-fsync"]].concat())?;
