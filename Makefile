@@ -2,7 +2,7 @@
 
 .PHONY: all deb dist test planted mutants demo soak fuzz compare capacity conformance moves growth ci clean
 
-# The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/testing.md).
+# The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/internals/testing.md).
 SOAK_SECONDS ?= 600
 # How long `make fuzz` runs each target.
 FUZZ_SECONDS ?= 60
@@ -12,7 +12,7 @@ all:
 	mkdir -p build
 	cp -f target/release/kvstore target/release/kv_client target/release/kv_gateway build/
 
-# Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/deploy/debian.md.
+# Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/operating/deploy/debian.md.
 deb: all
 	deploy/debian/build build build
 
@@ -28,7 +28,7 @@ test:
 planted:
 	tests/planted/run $(NAME)
 
-# Runs the tests against the mutants of the files in tests/mutants/scope.toml. See docs/testing.md.
+# Runs the tests against the mutants of the files in tests/mutants/scope.toml. See docs/internals/testing.md.
 mutants:
 	rm -f $${CARGO_TARGET_DIR:-target}/mutants/state.json
 	tests/mutants/run
@@ -63,7 +63,7 @@ capacity:
 
 # Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client against kv_gateway.
 # Without NAME, it then moves 100,000 keys from etcd and back.
-# `make conformance BINARIES=target/debug` uses binaries that are already built. See docs/testing.md.
+# `make conformance BINARIES=target/debug` uses binaries that are already built. See docs/internals/testing.md.
 conformance: $(if $(BINARIES),,all)
 	tests/conformance/run $(NAME)
 	$(if $(NAME),,SNAPSHOT_KEYS=100000 cargo test --test gateway move_from_etcd_and_back)

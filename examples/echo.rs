@@ -1,4 +1,4 @@
-//! A server that echoes lines: kvstore's event loop in miniature. `docs/tutorial.md` walks through it.
+//! A server that echoes lines: kvstore's event loop in miniature. `docs/learning/tutorial.md` walks through it.
 //!
 //!     cargo run --example echo [ADDRESS]
 //!

@@ -25,7 +25,7 @@
 //!
 //! The other modules are the node. [`server`] is its event loop, which drives a [`replica`]. The replica connects
 //! Raft and the log on disk to the state machine in [`kv`]. These modules are not a stable API.
-//! `docs/architecture.md` explains how they fit together.
+//! `docs/learning/architecture.md` explains how they fit together.
 
 // The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]

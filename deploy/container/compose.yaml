@@ -1,4 +1,4 @@
-# Three nodes and a gateway on one machine, with TLS. The guide is docs/deploy/container.md.
+# Three nodes and a gateway on one machine, with TLS. The guide is docs/operating/deploy/container.md.
 name: kvstore
 
 x-common: &common

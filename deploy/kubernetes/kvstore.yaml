@@ -1,4 +1,4 @@
-# A three-node kvstore cluster with TLS, for any namespace. It needs the Secret kv-tls; see docs/deploy/kubernetes.md.
+# A three-node kvstore cluster with TLS, for any namespace. It needs the Secret kv-tls; see docs/operating/deploy/kubernetes.md.
 
 # Gives each pod a DNS name, such as kv-0.kv.NAMESPACE.svc, that follows it to every new address. There is no virtual
 # address, because clients find the leader themselves.

@@ -1,4 +1,4 @@
-# Alerting rules for Prometheus. Add this file to `rule_files`. docs/alerts.md says what to do about each alert.
+# Alerting rules for Prometheus. Add this file to `rule_files`. docs/operating/alerts.md says what to do about each alert.
 #
 # - The scrape jobs must be named `kvstore` and `kvstore-gateway`.
 # - If one Prometheus scrapes several clusters, the label `namespace` must tell them apart.
@@ -123,7 +123,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is above 80% of its {{ $labels.bound }} limit: see docs/bounds.md"
+          summary: "{{ $labels.instance }} is above 80% of its {{ $labels.bound }} limit: see docs/reference/bounds.md"
       - alert: KvstoreDiskNearlyFull
         expr: kvstore_disk_free_bytes < 2 * kvstore_disk_reserve_bytes
         for: 1m
@@ -212,7 +212,7 @@ groups:
         expr: increase(kv_gateway_evicted_connections_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Gateway {{ $labels.instance }} closed connections to stay within a limit: see docs/gateway-limits.md"
+          summary: "Gateway {{ $labels.instance }} closed connections to stay within a limit: see docs/reference/gateway-limits.md"
       - alert: KvstoreGatewayCertificateExpires
         expr: kv_gateway_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         # By default, cert-manager renews a certificate when exactly 30 days are left.

@@ -1,5 +1,5 @@
 # Scrape jobs for a site that keeps the alerts that it used with etcd. Those select each job whose name contains "etcd".
-# docs/alerts.md says which of them apply.
+# docs/operating/alerts.md says which of them apply.
 scrape_configs:
   # Point your existing job at the gateways.
   - job_name: etcd

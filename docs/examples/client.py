@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""An example client for the protocol in docs/protocol.md, using only the standard library.
+"""An example client for the protocol in docs/reference/protocol.md, using only the standard library.
 
     client.py HOST:PORT[,...] put KEY VALUE | get KEY | delete KEY | cas KEY OLD NEW | scan [PREFIX] | load SECONDS
                               | claim KEY VALUE SECONDS | watch PREFIX [FROM]

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The experiments of docs/tutorial.md, run against examples/echo.rs.
+"""The experiments of docs/learning/tutorial.md, run against examples/echo.rs.
 
     echo_client.py burst | slow | split | flood | idle [PORT]
 """

@@ -1,7 +1,7 @@
 //! Divides a sixth of a node's memory among the buffers and queues that clients can fill.
 //!
 //! Each limit is a fixed share of the memory, up to a maximum. [`Budget::for_memory`] has the shares, and
-//! `docs/bounds.md` repeats them. Sessions are replicated, so their share comes from the quota instead.
+//! `docs/reference/bounds.md` repeats them. Sessions are replicated, so their share comes from the quota instead.
 
 /// A node with less memory gets the limits for this many bytes, because smaller ones could not hold the largest
 /// request or response.
@@ -31,7 +31,7 @@ impl QueueLimit {
     pub const SMALL_BYTES: usize = 1 << 10;
 }
 
-/// The limits that depend on a node's memory. `docs/bounds.md` says what happens at each.
+/// The limits that depend on a node's memory. `docs/reference/bounds.md` says what happens at each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
     /// The bytes of incomplete frames from all clients.

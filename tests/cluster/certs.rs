@@ -38,7 +38,7 @@ pub(crate) fn made(directory: &Path, words: &str) -> Result<String> {
 /// Follows the documented steps for issuing node 1's certificate from a company CA. The CA's key uses
 /// `curve`, and the node's key uses `node_curve`.
 fn company_file(directory: &Path, curve: &str, node_curve: &str) -> Result<PathBuf> {
-    let text = include_str!("../../docs/operations.md");
+    let text = include_str!("../../docs/operating/operations.md");
     let (_, text) = text.split_once("### Using an existing CA").context("no such chapter")?;
     let settings = text.split("```").nth(1).and_then(|block| block.strip_prefix("ini\n"));
     fs::write(directory.join("node-1.cnf"), settings.context("no settings")?)?;

@@ -1,4 +1,4 @@
-//! Runs the configuration examples in `docs/operations.md` with the real tools. Only addresses and paths are
+//! Runs the configuration examples in `docs/operating/operations.md` with the real tools. Only addresses and paths are
 //! replaced.
 
 use std::fs;
@@ -18,7 +18,7 @@ use testkit::setup::{ChildGuard, bootstrapped, eventually};
 use crate::http::page;
 use crate::permissions::secured;
 
-const GUIDE: &str = include_str!("../../docs/operations.md");
+const GUIDE: &str = include_str!("../../docs/operating/operations.md");
 
 /// Returns the guide's first code block that contains `marker`.
 fn example(marker: &str) -> Result<&'static str> {

@@ -1,4 +1,4 @@
-//! Installs the Debian package on machines that run a real systemd, and follows `docs/deploy/debian.md`.
+//! Installs the Debian package on machines that run a real systemd, and follows `docs/operating/deploy/debian.md`.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -14,7 +14,7 @@ use testkit::setup::{eventually, program};
 
 use crate::sandbox::{self, output_of, repository_path};
 
-const GUIDE: &str = include_str!("../../docs/deploy/debian.md");
+const GUIDE: &str = include_str!("../../docs/operating/deploy/debian.md");
 const UNITS: &str = "kvstore.service kv-gateway.service kvstore-backup.service kvstore-backup.timer";
 /// Prints the environment of the running node.
 const NODE_ENVIRONMENT: &str = "tr '\\0' ' ' </proc/$(systemctl show -P MainPID kvstore)/environ";

@@ -1,4 +1,4 @@
-//! Finds the commands in the guides in `docs/deploy`.
+//! Finds the commands in the guides in `docs/operating/deploy`.
 
 /// The option that replaces the default timeout of `kv_client`, which a slow machine could exceed.
 pub(crate) const CLIENT_TIMEOUT: &str = "--timeout-ms=50000";

@@ -87,7 +87,7 @@ fn each_alert_fires_when_it_should_and_not_otherwise() -> Result<()> {
 
 #[test]
 fn the_docs_say_what_to_do_about_each_alert() {
-    let rows = include_str!("../../docs/alerts.md").lines();
+    let rows = include_str!("../../docs/operating/alerts.md").lines();
     let documented: BTreeSet<&str> =
         rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
     assert_eq!(documented, alert_names());

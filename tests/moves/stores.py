@@ -1,4 +1,4 @@
-"""Starts etcd and kvstore, and moves between them as docs/moving.md does. Files are in the current directory."""
+"""Starts etcd and kvstore, and moves between them as docs/operating/moving.md does. Files are in the current directory."""
 
 import http.client
 import json

@@ -1,4 +1,4 @@
-//! Deterministic simulation of whole clusters with injected faults. See `docs/simulation.md`.
+//! Deterministic simulation of whole clusters with injected faults. See `docs/internals/simulation.md`.
 
 mod addresses;
 mod byte_node;

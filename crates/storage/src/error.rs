@@ -112,7 +112,7 @@ pub enum OpenError {
         "{path} is damaged at offset {offset}: {what}. Acknowledged writes may be lost, so this node \
          must not start; nothing was changed. Keep the directory, check the disk, and replace this \
          node. If the other nodes are not a majority, `kvstore restore` recovers the data from this \
-         directory, with --up-to-damage if some is lost (see \"Damage\" in docs/formats.md)"
+         directory, with --up-to-damage if some is lost (see \"Damage\" in docs/internals/formats.md)"
     )]
     Damaged {
         /// The path of the damaged file.

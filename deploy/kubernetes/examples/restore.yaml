@@ -1,5 +1,5 @@
 # Restores a backup from the volume of backup.yaml into a new volume for kv-0. This is one step of a procedure, which
-# also fills in BACKUP_FILE; see docs/deploy/kubernetes.md.
+# also fills in BACKUP_FILE; see docs/operating/deploy/kubernetes.md.
 
 # The StatefulSet uses an existing claim with this name. Keep it equal to the volumeClaimTemplate.
 apiVersion: v1

@@ -1,5 +1,5 @@
 # An application that uses etcd's API, with kv_gateway beside it on the pod's loopback interface. The application needs
-# no certificate. It needs the Secret kv-gateway-tls; see docs/deploy/kubernetes.md.
+# no certificate. It needs the Secret kv-gateway-tls; see docs/operating/deploy/kubernetes.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

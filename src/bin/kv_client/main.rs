@@ -85,7 +85,7 @@ enum Failure {
         "no majority of the members responds: {missing}. Start the missing nodes, or if their \
          addresses have changed, restart all nodes with the new --peers. If their data is permanently \
          lost, stop {answering} and run `kvstore restore` on a surviving data directory (see \
-         docs/operations.md)"
+         docs/operating/operations.md)"
     )]
     NoMajority {
         /// The members that respond, as text.

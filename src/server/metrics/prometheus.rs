@@ -1,6 +1,6 @@
 //! Formats a node's metrics in the Prometheus text format, version 0.0.4.
 //!
-//! `docs/metrics.md` documents each metric, and a test checks that the two match. Every label value creates a
+//! `docs/reference/metrics.md` documents each metric, and a test checks that the two match. Every label value creates a
 //! time series, so labels have few possible values and never contain a client name.
 
 use kvstore_core::time::Duration;
@@ -30,9 +30,9 @@ pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     clients(&mut out, node);
     out.family("counter", "handshakes_total", "Incoming TLS handshakes, by result.");
     node.network.handshake_counts().iter().for_each(|(result, count)| out.sample_of("result", result, count));
-    out.family("gauge", "bound_used", "Current usage of each resource limit in docs/bounds.md.");
+    out.family("gauge", "bound_used", "Current usage of each resource limit in docs/reference/bounds.md.");
     status.resources.iter().for_each(|resource| out.sample_of("bound", &resource.name, resource.used));
-    out.family("gauge", "bound_limit", "Maximum of each resource limit in docs/bounds.md.");
+    out.family("gauge", "bound_limit", "Maximum of each resource limit in docs/reference/bounds.md.");
     status.resources.iter().for_each(|resource| out.sample_of("bound", &resource.name, resource.limit));
     let expires =
         status.security.certificate_expires.map_or("+Inf".to_owned(), |expires| expires.to_string());

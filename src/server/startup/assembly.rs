@@ -77,7 +77,9 @@ fn warn_of_memory(config: &ServerConfig) {
         );
     }
     if !kvstore_support::process::has_huge_pages() {
-        info!("transparent huge pages are off, which slows failover with much data; see docs/failover.md");
+        info!(
+            "transparent huge pages are off, which slows failover with much data; see docs/internals/failover.md"
+        );
     }
 }
 

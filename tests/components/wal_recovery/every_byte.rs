@@ -1,7 +1,7 @@
 //! Damages every byte and bit of a log with fifty records in three segments, and of a snapshot file.
 //!
 //! The expected result is a prefix of whole records or a rejection. It is computed from the rule in
-//! docs/formats.md, "Recovery", using only the record positions and the changed bytes, independently of the
+//! docs/internals/formats.md, "Recovery", using only the record positions and the changed bytes, independently of the
 //! recovery code.
 
 use std::ops::Range;
@@ -239,7 +239,7 @@ fn log_file_cut_short_at_every_byte_is_rejected() {
 }
 
 /// The file keeps its size but is zeroed from some byte on, as after a power cut. Losing synced data must
-/// cause a rejection, unless all evidence of the sync is lost too (docs/formats.md, "Damage").
+/// cause a rejection, unless all evidence of the sync is lost too (docs/internals/formats.md, "Damage").
 #[test]
 fn log_written_up_to_every_byte_is_a_prefix_or_rejected() {
     let tally = check_all("each segment zeroed from each byte on", |log, at, tally| {

@@ -1,4 +1,4 @@
-//! Tests the image and `compose.yaml` by running the commands of `docs/deploy/container.md` in the sandbox.
+//! Tests the image and `compose.yaml` by running the commands of `docs/operating/deploy/container.md` in the sandbox.
 
 mod project;
 
@@ -23,7 +23,7 @@ use testkit::setup::eventually;
 use crate::guide::{self, CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
 use crate::sandbox::{self, ContainerSpec, Mount, output_of, repository_path};
 
-const GUIDE: &str = include_str!("../../../docs/deploy/container.md");
+const GUIDE: &str = include_str!("../../../docs/operating/deploy/container.md");
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 
 fn is_available() -> bool {

@@ -1,4 +1,4 @@
-//! Runs the manifests in `deploy/kubernetes` with the commands in `docs/deploy/kubernetes.md`.
+//! Runs the manifests in `deploy/kubernetes` with the commands in `docs/operating/deploy/kubernetes.md`.
 //!
 //! The API server and the controllers are real, and [`kubelet`] simulates the rest of Kubernetes. Starting
 //! a control plane is expensive, so each test goes through many steps.

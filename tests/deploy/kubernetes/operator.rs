@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/deploy/kubernetes.md` against a test cluster.
+//! Runs the commands of `docs/operating/deploy/kubernetes.md` against a test cluster.
 
 use std::fs::{self, File};
 use std::thread;
@@ -13,7 +13,7 @@ use super::kubelet::Kubelet;
 use crate::guide::{self, CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
 use crate::sandbox;
 
-const GUIDE: &str = include_str!("../../../docs/deploy/kubernetes.md");
+const GUIDE: &str = include_str!("../../../docs/operating/deploy/kubernetes.md");
 /// How long a command or a condition may take. A single command may wait for three pods to be replaced.
 const TIMEOUT: Duration = Duration::from_secs(180);
 

@@ -8,7 +8,7 @@
 //! Three things are not promised, and the simulator keeps them out of the run:
 //!
 //! * An impostor may serve old data to a client. So the workload's clients cannot connect to it.
-//! * A node that has no record of what an image has forgotten accepts it ("Rollback detection" in `docs/formats.md`). So an impostor
+//! * A node that has no record of what an image has forgotten accepts it ("Rollback detection" in `docs/internals/formats.md`). So an impostor
 //!   loses power just before it sends a Raft message to such a node. Its handshakes and rejections are delivered.
 //! * A member obeys a removal that a verified member has applied. So an impostor also loses power when it removes a current
 //!   member, which it can do if it is the only voter in its image and that member is a learner there.
@@ -274,7 +274,7 @@ impl World {
     }
 
     /// Prepares a node's start after a rollback. Members that accepted the image reject lower boot numbers,
-    /// and `docs/formats.md` advises restarting the current directory until its number is higher.
+    /// and `docs/internals/formats.md` advises restarting the current directory until its number is higher.
     pub(super) fn overtake_rolled_back_boot(&mut self, node: usize) {
         if let Some(boot) = self.impostors.boots.remove(&self.nodes[node].member()) {
             self.nodes[node].raise_boot(boot, self.plan.disk.segment_bytes);

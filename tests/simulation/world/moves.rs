@@ -1,4 +1,4 @@
-//! Byte mode: nodes change names and addresses, and operators react as `docs/operations.md` advises.
+//! Byte mode: nodes change names and addresses, and operators react as `docs/operating/operations.md` advises.
 
 use std::net::SocketAddr;
 

@@ -115,7 +115,7 @@ fn describe_tls(source: &Source) -> Result<String> {
 
 fn print_access_file(source: &mut Source) -> Result<()> {
     say(
-        "\n# A draft of the access file. etcd does not reveal passwords, so add their hashes: see docs/etcd-users.md.",
+        "\n# A draft of the access file. etcd does not reveal passwords, so add their hashes: see docs/reference/etcd-users.md.",
     );
     for name in source.call(&AuthUserListRequest {})?.users {
         say(format_args!("\n[[user]]\nname = {}\n# password_hash = \"\"", serde_json::json!(name)));

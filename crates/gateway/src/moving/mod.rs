@@ -1,4 +1,4 @@
-//! `kv_gateway move`: replaces a running etcd, without touching its clients. `docs/moving.md` is the guide.
+//! `kv_gateway move`: replaces a running etcd, without touching its clients. `docs/operating/moving.md` is the guide.
 //!
 //! | Module | Purpose |
 //! |---|---|

@@ -96,7 +96,7 @@ pub(super) fn run(stores: Stores, flags: &SwitchFlags) -> Result<()> {
     match following.stage {
         FollowStage::Copying => bail!("the copy is not complete. Run `move follow` until it has caught up"),
         FollowStage::Ended => {
-            ensure!(!flags.undo, "the switch has ended. To go back, follow docs/moving.md");
+            ensure!(!flags.undo, "the switch has ended. To go back, follow docs/operating/moving.md");
             say("kvstore is already in charge.");
             return Ok(());
         }

@@ -30,7 +30,7 @@ const UNSERVED: &[Unserved] = &[
     Unserved {
         grpc: &["/etcdserverpb.Maintenance/Downgrade"],
         json: &["maintenance/downgrade"],
-        hint: "see docs/operations.md for how to change the version of the nodes",
+        hint: "see docs/operating/operations.md for how to change the version of the nodes",
     },
 ];
 

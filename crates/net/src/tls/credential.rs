@@ -125,7 +125,7 @@ pub enum CredentialError {
     /// The new files trust none of the current CAs, so a running node would lose all its peers and clients.
     #[error(
         "the new files contain none of the currently trusted CAs: rotate the CA in the four steps of \
-         docs/operations.md, or restart the nodes if all certificates change together"
+         docs/operating/operations.md, or restart the nodes if all certificates change together"
     )]
     OtherCa,
 }
@@ -604,7 +604,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Returns the `ring` provider. It is deprecated because it has no post-quantum key exchange, but the
-/// alternative takes several times as long to build as the rest of the project. See `docs/decisions.md`.
+/// alternative takes several times as long to build as the rest of the project. See `docs/internals/decisions.md`.
 #[expect(deprecated)]
 fn ring_provider() -> CryptoProvider {
     // Omit P-384 from the default key exchange groups. It is ten times slower than X25519 and P-256, and adds

@@ -33,7 +33,7 @@ fn example_record() -> Bytes {
     out.into_bytes()
 }
 
-/// Formats `bytes` as the hex dump in `docs/formats.md`: 16 bytes per line, omitting all-zero lines.
+/// Formats `bytes` as the hex dump in `docs/internals/formats.md`: 16 bytes per line, omitting all-zero lines.
 pub(crate) fn hex_lines(bytes: &[u8]) -> Vec<String> {
     let lines = bytes.chunks(16).enumerate().filter(|(_, line)| line.iter().any(|byte| *byte != 0));
     let hex = |line: &[u8]| line.iter().map(|byte| format!(" {byte:02x}")).collect::<String>();
@@ -42,11 +42,11 @@ pub(crate) fn hex_lines(bytes: &[u8]) -> Vec<String> {
 
 #[test]
 fn header_and_record_match_the_documented_bytes() {
-    let documentation = include_str!("../../../../docs/formats.md");
+    let documentation = include_str!("../../../../docs/internals/formats.md");
     for example in [example_header().encode(), example_record()] {
         let lines = hex_lines(&example);
         let missing = lines.iter().filter(|line| !documentation.contains(*line)).count();
-        assert_eq!(missing, 0, "docs/formats.md must show\n{}", lines.join("\n"));
+        assert_eq!(missing, 0, "docs/internals/formats.md must show\n{}", lines.join("\n"));
     }
 }
 

@@ -175,7 +175,7 @@ impl CertsFlags {
             CertsCommand::Renew { name } => self.renew(name, out),
             CertsCommand::Revoke { which } if which == "authority" => bail!(
                 "the CA cannot revoke itself: create a new one with `kvstore certs --dir NEW init`, \
-                 and switch to it as described in docs/operations.md"
+                 and switch to it as described in docs/operating/operations.md"
             ),
             CertsCommand::Revoke { which } => self.revoke(which, out),
             CertsCommand::Export { destinations } => self.export(destinations, out),

@@ -99,7 +99,7 @@ const ACCEPTED: [&str; 15] = [
     "no-signer",
     "pinned-ca",
 ];
-/// The certificates that only etcd accepts. docs/etcd.md lists these cases.
+/// The certificates that only etcd accepts. docs/operating/etcd.md lists these cases.
 const UNSUPPORTED: [&str; 2] = ["p521", "chained-v1"];
 /// The certificates that the gateway rejects, and the reason in its log.
 const REJECTED: [(&str, &str); 18] = [

@@ -1,4 +1,4 @@
-//! The intended differences between the gateway and etcd 3.5. `docs/etcd.md` lists them for users.
+//! The intended differences between the gateway and etcd 3.5. `docs/operating/etcd.md` lists them for users.
 
 use kv_gateway::api::*;
 use kvstore_core::wire::MAX_KEY_BYTES;
