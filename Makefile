@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
 
-.PHONY: all deb dist test planted mutants demo soak fuzz compare capacity conformance moves growth ci clean
+.PHONY: all deb dist test planted mutants demo soak fuzz compare capacity conformance moves ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/internals/testing.md).
 SOAK_SECONDS ?= 600
@@ -72,10 +72,6 @@ conformance: $(if $(BINARIES),,all)
 # `make moves NAME=patroni` runs one part, and `make moves OPTIONS=--help` lists the others. BINARIES is as above.
 moves: $(if $(BINARIES),,all)
 	tests/moves/run $(if $(BINARIES),--binaries $(BINARIES)) $(OPTIONS) $(NAME)
-
-# Measures scaling with clients, value size, nodes, keys and idle connections. Takes about six minutes.
-growth:
-	cargo bench --bench system -- growth
 
 ci:
 	.ci/run

@@ -4,6 +4,7 @@
 //! options.
 
 use std::io::{self, IsTerminal, Write};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -15,8 +16,6 @@ use rustix::process::Signal;
 use testkit::footprint::Footprint;
 use testkit::percentile::percentile;
 use testkit::setup::program;
-
-use crate::deployment::bench;
 
 const NODES: usize = 3;
 
@@ -104,11 +103,7 @@ fn repeat(mut cluster: Cluster, mesh: Option<&Mesh>, plan: Plan) -> Result<()> {
     println!("{}, {count} trials, three nodes, data in {directory}", strike.as_str());
     if keys > 0 {
         println!("putting {keys} keys");
-        let ports: Vec<u16> = (0..NODES).map(|node| cluster.port(node)).collect();
-        bench(
-            &ports,
-            &format!("--fill --value-bytes 100 --clients 64 --pipeline 16 --count 1 --keys {keys}"),
-        )?;
+        fill(&cluster, keys)?;
     }
     println!("measured from the signal to the first acknowledged write of a connected client");
     let mut trials = Vec::new();
@@ -225,4 +220,18 @@ fn histogram(ascending: &[f64]) {
         rest = &rest[count..];
         (low, high) = (high, high * 2.0);
     }
+}
+
+/// Writes `keys` keys with values of 100 bytes.
+fn fill(cluster: &Cluster, keys: u64) -> Result<()> {
+    let ports: Vec<String> = (0..NODES).map(|node| cluster.port(node).to_string()).collect();
+    let output = Command::new(env!("CARGO_BIN_EXE_kv_client"))
+        .args(["--timeout-ms", "20000", "--port", &ports.join(",")])
+        .args(["bench", "--fill", "--keys", &keys.to_string(), "--value-bytes", "100"])
+        .args(["--clients", "64", "--pipeline", "16", "--count", "1"])
+        .output()
+        .context("cannot start kv_client")?;
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    ensure!(output.status.success(), "kv_client bench failed:\n{stderr}{stdout}");
+    Ok(())
 }

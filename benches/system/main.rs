@@ -4,30 +4,20 @@
 //! a name, all of them run. `--quick` shortens each to a check that it still works.
 
 mod capacity;
-mod coordination;
-mod deployment;
 mod etcd;
 mod failover;
 mod gateway;
-mod growth;
 mod machine;
 mod rounds;
 mod table;
-mod tls;
 
 use anyhow::{Result, bail};
 
 /// Runs one benchmark with the arguments that follow its name.
 type Bench = fn(&[String]) -> Result<()>;
 
-const BENCHES: [(&str, Bench); 6] = [
-    ("failover", failover::run),
-    ("growth", growth::run),
-    ("tls", tls::run),
-    ("coordination", coordination::run),
-    ("gateway", gateway::run),
-    ("capacity", capacity::run),
-];
+const BENCHES: [(&str, Bench); 3] =
+    [("failover", failover::run), ("gateway", gateway::run), ("capacity", capacity::run)];
 
 fn main() -> Result<()> {
     // Cargo appends `--bench` to the arguments.

@@ -31,11 +31,6 @@ pub(crate) fn quantile(values: &[f64], share: f64) -> f64 {
     percentile(&ascending, share)
 }
 
-/// Returns the mean. Rates use it because a median would hide the rounds in which a node takes a snapshot.
-pub(crate) fn mean(values: &[f64]) -> f64 {
-    values.iter().sum::<f64>() / values.len() as f64
-}
-
 pub(crate) fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }

@@ -69,12 +69,6 @@ impl Row {
     pub(crate) fn none(what: impl Into<String>, count: usize, unit: &str) -> Self {
         Self::judged(what, count as f64, 0, unit, Target::AtMost(0.0))
     }
-
-    /// Creates a row for a measurement that was not made.
-    pub(crate) fn skipped(what: impl Into<String>, reason: &str) -> Self {
-        let result = format!("skipped: {reason}");
-        Self { what: what.into(), measured: String::new(), target: String::new(), result }
-    }
 }
 
 /// Measures the `chosen` parts, or all parts if none is chosen, and prints a table for each.
