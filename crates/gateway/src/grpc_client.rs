@@ -100,7 +100,7 @@ impl TlsFiles {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(read_certificates(&self.ca)?);
         anyhow::ensure!(!roots.is_empty(), "{} contains no CA certificate", self.ca.display());
-        #[expect(deprecated, reason = "the nodes also use `ring`; see docs/internals/decisions.md")]
+        #[expect(deprecated, reason = "the nodes also use `ring`, which builds much faster")]
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots);

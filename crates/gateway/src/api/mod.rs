@@ -3,6 +3,9 @@
 //! Each message is one struct that derives both its protobuf and its JSON form. A protobuf `oneof` is declared as
 //! several optional fields, which have the same encoding. Enum fields hold their number, because a caller may send
 //! a number that has no name.
+//!
+//! The structs are written by hand, because generated JSON code rejects input that etcd accepts, such as `null`
+//! fields. Tests with real clients and a real etcd check the field names and numbers.
 
 #[macro_use]
 mod json;

@@ -604,7 +604,7 @@ pub fn provider() -> Arc<CryptoProvider> {
 }
 
 /// Returns the `ring` provider. It is deprecated because it has no post-quantum key exchange, but the
-/// alternative takes several times as long to build as the rest of the project. See `docs/internals/decisions.md`.
+/// alternative takes several times as long to build as the rest of the project.
 #[expect(deprecated)]
 fn ring_provider() -> CryptoProvider {
     // Omit P-384 from the default key exchange groups. It is ten times slower than X25519 and P-256, and adds

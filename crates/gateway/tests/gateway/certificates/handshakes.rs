@@ -36,7 +36,7 @@ impl Files {
         certificate: &str,
         key: &str,
     ) -> Result<Arc<ClientConfig>> {
-        #[expect(deprecated, reason = "the nodes also use `ring`; see docs/internals/decisions.md")]
+        #[expect(deprecated, reason = "the nodes also use `ring`, which builds much faster")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.path("ca.crt"))?)?;
