@@ -24,8 +24,8 @@ use thiserror::Error;
 
 use super::layout::layout;
 
-/// The cluster versions that this build supports, in ascending order. Never remove one, because every
-/// release must open the directories of all earlier ones (`docs/stability.md`).
+/// The cluster versions that this build supports, in ascending order. Keep at least the newest one of
+/// the previous release, whose files this one must read (`docs/stability.md`).
 const VERSIONS: [u32; 1] = [
     // 0.1: the formats of the first release.
     1,
