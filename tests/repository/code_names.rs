@@ -107,8 +107,10 @@ impl<'a> Code<'a> {
         let identifiers: HashSet<&str> = tokens.iter().copied().chain(module_of(path)).collect();
         self.words.extend(identifiers.iter().flat_map(|token| token.split(|c| !is_word_part(c))));
         self.identifiers.insert(path, identifiers);
-        let is_product = (path.starts_with("src") || path.starts_with("gateway/src"))
-            && !path.to_string_lossy().contains("tests");
+        let is_product = (path.starts_with("src") || path.starts_with("crates"))
+            && !["tests", "testkit", "test_util", "examples"]
+                .iter()
+                .any(|part| path.to_string_lossy().contains(part));
         for (at, window) in tokens.windows(3).enumerate() {
             match *window {
                 [owner, "::", member] => _ = self.members.insert((owner, member)),
@@ -235,12 +237,13 @@ fn code_names_in_the_documents_exist() {
 fn names_that_are_missing_misplaced_or_ambiguous_are_reported() {
     let machine = "struct Scan; struct Machine { pub size: Size } // old_name
         impl<D: Disk> Machine<D> { fn apply(&self) { let outcome = ('\"', \"json_key\"); } }";
-    let files = [("src/a.rs", machine), ("src/b.rs", "enum Scan { Keys(Size), Values } fn outcome() {}")];
+    let files =
+        [("src/a.rs", machine), ("crates/c/src/b.rs", "enum Scan { Keys(Size), Values } fn outcome() {}")];
     let files = files.map(|(path, text)| (PathBuf::from(path), text.to_owned()));
     let count_faults = |text| Code::new(&files).check(Path::new("docs/page.md"), text).len();
     assert_eq!(count_faults("`Machine::apply` `Machine::size` `Scan::Values` `b::outcome` `json_key`"), 0);
-    assert_eq!(count_faults("[`Scan`](../src/b.rs) and [`Machine`](../src/a.rs), `apply`"), 0);
-    let missing = ["`Missing`", "`old_name`", "`MAX_SIZE`", "`Scan`", "[`apply`](../src/b.rs)"];
+    assert_eq!(count_faults("[`Scan`](../crates/c/src/b.rs) and [`Machine`](../src/a.rs), `apply`"), 0);
+    let missing = ["`Missing`", "`old_name`", "`MAX_SIZE`", "`Scan`", "[`apply`](../crates/c/src/b.rs)"];
     let members =
         ["`Machine::outcome`", "`Disk::apply`", "`Scan::Size`", "[`Machine`](../src/a.rs), `outcome`"];
     for wrong in missing.into_iter().chain(members) {

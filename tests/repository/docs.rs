@@ -98,3 +98,24 @@ fn links_of_each_document_lead_to_files_and_headings_that_exist() {
     }
     assert!(broken.is_empty(), "links that lead nowhere:\n{}", broken.join("\n"));
 }
+
+/// Comments, error messages and scripts name a page by its path from the root of the repository.
+#[test]
+fn pages_that_other_files_name_exist() {
+    let mut paths = Vec::new();
+    for directory in ["src", "crates", "benches", "examples", "deploy"] {
+        files_below(&root().join(directory), "", &mut paths);
+    }
+    let mut missing = Vec::new();
+    for path in paths {
+        let bytes = fs::read(&path).expect("readable");
+        let text = String::from_utf8_lossy(&bytes);
+        let words = text.split(|c: char| !c.is_alphanumeric() && !"/-_.".contains(c));
+        for word in words.map(|word| word.trim_end_matches('.')) {
+            if word.starts_with("docs/") && word.ends_with(".md") && !root().join(word).exists() {
+                missing.push(format!("{}: {word}", path.display()));
+            }
+        }
+    }
+    assert!(missing.is_empty(), "pages that do not exist:\n{}", missing.join("\n"));
+}
