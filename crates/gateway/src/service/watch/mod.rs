@@ -6,8 +6,8 @@
 //! # Revisions in headers
 //!
 //! A client that reconnects resumes after the last revision that it saw in an event or a header. A header that is
-//! too high therefore loses events, and one that is too low repeats them. [`stream`] describes how the response to a
-//! progress request, which applies to all watches of its stream, avoids both.
+//! too high therefore loses events, and one that is too low repeats them. `stream::progress` describes how the response
+//! to a progress request, which applies to all watches of its stream, avoids both.
 //!
 //! # Idle watches
 //!

@@ -1,0 +1,248 @@
+//! One watch stream: its requests, which it responds to in order, and its watches.
+//!
+//! Each part of its state has a module, with the steps that belong to it.
+//!
+//! | state | holds |
+//! |---|---|
+//! | [`Requests`] | the requests that have no response yet |
+//! | [`Backlog`] | the watches whose changes wait in the driver for the caller to read |
+//! | [`Suspended`] | the watches whose changes wait in the store's history instead |
+//! | [`Progress`] | the step that the oldest progress request is at |
+
+mod backlog;
+mod progress;
+mod requests;
+mod suspended;
+
+use std::collections::BTreeMap;
+
+use kvstore_client::nonblocking::WatchId;
+use kvstore_client::{KeyRange, Revision, WatchOptions};
+
+use self::backlog::Backlog;
+use self::progress::Progress;
+use self::requests::Requests;
+use self::suspended::Suspended;
+use super::Context;
+use super::command::{Command, Selection};
+use crate::api::{Status, WatchRequest, WatchResponse};
+use crate::call::{CallHead, CallKey};
+use crate::shares::Permit;
+
+/// The id in a response that belongs to no single watch.
+const NO_WATCH: i64 = -1;
+
+/// Invariants:
+/// - `watches` holds the watches whose `created` response has been sent, and whose `canceled` response has not.
+/// - No watch is being created unless `progress` is [`Progress::Idle`].
+/// - No watch is suspended while `progress` is [`Progress::Barrier`].
+pub(super) struct Stream {
+    call: CallKey,
+    head: CallHead,
+    watches: BTreeMap<i64, Watch>,
+    requests: Requests,
+    backlog: Backlog,
+    suspended: Suspended,
+    progress: Progress,
+    /// Whether the transport has taken events since the last round of progress notifications.
+    is_reading: bool,
+    /// The result with which the stream ends.
+    ending: Option<Result<(), Status>>,
+}
+
+/// A watch's shares of the limits on watches and on their keys.
+type Permits = [Permit; 2];
+
+struct Watch {
+    selection: Selection,
+    _permits: Permits,
+    source: Source,
+    /// The bytes of its changes that have been left in the driver.
+    unread_bytes: u64,
+    /// The compacted revision when the watch was created. etcd no longer has the pairs that this revision replaced,
+    /// and Kubernetes' tests rely on their absence.
+    compacted: Revision,
+    /// Whether nothing has been sent since the last round of progress notifications.
+    is_idle: bool,
+    /// The lowest revision at which a client would resume after the responses so far. After a progress notification,
+    /// that is the notification's own revision for Go clients up to 3.4, and the next one for later versions.
+    resumes_at: Revision,
+}
+
+#[derive(Clone, Copy)]
+enum Source {
+    Open(WatchId),
+    /// The events from this revision on have not been sent.
+    Suspended(Revision),
+}
+
+impl Stream {
+    pub(super) fn new(call: CallKey, head: CallHead) -> Self {
+        Self {
+            call,
+            head,
+            watches: BTreeMap::new(),
+            requests: Requests::default(),
+            backlog: Backlog::default(),
+            suspended: Suspended::default(),
+            progress: Progress::Idle,
+            is_reading: false,
+            ending: None,
+        }
+    }
+
+    pub(super) fn on_request(&mut self, request: WatchRequest) {
+        self.requests.queued.extend(Command::new(request));
+    }
+
+    /// Handles the driver's report that the watch with this id, or a probe, has something new.
+    pub(super) fn on_updated(&mut self, id: Option<i64>, context: &mut Context) {
+        if let Some(id) = id {
+            self.suspended.reopening.remove(&id);
+            self.on_changes(id, context);
+        }
+    }
+
+    /// Does all that is possible without waiting. Returns the stream's result if it must end now.
+    pub(super) fn advance(&mut self, context: &mut Context) -> Option<Result<(), Status>> {
+        loop {
+            while self.ending.is_none() && self.continue_create(context) {}
+            self.continue_probe(context);
+            self.continue_progress(context);
+            // Requests go first, so that a caller can cancel a watch that keeps the transport full.
+            if self.ending.is_some() || !self.start_next_request(context) && !self.forward_waiting(context) {
+                break;
+            }
+        }
+        if self.progress != Progress::Idle && self.backlog.waiting.is_empty() {
+            context.shared.asking_nodes = Some(self.call);
+        }
+        self.reopen_suspended(context);
+        if !self.suspended.awaiting_large.is_empty() && !self.suspended.is_queued && self.is_drained(context)
+        {
+            self.suspended.is_queued = true;
+            context.shared.large.enqueue(self.call);
+        }
+        if self.requests.is_paused == self.requests.queued.is_empty() {
+            self.requests.is_paused = !self.requests.is_paused;
+            context.out.pause_requests(self.call, self.requests.is_paused);
+        }
+        self.ending.take()
+    }
+
+    /// Sends their progress to the watches that asked for it and have had no response since the last call.
+    pub(super) fn notify_idle_watches(&mut self, context: &mut Context) {
+        let may_notify = self.may_notify(context);
+        for (&id, watch) in self.watches.iter_mut().filter(|(_, watch)| watch.selection.with_progress) {
+            let position = watch.position(context);
+            // A client would resume from a revision below the start, and get events that it did not ask for.
+            if may_notify && watch.is_idle && position >= watch.selection.start {
+                watch.notify(self.call, id, position, context);
+                self.is_reading = false;
+            }
+            watch.is_idle = true;
+        }
+    }
+
+    /// Sends their progress to the watches that accept it, would resume before `horizon`, and have reached it. Returns
+    /// the lowest revision at which a watch that accepts progress would then resume.
+    pub(super) fn refresh(&mut self, horizon: Revision, context: &mut Context) -> Option<Revision> {
+        let may_notify = self.may_notify(context);
+        let accepting = self.watches.iter_mut().filter(|(_, watch)| watch.accepts_progress(&self.head));
+        let refreshed = accepting.map(|(&id, watch)| {
+            // The notification is then above the watch's start and its last event, so no client repeats an event.
+            if may_notify
+                && watch.resumes_at < horizon
+                && let position = watch.position(context)
+                && position >= horizon
+            {
+                watch.notify(self.call, id, position, context);
+                self.is_reading = false;
+            }
+            watch.resumes_at
+        });
+        refreshed.min()
+    }
+
+    /// Returns whether a round of progress notifications may be sent. One busy watch can keep the transport full,
+    /// so it is enough that the caller has read since the last round.
+    fn may_notify(&self, context: &mut Context) -> bool {
+        !matches!(self.progress, Progress::Barrier { .. })
+            && (self.is_reading || context.out.has_own_capacity(self.call))
+    }
+
+    /// Releases all that the stream holds in the driver and in the totals.
+    pub(super) fn close(self, context: &mut Context) {
+        self.requests.creating.iter().for_each(|create| close_source(create.source, context));
+        match self.progress {
+            Progress::Idle => {}
+            Progress::Probing(probe) => close_source(probe, context),
+            Progress::Barrier { .. } => _ = context.shared.awaiting_progress.remove(&self.call),
+        }
+        self.watches.values().for_each(|watch| watch.source.close(context));
+        if self.suspended.is_queued {
+            context.shared.large.remove(self.call);
+        }
+        context.shared.unread_bytes -= self.backlog.bytes;
+    }
+
+    fn open_watch(&self, id: i64, selection: &Selection, from: Revision, context: &mut Context) -> WatchId {
+        let options = WatchOptions::default().with_from(from).with_previous(selection.filter.with_previous);
+        self.open_source(Some(id), selection.filter.keys.clone(), options, context)
+    }
+
+    /// Opens a watch of the driver, which waits through any outage.
+    fn open_source(
+        &self,
+        id: Option<i64>,
+        keys: KeyRange,
+        options: WatchOptions,
+        context: &mut Context,
+    ) -> WatchId {
+        let driver = context.cluster.driver.on_behalf_of(self.head.identity.clone());
+        let source = driver.watch(keys, options, None).expect("`Selection` limits the keys");
+        context.shared.owners.insert(source, (self.call, id));
+        context.shared.has_opened = true;
+        source
+    }
+
+    fn watch_mut(&mut self, id: i64) -> &mut Watch {
+        self.watches.get_mut(&id).expect("the caller has found the watch")
+    }
+}
+
+impl Watch {
+    fn accepts_progress(&self, head: &CallHead) -> bool {
+        self.selection.with_progress || head.accepts_progress
+    }
+
+    /// Sends a progress notification. `position` must be the watch's [position](Self::position).
+    fn notify(&mut self, call: CallKey, watch_id: i64, position: Revision, context: &mut Context) {
+        context.send(call, position, WatchResponse { watch_id, ..WatchResponse::default() });
+        self.resumes_at = self.resumes_at.max(position);
+    }
+
+    /// Returns the revision up to which all events of this watch have been sent.
+    fn position(&self, context: &Context) -> Revision {
+        match self.source {
+            Source::Open(source) => {
+                context.cluster.driver.watch_status(source).revision.expect("a created watch knows its start")
+            }
+            Source::Suspended(next) => Revision(next.0 - 1),
+        }
+    }
+}
+
+impl Source {
+    fn close(self, context: &mut Context) {
+        if let Self::Open(source) = self {
+            close_source(source, context);
+        }
+    }
+}
+
+fn close_source(source: WatchId, context: &mut Context) {
+    context.shared.owners.remove(&source);
+    context.shared.without_credit.remove(&source);
+    context.cluster.driver.cancel_watch(source);
+}

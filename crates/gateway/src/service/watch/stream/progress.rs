@@ -1,0 +1,107 @@
+//! Responds to the progress requests of a stream.
+//!
+//! The response names one revision for all watches. It must follow their events up to that revision, and precede
+//! all later ones.
+//!
+//! 1. A *probe*, which is a watch on no keys, reads the store's revision. Creating a watch is a linearizable read.
+//! 2. That revision becomes a *barrier*: later changes are deferred in the driver. Without the barrier, a busy watch
+//!    could stay ahead of an idle one indefinitely.
+//! 3. Once every watch has reached the barrier, the response is sent, followed by the deferred events.
+//!
+//! If a watch is suspended or fails meanwhile, the request starts again later.
+
+use kvstore_client::nonblocking::WatchId;
+use kvstore_client::{KeyRange, Revision, WatchOptions};
+
+use super::{Context, NO_WATCH, Source, Stream, close_source};
+use crate::api::WatchResponse;
+
+/// The step that the oldest progress request is at.
+#[derive(PartialEq)]
+pub(super) enum Progress {
+    /// There is no request, or it cannot start yet.
+    Idle,
+    /// A node has yet to create this probe.
+    Probing(WatchId),
+    /// Not all watches have reached `revision`. Those with an id below `lagging` have, and the node of `lagging` has
+    /// been asked for its progress. The next changes of the watches in `deferred` are above `revision`.
+    Barrier { revision: Revision, lagging: Option<i64>, deferred: Vec<i64> },
+}
+
+impl Stream {
+    pub(super) fn start_probe(&mut self, context: &mut Context) {
+        // Even an empty range must be within the caller's permissions, as the start of any of its watches is.
+        let key = self
+            .watches
+            .values()
+            .next()
+            .map(|watch| watch.selection.filter.keys.start.clone())
+            .unwrap_or_default();
+        let probe =
+            self.open_source(None, KeyRange::between(key.clone(), key), WatchOptions::default(), context);
+        self.progress = Progress::Probing(probe);
+    }
+
+    /// Sets the barrier once a node has created the probe.
+    pub(super) fn continue_probe(&mut self, context: &mut Context) {
+        let Progress::Probing(probe) = self.progress else { return };
+        let status = context.cluster.driver.watch_status(probe);
+        if status.revision.is_none() && status.error.is_none() {
+            return;
+        }
+        close_source(probe, context);
+        self.progress = Progress::Idle;
+        // A watch may have been sent later events since the node read its revision.
+        let positions = self.watches.values().map(|watch| watch.position(context));
+        let revision = status.revision.map(|current| positions.fold(current, Revision::max));
+        // A client would resume a watch that starts in the future from this lower revision. etcd also does not
+        // respond then.
+        match revision
+            .filter(|revision| self.watches.values().all(|watch| watch.selection.start <= *revision))
+        {
+            None => self.requests.progress -= 1,
+            Some(_) if !self.suspended.is_empty() => {}
+            Some(revision) => {
+                context.shared.awaiting_progress.insert(self.call);
+                self.progress = Progress::Barrier { revision, lagging: None, deferred: Vec::new() };
+            }
+        }
+    }
+
+    /// Responds to the progress request once every watch has reached the barrier.
+    pub(super) fn continue_progress(&mut self, context: &mut Context) {
+        let Progress::Barrier { revision, ref mut lagging, .. } = self.progress else { return };
+        if !self.backlog.waiting.is_empty() {
+            return;
+        }
+        let mut unchecked = self.watches.range(lagging.unwrap_or(i64::MIN)..);
+        let Some((&id, watch)) = unchecked.find(|(_, watch)| watch.position(context) < revision) else {
+            context.send(self.call, revision, WatchResponse { watch_id: NO_WATCH, ..Default::default() });
+            self.requests.progress -= 1;
+            return self.remove_barrier(context);
+        };
+        // The node's response advances all watches on its connection. If it is too low, the periodic notices follow.
+        if let Source::Open(source) = watch.source
+            && *lagging != Some(id)
+        {
+            context.cluster.driver.request_watch_progress(source);
+        }
+        *lagging = Some(id);
+    }
+
+    /// Forgets that the nodes have been asked for progress, so that the next advance asks them again.
+    pub(in crate::service::watch) fn ask_again(&mut self, _: &mut Context) {
+        if let Progress::Barrier { lagging, .. } = &mut self.progress {
+            *lagging = None;
+        }
+    }
+
+    /// Removes the barrier, if there is one. If its request is still unanswered, that starts again.
+    pub(super) fn remove_barrier(&mut self, context: &mut Context) {
+        if let Progress::Barrier { deferred, .. } = &self.progress {
+            context.shared.awaiting_progress.remove(&self.call);
+            self.backlog.waiting.extend(deferred);
+            self.progress = Progress::Idle;
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! The requests of a stream, which create and end its watches.
+//!
+//! # Creating a watch
+//!
+//! The driver's watch first starts at the current revision, because the `created` response must report that
+//! revision. If the caller asked for an earlier start, the driver's watch is then replaced. If it asked for a later
+//! one, the events before it are skipped.
+//!
+//! Consecutive create requests go to the nodes together, and are completed in order. Any other request waits for them.
+
+use std::collections::VecDeque;
+
+use kvstore_client::nonblocking::WatchId;
+use kvstore_client::{Error, Revision, StoreError};
+
+use super::{Command, Context, NO_WATCH, Permits, Progress, Selection, Source, Stream, Watch, close_source};
+use crate::api::{Code, WatchResponse};
+use crate::call::Encoding;
+use crate::service::convert;
+use crate::shares::Quota;
+
+/// The most unanswered progress requests on one stream. Further ones are ignored, as etcd ignores all while a watch
+/// is behind.
+const MAX_PROGRESS_REQUESTS: usize = 16;
+/// How many watches of a stream are created at a time. Each can buffer 1 MiB in the driver until its turn comes.
+const MAX_CREATING: usize = 16;
+
+/// The requests that have no response yet.
+#[derive(Default)]
+pub(super) struct Requests {
+    /// The requests that wait for earlier ones or for capacity. The transport is paused while there are any.
+    pub(super) queued: VecDeque<Command>,
+    pub(super) is_paused: bool,
+    /// The create requests that have started, oldest first.
+    pub(super) creating: VecDeque<Create>,
+    /// The number of unanswered progress requests, including the one that has started.
+    pub(super) progress: usize,
+    next_id: i64,
+}
+
+/// A watch whose `created` response has not been sent.
+pub(super) struct Create {
+    id: i64,
+    selection: Selection,
+    permits: Permits,
+    pub(super) source: WatchId,
+    /// The store's revision, if `source` is already the replacement that starts in the past.
+    current: Option<Revision>,
+}
+
+impl Stream {
+    /// Starts or completes one request. Returns `false` if there is none that can start.
+    pub(super) fn start_next_request(&mut self, context: &mut Context) -> bool {
+        if self.progress != Progress::Idle || !context.out.has_own_capacity(self.call) {
+            return false;
+        }
+        let needs_probe = self.requests.progress > 0 && self.suspended.is_empty();
+        if !self.requests.creating.is_empty() && (needs_probe || !self.may_create_ahead(context)) {
+            return false;
+        }
+        if needs_probe {
+            self.start_probe(context);
+            return true;
+        }
+        match self.requests.queued.pop_front() {
+            None => return false,
+            Some(Command::Create(id, selection)) => self.start_create(id, selection, context),
+            Some(Command::Reject(reason)) => self.reject(reason, context),
+            Some(Command::Cancel(id)) => self.cancel(id, WatchResponse::default(), context),
+            Some(Command::Progress) => {
+                self.requests.progress = MAX_PROGRESS_REQUESTS.min(self.requests.progress + 1);
+            }
+        }
+        true
+    }
+
+    /// Returns whether the next request may start before the earlier creates are complete. It must not be one that
+    /// is responded to immediately.
+    fn may_create_ahead(&self, context: &Context) -> bool {
+        self.requests.creating.len() < MAX_CREATING
+            && matches!(self.requests.queued.front(), Some(Command::Create(id, selection))
+                if self.take_permits(*id, selection, context).is_ok())
+    }
+
+    /// Returns the permits for a new watch, or the reason why its create request must be rejected.
+    fn take_permits(
+        &self,
+        id: Option<i64>,
+        selection: &Selection,
+        context: &Context,
+    ) -> Result<Permits, String> {
+        if id.is_some_and(|id| self.is_in_use(id)) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
+        }
+        let take =
+            |quota: &Quota, amount| quota.take(self.head.caller, amount).map_err(|status| status.message);
+        Ok([
+            take(&context.shared.watches, 1)?,
+            take(&context.shared.key_bytes, selection.filter.keys.payload_bytes())?,
+        ])
+    }
+
+    fn start_create(&mut self, id: Option<i64>, selection: Selection, context: &mut Context) {
+        let permits = match self.take_permits(id, &selection, context) {
+            Ok(permits) => permits,
+            Err(reason) => return self.reject(reason, context),
+        };
+        let id = id.unwrap_or_else(|| self.take_free_id());
+        let source = self.open_watch(id, &selection, Revision(0), context);
+        self.requests.creating.push_back(Create { id, selection, permits, source, current: None });
+    }
+
+    fn is_in_use(&self, id: i64) -> bool {
+        self.watches.contains_key(&id) || self.requests.creating.iter().any(|create| create.id == id)
+    }
+
+    fn take_free_id(&mut self) -> i64 {
+        while self.is_in_use(self.requests.next_id) {
+            self.requests.next_id += 1;
+        }
+        self.requests.next_id += 1;
+        self.requests.next_id - 1
+    }
+
+    /// Advances the oldest create request. Returns whether it has been responded to.
+    pub(super) fn continue_create(&mut self, context: &mut Context) -> bool {
+        let Some(Create { id, selection, permits, source, current }) = self.requests.creating.pop_front()
+        else {
+            return false;
+        };
+        let status = context.cluster.driver.watch_status(source);
+        let revision = match (current, status.revision, status.error) {
+            // If the start is compacted, `forward_changes` says so in a second response, as etcd does.
+            (Some(current), _, error) if status.is_created || error.is_some() => current,
+            (None, Some(current), _) if (Revision(1)..=current).contains(&selection.start) => {
+                close_source(source, context);
+                let source = self.open_watch(id, &selection, selection.start, context);
+                self.requests.creating.push_front(Create {
+                    id,
+                    selection,
+                    permits,
+                    source,
+                    current: Some(current),
+                });
+                return false;
+            }
+            (None, Some(current), _) => current,
+            (None, None, Some(error)) => {
+                close_source(source, context);
+                match convert::status(&error) {
+                    status if status.code == Code::UNAVAILABLE => self.ending = Some(Err(status)),
+                    status => self.reject(status.message.into_owned(), context),
+                }
+                return true;
+            }
+            _ => {
+                self.requests.creating.push_front(Create { id, selection, permits, source, current });
+                return false;
+            }
+        };
+        let created = WatchResponse { watch_id: id, created: true, ..Default::default() };
+        context.send(self.call, revision, created);
+        let resumes_at = if selection.start == Revision(0) { revision } else { selection.start };
+        let watch = Watch {
+            selection,
+            _permits: permits,
+            source: Source::Open(source),
+            unread_bytes: 0,
+            compacted: status.oldest,
+            is_idle: false,
+            resumes_at,
+        };
+        if watch.accepts_progress(&self.head) {
+            let lowest = context.shared.lowest_resume.get_or_insert(resumes_at);
+            *lowest = resumes_at.min(*lowest);
+        }
+        self.watches.insert(id, watch);
+        self.on_changes(id, context);
+        true
+    }
+
+    /// Responds to a create request that has created no watch.
+    fn reject(&mut self, cancel_reason: String, context: &mut Context) {
+        let response = WatchResponse {
+            watch_id: NO_WATCH,
+            created: true,
+            canceled: true,
+            cancel_reason,
+            ..Default::default()
+        };
+        context.send(self.call, context.cluster.revision(), response);
+        self.end_if_json();
+    }
+
+    /// Ends a watch that the driver cannot continue.
+    pub(super) fn fail(&mut self, id: i64, error: &Error, context: &mut Context) {
+        self.remove_barrier(context);
+        let response = match (error, convert::status(error)) {
+            (Error::Store(StoreError::Compacted { oldest }), _) => {
+                WatchResponse { compact_revision: convert::signed(oldest.0), ..WatchResponse::default() }
+            }
+            // Clients resume their watches if the stream ends with this code, but not after a `canceled` response.
+            (_, status) if status.code == Code::UNAVAILABLE => {
+                self.ending = Some(Err(status));
+                return;
+            }
+            (_, status) => WatchResponse { cancel_reason: status.message.into_owned(), ..Default::default() },
+        };
+        self.cancel(id, response, context);
+        self.end_if_json();
+    }
+
+    /// Removes a watch if it exists, and sends a `canceled` response with the reason in `response`.
+    fn cancel(&mut self, id: i64, response: WatchResponse, context: &mut Context) {
+        let Some(watch) = self.watches.remove(&id) else { return };
+        let revision = watch.position(context).max(context.cluster.revision());
+        context.send(self.call, revision, WatchResponse { watch_id: id, canceled: true, ..response });
+        watch.source.close(context);
+        self.suspended.reopening.remove(&id);
+        self.backlog.bytes -= watch.unread_bytes;
+        context.shared.unread_bytes -= watch.unread_bytes;
+        if watch.unread_bytes > 0 || matches!(watch.source, Source::Suspended(_)) {
+            self.backlog.waiting.retain(|other| *other != id);
+            self.suspended.ready.retain(|other| *other != id);
+            self.suspended.awaiting_large.retain(|other| *other != id);
+        }
+    }
+
+    /// Ends a JSON stream after a cancellation that its caller did not ask for. Patroni 3.0.2 and etcd3gw ignore
+    /// `canceled`, and would otherwise wait forever.
+    fn end_if_json(&mut self) {
+        if self.head.encoding == Encoding::Json {
+            self.ending.get_or_insert(Ok(()));
+        }
+    }
+}

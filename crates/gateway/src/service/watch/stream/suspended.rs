@@ -1,0 +1,113 @@
+//! Suspends watches and reopens them. The [service](crate::service::watch) lists the reasons for a suspension.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use kvstore_client::Revision;
+
+use super::{Context, Source, Stream, Watch};
+use crate::call::SharedEvents;
+use crate::service::watch::events::shared_responses;
+
+/// How many suspended watches of a stream are reopened at a time. If thousands were, their node would send far more
+/// than the stream's backlog may hold.
+const MAX_REOPENING: usize = 16;
+
+/// The watches that no node serves because of a suspension. They move from `awaiting_large` through `ready` to
+/// `reopening`.
+///
+/// Invariant: `awaiting_large` and `ready` together list exactly the watches whose source is [`Source::Suspended`].
+#[derive(Default)]
+pub(super) struct Suspended {
+    /// The watches whose next revision is large, longest suspended first.
+    pub(super) awaiting_large: VecDeque<i64>,
+    /// Whether the stream is in a queue of the large revisions.
+    pub(super) is_queued: bool,
+    /// The watches that wait only for the caller to read, longest suspended first.
+    pub(super) ready: VecDeque<i64>,
+    /// The watches that have been opened again, and that no node has created yet.
+    pub(super) reopening: BTreeSet<i64>,
+}
+
+impl Suspended {
+    /// Returns whether every watch is open in the driver, as those in `reopening` are.
+    pub(super) fn is_empty(&self) -> bool {
+        self.ready.is_empty() && self.awaiting_large.is_empty()
+    }
+}
+
+impl Stream {
+    /// Cancels the driver's watch, if there is one, until the caller has read everything else.
+    pub(in crate::service::watch) fn suspend(&mut self, id: i64, context: &mut Context) {
+        if let Some(watch @ Watch { source: Source::Open(_), .. }) = self.watches.get(&id) {
+            self.stop_before(id, watch.position(context).next(), context);
+            self.suspended.ready.push_back(id);
+        }
+    }
+
+    fn stop_before(&mut self, id: i64, next: Revision, context: &mut Context) {
+        self.remove_barrier(context);
+        self.set_unread(id, 0, context);
+        std::mem::replace(&mut self.watch_mut(id).source, Source::Suspended(next)).close(context);
+    }
+
+    /// Suspends a watch that is receiving the large `revision`.
+    pub(in crate::service::watch) fn on_large_revision(
+        &mut self,
+        id: i64,
+        revision: Revision,
+        context: &mut Context,
+    ) {
+        let Some(watch @ Watch { source: Source::Open(_), .. }) = self.watches.get(&id) else { return };
+        if watch.unread_bytes > 0 {
+            self.suspend(id, context);
+        } else if revision < watch.selection.start {
+            self.stop_before(id, revision.next(), context);
+            self.suspended.ready.push_back(id);
+        } else {
+            self.stop_before(id, revision, context);
+            self.suspended.awaiting_large.push_back(id);
+        }
+    }
+
+    /// Sends its large revision to the watch that has waited longest, after the stream has left its queue. That watch
+    /// is reopened once the caller has read the revision.
+    pub(in crate::service::watch) fn take_large_revision(&mut self, context: &mut Context) {
+        self.suspended.is_queued = false;
+        let Some(&id) = self.suspended.awaiting_large.front().filter(|_| self.is_drained(context)) else {
+            return;
+        };
+        let watch = self.watches.get_mut(&id).expect("a suspended watch exists");
+        let (revision, mut filter) = (watch.position(context).next(), watch.selection.filter.clone());
+        filter.with_previous &= revision != watch.compacted;
+        let all = match context.shared.large.get(revision, &filter, &self.head, &mut context.cluster.driver) {
+            Some(Ok(all)) => all,
+            Some(Err(error)) => return self.fail(id, &error, context),
+            None => {
+                (self.suspended.is_queued, context.shared.has_opened) = (true, true);
+                return context.shared.large.block(self.call);
+            }
+        };
+        let events = SharedEvents { indexes: 0..all.len(), all, filter };
+        let responses =
+            shared_responses(id, context.cluster.header(revision), events, watch.selection.may_fragment);
+        if !responses.is_empty() {
+            (watch.is_idle, watch.resumes_at) = (false, revision.next());
+            context.out.send_shared(self.call, responses);
+        }
+        watch.source = Source::Suspended(revision.next());
+        self.suspended.ready.extend(self.suspended.awaiting_large.pop_front());
+    }
+
+    pub(super) fn reopen_suspended(&mut self, context: &mut Context) {
+        while self.suspended.reopening.len() < MAX_REOPENING
+            && self.backlog.waiting.is_empty()
+            && let Some(id) = self.suspended.ready.pop_front_if(|_| context.out.has_capacity(self.call))
+        {
+            let watch = &self.watches[&id];
+            let source = self.open_watch(id, &watch.selection, watch.position(context).next(), context);
+            context.cluster.driver.mark_watch_reopened(source);
+            self.watch_mut(id).source = Source::Open(source);
+            self.suspended.reopening.insert(id);
+        }
+    }
+}
