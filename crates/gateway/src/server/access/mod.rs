@@ -427,3 +427,19 @@ fn respond(call: CallKey, result: Result<Response, Status>, out: &mut TurnOutput
 fn unix_seconds() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn logins_without_a_certificate_use_the_turns_of_their_address() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let _caller = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (socket, address) = listener.accept().unwrap();
+        let connection = Connection::new(Instant::ZERO, 1, socket.into(), None);
+        assert_eq!(login_host(&connection), passwords::host_at(address.ip()));
+    }
+}
