@@ -469,3 +469,6 @@ fn put_op(request: PutRequest) -> RequestOp {
 fn delete_op(request: DeleteRangeRequest) -> RequestOp {
     RequestOp { request_delete_range: Some(request.into()), ..RequestOp::default() }
 }
+
+#[cfg(test)]
+mod tests;

@@ -14,6 +14,7 @@ mod detour;
 mod endpoint_check;
 mod idle;
 mod leader;
+mod locks;
 mod many_calls;
 mod nodes;
 mod outcomes;
