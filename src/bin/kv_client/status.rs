@@ -7,6 +7,7 @@ use kvstore::client::NodeView;
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term, in_words};
 use kvstore_core::wire::client::{NodeStatus, RoleName};
 use kvstore_net::tls::{NOTICE_SECONDS, day};
+use kvstore_support::status_json;
 use kvstore_support::terminal::{print_error, write_table};
 use serde_json::{Value, json};
 
@@ -223,7 +224,7 @@ impl<'a> ClusterStatus<'a> {
     fn node_json(&self, node: &NodeView) -> Value {
         let NodeView { id, address, status, .. } = node;
         match status {
-            Ok(status) => status.to_json(address, self.commit(status)),
+            Ok(status) => status_json::node(status, address, self.commit(status)),
             Err(why) => {
                 let id = id.map(|id| id.0);
                 let who = json!({ "id": id, "addr": address, "reachable": false, "message": why });

@@ -8,6 +8,7 @@ use kvstore_core::wire::hello::MemberAddress;
 use kvstore_core::wire::peer::Message;
 use kvstore_storage::Disk;
 use kvstore_support::http1;
+use kvstore_support::status_json;
 
 use super::overview;
 use super::protocol::{HttpResponse, HttpRoute, Viewer};
@@ -92,7 +93,7 @@ impl Pages {
                 let status = node.status();
                 let local = status.members.iter().find(|member| member.id == status.id);
                 let address = local.map_or("", |local| local.address.as_str());
-                let json = status.to_json(address, status.commit);
+                let json = status_json::node(&status, address, status.commit);
                 HttpResponse::ok("application/json", format!("{json}\n"))
             }
         }

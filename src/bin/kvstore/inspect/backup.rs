@@ -12,6 +12,7 @@ use kvstore_core::types::Term;
 use kvstore_core::wire::client::SessionInfo;
 use kvstore_core::wire::entry::{Snapshot, SnapshotId};
 use kvstore_storage::{BackupError, FileDisk, OpenError, RestoreError, SnapshotCheck, read_backup};
+use kvstore_support::status_json;
 use kvstore_support::terminal::{stdin, write_table};
 use serde_json::{Value, json};
 
@@ -173,7 +174,7 @@ impl Backup {
             "named_sessions": named.collect::<Vec<_>>(),
             "cluster": configuration.cluster.to_string(),
             "members": members,
-            "following": self.state.following().map(|following| following.json(self.state.cluster_time())),
+            "following": self.state.following().map(|following| status_json::following(following, self.state.cluster_time())),
         })
     }
 

@@ -10,6 +10,7 @@ use kvstore_core::types::{ClientId, ClusterId, Incarnation};
 use kvstore_core::wire::client::{Command, Operation};
 use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
 use kvstore_storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport};
+use kvstore_support::status_json;
 use kvstore_support::terminal::write_table;
 use serde_json::{Value, json};
 
@@ -143,7 +144,8 @@ impl<'a> Report<'a> {
 
     /// Returns the following state after the whole log, including entries that are not known to be committed.
     fn following_json(&self) -> Option<Value> {
-        let describe = |state: &StateMachine| Some(state.following()?.json(state.cluster_time()));
+        let describe =
+            |state: &StateMachine| Some(status_json::following(state.following()?, state.cluster_time()));
         let recovered = self.recovered()?;
         let is_step = |entry: &Entry| {
             let Payload::Command(command) = &entry.payload else { return false };

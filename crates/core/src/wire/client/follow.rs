@@ -3,8 +3,6 @@
 //! One client at a time, the *owner*, reads the source and sends [`FollowStep`]s. Revisions, versions and lease ids stay
 //! as they are in the source, so that its clients can later continue here.
 
-use serde_json::{Value, json};
-
 use super::range::{KeyValue, detach};
 use crate::types::{ClusterTime, LeaseId, Revision};
 use crate::wire::layout::{UpTo, layout};
@@ -92,20 +90,6 @@ impl Following {
             "the cluster {activity} the source {source:x} and rejects other writes (lag: {lag} revisions, \
              reported {seconds} s ago)"
         )
-    }
-
-    /// Returns the state at the cluster time `now` as a JSON object. The id is a string, because many parsers round
-    /// large numbers.
-    #[must_use]
-    pub fn json(&self, now: ClusterTime) -> Value {
-        json!({
-            "source": format!("{:x}", self.source),
-            "addresses": self.addresses,
-            "stage": self.stage.as_str(),
-            "lag": self.lag,
-            "report_age_ms": now.0.saturating_sub(self.reported_at.0),
-            "message": self.describe(now),
-        })
     }
 }
 

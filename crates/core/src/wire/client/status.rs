@@ -1,7 +1,5 @@
 //! The status reports of a node and of the named sessions.
 
-use serde_json::{Map, Value, json};
-
 use super::follow::Following;
 use crate::types::{ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
 use crate::wire::hello::MemberAddress;
@@ -148,45 +146,6 @@ layout! {
         3 => Candidate,
         4 => Leader,
         5 => Learner,
-    }
-}
-
-impl NodeStatus {
-    /// Returns this status as an element of `nodes` in `kv_client status --json`. `address` is where the node
-    /// was reached, and its lag is measured against `commit`.
-    #[must_use]
-    pub fn to_json(&self, address: &str, commit: LogIndex) -> Value {
-        let resources = self.resources.iter();
-        let resources = resources
-            .map(|resource| (resource.name.clone(), json!({ "used": resource.used, "cap": resource.limit })));
-        json!({
-            "id": self.id.0,
-            "addr": address,
-            "reachable": true,
-            "cluster": self.cluster.as_ref().ok().map(ToString::to_string),
-            "role": self.cluster.is_ok().then(|| self.role.as_str()),
-            "term": self.term.0,
-            "leader": self.leader.map(|leader| leader.0),
-            "commit": self.commit.0,
-            "applied": self.applied.0,
-            "first_index": self.first_index.0,
-            "last_index": self.last_index.0,
-            "lag": commit.0.saturating_sub(self.applied.0),
-            "fsync": self.disk.fsync,
-            "free_bytes": self.disk.free_bytes,
-            "reserve_bytes": self.disk.reserve_bytes,
-            "live_bytes": self.quota.live_bytes,
-            "stored_bytes": self.quota.stored_bytes,
-            "quota_bytes": self.quota.quota_bytes,
-            "alarm": self.quota.alarm,
-            "following": self.following.as_ref().map(|following| following.json(self.cluster_time)),
-            "insecure": self.security.insecure,
-            "certificate_expires": self.security.certificate_expires,
-            "expiring_ca": self.security.expiring_ca,
-            "certificate_trouble": self.security.last_error,
-            "version": self.version,
-            "bounds": resources.collect::<Map<_, _>>(),
-        })
     }
 }
 

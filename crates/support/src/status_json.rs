@@ -1,0 +1,56 @@
+//! Renders a node's status as JSON, so that its HTTP pages, `kv_client` and `kvstore inspect` use the same fields.
+
+use kvstore_core::types::{ClusterTime, LogIndex};
+use kvstore_core::wire::client::{Following, NodeStatus};
+use serde_json::{Map, Value, json};
+
+/// Returns a node's status as an element of `nodes` in `kv_client status --json`. `address` is where the node
+/// was reached, and its lag is measured against `commit`.
+#[must_use]
+pub fn node(status: &NodeStatus, address: &str, commit: LogIndex) -> Value {
+    let resources = status.resources.iter();
+    let resources = resources
+        .map(|resource| (resource.name.clone(), json!({ "used": resource.used, "cap": resource.limit })));
+    json!({
+        "id": status.id.0,
+        "addr": address,
+        "reachable": true,
+        "cluster": status.cluster.as_ref().ok().map(ToString::to_string),
+        "role": status.cluster.is_ok().then(|| status.role.as_str()),
+        "term": status.term.0,
+        "leader": status.leader.map(|leader| leader.0),
+        "commit": status.commit.0,
+        "applied": status.applied.0,
+        "first_index": status.first_index.0,
+        "last_index": status.last_index.0,
+        "lag": commit.0.saturating_sub(status.applied.0),
+        "fsync": status.disk.fsync,
+        "free_bytes": status.disk.free_bytes,
+        "reserve_bytes": status.disk.reserve_bytes,
+        "live_bytes": status.quota.live_bytes,
+        "stored_bytes": status.quota.stored_bytes,
+        "quota_bytes": status.quota.quota_bytes,
+        "alarm": status.quota.alarm,
+        "following": status.following.as_ref().map(|state| following(state, status.cluster_time)),
+        "insecure": status.security.insecure,
+        "certificate_expires": status.security.certificate_expires,
+        "expiring_ca": status.security.expiring_ca,
+        "certificate_trouble": status.security.last_error,
+        "version": status.version,
+        "bounds": resources.collect::<Map<_, _>>(),
+    })
+}
+
+/// Returns a following state at the cluster time `now` as a JSON object. The id is a string, because many parsers round
+/// large numbers.
+#[must_use]
+pub fn following(state: &Following, now: ClusterTime) -> Value {
+    json!({
+        "source": format!("{:x}", state.source),
+        "addresses": state.addresses,
+        "stage": state.stage.as_str(),
+        "lag": state.lag,
+        "report_age_ms": now.0.saturating_sub(state.reported_at.0),
+        "message": state.describe(now),
+    })
+}
