@@ -130,34 +130,57 @@ impl<D: Disk> Replica<D> {
         self.snapshots.on_work(applied_bytes);
     }
 
-    /// Step 6: advances membership changes, snapshots and reads of old entries, and checks disk space and memory.
+    /// Step 6: does the work that can wait until this turn's messages and responses have been sent.
     fn do_background_work(
         &mut self,
         now: Instant,
-        mut clock: impl FnMut() -> Instant,
+        clock: impl FnMut() -> Instant,
         transport: &mut impl Transport,
     ) -> Result<(), WriteError> {
         self.membership.step(now, &mut self.raft, &self.space);
+        self.manage_space(now);
+        self.report_to_peers(now, transport);
+        self.work_on_snapshots(now, clock, transport)?;
+        self.maintain_log_and_memory(now)?;
+        self.end_turn(now);
+        Ok(())
+    }
+
+    /// Measures the free space, fits the storage limits to it, and prepares the log's next segment.
+    fn manage_space(&mut self, now: Instant) {
         if self.has_state() {
             self.check_disk_space(now);
         }
         self.space.propose_limits(now, &self.clock, &mut self.raft, &self.state);
         self.space.prepare_segment(now, &self.raft, &mut self.storage);
+    }
+
+    /// Sends join requests to the leader, and this node's status to the members. The status includes the free space,
+    /// so this step comes after the measurement.
+    fn report_to_peers(&mut self, now: Instant, transport: &mut impl Transport) {
         self.membership.note_acknowledged(&self.raft);
         self.membership.forward_join_requests(&self.raft, transport);
         self.membership.send_status(now, &self.space, self.pacer.is_lagging(), &self.raft, transport);
-        self.work_on_snapshots(now, &mut clock, transport)?;
+    }
+
+    /// Drops the entries that a snapshot covers, reads back those that Raft needs again, and frees old history.
+    /// Then records in the log any sync that the background work has done.
+    fn maintain_log_and_memory(&mut self, now: Instant) -> Result<(), WriteError> {
         if self.has_state() {
             self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
             self.raft.wanted_entries().for_each(|from| self.storage.read_entries(from));
             self.release_memory(now);
         }
-        self.storage.mark_synced()?;
+        self.storage.mark_synced()
+    }
+
+    /// Logs the turn's events, and decides when the next turn is due and whether it accepts requests. This step comes
+    /// last, because the others can move a deadline or append an entry.
+    fn end_turn(&mut self, now: Instant) {
         self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
         self.extend_clock(now);
         self.arm_timers(now);
         self.requests.update_back_pressure(now, &self.raft);
         self.membership.end_turn();
-        Ok(())
     }
 }
