@@ -33,7 +33,7 @@ impl<D: Disk> Replica<D> {
         transport: &mut impl Transport,
     ) -> Result<(), WriteError> {
         let mut turn = self.begin_turn(now, &mut clock);
-        self.send_entries_and_heartbeats(&turn, transport);
+        self.send_entries_and_heartbeats(&mut turn, transport);
         self.apply_already_committed(&mut turn, transport);
         self.write_and_sync_log(&mut turn, &mut clock, transport)?;
         self.send_votes_and_acknowledgements(&turn, transport);
@@ -55,8 +55,8 @@ impl<D: Disk> Replica<D> {
 
     /// Step 1: sends the messages that promise nothing about the disk, which also include pre-votes and read
     /// confirmations. Followers can then write their logs while this node writes its log.
-    fn send_entries_and_heartbeats(&self, turn: &Turn, transport: &mut impl Transport) {
-        send(transport, &turn.ready.messages);
+    fn send_entries_and_heartbeats(&self, turn: &mut Turn, transport: &mut impl Transport) {
+        send(transport, std::mem::take(&mut turn.ready.messages));
         transport.flush();
     }
 
@@ -106,7 +106,7 @@ impl<D: Disk> Replica<D> {
     /// them only when it is notified of the sync.
     fn send_votes_and_acknowledgements(&mut self, turn: &Turn, transport: &mut impl Transport) {
         let promised = self.raft.advance(turn.now, turn.ready.mark);
-        send(transport, &promised);
+        send(transport, promised);
         transport.flush();
     }
 

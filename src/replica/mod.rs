@@ -50,14 +50,14 @@ pub use budget::{Budget, QueueLimit};
 pub use counters::Counters;
 use defragmentation::Defragmentation;
 use event_log::EventLog;
-use kvstore_core::raft::{self, Envelope, Raft};
+use kvstore_core::raft::{self, Envelope, Message, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::identity::Identity;
 use kvstore_core::types::{BootNumber, LogIndex, Term};
 use kvstore_core::wire::client::{Command, Request, ResponseBody};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
-use kvstore_core::wire::peer::{AppendEntries, JoinRequest, Message};
+use kvstore_core::wire::peer::{JoinRequest, PeerMessage};
 use kvstore_storage::{self as storage, Disk, Recovered, Storage, WriteError};
 use leases::LeaseKeeper;
 use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
@@ -231,29 +231,34 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Handles a message from the member `from`.
-    pub fn on_message(&mut self, now: Instant, from: Member, message: Message) {
+    pub fn on_message(&mut self, now: Instant, from: Member, message: PeerMessage) {
         match message {
-            Message::JoinAccept(join_accept) => self.membership.on_join_accept(from, join_accept, &self.raft),
+            PeerMessage::JoinAccept(join_accept) => {
+                self.membership.on_join_accept(from, join_accept, &self.raft)
+            }
             _ if !self.membership.accepts_messages_from(from, &self.raft) => {}
-            Message::JoinRequest(join_request) if self.raft.is_leader() => {
+            PeerMessage::JoinRequest(join_request) if self.raft.is_leader() => {
                 self.on_join_request(now, join_request)
             }
-            Message::JoinRequest(_) => {}
-            Message::RelayRequest(request) => self.on_relay_request(now, from, *request),
-            Message::RelayResponse(response) => self.relay.on_response(from, *response, &mut self.responses),
-            Message::PeerStatus(status) => {
+            PeerMessage::JoinRequest(_) => {}
+            PeerMessage::RelayRequest(request) => self.on_relay_request(now, from, *request),
+            PeerMessage::RelayResponse(response) => {
+                self.relay.on_response(from, *response, &mut self.responses)
+            }
+            PeerMessage::PeerStatus(status) => {
                 if status.is_lagging {
                     self.pacer.on_member_lagging(now, &self.raft);
                 }
                 self.membership.on_peer_status(from, &status, &self.raft, &mut self.space)
             }
             // The log must not overtake the snapshot that is being loaded. The leader sends the entries again.
-            Message::AppendEntries(_) if !self.has_state() => {}
-            Message::AppendEntries(AppendEntries { leader_commit, .. }) => {
-                self.membership.on_append_entries(leader_commit);
+            PeerMessage::Raft(Message::AppendEntries(_)) if !self.has_state() => {}
+            PeerMessage::Raft(message) => {
+                if let Message::AppendEntries(append) = &message {
+                    self.membership.on_append_entries(append.leader_commit);
+                }
                 self.raft.step(now, from, message);
             }
-            message => self.raft.step(now, from, message),
         }
     }
 
@@ -663,8 +668,8 @@ impl<D: Disk> Replica<D> {
     }
 }
 
-fn send(transport: &mut impl Transport, messages: &[Envelope]) {
+fn send(transport: &mut impl Transport, messages: Vec<Envelope>) {
     for Envelope { to, message } in messages {
-        transport.send(*to, message);
+        transport.send(to, &PeerMessage::Raft(message));
     }
 }

@@ -7,7 +7,7 @@ use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::client::Request;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_core::wire::peer::{JoinRequest, Message};
+use kvstore_core::wire::peer::{JoinRequest, PeerMessage};
 use kvstore_net::ConnectionId;
 
 use super::http::HttpRoute;
@@ -20,7 +20,7 @@ pub(super) type Inbox = VecDeque<Inbound>;
 #[derive(Clone, Debug, PartialEq)]
 pub enum Inbound {
     /// Another member of the cluster sent a message.
-    Message(Member, Message),
+    Message(Member, PeerMessage),
     /// A client sent a request.
     Request(ClientConnection, Request),
     /// A client sent its hello and waits for the server's hello. A plain-text client has no identity.

@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use kvstore_core::wire::client::{Request, Response, ResponseBody};
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
 use kvstore_support::local_cluster::Cluster;
 use serde_json::Value;
@@ -126,7 +126,10 @@ fn decode_and_encode(frame: &Frame) -> Result<(String, Writer)> {
         FrameKind::DialBack => describe!(DialBack::decode(reader)?),
         FrameKind::Confirmation => describe!(Confirmation::decode(reader)?),
         FrameKind::Reject => describe!(Reject::decode(reader)?),
-        FrameKind::Message => describe!(Message::decode(payload)?),
+        FrameKind::Message => match PeerMessage::decode(payload)? {
+            PeerMessage::Raft(message) => describe!(message),
+            message => describe!(message),
+        },
     };
     Ok((message, out))
 }

@@ -12,7 +12,10 @@ use std::rc::Rc;
 use bytes::Bytes;
 use kvstore::kv::SessionLimits;
 use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
-use kvstore_core::raft::Config;
+use kvstore_core::raft::{
+    AppendEntries, AppendEntriesResponse, AppendResult, Config, Heartbeat, Message, PreVoteResponse,
+    RequestVote, RequestVoteResponse,
+};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
@@ -20,7 +23,7 @@ use kvstore_core::types::{
 use kvstore_core::wire::client::{Operation, Request, RequestBody, Response, Write};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload};
-use kvstore_core::wire::peer::*;
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_storage::{self as storage, Disk, FileDisk, FinishedJob, Job, Storage, WriteError};
 use tempfile::TempDir;
 
@@ -55,7 +58,13 @@ fn member(id: u64) -> Member {
 }
 
 impl Transport for Journal {
-    fn send(&mut self, _: Member, message: &Message) {
+    fn send(&mut self, _: Member, message: &PeerMessage) {
+        let message = match message {
+            PeerMessage::Raft(message) => message,
+            // Its position in the order does not matter.
+            PeerMessage::PeerStatus(_) => return,
+            _ => return self.note(Sent("another")),
+        };
         self.note(Sent(match message {
             Message::PreVote(_) => "PreVote",
             Message::RequestVote(_) => "RequestVote",
@@ -64,8 +73,6 @@ impl Transport for Journal {
             Message::AppendEntriesResponse(_) => "AppendEntriesResponse",
             Message::Heartbeat(_) => "Heartbeat",
             Message::HeartbeatResponse(_) => "HeartbeatResponse",
-            // Its position in the order does not matter.
-            Message::PeerStatus(_) => return,
             _ => "another",
         }));
         self.sent.borrow_mut().push(message.clone());
@@ -220,7 +227,7 @@ impl Node {
     }
 
     fn hear(&mut self, from: u64, message: Message) {
-        self.replica.on_message(NOW, member(from), message);
+        self.replica.on_message(NOW, member(from), PeerMessage::Raft(message));
     }
 
     fn put(&mut self, request: u64) {

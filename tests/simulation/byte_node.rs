@@ -16,7 +16,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::client::Response;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::FrameKind;
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_net::{ConnectionId, Readiness};
 use kvstore_storage::{Recovered, WriteError};
 use testkit::sim_disk::SimDisk;
@@ -164,7 +164,7 @@ impl ByteNode {
         match frame.kind {
             FrameKind::Message if is_late => {
                 effects.late += 1;
-                let message = Message::decode(bytes).expect("a node's message decodes");
+                let message = PeerMessage::decode(bytes).expect("a node's message decodes");
                 effects.late_sends.push((to(), message));
             }
             FrameKind::Message => {
@@ -176,7 +176,7 @@ impl ByteNode {
                         to()
                     );
                 }
-                let message = Message::decode(bytes.clone()).expect("a node's message decodes");
+                let message = PeerMessage::decode(bytes.clone()).expect("a node's message decodes");
                 effects.sends.push(Sent { what: (to(), message), syncs, bytes });
             }
             FrameKind::Response => {

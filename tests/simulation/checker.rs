@@ -10,12 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore::replica::Replica;
-use kvstore_core::raft::Raft;
 use kvstore_core::raft::invariants::{self, InvariantState};
+use kvstore_core::raft::{AppendResult, InstallResult, Message, Raft};
 use kvstore_core::types::{BootNumber, LogIndex, Term};
 use kvstore_core::wire::client::{Command, ResponseBody, RoleName};
 use kvstore_core::wire::entry::{Entry, HardState, Member, Payload};
-use kvstore_core::wire::peer::{AppendResult, InstallResult, Message};
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_storage::Recovered;
 use testkit::sim_disk::SimDisk;
 
@@ -196,7 +196,7 @@ impl Checker {
         self.check_commit(node, raft);
         self.check_state(node, replica);
         for sent in &effects.sends {
-            let (_, Message::RelayResponse(relayed)) = &sent.what else { continue };
+            let (_, PeerMessage::RelayResponse(relayed)) = &sent.what else { continue };
             let is_write = matches!(relayed.response.body, ResponseBody::Written { .. });
             self.check_response(node, raft, relayed.response.index, is_write);
             self.relayed.extend(is_write.then_some(relayed.response.index));
@@ -263,8 +263,8 @@ impl Checker {
     }
 
     /// Checks that a message promises only what is durable, and that the node votes at most once per term.
-    fn check_send(&mut self, node: Member, sent: &Sent<(Member, Message)>) {
-        let (to, message) = &sent.what;
+    fn check_send(&mut self, node: Member, sent: &Sent<(Member, PeerMessage)>) {
+        let (to, PeerMessage::Raft(message)) = &sent.what else { return };
         self.note_round(node, message);
         let durable = self.nodes[&node].mirror.durable_hard_state;
         // A request for a read index promises nothing.

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvstore_core::raft::{Log, Raft};
+use kvstore_core::raft::{Log, Message, Raft};
 use kvstore_core::time::Duration;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 
 use super::checker::violated;
 use super::pipe_plan::Mode;
@@ -138,8 +138,8 @@ impl Membership {
 
     /// Checks that a non-voter receives only committed entries. With a longer log it could later reject the
     /// only candidate that can win.
-    pub(crate) fn check_send(&self, node: Member, raft: &Raft, (to, message): &(Member, Message)) {
-        let Message::AppendEntries(append) = message else { return };
+    pub(crate) fn check_send(&self, node: Member, raft: &Raft, (to, message): &(Member, PeerMessage)) {
+        let PeerMessage::Raft(Message::AppendEntries(append)) = message else { return };
         let log = raft.log();
         let votes =
             log.configurations().any(|configuration| configuration.voters().any(|voter| voter == *to));

@@ -15,7 +15,7 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::client::{Request, Response};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_core::wire::peer::{JoinAccept, JoinRequest, Message};
+use kvstore_core::wire::peer::{JoinAccept, JoinRequest, PeerMessage};
 use kvstore_storage::WriteError;
 use testkit::sim_disk::SimDisk;
 
@@ -130,7 +130,7 @@ impl MessageNode {
             Input::Peer { from, connection, bytes } => {
                 let link = self.links.get_mut(&from).filter(|link| link.connection == connection);
                 if let Some(link) = link {
-                    let message = Message::decode(bytes).expect("a node's message decodes");
+                    let message = PeerMessage::decode(bytes).expect("a node's message decodes");
                     self.replica.on_message(now, link.hello.member, message);
                 }
             }
@@ -283,7 +283,7 @@ impl MessageNode {
                 continue;
             }
             link.sent_at = Some(now);
-            let message = Message::JoinAccept(join_accept.clone());
+            let message = PeerMessage::JoinAccept(join_accept.clone());
             let bytes = encoded(|out| message.encode(out));
             let syncs = effects.syncs;
             effects.sends.push(Sent { what: (link.hello.member, message), syncs, bytes });
@@ -327,7 +327,7 @@ impl Outbox<'_> {
 }
 
 impl Transport for Outbox<'_> {
-    fn send(&mut self, to: Member, message: &Message) {
+    fn send(&mut self, to: Member, message: &PeerMessage) {
         let bytes = encoded(|out| message.encode(out));
         let sent = self.sent((to, message.clone()), bytes);
         self.effects.sends.push(sent);

@@ -1,9 +1,11 @@
 //! One-line summaries of Raft messages for the simulation trace.
 
-use kvstore_core::wire::peer::{AppendResult, Message};
+use kvstore_core::raft::{AppendResult, Message};
+use kvstore_core::wire::peer::PeerMessage;
 
 /// Formats a message's name and fields, without the content of its entries.
-pub(crate) fn of_message(message: &Message) -> String {
+pub(crate) fn of_message(message: &PeerMessage) -> String {
+    let PeerMessage::Raft(message) = message else { return format!("{message:?}") };
     match message {
         Message::AppendEntries(append) => format!(
             "AppendEntries term {} prev {}@{} {} entries commit {}",

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 
 use super::node::Connection;
 use super::pipes::Pipes;
@@ -127,8 +128,8 @@ impl Network {
     }
 
     /// Sometimes returns a shorter version of an `AppendEntries`, to be sent before it.
-    pub(crate) fn trim(&mut self, message: &Message) -> Option<Bytes> {
-        let is_trimmed = matches!(message, Message::AppendEntries(_))
+    pub(crate) fn trim(&mut self, message: &PeerMessage) -> Option<Bytes> {
+        let is_trimmed = matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
             && self.rng.chance(self.conditions.trimmed_per_million);
         is_trimmed.then(|| trimmed(message, &mut self.rng)).flatten()
     }

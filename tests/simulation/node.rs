@@ -17,7 +17,7 @@ use kvstore_core::wire::client::Response;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Entry, HighWaterMark, Member, Payload};
 use kvstore_core::wire::hello::ServerHello;
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::worker::Wake;
 use kvstore_storage::{self as storage, OpenError, Recovered, Storage, WriteError};
 use testkit::sim_disk::{End, SimDisk};
@@ -95,7 +95,7 @@ pub(crate) enum Purpose {
 #[derive(Default)]
 pub(crate) struct TurnEffects {
     /// Messages to nodes.
-    pub(crate) sends: Vec<Sent<(Member, Message)>>,
+    pub(crate) sends: Vec<Sent<(Member, PeerMessage)>>,
     /// Responses to clients.
     pub(crate) replies: Vec<Sent<(Connection, Response)>>,
     /// The `ServerHello` messages sent to clients.
@@ -105,7 +105,7 @@ pub(crate) struct TurnEffects {
     /// The number of messages that had to wait for a full socket.
     pub(crate) late: u64,
     /// The messages that had to wait for a full socket.
-    pub(crate) late_sends: Vec<(Member, Message)>,
+    pub(crate) late_sends: Vec<(Member, PeerMessage)>,
     /// Peers whose link was found lost.
     pub(crate) lost: Vec<usize>,
     /// Whether the node became a member in this turn and must announce that to its peers.

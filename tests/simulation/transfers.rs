@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use kvstore_core::raft::Raft;
+use kvstore_core::raft::{InstallSnapshot, Message, Raft};
 use kvstore_core::wire::entry::{Member, SnapshotId};
-use kvstore_core::wire::peer::{InstallSnapshot, Message};
+use kvstore_core::wire::peer::PeerMessage;
 
 /// Counts of snapshot events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,8 +71,8 @@ impl Transfers {
     }
 
     /// Counts `message` if it has entries that are not in the sender's memory.
-    pub(crate) fn on_send(&mut self, sender: &Raft, message: &Message) {
-        let Message::AppendEntries(append) = message else { return };
+    pub(crate) fn on_send(&mut self, sender: &Raft, message: &PeerMessage) {
+        let PeerMessage::Raft(Message::AppendEntries(append)) = message else { return };
         let (Some(first), log) = (append.entries.first(), sender.log()) else { return };
         if (log.first_index()..log.first_in_memory()).contains(&first.index) {
             self.counts.from_disk += 1;

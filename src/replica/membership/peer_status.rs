@@ -17,7 +17,7 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::types::BootNumber;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
-use kvstore_core::wire::peer::{Capacity, DiskSpace, JoinRequest, Message, PeerStatus, SpaceLevel};
+use kvstore_core::wire::peer::{Capacity, DiskSpace, JoinRequest, PeerMessage, PeerStatus, SpaceLevel};
 
 use super::members::Members;
 use crate::replica::space::Space;
@@ -101,7 +101,8 @@ impl Announcements {
         if self.newcomers.is_empty() {
             return;
         }
-        let message = Message::PeerStatus(self.peer_status(space, is_lagging, configuration, raft, members));
+        let message =
+            PeerMessage::PeerStatus(self.peer_status(space, is_lagging, configuration, raft, members));
         for to in std::mem::take(&mut self.newcomers) {
             transport.send(to, &message);
         }
@@ -150,7 +151,9 @@ fn report_address_to_leader(raft: &Raft, members: &Members, transport: &mut impl
     if let Some(address) = members.found_address(leader)
         && noted.is_some_and(|record| record.address != *address)
     {
-        transport
-            .send(leader, &Message::JoinRequest(JoinRequest { member: leader, address: address.clone() }));
+        transport.send(
+            leader,
+            &PeerMessage::JoinRequest(JoinRequest { member: leader, address: address.clone() }),
+        );
     }
 }

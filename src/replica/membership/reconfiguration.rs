@@ -12,7 +12,7 @@ use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::{MemberChange, RequestError};
 use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
 use kvstore_core::wire::entry::{Goal, Member, MemberRecord};
-use kvstore_core::wire::peer::{JoinRequest, Message, SpaceLevel};
+use kvstore_core::wire::peer::{JoinRequest, PeerMessage, SpaceLevel};
 
 use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};
@@ -131,7 +131,7 @@ impl Reconfiguration {
     pub(super) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut impl Transport) {
         if let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) {
             for (join_request, _) in std::mem::take(&mut self.join_requests).into_values() {
-                transport.send(leader, &Message::JoinRequest(join_request));
+                transport.send(leader, &PeerMessage::JoinRequest(join_request));
             }
         }
     }

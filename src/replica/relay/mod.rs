@@ -21,7 +21,7 @@ use kvstore_core::types::BootNumber;
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::client::{Request, RequestError, Response, ResponseBody};
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::{Message, RelayRequest, RelayResponse};
+use kvstore_core::wire::peer::{PeerMessage, RelayRequest, RelayResponse};
 use outbox::Outbox;
 
 use super::QueueLimit;
@@ -81,7 +81,8 @@ impl Relay {
         // Without a report of an unresponsive leader, the receiver cannot relay the request again.
         let mut request = Request { id, unresponsive_leader: None, ..request };
         request.body.detach();
-        let message = Message::RelayRequest(Box::new(RelayRequest { boot: self.boot, identity, request }));
+        let message =
+            PeerMessage::RelayRequest(Box::new(RelayRequest { boot: self.boot, identity, request }));
         if !(self.usage.allows(waiter.account, 1, self.max_sent)
             && self.outbox.push(leader, waiter.account, message))
         {
@@ -125,7 +126,7 @@ impl Relay {
     fn abandon(&mut self, ids: Vec<u64>) -> Vec<Waiter> {
         if !ids.is_empty() {
             self.outbox.discard(|message| {
-                matches!(message, Message::RelayRequest(relayed) if ids.binary_search(&relayed.request.id).is_ok())
+                matches!(message, PeerMessage::RelayRequest(relayed) if ids.binary_search(&relayed.request.id).is_ok())
             });
         }
         ids.into_iter().map(|id| self.finish(id)).collect()
@@ -155,7 +156,7 @@ impl Relay {
         };
         let message = |body| {
             let response = Response { id: request, body, ..response };
-            Message::RelayResponse(Box::new(RelayResponse { boot, response }))
+            PeerMessage::RelayResponse(Box::new(RelayResponse { boot, response }))
         };
         // `Busy` would claim that a write was not applied. After this error, a retry gets the recorded result.
         let lost = message(ResponseBody::Error(RequestError::LeadershipLost));

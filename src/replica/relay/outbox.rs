@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 
 use crate::replica::transport::Transport;
 
@@ -18,7 +18,7 @@ const LINK_BACKLOG_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 struct LargeMessage {
-    message: Message,
+    message: PeerMessage,
     account: Account,
     bytes: usize,
 }
@@ -29,7 +29,7 @@ struct LargeMessage {
 /// every turn.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    small: Vec<(Member, Message)>,
+    small: Vec<(Member, PeerMessage)>,
     large: BTreeMap<Member, VecDeque<LargeMessage>>,
     bytes: Usage,
     /// The limit on the total size of the large messages that wait. Only the newest may exceed it.
@@ -52,7 +52,7 @@ impl Outbox {
 
     /// Queues a message. Returns `false` instead if it is large and `account` has used its share of
     /// `max_bytes`.
-    pub(super) fn push(&mut self, to: Member, account: Account, message: Message) -> bool {
+    pub(super) fn push(&mut self, to: Member, account: Account, message: PeerMessage) -> bool {
         let bytes = to_bytes(&message).len();
         if bytes <= SMALL_BYTES {
             self.small.push((to, message));
@@ -66,7 +66,7 @@ impl Outbox {
     }
 
     /// Removes the large messages for which `is_obsolete` holds.
-    pub(super) fn discard(&mut self, is_obsolete: impl Fn(&Message) -> bool) {
+    pub(super) fn discard(&mut self, is_obsolete: impl Fn(&PeerMessage) -> bool) {
         self.large.retain(|_, queue| {
             queue.retain(|queued| {
                 let is_obsolete = is_obsolete(&queued.message);

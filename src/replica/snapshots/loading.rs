@@ -14,10 +14,9 @@
 
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 
-use kvstore_core::raft::Raft;
+use kvstore_core::raft::{InstallResult, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::peer::InstallResult;
 use kvstore_storage::{Disk, Storage, WriteError};
 
 use super::receiving::ReceivedSnapshot;

@@ -20,13 +20,12 @@ use std::sync::mpsc::Receiver;
 
 use downloads::Downloads;
 pub(super) use encoders::FileId;
-use kvstore_core::raft::{Raft, SnapshotInput};
+use kvstore_core::raft::{InstallSnapshot, Raft, SnapshotInput};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore_core::wire::client::{RequestError, ResponseBody};
 use kvstore_core::wire::entry::{Entry, Member, SnapshotId};
-use kvstore_core::wire::peer::InstallSnapshot;
 use kvstore_storage::{Disk, Storage, WriteError};
 use loading::Loading;
 use receiving::ReceivedSnapshot;

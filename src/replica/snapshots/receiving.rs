@@ -9,10 +9,9 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
-use kvstore_core::raft::Raft;
+use kvstore_core::raft::{InstallResult, InstallSnapshot, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::{Member, SnapshotId};
-use kvstore_core::wire::peer::{InstallResult, InstallSnapshot};
 use kvstore_storage::{Disk, SnapshotFileError, Storage};
 
 use super::loading::Loading;

@@ -10,10 +10,12 @@
 
 use std::collections::btree_map::{BTreeMap, Entry};
 
-use kvstore_core::raft::{Raft, SnapshotReceiver};
+use kvstore_core::raft::{
+    InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, Raft, SnapshotReceiver,
+};
 use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_storage::{Disk, OpenSnapshot, Storage, WriteError};
 
 use crate::replica::transport::Transport;
@@ -173,7 +175,10 @@ impl<F> Sender<F> {
         transfer.ask_at = now + raft.config().election_max;
         raft.on_chunks(to, transfer.in_flight());
         let (term, snapshot) = (raft.term(), transfer.snapshot.id());
-        transport.send(to, &Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk }));
+        transport.send(
+            to,
+            &PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk })),
+        );
         Ok(())
     }
 

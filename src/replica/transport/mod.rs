@@ -5,7 +5,7 @@ mod responses;
 use kvstore_core::time::Instant;
 use kvstore_core::wire::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 pub(super) use responses::{Header, Responder, Responses, Waiter, busy};
 
 /// An opaque id for a client connection, assigned by the server.
@@ -21,7 +21,7 @@ impl ClientConnection {
 pub trait Transport {
     /// Queues a message to a member. If there is no link to the member, the message is dropped and Raft
     /// resends it later.
-    fn send(&mut self, to: Member, message: &Message);
+    fn send(&mut self, to: Member, message: &PeerMessage);
     /// Returns how many bytes are queued for a member but not yet written to its link. The default is 0.
     fn unsent(&self, _to: Member) -> usize {
         0

@@ -1,11 +1,12 @@
 //! Builds the response for each HTTP route from the node's state.
 
 use bytes::Bytes;
+use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::client::RoleName;
 use kvstore_core::wire::hello::MemberAddress;
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_storage::Disk;
 use kvstore_support::http1;
 use kvstore_support::status_json;
@@ -43,9 +44,9 @@ pub(crate) struct Pages {
 
 impl Pages {
     /// Records the leader's commit index if `message` is the first `AppendEntries` since the process started.
-    pub(crate) fn on_message(&mut self, message: &Message) {
+    pub(crate) fn on_message(&mut self, message: &PeerMessage) {
         if self.first_leader_commit.is_none()
-            && let Message::AppendEntries(append) = message
+            && let PeerMessage::Raft(Message::AppendEntries(append)) = message
         {
             self.first_leader_commit = Some(append.leader_commit);
         }
@@ -191,11 +192,12 @@ pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::raft::AppendEntries;
     use kvstore_core::raft::Config;
     use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
     use kvstore_core::wire::client::Response;
     use kvstore_core::wire::entry::{Configuration, Entry, Goal, Member, MemberRecord, MemberRole, Payload};
-    use kvstore_core::wire::peer::{AppendEntries, JoinAccept};
+    use kvstore_core::wire::peer::JoinAccept;
     use kvstore_storage::{FileDisk, Storage};
     use tempfile::TempDir;
 
@@ -208,7 +210,7 @@ mod tests {
     struct Nowhere;
 
     impl Transport for Nowhere {
-        fn send(&mut self, _: Member, _: &Message) {}
+        fn send(&mut self, _: Member, _: &PeerMessage) {}
         fn reply(&mut self, _: ClientConnection, _: &Response) {}
         fn flush(&mut self) {}
     }
@@ -234,9 +236,15 @@ mod tests {
         Replica::new(options, storage, recovered, || NOW).unwrap()
     }
 
-    fn append(prev_log_index: LogIndex, prev_log_term: Term, entries: Vec<Entry>) -> Message {
+    fn append(prev_log_index: LogIndex, prev_log_term: Term, entries: Vec<Entry>) -> PeerMessage {
         let (term, leader_commit) = (Term(1), LogIndex(2));
-        Message::AppendEntries(AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit })
+        PeerMessage::Raft(Message::AppendEntries(AppendEntries {
+            term,
+            prev_log_index,
+            prev_log_term,
+            entries,
+            leader_commit,
+        }))
     }
 
     #[test]
@@ -267,7 +275,7 @@ mod tests {
         let voters = [(member(1), "a:1".to_owned()), (member(2), "b:2".to_owned())];
         let configuration = Configuration::bootstrap(ClusterId(1), 0, voters).unwrap();
         let join_accept = JoinAccept { index: LogIndex(1), configuration: configuration.clone() };
-        replica.on_message(NOW, member(1), Message::JoinAccept(join_accept));
+        replica.on_message(NOW, member(1), PeerMessage::JoinAccept(join_accept));
         replica.process_ready(NOW, || NOW, &mut Nowhere).unwrap();
         assert_eq!(pages.not_ready_reason(&replica), Some("no leader"));
         let entry =
@@ -304,7 +312,7 @@ mod tests {
             Configuration::new(ClusterId(1), 0, members).unwrap()
         };
         let join_accept = JoinAccept { index: LogIndex(1), configuration: configuration(Joining, true) };
-        replica.on_message(NOW, leader, Message::JoinAccept(join_accept));
+        replica.on_message(NOW, leader, PeerMessage::JoinAccept(join_accept));
         let steps = [
             (Some(configuration(Joining, true)), 1, Some("joining")),
             (Some(configuration(Voter, true)), 2, Some("joining")),
@@ -313,13 +321,13 @@ mod tests {
         ];
         for (last, (next, committed, expected)) in (0..).zip(steps) {
             let payload = next.map_or(Payload::NoOp { leader: leader.id }, Payload::Configuration);
-            let message = Message::AppendEntries(AppendEntries {
+            let message = PeerMessage::Raft(Message::AppendEntries(AppendEntries {
                 term: Term(1),
                 prev_log_index: LogIndex(last),
                 prev_log_term: Term(last.min(1)),
                 entries: vec![Entry::new(LogIndex(last + 1), Term(1), ClusterTime::ZERO, payload)],
                 leader_commit: LogIndex(committed),
-            });
+            }));
             pages.on_message(&message);
             replica.on_message(NOW, leader, message);
             replica.process_ready(NOW, || NOW, &mut Nowhere).unwrap();

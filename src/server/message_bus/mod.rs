@@ -27,7 +27,7 @@ use kvstore_core::wire::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_core::wire::entry::{HighWaterMark, Member};
 use kvstore_core::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::hello::{Reject, RejectReason, ServerHello};
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
 use kvstore_net::tls::{Credential, Tls};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket};
@@ -591,7 +591,7 @@ fn is_loading(rejection: &[u8]) -> bool {
 }
 
 impl<S: Socket> Transport for MessageBus<S> {
-    fn send(&mut self, to: Member, message: &Message) {
+    fn send(&mut self, to: Member, message: &PeerMessage) {
         self.links.send(&mut self.connections, &mut self.steps, to, message);
     }
 

@@ -1,6 +1,7 @@
 use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
+use kvstore_core::raft::{Heartbeat, TimeoutNow};
 use kvstore_core::time::Duration;
 use kvstore_core::types::BootNumber;
 use kvstore_core::types::NodeId;
@@ -13,7 +14,6 @@ use kvstore_core::wire::entry::Configuration;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::Frame;
 use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
-use kvstore_core::wire::peer::{Heartbeat, TimeoutNow};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader};
 use kvstore_net::SocketIo;
 use kvstore_net::test_util::TestCa;
@@ -294,12 +294,12 @@ fn response(id: u64, bytes: usize) -> Response {
     Response { id, revision: Revision(1), index: LogIndex(50), term: Term(3), body }
 }
 
-fn heartbeat(round: u64) -> Message {
-    Message::Heartbeat(Heartbeat {
+fn heartbeat(round: u64) -> PeerMessage {
+    PeerMessage::Raft(Message::Heartbeat(Heartbeat {
         term: kvstore_core::types::Term(1),
         commit: kvstore_core::types::LogIndex(1),
         round,
-    })
+    }))
 }
 
 #[test]
@@ -310,10 +310,10 @@ fn link_is_closed_when_its_output_exceeds_the_limit() {
     for _ in 0..17 {
         world.node(1).bus.connections.queue(link, FrameKind::Message, |out| out.put(&bytes));
     }
-    world
-        .node(1)
-        .bus
-        .send(member(2), &Message::TimeoutNow(TimeoutNow { term: kvstore_core::types::Term(1) }));
+    world.node(1).bus.send(
+        member(2),
+        &PeerMessage::Raft(Message::TimeoutNow(TimeoutNow { term: kvstore_core::types::Term(1) })),
+    );
     world.node(1).bus.flush();
     let inbound: Vec<Inbound> = std::iter::from_fn(|| world.node(1).bus.next_inbound()).collect();
     assert_eq!(inbound[0], Inbound::LinkDown(member(2)));

@@ -4,10 +4,10 @@
 use std::cell::OnceCell;
 use std::collections::VecDeque;
 
-use kvstore_core::raft::{Cause, RaftEvent};
+use kvstore_core::raft::{Cause, Message, RaftEvent};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, NodeId, Term};
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 use serde_json::json;
 
 /// The number of most recent steps to keep.
@@ -116,8 +116,10 @@ impl ElectionSteps {
     }
 
     /// Records a message sent to or received from `member`, if it is part of an election.
-    pub(crate) fn on_message(&mut self, at: Instant, way: Direction, member: NodeId, message: &Message) {
-        if let Some((what, term)) = StepKind::of(message, way) {
+    pub(crate) fn on_message(&mut self, at: Instant, way: Direction, member: NodeId, message: &PeerMessage) {
+        if let PeerMessage::Raft(message) = message
+            && let Some((what, term)) = StepKind::of(message, way)
+        {
             self.note(at, what, Some(member), term);
         }
     }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use kvstore_core::raft::{Heartbeat, HeartbeatResponse};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::client::properties::{Effect, Subject};
 use kvstore_core::wire::client::{
     Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, Write,
 };
-use kvstore_core::wire::peer::{Heartbeat, HeartbeatResponse};
 
 /// The values of the `kind` label on requests.
 const KINDS: [&str; 7] = ["write", "get", "scan", "txn", "lease", "watch", "other"];

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::{LogIndex, Term};
@@ -12,7 +13,7 @@ use kvstore_core::wire::DecodeError;
 use kvstore_core::wire::entry::{HighWaterMark, Member};
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::hello::{Confirmation, DialBack, PeerHello, Reject};
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_net::{ConnectionId, Socket};
 use log::{debug, info};
 
@@ -179,7 +180,7 @@ impl Links {
                 self.end(connections, id, rejection.into());
             }
             Effect::SendJoinAccept(id, join_accept) => {
-                let message = Message::JoinAccept(join_accept);
+                let message = PeerMessage::JoinAccept(join_accept);
                 connections.queue(id, FrameKind::Message, |out| message.encode(out));
                 self.drive_bootstrap(connections);
             }
@@ -461,7 +462,7 @@ impl Links {
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Reject> {
-        let decoded = Message::decode(payload);
+        let decoded = PeerMessage::decode(payload);
         if let Some(hint) = upgrade_hint(&decoded) {
             // The message contains a log entry that this binary cannot read. If a current member sent it,
             // this node must exit, because continuing would mean skipping the entry.
@@ -475,7 +476,7 @@ impl Links {
         // message. The sender repeats the message once the link is established.
         let Some(from) = self.peers.node_behind(id) else { return Ok(()) };
         steps.on_message(connections.now(), Direction::In, from.id, &message);
-        if let Message::HeartbeatResponse(response) = &message {
+        if let PeerMessage::Raft(Message::HeartbeatResponse(response)) = &message {
             self.round_trips.on_heartbeat_answered(connections.now(), from.id, response);
         }
         inbox.push_back(Inbound::Message(from, message));
@@ -488,14 +489,14 @@ impl Links {
         connections: &mut Connections<S>,
         steps: &mut ElectionSteps,
         to: Member,
-        message: &Message,
+        message: &PeerMessage,
     ) {
         let Some(id) = self.peers.link(to) else { return };
         steps.on_message(connections.now(), Direction::Out, to.id, message);
-        if let Message::Heartbeat(heartbeat) = message {
+        if let PeerMessage::Raft(Message::Heartbeat(heartbeat)) = message {
             self.round_trips.on_heartbeat(connections.now(), to.id, heartbeat);
         }
-        if matches!(message, Message::Heartbeat(_) | Message::HeartbeatResponse(_))
+        if matches!(message, PeerMessage::Raft(Message::Heartbeat(_) | Message::HeartbeatResponse(_)))
             && let Some(link) = connections.get_mut(id)
         {
             link.expect_input_every(self.idle_timeout());
@@ -580,10 +581,10 @@ fn become_peer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
 
 /// Returns an upgrade hint if `message` contains an entry that this binary cannot read. This is checked
 /// before the entry is stored, because it cannot be rejected once it has to be applied.
-fn upgrade_hint(message: &Result<Message, DecodeError>) -> Option<String> {
+fn upgrade_hint(message: &Result<PeerMessage, DecodeError>) -> Option<String> {
     match message {
         Err(DecodeError::ClusterVersion(error)) => Some(error.to_string()),
-        Ok(Message::AppendEntries(append)) => {
+        Ok(PeerMessage::Raft(Message::AppendEntries(append))) => {
             check_commands(&append.entries).err().map(|error| error.to_string())
         }
         _ => None,

@@ -8,14 +8,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvstore_core::raft::{
+    AppendEntries, Message, PreVote, PreVoteResponse, RequestVote, RequestVoteResponse, TimeoutNow,
+};
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
-use kvstore_core::wire::peer::{
-    AppendEntries, Message, PreVote, PreVoteResponse, RequestVote, RequestVoteResponse, TimeoutNow,
-};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{client_of, eventually, stop};

@@ -1,6 +1,6 @@
 //! Tests leadership transfers that succeed, that fail, and whose outcome is unknown.
 
-use kvstore_core::wire::peer::{PreVoteResponse, RequestVoteResponse};
+use kvstore_core::raft::{PreVoteResponse, RequestVoteResponse};
 
 use super::*;
 
@@ -153,21 +153,23 @@ fn transfer_has_an_unknown_outcome_if_the_leader_is_reelected() {
     world.network.queue.clear(); // no message of node 3 is delivered
     world.cut_off.extend([0, 1, 2]);
     let now = world.now;
-    let vote = |vote_granted, term| Message::RequestVoteResponse(RequestVoteResponse { term, vote_granted });
+    let vote = |vote_granted, term| {
+        PeerMessage::Raft(Message::RequestVoteResponse(RequestVoteResponse { term, vote_granted }))
+    };
     world.node(0).on_message(now, member(2), vote(false, Term(7)));
     world.turn(0);
     assert_eq!(rejection(&mut world, 1), None, "node 3 may lead by now");
     world.now += Duration::from_millis(260);
     world.turn(0);
     let asked = world.sent_by(0).into_iter().find_map(|message| match message {
-        Message::PreVote(pre_vote) => Some(pre_vote),
+        PeerMessage::Raft(Message::PreVote(pre_vote)) => Some(pre_vote),
         _ => None,
     });
     let pre_vote = asked.expect("node 1 starts a pre-vote");
     let (term, round) = (pre_vote.term, pre_vote.round);
     let now = world.now;
     let response = PreVoteResponse { term, round, vote_granted: true };
-    world.node(0).on_message(now, member(2), Message::PreVoteResponse(response));
+    world.node(0).on_message(now, member(2), PeerMessage::Raft(Message::PreVoteResponse(response)));
     world.turn(0);
     world.node(0).on_message(now, member(2), vote(true, term));
     world.turn(0);
@@ -221,7 +223,7 @@ fn shutdown_transfer_waits_one_heartbeat_for_a_lagging_follower() {
         world.turn(0);
         let sent = world.sent_by(0);
         world.network.queue.clear();
-        sent.iter().filter(|message| matches!(message, Message::TimeoutNow(_))).count()
+        sent.iter().filter(|message| matches!(message, PeerMessage::Raft(Message::TimeoutNow(_)))).count()
     };
     assert_eq!(timeouts_now(&mut world), 0, "it may catch up");
     world.now += Duration::from_millis(29);

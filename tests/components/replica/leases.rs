@@ -208,7 +208,10 @@ fn leader_that_cannot_commit_expires_no_lease() {
     for _ in 0..5_000 {
         world.now += Duration::from_millis(1);
         (0..3).for_each(|node| world.turn(node));
-        world.network.queue.retain(|(.., message)| !matches!(message, Message::AppendEntries(_)));
+        world
+            .network
+            .queue
+            .retain(|(.., message)| !matches!(message, PeerMessage::Raft(Message::AppendEntries(_))));
         world.deliver_all();
     }
     assert_eq!(world.leader(), Some(0));

@@ -1,7 +1,7 @@
 //! Tests a follower that has given up its state in order to load a snapshot.
 
 use kvstore::kv::SnapshotWriter;
-use kvstore_core::wire::peer::InstallSnapshot;
+use kvstore_core::raft::InstallSnapshot;
 use kvstore_storage::{SnapshotCheck, encode_backup};
 
 use super::taking_snapshots::TINY;
@@ -20,7 +20,7 @@ fn one_behind() -> World {
 }
 
 /// Returns the leader's state as a snapshot in one chunk. Its checksums are valid even if bytes are missing.
-fn offer(world: &mut World, missing_bytes: usize) -> Message {
+fn offer(world: &mut World, missing_bytes: usize) -> PeerMessage {
     let leader = world.node(0);
     let mut writer = SnapshotWriter::new(leader.state().clone());
     let mut state: Vec<u8> = std::iter::from_fn(|| writer.next_slice(1 << 16)).flatten().collect();
@@ -30,17 +30,22 @@ fn offer(world: &mut World, missing_bytes: usize) -> Message {
     let mut check = SnapshotCheck::begin(None);
     check.feed(&file).unwrap();
     let (term, (_, snapshot)) = (leader.raft().term(), check.finish().unwrap());
-    Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset: 0, chunk: file.into() })
+    PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot {
+        term,
+        snapshot,
+        offset: 0,
+        chunk: file.into(),
+    }))
 }
 
-fn deliver(world: &mut World, message: Message) {
+fn deliver(world: &mut World, message: PeerMessage) {
     let now = world.now;
     world.node(2).on_message(now, member(1), message);
     world.turn(2);
 }
 
 /// Makes the third node receive `offer`, and stalls its background jobs as soon as it has given up its state.
-fn stall_loading(world: &mut World, offer: Message) {
+fn stall_loading(world: &mut World, offer: PeerMessage) {
     deliver(world, offer);
     for _ in 0..100 {
         world.free[2].set_stalled(world.files(2, ".snap") == 2);
@@ -63,7 +68,12 @@ fn loading_follower_has_no_data_answers_heartbeats_and_delays_reads() {
     world.ask(2, 1, RequestBody::Get { key: "key32".into(), stale: true });
     let term = world.node(0).raft().term();
     deliver(&mut world, heartbeat(term.0));
-    assert!(world.sent_by(2).iter().any(|message| matches!(message, Message::HeartbeatResponse(_))));
+    assert!(
+        world
+            .sent_by(2)
+            .iter()
+            .any(|message| matches!(message, PeerMessage::Raft(Message::HeartbeatResponse(_))))
+    );
     assert!(world.response(1).is_none());
     let now = world.now;
     assert!(!world.node(2).has_work(now), "the waiting read must not make the loop spin");
@@ -125,7 +135,9 @@ fn follower_returns_to_its_state_if_an_intact_snapshot_cannot_be_decoded() {
 fn snapshot_that_does_not_fit_in_memory_is_ignored() {
     let mut world = one_behind();
     let offer = offer(&mut world, 0);
-    let Message::InstallSnapshot(InstallSnapshot { snapshot, .. }) = &offer else { unreachable!() };
+    let PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot { snapshot, .. })) = &offer else {
+        unreachable!()
+    };
     for (memory_bytes, is_loaded) in [(snapshot.bytes, false), (2 * snapshot.bytes, true)] {
         world.free[2].memory_bytes.set(memory_bytes);
         world.kill(2);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kvstore::kv::SessionLimits;
 use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
-use kvstore_core::raft::Config;
+use kvstore_core::raft::{Config, Heartbeat, Message};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
@@ -19,7 +19,7 @@ use kvstore_core::wire::client::{
 };
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, RollbackEvidence};
-use kvstore_core::wire::peer::{Heartbeat, JoinAccept, Message};
+use kvstore_core::wire::peer::{JoinAccept, PeerMessage};
 use kvstore_storage::{self as storage, Recovered, Storage};
 use limited_disk::{Free, LimitedDisk};
 use tempfile::TempDir;
@@ -63,7 +63,7 @@ struct World {
 #[derive(Default)]
 struct Network {
     sender: usize,
-    queue: VecDeque<(usize, NodeId, Message)>,
+    queue: VecDeque<(usize, NodeId, PeerMessage)>,
     responses: Vec<(usize, Response)>,
     /// The connections that cannot take more frames of watches.
     full: BTreeSet<ClientConnection>,
@@ -74,7 +74,7 @@ struct Network {
 }
 
 impl Transport for Network {
-    fn send(&mut self, to: Member, message: &Message) {
+    fn send(&mut self, to: Member, message: &PeerMessage) {
         self.queue.push_back((self.sender, to.id, message.clone()));
     }
 
@@ -147,8 +147,8 @@ fn member(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id * 11) }
 }
 
-fn join_accept(configuration: Configuration) -> Message {
-    Message::JoinAccept(JoinAccept { index: LogIndex(1), configuration })
+fn join_accept(configuration: Configuration) -> PeerMessage {
+    PeerMessage::JoinAccept(JoinAccept { index: LogIndex(1), configuration })
 }
 
 fn cluster_of(count: u64) -> Configuration {
@@ -260,7 +260,7 @@ impl World {
     }
 
     /// Returns the queued messages from `node`.
-    fn sent_by(&self, node: usize) -> Vec<Message> {
+    fn sent_by(&self, node: usize) -> Vec<PeerMessage> {
         let local = self.network.queue.iter().filter(|(from, ..)| *from == node);
         local.map(|(_, _, message)| message.clone()).collect()
     }
@@ -509,8 +509,10 @@ fn lagging_initial_member_learns_the_current_configuration() {
     let configuration = Configuration::bootstrap(ClusterId(77), 1, moved).unwrap();
     let before = world.node(2).configuration_version();
     let now = world.now;
-    let join_accept =
-        Message::JoinAccept(JoinAccept { index: LogIndex(last.0 + 5), configuration: configuration.clone() });
+    let join_accept = PeerMessage::JoinAccept(JoinAccept {
+        index: LogIndex(last.0 + 5),
+        configuration: configuration.clone(),
+    });
     world.node(2).on_message(now, member(2), join_accept);
     assert!(world.node(2).configuration_version() > before, "the links are re-evaluated");
     assert!(world.node(2).configurations().contains(&configuration));
@@ -591,8 +593,8 @@ fn follower_bootstrapped_late(segment_bytes: u64) -> (World, Instant) {
     (World { nodes, free, cut_off, network, now, snapshots, directory }, now)
 }
 
-fn heartbeat(term: u64) -> Message {
-    Message::Heartbeat(Heartbeat { term: Term(term), commit: LogIndex(0), round: 1 })
+fn heartbeat(term: u64) -> PeerMessage {
+    PeerMessage::Raft(Message::Heartbeat(Heartbeat { term: Term(term), commit: LogIndex(0), round: 1 }))
 }
 
 #[test]
@@ -602,7 +604,7 @@ fn node_bootstrapped_late_does_not_campaign_immediately() {
         world.turn(1);
         world.now += Duration::from_millis(1);
     }
-    let votes = world.sent_by(1).into_iter().filter(|message| !matches!(message, Message::PeerStatus(_)));
+    let votes = world.sent_by(1).into_iter().filter(|message| !matches!(message, PeerMessage::PeerStatus(_)));
     assert_eq!(votes.collect::<Vec<_>>(), [], "node 2 campaigns against the bootstrapping node");
 }
 
@@ -642,7 +644,11 @@ fn pending_read_is_sent_to_a_new_leader_immediately() {
     world.node(1).on_message(now, member(3), heartbeat(2));
     world.turn(1);
     world.turn(1);
-    let asked = world.network.queue.iter().find(|(_, _, message)| matches!(message, Message::ReadIndex(_)));
+    let asked = world
+        .network
+        .queue
+        .iter()
+        .find(|(_, _, message)| matches!(message, PeerMessage::Raft(Message::ReadIndex(_))));
     assert_eq!(asked.map(|(_, to, _)| *to), Some(NodeId(3)));
 }
 

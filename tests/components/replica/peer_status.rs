@@ -62,7 +62,7 @@ fn leader_tracks_follower_progress_from_acknowledgements() {
     world.pass(60);
     world.ask(0, 1, put(1, "key", "value"));
     for _ in 0..2 {
-        world.network.queue.retain(|(.., message)| !matches!(message, Message::PeerStatus(_)));
+        world.network.queue.retain(|(.., message)| !matches!(message, PeerMessage::PeerStatus(_)));
         (0..3).for_each(|node| world.turn(node));
         world.deliver_all();
     }
@@ -86,10 +86,10 @@ fn member_unknown_to_the_local_log_vouches_for_others_once_linked() {
         is_lagging: false,
         capacity: Capacity::default(),
     };
-    world.node(0).on_message(now, later[0], Message::PeerStatus(status.clone()));
+    world.node(0).on_message(now, later[0], PeerMessage::PeerStatus(status.clone()));
     assert!(!world.node(0).vouched().contains(&later[1]), "the sender is not linked yet");
     world.node(0).on_link_up(now, later[0], BootNumber(1), "127.0.0.1:9005", VersionRange::SUPPORTED);
-    world.node(0).on_message(now, later[0], Message::PeerStatus(status));
+    world.node(0).on_message(now, later[0], PeerMessage::PeerStatus(status));
     assert!(world.node(0).vouched().contains(&later[1]));
 }
 
@@ -106,7 +106,8 @@ fn idle_members_send_their_status_every_ten_heartbeats() {
             world.turn(node);
         }
         let queue = &world.network.queue;
-        reported += queue.iter().filter(|(.., message)| matches!(message, Message::PeerStatus(_))).count();
+        reported +=
+            queue.iter().filter(|(.., message)| matches!(message, PeerMessage::PeerStatus(_))).count();
         world.deliver_all();
     }
     assert_eq!(reported, 3 * 3 * 2, "each of the three tells two others every ten heartbeats");
@@ -221,7 +222,7 @@ fn reported_progress_of_the_local_node_or_a_non_member_is_ignored() {
         capacity: Capacity::default(),
     };
     let now = world.now;
-    world.node(0).on_message(now, member(2), Message::PeerStatus(status));
+    world.node(0).on_message(now, member(2), PeerMessage::PeerStatus(status));
     assert_eq!((world.seen(0, 0), world.seen(0, 76)), (HighWaterMark::default(), HighWaterMark::default()));
     world.put_key(1);
 }
@@ -235,7 +236,7 @@ fn lagging_node_links_by_a_peers_configuration_until_it_catches_up() {
     let moved = Configuration::bootstrap(ClusterId(77), 1, voters).unwrap();
     let mut is_taken = |index| {
         let join_accept = JoinAccept { index, configuration: moved.clone() };
-        world.node(0).on_message(now, member(3), Message::JoinAccept(join_accept));
+        world.node(0).on_message(now, member(3), PeerMessage::JoinAccept(join_accept));
         world.node(0).configurations().last() == Some(&moved)
     };
     assert!(!is_taken(last) && is_taken(last.next()));
@@ -264,7 +265,7 @@ fn uncommitted_entries_do_not_hide_a_peers_configuration() {
         let (index, committed) = (log.last_index(), log.committed());
         assert!(committed < index, "the leader has appended an entry that it cannot commit");
         let join_accept = JoinAccept { index, configuration: moved.clone() };
-        world.node(0).on_message(now, member(3), Message::JoinAccept(join_accept));
+        world.node(0).on_message(now, member(3), PeerMessage::JoinAccept(join_accept));
         let known = world.node(0).configurations();
         assert!(known[0] == cluster_of(3) && known.contains(&moved), "{known:?}");
     }

@@ -72,7 +72,7 @@ fn learner_that_is_too_small_for_the_data_gets_no_vote_and_does_not_lower_the_qu
     world.pass(50);
     let (now, index) = (world.now, world.node(0).seen_members().index);
     let configuration = world.node(0).configuration().unwrap().clone();
-    world.node(1).on_message(now, member(1), Message::JoinAccept(JoinAccept { index, configuration }));
+    world.node(1).on_message(now, member(1), PeerMessage::JoinAccept(JoinAccept { index, configuration }));
     world.link_all();
     world.pass(3_000);
     let ResponseBody::Members(list) = world.write_at_leader(3, RequestBody::Members) else { panic!() };
@@ -153,7 +153,10 @@ fn idle_leader_proposes_a_lower_quota_once() {
     for _ in 0..400 {
         world.now += Duration::from_millis(1);
         (0..3).for_each(|node| world.turn(node));
-        world.network.queue.retain(|(.., message)| !matches!(message, Message::AppendEntries(_)));
+        world
+            .network
+            .queue
+            .retain(|(.., message)| !matches!(message, PeerMessage::Raft(Message::AppendEntries(_))));
         world.deliver_all();
     }
     assert_eq!(world.node(0).durable_index(), before.next());

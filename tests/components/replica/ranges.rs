@@ -437,7 +437,12 @@ fn follower_responds_to_heartbeats_between_expensive_writes_that_it_receives_tog
         world.deliver_all();
         world.turn(2);
         assert_eq!(world.node(2).state().index().0, first + applied);
-        assert!(world.sent_by(2).iter().any(|message| matches!(message, Message::HeartbeatResponse(_))));
+        assert!(
+            world
+                .sent_by(2)
+                .iter()
+                .any(|message| matches!(message, PeerMessage::Raft(Message::HeartbeatResponse(_))))
+        );
     }
 }
 

@@ -1,9 +1,10 @@
 //! Tests a node that was removed and added again with the same data directory, and that then receives a
 //! lagging member's report of the old removal.
 
+use kvstore_core::raft::{AppendEntries, Message};
 use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::{Configuration, Entry, Payload};
-use kvstore_core::wire::peer::{AppendEntries, JoinAccept, Message};
+use kvstore_core::wire::peer::{JoinAccept, PeerMessage};
 
 use super::{World, cluster_of, follower_bootstrapped_late, member};
 
@@ -23,26 +24,26 @@ fn accepted() -> World {
     world
 }
 
-fn receive(world: &mut World, message: Message) {
+fn receive(world: &mut World, message: PeerMessage) {
     let now = world.now;
     world.node(JOINER).on_message(now, member(1), message);
     world.turn(JOINER);
 }
 
-fn accept(index: LogIndex, configuration: Configuration) -> Message {
-    Message::JoinAccept(JoinAccept { index, configuration })
+fn accept(index: LogIndex, configuration: Configuration) -> PeerMessage {
+    PeerMessage::JoinAccept(JoinAccept { index, configuration })
 }
 
 /// Returns an `AppendEntries` with only the first entry, so that the receiver stays far behind.
-fn first_entry(leader_commit: LogIndex) -> Message {
+fn first_entry(leader_commit: LogIndex) -> PeerMessage {
     let entry = Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, Payload::Configuration(cluster_of(3)));
-    Message::AppendEntries(AppendEntries {
+    PeerMessage::Raft(Message::AppendEntries(AppendEntries {
         term: Term(1),
         prev_log_index: LogIndex::ZERO,
         prev_log_term: Term::ZERO,
         entries: vec![entry],
         leader_commit,
-    })
+    }))
 }
 
 #[track_caller]

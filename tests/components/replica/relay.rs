@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use kvstore_core::raft::{AppendEntriesResponse, AppendResult};
 use kvstore_core::types::{BootNumber, LeaseId};
 use kvstore_core::wire::client::{KeyRange, Put, Range, StoreError, Txn};
-use kvstore_core::wire::peer::{AppendEntriesResponse, AppendResult, RelayRequest};
+use kvstore_core::wire::peer::RelayRequest;
 
 use super::*;
 
@@ -31,12 +32,12 @@ impl World {
     }
 
     /// Relays a put, and runs the cluster until the leader's response is on its way. Returns that message.
-    fn intercept_response(&mut self, id: u64, body: RequestBody) -> Message {
+    fn intercept_response(&mut self, id: u64, body: RequestBody) -> PeerMessage {
         self.relay(CLIENT, id, body);
         for _ in 0..10 {
             (0..3).for_each(|node| self.turn(node));
             let queue = &mut self.network.queue;
-            if let Some(at) = queue.iter().position(|sent| matches!(sent.2, Message::RelayResponse(_))) {
+            if let Some(at) = queue.iter().position(|sent| matches!(sent.2, PeerMessage::RelayResponse(_))) {
                 return queue.remove(at).unwrap().2;
             }
             self.deliver_all();
@@ -117,7 +118,7 @@ fn leader_ignores_a_request_that_a_non_member_relays() {
     world.relay(CLIENT, 1, put(1, "key", "value"));
     world.turn(1);
     let (.., request) = world.network.queue.pop_back().unwrap();
-    assert!(matches!(request, Message::RelayRequest(_)), "{request:?}");
+    assert!(matches!(request, PeerMessage::RelayRequest(_)), "{request:?}");
     let (now, before) = (world.now, world.node(0).raft().log().last_index());
     world.node(0).on_message(now, member(4), request);
     assert_eq!(world.node(0).raft().log().last_index(), before);
@@ -173,11 +174,11 @@ fn relayed_write_does_not_overtake_clients_that_wait_for_the_log() {
     assert!(!world.node(0).takes_requests(now));
     // The acknowledgement frees capacity in the same turn in which the relayed write arrives.
     let ack = AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index: last } };
-    world.node(0).on_message(now, member(2), Message::AppendEntriesResponse(ack));
+    world.node(0).on_message(now, member(2), PeerMessage::Raft(Message::AppendEntriesResponse(ack)));
     let request =
         Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body: ephemeral_put(1, "k", "v") };
     let relayed = RelayRequest { boot: BootNumber(1), identity: None, request };
-    world.node(0).on_message(now, member(2), Message::RelayRequest(Box::new(relayed)));
+    world.node(0).on_message(now, member(2), PeerMessage::RelayRequest(Box::new(relayed)));
     assert_eq!(world.node(0).raft().log().last_index(), last);
 }
 

@@ -159,7 +159,7 @@ fn learner_that_is_low_on_space_gets_no_vote_until_it_has_space() {
     // The server sends this message, and these tests run without it.
     let (now, index) = (world.now, world.node(0).seen_members().index);
     let configuration = world.node(0).configuration().unwrap().clone();
-    world.node(1).on_message(now, member(1), Message::JoinAccept(JoinAccept { index, configuration }));
+    world.node(1).on_message(now, member(1), PeerMessage::JoinAccept(JoinAccept { index, configuration }));
     world.link_all();
     world.pass(3_000);
     let voters = |world: &mut World| world.node(0).configuration().unwrap().voters().count();

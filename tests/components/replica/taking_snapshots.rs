@@ -2,9 +2,9 @@
 
 use kvstore::kv::{SessionLimits, SnapshotWriter};
 use kvstore::replica::state_of;
+use kvstore_core::raft::{AppendEntries, InstallResult, InstallSnapshot, InstallSnapshotResponse};
 use kvstore_core::types::{ClusterTime, LogIndex};
 use kvstore_core::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
-use kvstore_core::wire::peer::{AppendEntries, InstallResult, InstallSnapshot, InstallSnapshotResponse};
 use kvstore_storage::{Batch, FileDisk, StorageEvent};
 
 use super::*;
@@ -237,7 +237,7 @@ impl World {
                 }
             }
             offsets.extend(self.sent_by(0).into_iter().filter_map(|message| match message {
-                Message::InstallSnapshot(chunk) => Some(chunk.offset),
+                PeerMessage::Raft(Message::InstallSnapshot(chunk)) => Some(chunk.offset),
                 _ => None,
             }));
             self.deliver_all();
@@ -384,11 +384,11 @@ fn duplicate_chunk_is_written_once() {
     let mut begun = 0;
     for _ in 0..200 {
         (0..3).for_each(|node| world.turn(node));
-        let is_chunk =
-            |(_, _, message): &&(usize, NodeId, Message)| matches!(message, Message::InstallSnapshot(_));
+        let is_chunk = |(_, _, message): &&(usize, NodeId, PeerMessage)| {
+            matches!(message, PeerMessage::Raft(Message::InstallSnapshot(_)))
+        };
         let again: Vec<_> = world.network.queue.iter().filter(is_chunk).cloned().collect();
-        let is_first =
-            |message: &Message| matches!(message, Message::InstallSnapshot(chunk) if chunk.offset == 0);
+        let is_first = |message: &PeerMessage| matches!(message, PeerMessage::Raft(Message::InstallSnapshot(chunk)) if chunk.offset == 0);
         begun += again.iter().filter(|(_, _, message)| is_first(message)).count();
         world.network.queue.extend(again);
         world.deliver_all();
@@ -402,10 +402,11 @@ fn chunks_beyond_the_queue_limit_are_dropped() {
     let snapshot = SnapshotId { index: LogIndex(5), term: Term(1), bytes: 100_000, checksum: 7 };
     for _ in 0..100 {
         let chunk = InstallSnapshot { term: Term(1), snapshot, offset: 0, chunk: vec![0; 1_000].into() };
-        world.node(1).on_message(now, member(1), Message::InstallSnapshot(chunk));
+        world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::InstallSnapshot(chunk)));
     }
     (0..110).for_each(|_| world.turn(1));
-    let is_response = |message: &Message| matches!(message, Message::InstallSnapshotResponse(_));
+    let is_response =
+        |message: &PeerMessage| matches!(message, PeerMessage::Raft(Message::InstallSnapshotResponse(_)));
     assert_eq!(world.sent_by(1).into_iter().filter(is_response).count(), 64);
 }
 
@@ -471,10 +472,15 @@ fn partly_received_snapshot_is_abandoned_when_the_log_catches_up() {
     let (mut world, now) = follower_bootstrapped_late(64 << 10);
     let snapshot = SnapshotId { index: LogIndex(5), term: Term(1), bytes: 100_000, checksum: 7 };
     let chunk = InstallSnapshot { term: Term(1), snapshot, offset: 0, chunk: vec![0; 1_000].into() };
-    world.node(1).on_message(now, member(1), Message::InstallSnapshot(chunk));
+    world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::InstallSnapshot(chunk)));
     world.turn(1);
     world.turn(1);
-    assert!(world.sent_by(1).iter().any(|message| matches!(message, Message::InstallSnapshotResponse(_))));
+    assert!(
+        world
+            .sent_by(1)
+            .iter()
+            .any(|message| matches!(message, PeerMessage::Raft(Message::InstallSnapshotResponse(_))))
+    );
     let no_op = Payload::NoOp { leader: NodeId(1) };
     let bootstrap = Payload::Configuration(cluster_of(3));
     let mut entries = vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, bootstrap)];
@@ -483,7 +489,7 @@ fn partly_received_snapshot_is_abandoned_when_the_log_catches_up() {
     let (prev_log_index, prev_log_term) = (LogIndex::ZERO, Term::ZERO);
     let append =
         AppendEntries { term: Term(1), prev_log_index, prev_log_term, entries, leader_commit: LogIndex(6) };
-    world.node(1).on_message(now, member(1), Message::AppendEntries(append));
+    world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::AppendEntries(append)));
     world.turn(1);
     world.turn(1);
     world.ask(1, 1, RequestBody::Snapshot);
@@ -515,10 +521,14 @@ fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
 
         world.free[2].set_stalled(true);
         let chunk = InstallSnapshot { term, snapshot, offset: 0, chunk: file.into() };
-        world.node(2).on_message(now, member(1), Message::InstallSnapshot(chunk));
+        world.node(2).on_message(now, member(1), PeerMessage::Raft(Message::InstallSnapshot(chunk)));
         (0..3).for_each(|_| world.turn(2));
         let result = InstallResult::Received { chunk: 0, offset: snapshot.bytes };
-        let received = Message::InstallSnapshotResponse(InstallSnapshotResponse { term, snapshot, result });
+        let received = PeerMessage::Raft(Message::InstallSnapshotResponse(InstallSnapshotResponse {
+            term,
+            snapshot,
+            result,
+        }));
         assert!(world.sent_by(2).contains(&received), "the whole snapshot waits for the disk");
 
         let prev = world.node(2).raft().log().last();
@@ -531,7 +541,7 @@ fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
             entries: log.entries_from(prev.index.next(), usize::MAX),
             leader_commit: if is_committed { last_index } else { prev.index },
         };
-        world.node(2).on_message(now, member(1), Message::AppendEntries(append));
+        world.node(2).on_message(now, member(1), PeerMessage::Raft(Message::AppendEntries(append)));
         world.turn(2);
         assert_eq!(world.node(2).durable_index(), last_index);
 
@@ -572,9 +582,12 @@ fn snapshot_that_is_not_understood_is_not_received_again_and_again() {
         let (offset, chunk) = (bytes.start as u64, file.slice(bytes));
         let chunk = InstallSnapshot { term: Term(1), snapshot, offset, chunk };
         world.now = now;
-        world.node(1).on_message(now, member(1), Message::InstallSnapshot(chunk));
+        world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::InstallSnapshot(chunk)));
         (0..2).for_each(|_| world.turn(1));
-        world.sent_by(1).iter().any(|message| matches!(message, Message::InstallSnapshotResponse(_)))
+        world
+            .sent_by(1)
+            .iter()
+            .any(|message| matches!(message, PeerMessage::Raft(Message::InstallSnapshotResponse(_))))
     };
     assert!(is_answered(now, 0..4096));
     assert!(!is_answered(now, 4096..file.len()), "it is refused");
@@ -594,7 +607,7 @@ fn chunks_resume_at_the_followers_offset_and_late_responses_are_ignored() {
         world.deliver_all();
         (0..3).for_each(|node| world.turn(node));
         world.sent_by(0).into_iter().find_map(|message| match message {
-            Message::InstallSnapshot(chunk) if chunk.offset > 0 => Some(chunk),
+            PeerMessage::Raft(Message::InstallSnapshot(chunk)) if chunk.offset > 0 => Some(chunk),
             _ => None,
         })
     });
@@ -604,12 +617,16 @@ fn chunks_resume_at_the_followers_offset_and_late_responses_are_ignored() {
     let mut sent_after = |snapshot, chunk, offset| {
         let result = InstallResult::Received { chunk, offset };
         let response = InstallSnapshotResponse { term, snapshot, result };
-        world.node(0).on_message(now, member(3), Message::InstallSnapshotResponse(response));
+        world.node(0).on_message(
+            now,
+            member(3),
+            PeerMessage::Raft(Message::InstallSnapshotResponse(response)),
+        );
         (0..2).for_each(|_| world.turn(0)); // one turn reads the chunk and the next sends it
         let sent = world.sent_by(0);
         world.network.queue.clear();
         sent.into_iter().find_map(|message| match message {
-            Message::InstallSnapshot(chunk) => Some(chunk.offset),
+            PeerMessage::Raft(Message::InstallSnapshot(chunk)) => Some(chunk.offset),
             _ => None,
         })
     };
@@ -626,7 +643,7 @@ fn chunks_resume_at_the_followers_offset_and_late_responses_are_ignored() {
 /// A network in which every message has the same delay.
 struct Far {
     way: Duration,
-    in_flight: VecDeque<(Instant, (usize, NodeId, Message))>,
+    in_flight: VecDeque<(Instant, (usize, NodeId, PeerMessage))>,
     /// The offsets of the snapshot chunks that were sent.
     chunks: Vec<u64>,
 }
@@ -652,7 +669,8 @@ impl Far {
             }
         }
         for message in std::mem::take(&mut world.network.queue) {
-            if let Message::InstallSnapshot(InstallSnapshot { offset, chunk, .. }) = &message.2
+            if let PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot { offset, chunk, .. })) =
+                &message.2
                 && !chunk.is_empty()
             {
                 self.chunks.push(*offset);

@@ -1,9 +1,9 @@
 //! Tests requests that wait for a leader or a commit: how long they wait, and that they are cleaned up.
 
+use kvstore_core::raft::{AppendEntries, AppendEntriesResponse, AppendResult};
 use kvstore_core::wire::client::{KeyRange, NodeStatus, Range};
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_core::wire::hello::MemberAddress;
-use kvstore_core::wire::peer::{AppendEntries, AppendEntriesResponse, AppendResult};
 use kvstore_storage::FileDisk;
 
 use super::*;
@@ -136,7 +136,7 @@ fn overwritten_writes_fail_before_their_replacements_commit() {
         leader_commit: prev_log_index,
     };
     let now = world.now;
-    world.node(0).on_message(now, member(2), Message::AppendEntries(append));
+    world.node(0).on_message(now, member(2), PeerMessage::Raft(Message::AppendEntries(append)));
     world.turn(0);
     assert!((1..=3).all(|id| world.is_rejected(id, &RequestError::LeadershipLost)));
     assert_eq!(world.used(0, "waiting_writes"), 0);
@@ -271,7 +271,7 @@ fn full_log_that_makes_progress_applies_back_pressure() {
         world.now = now;
         let match_index = world.node(0).raft().log().committed().next();
         let ack = AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index } };
-        world.node(0).on_message(now, member(2), Message::AppendEntriesResponse(ack));
+        world.node(0).on_message(now, member(2), PeerMessage::Raft(Message::AppendEntriesResponse(ack)));
         ask_until_full(&mut world);
         world.turn(0);
     }
@@ -423,7 +423,7 @@ fn pending_expiry_is_not_proposed_again() {
         let ack =
             AppendEntriesResponse { term: Term(1), result: AppendResult::Match { match_index: before } };
         let now = world.now;
-        world.node(0).on_message(now, member(2), Message::AppendEntriesResponse(ack));
+        world.node(0).on_message(now, member(2), PeerMessage::Raft(Message::AppendEntriesResponse(ack)));
         world.turn(0);
         world.now += Duration::from_millis(10);
     }
@@ -464,7 +464,7 @@ fn follower_with_a_full_log_still_accepts_requests() {
     };
     let now = world.now;
     assert!(!world.node(0).takes_requests(now), "it leads, and cannot take more");
-    world.node(1).on_message(now, member(1), Message::AppendEntries(append));
+    world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::AppendEntries(append)));
     world.turn(1);
     assert!(world.node(1).raft().log().uncommitted_bytes() >= 16 << 20);
     assert!(world.node(1).takes_requests(now), "stale reads and redirects do not wait for the disk");
@@ -602,7 +602,11 @@ fn read_whose_time_is_over_is_served_if_there_is_a_leader() {
     world.turn(1);
     world.turn(1);
     assert!(world.response(1).is_none(), "the read is not rejected with NoLeader");
-    let asked = world.network.queue.iter().find(|(_, _, message)| matches!(message, Message::ReadIndex(_)));
+    let asked = world
+        .network
+        .queue
+        .iter()
+        .find(|(_, _, message)| matches!(message, PeerMessage::Raft(Message::ReadIndex(_))));
     assert_eq!(asked.map(|(_, to, _)| *to), Some(NodeId(3)));
 }
 
@@ -660,7 +664,7 @@ fn follower_that_stores_much_in_each_turn_applies_as_much() {
             entries: (1..=EACH_TURN).map(entry).collect(),
             leader_commit: last.index.plus(EACH_TURN),
         };
-        world.node(1).on_message(now, member(1), Message::AppendEntries(append));
+        world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::AppendEntries(append)));
         world.turn(1);
         let log = world.node(1).raft().log();
         assert_eq!(log.applied(), log.committed(), "it falls behind");

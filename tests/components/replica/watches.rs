@@ -647,10 +647,9 @@ fn follower_that_hears_the_leader_but_gets_no_entries_ends_its_watches() {
     for _ in 0..1_200 {
         world.now += Duration::from_millis(1);
         (0..3).for_each(|node| world.turn(node));
-        world
-            .network
-            .queue
-            .retain(|(_, to, message)| to.0 != 3 || !matches!(message, Message::AppendEntries(_)));
+        world.network.queue.retain(|(_, to, message)| {
+            to.0 != 3 || !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
+        });
         world.deliver_all();
     }
     assert_eq!(world.node(2).leader(), Some(member(1)));

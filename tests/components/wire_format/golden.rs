@@ -4,6 +4,10 @@
 //! The checksums were computed by an independent implementation of CRC-32C.
 
 use bytes::{Bytes, BytesMut};
+use kvstore_core::raft::{
+    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, InstallResult, InstallSnapshot,
+    InstallSnapshotResponse, Message, RequestVote,
+};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex, NodeId,
@@ -109,7 +113,7 @@ fn frame_of_a_value() {
 fn frame_of_a_heartbeat() {
     assert_frame(
         FrameKind::Message,
-        &Message::Heartbeat(Heartbeat { term: Term(3), commit: LogIndex(258), round: 9 }),
+        &PeerMessage::Raft(Message::Heartbeat(Heartbeat { term: Term(3), commit: LogIndex(258), round: 9 })),
         "4B 56  magic
          01  version
          05  kind: message
@@ -128,7 +132,12 @@ fn snapshot_chunk_and_its_response() {
     let snapshot = SnapshotId { index, term, bytes: 16, checksum: 0x0102_0304 };
     let chunk = Bytes::from_static(b"ab");
     assert_bytes(
-        &Message::InstallSnapshot(InstallSnapshot { term: Term(3), snapshot, offset: 5, chunk }),
+        &PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot {
+            term: Term(3),
+            snapshot,
+            offset: 5,
+            chunk,
+        })),
         "0D  type: install snapshot
          03 00 00 00 00 00 00 00  term: 3
          02 01 00 00 00 00 00 00  index of the snapshot: 258
@@ -140,7 +149,11 @@ fn snapshot_chunk_and_its_response() {
     );
     let result = InstallResult::Received { chunk: 5, offset: 7 };
     assert_bytes(
-        &Message::InstallSnapshotResponse(InstallSnapshotResponse { term: Term(3), snapshot, result }),
+        &PeerMessage::Raft(Message::InstallSnapshotResponse(InstallSnapshotResponse {
+            term: Term(3),
+            snapshot,
+            result,
+        })),
         "0E  type: install snapshot response
          03 00 00 00 00 00 00 00  term: 3
          02 01 00 00 00 00 00 00  index of the snapshot: 258
@@ -158,7 +171,7 @@ fn relayed_request_and_its_response() {
     let relayed = |body| {
         let identity = Some(std::sync::Arc::new("kvstore://p/node/4".parse().unwrap()));
         let request = Request { id: 7, time_left_ms: 5000, unresponsive_leader: None, body };
-        Message::RelayRequest(Box::new(RelayRequest { boot: BootNumber(2), identity, request }))
+        PeerMessage::RelayRequest(Box::new(RelayRequest { boot: BootNumber(2), identity, request }))
     };
     assert_bytes(
         &relayed(RequestBody::Members),
@@ -171,12 +184,12 @@ fn relayed_request_and_its_response() {
          00  no unresponsive leader
          0A  type: members",
     );
-    assert!(Message::decode(relayed(RequestBody::Snapshot).encoded()).is_err(), "any node serves it");
+    assert!(PeerMessage::decode(relayed(RequestBody::Snapshot).encoded()).is_err(), "any node serves it");
 
     let (revision, index, term) = (Revision(5), LogIndex(6), Term(3));
     let response = Response { id: 7, revision, index, term, body: ResponseBody::Transferred };
     assert_bytes(
-        &Message::RelayResponse(Box::new(RelayResponse { boot: BootNumber(2), response })),
+        &PeerMessage::RelayResponse(Box::new(RelayResponse { boot: BootNumber(2), response })),
         "12  type: relay response
          02 00 00 00 00 00 00 00  boot: 2
          07 00 00 00 00 00 00 00  request id: 7
@@ -192,7 +205,7 @@ fn peer_status_with_a_high_water_mark() {
     let space = DiskSpace { free_bytes: 0x0302, reserve_bytes: 0x0303, level: SpaceLevel::Low };
     let high_water_mark = HighWaterMark { boot: BootNumber(4), before: LogIndex(7), index: LogIndex(258) };
     assert_bytes(
-        &Message::PeerStatus(PeerStatus {
+        &PeerMessage::PeerStatus(PeerStatus {
             disk_space: space,
             high_water_mark: vec![(member(2, 0xA1B2), high_water_mark)],
             links: vec![member(1, 10)],
@@ -342,7 +355,7 @@ fn append_entries_with_a_no_op() {
         leader_commit: LogIndex(4),
     };
     assert_bytes(
-        &Message::AppendEntries(message),
+        &PeerMessage::Raft(Message::AppendEntries(message)),
         "05  type: append entries
          03 00 00 00 00 00 00 00  term: 3
          05 00 00 00 00 00 00 00  prev log index: 5
@@ -363,7 +376,7 @@ fn append_entries_response_of_a_conflict() {
     let (prev_log_index, hint_index) = (LogIndex(5), LogIndex(4));
     let result = AppendResult::Conflict { prev_log_index, hint_index, hint_term: Term(1) };
     assert_bytes(
-        &Message::AppendEntriesResponse(AppendEntriesResponse { term: Term(3), result }),
+        &PeerMessage::Raft(Message::AppendEntriesResponse(AppendEntriesResponse { term: Term(3), result })),
         "06  type: append entries response
          03 00 00 00 00 00 00 00  term: 3
          01  result: conflict
@@ -382,7 +395,7 @@ fn request_vote_of_a_transfer() {
         leadership_transfer: true,
     };
     assert_bytes(
-        &Message::RequestVote(vote),
+        &PeerMessage::Raft(Message::RequestVote(vote)),
         "03  type: request vote
          04 00 00 00 00 00 00 00  term: 4
          06 00 00 00 00 00 00 00  last log index: 6
@@ -550,7 +563,7 @@ fn commands_of_a_move_from_etcd() {
 #[test]
 fn join_request() {
     assert_bytes(
-        &Message::JoinRequest(JoinRequest { member: member(4, 40), address: "h:2".to_owned() }),
+        &PeerMessage::JoinRequest(JoinRequest { member: member(4, 40), address: "h:2".to_owned() }),
         "10  type: join request
          04 00 00 00 00 00 00 00  node: 4
          28 00 00 00 00 00 00 00  its directory: 40

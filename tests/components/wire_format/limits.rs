@@ -1,6 +1,7 @@
 //! Tests lengths and counts at and beyond their limits, and that the largest values fit in their frames.
 
 use bytes::Bytes;
+use kvstore_core::raft::{AppendEntries, InstallSnapshot, Message};
 use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision,
     Sequence, Term,
@@ -11,7 +12,7 @@ use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Pay
 use kvstore_core::wire::hello::{
     ClientHello, DialBack, DialNumber, MemberAddress, PeerHello, Reject, RejectReason, ServerHello,
 };
-use kvstore_core::wire::peer::{AppendEntries, InstallSnapshot, Message};
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::{self, DecodeError, Reader, Writer};
 
 use super::{Format, assert_decodes_to_itself};
@@ -139,13 +140,13 @@ fn assert_count_is_not_trusted<F: Format>(value: &F, after: usize) {
 
 #[test]
 fn list_with_a_count_far_beyond_its_bytes_is_cut_short_and_allocates_nothing_for_it() {
-    let append = Message::AppendEntries(AppendEntries {
+    let append = PeerMessage::Raft(Message::AppendEntries(AppendEntries {
         term: Term(1),
         prev_log_index: LogIndex(0),
         prev_log_term: Term(0),
         entries: vec![],
         leader_commit: LogIndex(0),
-    });
+    }));
     let response = |body| Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body };
     let status = response(ResponseBody::Status(Box::new(status_without_members())));
     assert_count_is_not_trusted(&append, 0);
@@ -173,13 +174,13 @@ fn largest_values_fit_into_their_frames() {
     let RequestBody::Write(write) = compare.body else { unreachable!("it is a write") };
     let command = Payload::Command(Command::Write(write).encoded());
     let entry = Entry::new(LogIndex(1), Term(1), ClusterTime(1), command);
-    let append = Message::AppendEntries(AppendEntries {
+    let append = PeerMessage::Raft(Message::AppendEntries(AppendEntries {
         term: Term(1),
         prev_log_index: LogIndex(0),
         prev_log_term: Term(0),
         entries: vec![entry],
         leader_commit: LogIndex(0),
-    });
+    }));
     assert_decodes_to_itself(&append);
     assert!(append.encoded().len() <= wire::MAX_PEER_FRAME_BYTES as usize);
 
@@ -240,27 +241,32 @@ fn inconsistent_values_are_rejected() {
     };
     let append = |entries| {
         let (prev_log_index, prev_log_term) = (LogIndex(4), Term(2));
-        Message::AppendEntries(AppendEntries {
+        PeerMessage::Raft(Message::AppendEntries(AppendEntries {
             term: Term(3),
             prev_log_index,
             prev_log_term,
             entries,
             leader_commit: LogIndex(4),
-        })
+        }))
     };
     assert_decodes_to_itself(&append(vec![no_op(5, 2), no_op(6, 3)]));
     for entries in [vec![no_op(6, 3)], vec![no_op(5, 3), no_op(7, 3)], vec![no_op(5, 1)], vec![no_op(5, 4)]] {
-        let rejected = Message::decode(append(entries).encoded());
+        let rejected = PeerMessage::decode(append(entries).encoded());
         assert_eq!(rejected, Err(DecodeError::Invalid("order of entries")));
     }
     let chunk = |term, offset| {
         let snapshot = SnapshotId { index: LogIndex(4), term: Term(2), bytes: 100, checksum: 7 };
         let chunk = vec![1; 10].into();
-        Message::InstallSnapshot(InstallSnapshot { term: Term(term), snapshot, offset, chunk })
+        PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot {
+            term: Term(term),
+            snapshot,
+            offset,
+            chunk,
+        }))
     };
     assert_decodes_to_itself(&chunk(2, 90));
     for rejected in [chunk(2, 91), chunk(2, u64::MAX), chunk(1, 0)] {
-        assert_eq!(Message::decode(rejected.encoded()), Err(DecodeError::Invalid("snapshot chunk")));
+        assert_eq!(PeerMessage::decode(rejected.encoded()), Err(DecodeError::Invalid("snapshot chunk")));
     }
     let backup = |offset| {
         let snapshot = SnapshotId { index: LogIndex(4), term: Term(2), bytes: 100, checksum: 7 };

@@ -13,7 +13,7 @@ use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::client::{Command, Outcome, Request, Response};
 use kvstore_core::wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
 use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::{DecodeError, Reader, Writer};
 use proptest::collection::vec;
 use proptest::option;
@@ -78,7 +78,7 @@ macro_rules! part {
     )*};
 }
 
-whole!(Message, Response, Command);
+whole!(PeerMessage, Response, Command);
 part!(PeerHello, DialBack, Confirmation, ServerHello: true, Reject, Configuration, HardState, Outcome);
 
 impl Format for Request {
@@ -201,7 +201,7 @@ macro_rules! promises {
 }
 
 promises! {
-    message: Message = values::message();
+    message: PeerMessage = values::message();
     request: Request = values::request();
     response: Response = values::response();
     command: Command = values::command();

@@ -3,6 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvstore_core::raft::{
+    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
+    InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse, ReadIndex,
+    ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
+};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
     BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision,
@@ -227,7 +232,7 @@ fn high_water_mark() -> impl Strategy<Value = HighWaterMark> {
     })
 }
 
-pub(super) fn message() -> impl Strategy<Value = Message> {
+fn raft_message() -> impl Strategy<Value = Message> {
     prop_oneof![
         8 => plain_message(),
         1 => install_snapshot(),
@@ -240,15 +245,21 @@ pub(super) fn message() -> impl Strategy<Value = Message> {
             let read_index = index.map(LogIndex);
             Message::ReadIndexResponse(ReadIndexResponse { term: Term(term), request, read_index })
         }),
+    ]
+}
+
+pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
+    prop_oneof![
+        17 => raft_message().prop_map(PeerMessage::Raft),
         1 => (any::<u64>(), configuration())
-            .prop_map(|(index, configuration)| Message::JoinAccept(JoinAccept { index: LogIndex(index), configuration })),
-        2 => relay_request().prop_map(|request| Message::RelayRequest(Box::new(request))),
+            .prop_map(|(index, configuration)| PeerMessage::JoinAccept(JoinAccept { index: LogIndex(index), configuration })),
+        2 => relay_request().prop_map(|request| PeerMessage::RelayRequest(Box::new(request))),
         2 => (any::<u64>(), response()).prop_map(|(boot, response)| {
-            Message::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
+            PeerMessage::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
         }),
-        1 => (member(), text()).prop_map(|(member, address)| Message::JoinRequest(JoinRequest { member, address })),
+        1 => (member(), text()).prop_map(|(member, address)| PeerMessage::JoinRequest(JoinRequest { member, address })),
         1 => (disk_space(), vec((member(), high_water_mark()), 0..5), vec(member(), 0..5), text(), any::<bool>(), capacity()).prop_map(
-            |(disk_space, high_water_mark, links, version, is_lagging, capacity)| Message::PeerStatus(PeerStatus { disk_space, high_water_mark, links, version, is_lagging, capacity }),
+            |(disk_space, high_water_mark, links, version, is_lagging, capacity)| PeerMessage::PeerStatus(PeerStatus { disk_space, high_water_mark, links, version, is_lagging, capacity }),
         ),
     ]
 }

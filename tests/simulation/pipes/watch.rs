@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
+use kvstore_core::raft::Message;
 use kvstore_core::types::{BootNumber, Term};
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::hello::PeerHello;
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_net::ConnectionId;
 
 use super::{Pipe, Pipes, State};
@@ -130,9 +131,9 @@ impl State {
 
 /// Returns the term of a heartbeat or `AppendEntries`, and `None` for other messages.
 fn leader_term(payload: &Bytes) -> Option<Term> {
-    match Message::decode(payload.clone()) {
-        Ok(Message::Heartbeat(heartbeat)) => Some(heartbeat.term),
-        Ok(Message::AppendEntries(append)) => Some(append.term),
+    match PeerMessage::decode(payload.clone()) {
+        Ok(PeerMessage::Raft(Message::Heartbeat(heartbeat))) => Some(heartbeat.term),
+        Ok(PeerMessage::Raft(Message::AppendEntries(append))) => Some(append.term),
         _ => None,
     }
 }

@@ -1,10 +1,10 @@
 //! Checks that a follower never treats a live leader as dead, or campaigns while the leader's messages wait
 //! unread.
 
-use kvstore_core::raft::{Cause, Raft};
+use kvstore_core::raft::{Cause, Message, Raft};
 use kvstore_core::types::Term;
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 
 use super::World;
 use crate::checker::violated;
@@ -50,8 +50,9 @@ impl World {
             violated!("a live leader is not declared dead", "node {} forgets node {old} of {term}", node + 1);
         }
         // A pre-vote sent only to the leader confirms a leadership transfer, and is not a campaign.
-        let is_question =
-            |(to, message): &(Member, Message)| *to != old && matches!(message, Message::PreVote(_));
+        let is_question = |(to, message): &(Member, PeerMessage)| {
+            *to != old && matches!(message, PeerMessage::Raft(Message::PreVote(_)))
+        };
         let asks = effects.sends.iter().any(|sent| is_question(&sent.what));
         if lives && asks && before.unread.contains(&term) {
             violated!("a reachable leader is not deposed", "node {} did not read node {old}", node + 1);

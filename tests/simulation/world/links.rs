@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 
 use super::{SimEvent, World};
 use crate::handshake::Hello;
@@ -137,7 +137,7 @@ impl World {
         &mut self,
         node: usize,
         to: Member,
-        message: &Message,
+        message: &PeerMessage,
         bytes: Bytes,
         depart: Instant,
     ) {
@@ -145,7 +145,7 @@ impl World {
         let Some(connection) = self.link_between(node, to) else { return };
         let Some(process) = self.process_number(to) else { return };
         // Duplicates stand for resent messages, and a relayed request is never resent.
-        let most = if matches!(message, Message::RelayRequest(_)) { 1 } else { 2 };
+        let most = if matches!(message, PeerMessage::RelayRequest(_)) { 1 } else { 2 };
         for at in self.network.send(node, to, depart).into_iter().flatten().take(most) {
             let input = Input::Peer { from: node, connection, bytes: bytes.clone() };
             self.queue.add(at, SimEvent::Arrive { node: to, process, input, other: 0 });

@@ -387,7 +387,7 @@ fn ask_replica(replica: &mut Replica<SimDisk>, now: Instant, request: Request) -
 }
 
 impl kvstore::replica::Transport for ResponseSink {
-    fn send(&mut self, _: kvstore_core::wire::entry::Member, _: &kvstore_core::wire::peer::Message) {}
+    fn send(&mut self, _: kvstore_core::wire::entry::Member, _: &kvstore_core::wire::peer::PeerMessage) {}
 
     fn reply(&mut self, client: ClientConnection, response: &kvstore_core::wire::client::Response) {
         if client == ClientConnection(0) {

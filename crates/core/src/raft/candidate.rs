@@ -7,7 +7,7 @@ use super::quorum::{Tally, VoteResult};
 use super::ready::Cause;
 use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
-use crate::wire::peer::{Message, PreVoteResponse, RequestVote, RequestVoteResponse};
+use crate::wire::raft::{Message, PreVoteResponse, RequestVote, RequestVoteResponse};
 
 /// The state of a candidate or pre-candidate.
 ///

@@ -13,7 +13,7 @@ use super::ready::{Mark, Outbox, RaftEvent, ReadState};
 use crate::time::Duration;
 use crate::types::{LogIndex, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
-use crate::wire::peer::{Message, PreVote, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse};
+use crate::wire::raft::{Message, PreVote, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse};
 
 /// The state that a node keeps in every role.
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use super::ready::{Cause, RaftEvent, ReadState};
 use super::snapshots::SnapshotInput;
 use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
-use crate::wire::peer::{
+use crate::wire::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
     InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse, ReadIndex,
     ReadIndexResponse, RequestVote, RequestVoteResponse,

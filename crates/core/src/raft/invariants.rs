@@ -6,8 +6,8 @@
 
 use super::node::{Raft, Role};
 use crate::types::{LogIndex, Term};
-use crate::wire::client::RoleName;
 use crate::wire::entry::Member;
+use crate::wire::raft::RoleName;
 
 /// The parts of a node's state that [`check_step`] compares before and after a step.
 #[derive(Clone, Debug, PartialEq, Eq)]

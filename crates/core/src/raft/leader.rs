@@ -17,7 +17,7 @@ use super::transfer::Transfer;
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Entry, Member, Payload};
-use crate::wire::peer::{
+use crate::wire::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
     InstallSnapshotResponse, Message, ReadIndex, ReadIndexResponse, TimeoutNow,
 };

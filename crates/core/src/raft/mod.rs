@@ -12,9 +12,13 @@
 //! send and the state to persist. When that state is durable, [`Raft::advance`] returns the messages that had
 //! to wait for it.
 //!
+//! Commands are opaque bytes, so Raft knows nothing of keys or clients. This module exports the types that a caller
+//! needs, and `examples/three_nodes.rs` uses them to run a cluster in memory.
+//!
 //! | file | contents |
 //! |---|---|
 //! | `config.rs` `core.rs` | settings; state shared by all roles |
+//! | `../wire/raft.rs` `../wire/entry.rs` | messages; log entries and configurations |
 //! | `node.rs` | the rules for all servers, and all role transitions (Figure 4) |
 //! | `follower.rs` `candidate.rs` `leader.rs` | each role's state, with one `on_<message>` handler per message |
 //! | `log.rs` | the log and the Log Matching Property |
@@ -89,6 +93,17 @@ pub use membership::{ChangeError, MemberProgress, Voters};
 pub use node::Raft;
 pub use ready::{Cause, Envelope, Mark, RaftEvent, ReadState, Ready, Timeline};
 pub use snapshots::{SnapshotInput, SnapshotReceiver};
+
+pub use crate::time::{Duration, Instant};
+pub use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+pub use crate::wire::entry::{
+    Configuration, Entry, Goal, HardState, Member, MemberRecord, MemberRole, Payload, Snapshot, SnapshotId,
+};
+pub use crate::wire::raft::{
+    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
+    InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse, ReadIndex,
+    ReadIndexResponse, RequestVote, RequestVoteResponse, RoleName, TimeoutNow,
+};
 
 #[cfg(test)]
 mod tests;

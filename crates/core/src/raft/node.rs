@@ -11,11 +11,10 @@ use super::log::{Log, Position};
 use super::ready::{Cause, RaftEvent, ReadState, Timeline};
 use crate::time::Instant;
 use crate::types::{ClusterTime, LogIndex, Term};
-use crate::wire::client::RoleName;
 use crate::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot};
-use crate::wire::peer::{
+use crate::wire::raft::{
     AppendEntriesResponse, AppendResult, HeartbeatResponse, InstallResult, InstallSnapshotResponse, Message,
-    ReadIndexResponse, RequestVoteResponse,
+    ReadIndexResponse, RequestVoteResponse, RoleName,
 };
 
 /// The largest amount by which a message's term may exceed the local term. No correct node is further ahead,

@@ -8,7 +8,7 @@ use super::snapshots::SnapshotInput;
 use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, Term};
 use crate::wire::entry::{Entry, HardState, Member};
-use crate::wire::peer::{AppendEntriesResponse, AppendResult, Message};
+use crate::wire::raft::{AppendEntriesResponse, AppendResult, Message};
 
 /// The messages to send and the state to persist after one iteration of the event loop. Returned by
 /// [`super::Raft::ready`].

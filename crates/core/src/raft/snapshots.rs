@@ -9,7 +9,7 @@ use super::node::{Raft, Role};
 use crate::time::Instant;
 use crate::types::LogIndex;
 use crate::wire::entry::{Member, Snapshot, SnapshotId};
-use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
+use crate::wire::raft::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
 
 /// A received snapshot message that the caller must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use super::node::{Raft, Role};
 use super::ready::Cause;
 use crate::time::Instant;
 use crate::wire::entry::Member;
-use crate::wire::peer::{Message, PreVote, PreVoteResponse};
+use crate::wire::raft::{Message, PreVote, PreVoteResponse};
 
 impl Raft {
     /// Reports that a link (an established peer connection) to `peer` is now available.

@@ -13,7 +13,7 @@ use super::node::{Raft, Role};
 use super::progress::Progress;
 use crate::time::Instant;
 use crate::wire::entry::Member;
-use crate::wire::peer::{Message, TimeoutNow};
+use crate::wire::raft::{Message, TimeoutNow};
 
 /// A leadership transfer in progress. The leader rejects proposals during it, so that the target can catch
 /// up.

@@ -103,6 +103,13 @@ impl Reader {
         Ok(number)
     }
 
+    /// Returns the next byte without consuming it, or `None` at the end.
+    #[inline]
+    #[must_use]
+    pub fn peek(&self) -> Option<u8> {
+        self.bytes.first().copied()
+    }
+
     /// Reads one byte.
     #[inline]
     pub fn u8(&mut self) -> Result<u8, DecodeError> {

@@ -41,7 +41,7 @@ pub enum FrameKind {
     ServerHello = 3,
     /// A [`super::hello::Reject`], after which the sender closes the connection.
     Reject = 4,
-    /// A [`super::peer::Message`] from one node to another.
+    /// A [`super::peer::PeerMessage`] from one node to another.
     Message = 5,
     /// A [`super::client::Request`] from a client to a node.
     Request = 6,

@@ -7,6 +7,7 @@
 //!     1 => Put { key: Key, value: Value },    `Key` and `Value` select codecs with size limits
 //!     2 => Delete { key: Key },
 //! }
+//! enum .. { .. } else Inner                   the enum in the variant `Inner` has all other tags
 //! struct .. { .. } if is_sound, "order"       fails with "invalid order" if `is_sound` is false
 //! ```
 
@@ -52,7 +53,7 @@ macro_rules! layout {
     };
     (enum $type:ident $what:literal { $(
         $tag:literal => $variant:ident $(($($inner:ident $(: $inner_as:ty)?),*))? $({ $($field:ident $(: $as:ty)?),* })?
-    ),* $(,)? }) => {
+    ),* $(,)? } $(else $nested:ident)?) => {
         impl $crate::wire::layout::Field for $type {
             #[inline]
             fn put(value: &Self, out: &mut $crate::wire::Writer) {
@@ -62,11 +63,14 @@ macro_rules! layout {
                         $($(layout!(@put out, $inner $(, $inner_as)?);)*)?
                         $($(layout!(@put out, $field $(, $as)?);)*)?
                     }
-                )*}
+                )* $(
+                    Self::$nested(nested) => layout!(@put out, nested),
+                )?}
             }
 
             #[inline]
             fn take(bytes: &mut $crate::wire::Reader, _: &'static str) -> Result<Self, $crate::wire::DecodeError> {
+                layout!(@nested bytes, $($tag)|* $(, $nested)?);
                 match bytes.u8()? {
                     $($tag => {
                         $($(let $inner = layout!(@take bytes, $inner $(, $inner_as)?);)*)?
@@ -83,6 +87,12 @@ macro_rules! layout {
     (@take $bytes:ident, $field:ident) => { $crate::wire::layout::take($bytes, stringify!($field))? };
     (@take $bytes:ident, $field:ident, $as:ty) => {
         <$as as $crate::wire::layout::Field<_>>::take($bytes, stringify!($field))?
+    };
+    (@nested $bytes:ident, $tags:pat) => {};
+    (@nested $bytes:ident, $tags:pat, $nested:ident) => {
+        if !matches!($bytes.peek(), Some($tags)) {
+            return Ok(Self::$nested(layout!(@take $bytes, $nested)));
+        }
     };
     (@check $value:ident) => { Ok($value) };
     (@check $value:ident, $is_sound:expr, $what:literal) => {

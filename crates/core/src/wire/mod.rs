@@ -1,7 +1,7 @@
 //! The binary encodings used on the network and on disk.
 //!
 //! A connection carries [`frame`]s. The first frame in each direction is a [`hello`]. After that, nodes
-//! exchange [`peer::Message`]s, while clients send [`client::Request`]s and receive [`client::Response`]s.
+//! exchange [`peer::PeerMessage`]s, while clients send [`client::Request`]s and receive [`client::Response`]s.
 //! Types that are also stored, such as [`entry::Entry`], use the same encoding on disk, so they are encoded
 //! only once.
 //!
@@ -22,6 +22,7 @@ pub mod hello;
 mod high_water_mark;
 pub mod layout;
 pub mod peer;
+pub(crate) mod raft;
 
 pub use codec::{DecodeError, Reader, Writer};
 

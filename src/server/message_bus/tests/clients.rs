@@ -1,9 +1,9 @@
 //! Tests for client connections: the handshake, requests, rejections and limits.
 
+use kvstore_core::raft::AppendEntries;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::{Entry, Payload};
-use kvstore_core::wire::peer::AppendEntries;
 
 use super::*;
 use crate::server::clients::SOFT_OUTPUT_BYTES;
@@ -142,7 +142,7 @@ fn entry_from_a_newer_version_stops_the_node_and_is_not_delivered() {
         let append =
             AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit: LogIndex(1) };
         let mut world = World::bootstrapped(2);
-        world.node(2).bus.send(member(1), &Message::AppendEntries(append));
+        world.node(2).bus.send(member(1), &PeerMessage::Raft(Message::AppendEntries(append)));
         world.node(2).bus.flush();
         world.settle();
         let inbound = world.inbound(1);

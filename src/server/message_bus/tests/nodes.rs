@@ -23,8 +23,10 @@ fn nodes_started_in_sequence_are_bootstrapped_by_the_lowest_id() {
     world.node(1).bus.set_membership(membership_of(&configuration));
     world.node(1).bus.send(member(2), &heartbeat(1));
     world.settle();
-    let reported =
-        Inbound::Message(member(1), Message::JoinAccept(JoinAccept { index: LogIndex(1), configuration }));
+    let reported = Inbound::Message(
+        member(1),
+        PeerMessage::JoinAccept(JoinAccept { index: LogIndex(1), configuration }),
+    );
     let mut heard = world.inbound(2);
     heard.retain(|inbound| matches!(inbound, Inbound::Message(..)));
     assert_eq!(heard, [reported.clone(), Inbound::Message(member(1), heartbeat(1))]);
@@ -37,7 +39,7 @@ fn configuration_is_resent_until_the_node_has_joined() {
     world.start(1, 1, &[1, 2], Some(cluster_of(&[1, 2])));
     world.start(2, 1, &[1, 2], None);
     world.pass(1_000);
-    let is_reported = |inbound: &Inbound| matches!(inbound, Inbound::Message(_, Message::JoinAccept(_)));
+    let is_reported = |inbound: &Inbound| matches!(inbound, Inbound::Message(_, PeerMessage::JoinAccept(_)));
     assert!(world.inbound(2).iter().filter(|inbound| is_reported(inbound)).count() >= 3);
     world.node(2).bus.set_membership(membership_of(&cluster_of(&[1, 2])));
     world.settle();
@@ -201,7 +203,7 @@ fn bootstrap_with_restarts_and_broken_links_creates_one_cluster() {
                     for node in &mut world.nodes {
                         let reported = node.inbound.drain(..).find_map(|inbound| match inbound {
                             Inbound::Bootstrap(configuration) => Some(configuration),
-                            Inbound::Message(_, Message::JoinAccept(join_accept)) => {
+                            Inbound::Message(_, PeerMessage::JoinAccept(join_accept)) => {
                                 Some(join_accept.configuration)
                             }
                             _ => None,

@@ -11,6 +11,7 @@ use kvstore::server::conn::Limits;
 use kvstore::server::message_bus::{Encryption, Inbound, MessageBus};
 use kvstore::server::peers::PeerEntry;
 use kvstore::server::peers::{LocalIdentity, MembershipView, Peers};
+use kvstore_core::raft::{Heartbeat, Message};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::Writer;
@@ -19,7 +20,6 @@ use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::hello::{Confirmation, DialNumber, PeerHello};
-use kvstore_core::wire::peer::{Heartbeat, Message};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
 
 use super::source::Source;

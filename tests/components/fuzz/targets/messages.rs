@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvstore_core::wire::client::{Command, Outcome, Request, Response};
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, SnapshotId};
 use kvstore_core::wire::hello::{PeerHello, Reject, ServerHello};
-use kvstore_core::wire::peer::Message;
+use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::{Reader, Writer};
 
 use super::source::Source;
@@ -17,7 +17,7 @@ pub(crate) fn messages(data: &[u8]) {
     let choice = source.choice(11);
     let bytes = Bytes::copy_from_slice(source.bytes(usize::MAX));
     match choice {
-        0 => whole(&bytes, Message::decode, Message::encode),
+        0 => whole(&bytes, PeerMessage::decode, PeerMessage::encode),
         1 => whole(&bytes, Request::decode, Request::encode),
         2 => whole(&bytes, Response::decode, Response::encode),
         3 => whole(&bytes, Command::decode, Command::encode),

@@ -3,17 +3,16 @@
 
 use bytes::Bytes;
 use kvstore_core::raft::invariants::{InvariantState, check, check_step};
-use kvstore_core::raft::{Config, Raft};
+use kvstore_core::raft::{
+    AppendEntries, AppendEntriesResponse, AppendResult, Config, Heartbeat, HeartbeatResponse, InstallResult,
+    InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse, Raft, ReadIndex,
+    ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
+};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::client::RoleName;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, Member, Payload, SnapshotId};
-use kvstore_core::wire::peer::{
-    AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
-    InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse, ReadIndex,
-    ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
-};
 
 use super::source::Source;
 

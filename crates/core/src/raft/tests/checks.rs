@@ -6,9 +6,8 @@ use super::cluster::{Disk, Node, node_of};
 use crate::raft::invariants::InvariantState;
 use crate::raft::{Raft, ReadState, Voters};
 use crate::types::{LogIndex, NodeId, Term};
-use crate::wire::client::RoleName;
 use crate::wire::entry::{Entry, HardState, Member};
-use crate::wire::peer::{AppendResult, Message};
+use crate::wire::raft::{AppendResult, Message, RoleName};
 
 /// The history of the whole cluster, against which each new state is checked.
 #[derive(Debug, Default)]

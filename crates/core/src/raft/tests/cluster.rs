@@ -13,7 +13,7 @@ use crate::time::{Duration, Instant};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::codec::Writer;
 use crate::wire::entry::{Configuration, Entry, HardState, Member, MemberRecord, MemberRole, Payload};
-use crate::wire::peer::Message;
+use crate::wire::raft::Message;
 
 /// Returns the member identity of a test node. The last digit of the node's number is the member id, and the
 /// whole number identifies the data directory: node 13 is member 3 with its second data directory.

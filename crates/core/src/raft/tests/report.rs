@@ -3,9 +3,8 @@
 use super::cluster::Node;
 use crate::raft::{RaftEvent, ReadState, Ready};
 use crate::types::{LogIndex, Term};
-use crate::wire::client::RoleName;
 use crate::wire::entry::{Entry, HardState, Member, Payload};
-use crate::wire::peer::{AppendResult, InstallResult, Message};
+use crate::wire::raft::{AppendResult, InstallResult, Message, RoleName};
 
 /// The parts of a node's state whose changes appear in the report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,10 +162,6 @@ pub(super) fn message(message: &Message) -> String {
             };
             format!("InstallSnapshotResponse term={} {index}@{snapshot} {result}", m.term)
         }
-        Message::JoinAccept(_) => "Admit".to_owned(),
-        Message::JoinRequest(_) => "Knock".to_owned(),
-        Message::PeerStatus(_) => "PeerStatus".to_owned(),
-        Message::RelayRequest(_) | Message::RelayResponse(_) => unreachable!("Raft relays nothing"),
     }
 }
 

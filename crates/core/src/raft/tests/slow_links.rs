@@ -8,7 +8,7 @@ use crate::raft::RaftEvent;
 use crate::time::{Duration, Instant};
 use crate::types::NodeId;
 use crate::wire::codec::Writer;
-use crate::wire::peer::Message;
+use crate::wire::raft::Message;
 
 /// The time that a simulated link needs to transmit one full AppendEntries. It corresponds to 1 MiB at 100
 /// Mbit/s; the test scales down both size and bandwidth to run faster.

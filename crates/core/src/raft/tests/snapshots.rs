@@ -7,7 +7,7 @@ use crate::raft::{Config, Raft, RaftEvent, SnapshotInput, SnapshotReceiver};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
-use crate::wire::peer::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, RequestVote};
+use crate::wire::raft::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, RequestVote};
 
 const LEADER: NodeId = NodeId(1);
 const BEHIND: NodeId = NodeId(3);

@@ -41,6 +41,8 @@ pub use request::{Request, RequestBody, RequestDecodeError, UnresponsiveLeader};
 pub use response::{
     HistoryInfo, LeaseInfo, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, Response, ResponseBody,
 };
-pub use status::{DiskStatus, NodeStatus, QuotaStatus, ResourceUsage, RoleName, SecurityStatus, SessionInfo};
+pub use status::{DiskStatus, NodeStatus, QuotaStatus, ResourceUsage, SecurityStatus, SessionInfo};
 pub use store_error::StoreError;
 pub use txn::{Compare, CompareTarget, DeleteRange, Op, OpResult, Put, Relation, Txn, TxnResult};
+
+pub use super::raft::RoleName;

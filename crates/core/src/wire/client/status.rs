@@ -4,21 +4,7 @@ use super::follow::Following;
 use crate::types::{ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
 use crate::wire::hello::MemberAddress;
 use crate::wire::layout::{Line, layout};
-
-/// A node's Raft role, as shown in its status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RoleName {
-    /// The node follows a leader, or is waiting for one.
-    Follower,
-    /// The node is running a pre-vote to find out whether it could win an election.
-    PreCandidate,
-    /// The node is requesting votes in an election.
-    Candidate,
-    /// The node is the leader of its term.
-    Leader,
-    /// The node replicates the log but does not vote.
-    Learner,
-}
+use crate::wire::raft::RoleName;
 
 /// A node's local view of itself and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,30 +109,6 @@ pub struct SessionInfo {
     pub kept_results: u32,
     /// The revision of the session's last write.
     pub last_write: Revision,
-}
-
-impl RoleName {
-    /// Returns the role's name as it appears in command-line and JSON output.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            RoleName::Follower => "follower",
-            RoleName::PreCandidate => "pre-candidate",
-            RoleName::Candidate => "candidate",
-            RoleName::Leader => "leader",
-            RoleName::Learner => "learner",
-        }
-    }
-}
-
-layout! {
-    enum RoleName "role" {
-        1 => Follower,
-        2 => PreCandidate,
-        3 => Candidate,
-        4 => Leader,
-        5 => Learner,
-    }
 }
 
 layout! {
