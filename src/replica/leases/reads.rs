@@ -49,3 +49,24 @@ pub(crate) fn list_leases(leases: &Leases) -> ResponseBody {
     }
     ResponseBody::Leases(leases.ids().collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use kvstore_core::types::Revision;
+
+    use super::*;
+    use crate::kv::StateBuilder;
+
+    fn list(count: usize) -> ResponseBody {
+        let mut state = StateBuilder::new(Revision::FIRST);
+        (1..).take(count).for_each(|id| state.add_lease(LeaseId(id), 1_000).unwrap());
+        list_leases(state.finish().leases())
+    }
+
+    #[test]
+    fn leases_are_listed_only_if_their_ids_fit_one_response() {
+        let most = MAX_RESPONSE_BYTES / size_of::<LeaseId>();
+        assert!(matches!(list(most), ResponseBody::Leases(ids) if ids.len() == most));
+        assert!(matches!(list(most + 1), ResponseBody::Error(RequestError::TooLarge(_))));
+    }
+}

@@ -163,6 +163,28 @@ fn idle_leader_proposes_a_lower_quota_once() {
 }
 
 #[test]
+fn new_leader_does_not_propose_the_limits_of_its_predecessor_again() {
+    let mut world = World::with_max_data_mib(&[4, 4, 4]);
+    let limits = world.node(0).durable_index().next();
+    world.kill(2);
+    world.free[2].max_data_bytes.set(2 * MIB);
+    world.restart(2);
+    // Without acknowledgements, the entry with the lower quota is replicated but not committed.
+    for _ in 0..100 {
+        world.now += Duration::from_millis(1);
+        (0..3).for_each(|node| world.turn(node));
+        let queue = &mut world.network.queue;
+        queue.retain(|sent| !matches!(sent.2, PeerMessage::Raft(Message::AppendEntriesResponse(_))));
+        world.deliver_all();
+    }
+    assert_eq!((world.node(1).durable_index(), world.quota_mib()), (limits, 4));
+    world.kill(0);
+    world.pass(500);
+    assert_eq!(world.quota_mib(), 2);
+    assert_eq!(world.node(1).durable_index(), limits.next(), "the new leader appends only its no-op");
+}
+
+#[test]
 fn full_disk_that_blocks_no_write_does_not_limit_the_history() {
     let mut world = World::bootstrapped(3);
     (1..=4).for_each(|sequence| assert_eq!(world.put_kib(sequence, "key", 600), written(false)));

@@ -640,6 +640,24 @@ fn node_that_is_cut_off_ends_its_watches() {
 }
 
 #[test]
+fn new_watch_is_not_ended_by_an_outage_that_is_over() {
+    for node in [0, 2] {
+        let mut world = World::bootstrapped(3);
+        world.open_watch(node, WATCH, watch("a", 0));
+        world.cut_off.insert(node);
+        world.pass(1_000);
+        assert_eq!(world.received(WATCH).error, Some(RequestError::NoLeader), "node {node}");
+        world.cut_off.clear();
+        world.pass(500);
+        world.open_watch(node, OTHER_WATCH, watch("a", 0));
+        world.pass(200);
+        let revision = world.change(put_of("a", ""));
+        let received = world.received(OTHER_WATCH);
+        assert_eq!((received.revisions(), received.error), (vec![revision], None), "node {node}");
+    }
+}
+
+#[test]
 fn follower_that_hears_the_leader_but_gets_no_entries_ends_its_watches() {
     let mut world = World::bootstrapped(3);
     world.open_watch(2, WATCH, watch("a", 0));
@@ -763,4 +781,19 @@ fn progress_request_waits_for_a_backlog_that_the_watch_has_credit_for() {
     world.pass(10);
     world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: u32::MAX });
     assert_eq!(world.request_progress(0), Some(41));
+}
+
+#[test]
+fn progress_request_does_not_wait_for_a_backlog_beyond_the_next_notice() {
+    let mut world = World::bootstrapped(1);
+    (0..40).for_each(|_| _ = world.change(put_of("a", &"x".repeat(100_000))));
+    world.open_watch(0, WATCH, watch_with("a", 1, 0));
+    world.pass(10);
+    world.notices();
+    // The next turn finds the credit, the request and a notice that is due.
+    world.now += Duration::from_millis(100);
+    world.ask(0, 9, RequestBody::WatchCredit { watch: WATCH, bytes: u32::MAX });
+    let complete = world.request_progress(0).expect("the request gets a response");
+    assert!(complete < 41, "the response waited for the whole backlog");
+    assert_eq!(world.notices(), [complete]);
 }

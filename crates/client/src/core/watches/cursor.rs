@@ -183,3 +183,25 @@ fn pack(events: &mut [Event]) {
 fn bytes_of(changes: &Changes) -> u64 {
     changes.events.iter().map(|event| event.payload_bytes() as u64).sum()
 }
+
+#[cfg(test)]
+mod tests {
+    use kvstore_core::wire::client::{EventKind, KeyValue};
+
+    use super::*;
+
+    #[test]
+    fn event_that_exceeds_the_buffer_limit_is_rejected() {
+        let pair = KeyValue::new("key".into(), "value".into()).with_mod_revision(Revision(2));
+        let event = Event::new(EventKind::Put, pair, None);
+        let mut cursor = Cursor::new(KeyRange::prefix(""), WatchOptions::default());
+        // Filling the buffer with real events would take 1 GiB of memory.
+        cursor.buffered_bytes = MAX_BUFFERED_BYTES - event.payload_bytes() as u64;
+        assert!(cursor.on_events(vec![event.clone()]).is_ok());
+        assert!(matches!(
+            cursor.on_events(vec![event]),
+            Err(EventsError::TooLarge { revision: Revision(2), limit: MAX_BUFFERED_BYTES })
+        ));
+        assert_eq!(cursor.buffered_bytes(), MAX_BUFFERED_BYTES);
+    }
+}
