@@ -244,6 +244,16 @@ impl Source {
                 state.following()
             );
         }
+        for id in LEASES {
+            let attached = Vec::from_iter(state.leases().keys(id));
+            let named = Vec::from_iter(pairs.iter().filter(|pair| pair.lease == id).map(|pair| &pair.key));
+            if attached != named {
+                violated!(
+                    "a lease has exactly the keys that name it",
+                    "lease {id} has {attached:?}, not {named:?}"
+                );
+            }
+        }
         self.leases.extend(pairs.iter().map(|pair| pair.lease).filter(|id| *id != LeaseId::NONE));
         if let Some(id) = self.leases.iter().find(|id| !state.leases().contains(**id)) {
             violated!("a following store expires no lease", "lease {id} is missing at {index}");

@@ -8,6 +8,9 @@ use kvstore_core::wire::client::{
     Outcome, Put, Range, RequestError, StoreError, Txn,
 };
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
 
 use super::driver::{Driver, everything};
 use crate::kv::{Applied, DEFAULT_HISTORY_AGE_MS};
@@ -304,6 +307,19 @@ fn leases_expire_only_one_ttl_after_the_end() {
 }
 
 #[test]
+fn key_that_moves_to_another_lease_outlives_the_old_one() {
+    let moved = KeyValue { lease: LeaseId(2), ..put("a", 12) };
+    let mut driver = Driver::in_stage(Switching);
+    driver.step(changes(10, &[leased("a", 11), moved.clone()], false));
+    assert_eq!(driver.state.leases().keys(LEASE).next(), None);
+    driver.step(SetLeases(vec![(LEASE, 1_000), (moved.lease, 5_000)]));
+    driver.step(Enter(Sealed));
+    driver.step(Enter(Ended));
+    assert_eq!((driver.wait(2_000), driver.pairs_at(0)), (Some(LEASE), vec![moved]));
+    assert_eq!((driver.wait(4_000), driver.pairs_at(0)), (Some(LeaseId(2)), Vec::new()));
+}
+
+#[test]
 fn leases_can_be_granted_after_a_source_with_more_than_the_limit() {
     let mut driver = Driver::in_stage(Switching);
     driver.run(Operation::SetLeaseLimit { max_leases: 1 });
@@ -388,4 +404,68 @@ fn restored_store_does_not_follow_and_restarts_every_ttl() {
     assert_eq!((driver.state.following(), driver.pairs_at(0)), (None, vec![put("a", 5), leased("b", 11)]));
     assert_eq!([driver.wait(1_000), driver.wait(1)], [None, Some(LEASE)]);
     driver.put("key", "value");
+}
+
+/// The leases of the random test. They and the keys are few, so that keys often move between them.
+const LEASES: [LeaseId; 3] = [LEASE, LeaseId(2), LeaseId(3)];
+
+/// An action of the owner, without the revisions, which depend on the earlier actions.
+#[derive(Clone, Debug)]
+enum Action {
+    Apply { pairs: Vec<KeyValue>, is_partial: bool },
+    SetLease { id: LeaseId, ttl_ms: u64 },
+    Claim,
+    CopyAgain,
+}
+
+impl Action {
+    fn steps(self, driver: &Driver) -> Vec<FollowStep> {
+        let revision = driver.state.revision();
+        match self {
+            Self::Apply { mut pairs, is_partial } => {
+                pairs.iter_mut().for_each(|pair| pair.mod_revision = revision.next());
+                vec![changes(revision.0, &pairs, is_partial)]
+            }
+            Self::SetLease { id, ttl_ms } => vec![SetLeases(vec![(id, ttl_ms)])],
+            Self::Claim => vec![claim(SOURCE, Following)],
+            Self::CopyAgain => {
+                vec![Restart { revision }, FollowStep::Copy(driver.pairs_at(0)), Enter(Following)]
+            }
+        }
+    }
+}
+
+fn action() -> impl Strategy<Value = Action> {
+    let key = || select(&["a", "b", "c", "d"]);
+    let change = prop_oneof![
+        3 => (key(), select(&LEASES)).prop_map(|(key, lease)| KeyValue { lease, ..put(key, 0) }),
+        1 => key().prop_map(|key| put(key, 0)),
+        1 => key().prop_map(|key| delete(key, 0)),
+    ];
+    prop_oneof![
+        8 => (vec(change, 1..5), any::<bool>()).prop_map(|(pairs, is_partial)| Action::Apply { pairs, is_partial }),
+        2 => (select(&LEASES), select(&[0, 1_000])).prop_map(|(id, ttl_ms)| Action::SetLease { id, ttl_ms }),
+        1 => Just(Action::Claim),
+        1 => Just(Action::CopyAgain),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn each_lease_has_exactly_the_keys_that_name_it_after_every_step(actions in vec(action(), 1..30)) {
+        let mut driver = Driver::in_stage(Following);
+        for action in actions {
+            for step in action.steps(&driver) {
+                driver.step(step);
+                let (pairs, leases) = (driver.pairs_at(0), driver.state.leases());
+                for id in LEASES {
+                    let keys = Vec::from_iter(pairs.iter().filter(|pair| pair.lease == id).map(|pair| &pair.key));
+                    prop_assert!(keys.is_empty() || leases.contains(id), "lease {} is missing", id);
+                    prop_assert_eq!(Vec::from_iter(leases.keys(id)), keys, "lease {}", id);
+                }
+            }
+        }
+        // A restart rebuilds the attachments from the pairs, and checks that they use as much of the quota as before.
+        driver.restart();
+    }
 }
