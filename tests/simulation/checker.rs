@@ -167,6 +167,7 @@ impl Checker {
         }
         let is_installed = self.update_log(node, raft);
         for (to, message) in &effects.late_sends {
+            let PeerMessage::Raft(message) = message else { continue };
             self.note_round(node, message);
             self.note_vote(node, *to, message);
         }

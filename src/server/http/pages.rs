@@ -8,8 +8,7 @@ use kvstore_core::wire::client::RoleName;
 use kvstore_core::wire::hello::MemberAddress;
 use kvstore_core::wire::peer::PeerMessage;
 use kvstore_storage::Disk;
-use kvstore_support::http1;
-use kvstore_support::status_json;
+use kvstore_support::{http1, status_json};
 
 use super::overview;
 use super::protocol::{HttpResponse, HttpRoute, Viewer};
@@ -192,8 +191,7 @@ pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
 
 #[cfg(test)]
 mod tests {
-    use kvstore_core::raft::AppendEntries;
-    use kvstore_core::raft::Config;
+    use kvstore_core::raft::{AppendEntries, Config};
     use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
     use kvstore_core::wire::client::Response;
     use kvstore_core::wire::entry::{Configuration, Entry, Goal, Member, MemberRecord, MemberRole, Payload};

@@ -1,7 +1,7 @@
 use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
-use kvstore_core::raft::{Heartbeat, TimeoutNow};
+use kvstore_core::raft::{Heartbeat, Message, Term, TimeoutNow};
 use kvstore_core::time::Duration;
 use kvstore_core::types::BootNumber;
 use kvstore_core::types::NodeId;
@@ -295,11 +295,7 @@ fn response(id: u64, bytes: usize) -> Response {
 }
 
 fn heartbeat(round: u64) -> PeerMessage {
-    PeerMessage::Raft(Message::Heartbeat(Heartbeat {
-        term: kvstore_core::types::Term(1),
-        commit: kvstore_core::types::LogIndex(1),
-        round,
-    }))
+    PeerMessage::Raft(Message::Heartbeat(Heartbeat { term: Term(1), commit: LogIndex(1), round }))
 }
 
 #[test]
@@ -310,10 +306,7 @@ fn link_is_closed_when_its_output_exceeds_the_limit() {
     for _ in 0..17 {
         world.node(1).bus.connections.queue(link, FrameKind::Message, |out| out.put(&bytes));
     }
-    world.node(1).bus.send(
-        member(2),
-        &PeerMessage::Raft(Message::TimeoutNow(TimeoutNow { term: kvstore_core::types::Term(1) })),
-    );
+    world.node(1).bus.send(member(2), &PeerMessage::Raft(Message::TimeoutNow(TimeoutNow { term: Term(1) })));
     world.node(1).bus.flush();
     let inbound: Vec<Inbound> = std::iter::from_fn(|| world.node(1).bus.next_inbound()).collect();
     assert_eq!(inbound[0], Inbound::LinkDown(member(2)));

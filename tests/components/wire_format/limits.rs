@@ -282,3 +282,19 @@ fn inconsistent_values_are_rejected() {
     let rejected = HighWaterMark::decode(&mut Reader::new(out.into_bytes()));
     assert_eq!(rejected, Err(DecodeError::Invalid("high-water mark")));
 }
+
+#[test]
+fn each_message_type_belongs_either_to_raft_or_to_the_node() {
+    assert_eq!(PeerMessage::decode(Bytes::new()), Err(DecodeError::Truncated { needed: 1, left: 0 }));
+    for tag in 0..=u8::MAX {
+        let (bytes, unknown) =
+            (Bytes::from(vec![tag]), DecodeError::UnknownTag { what: "message type", tag });
+        let is_known = PeerMessage::decode(bytes.clone()).unwrap_err() != unknown;
+        let is_for_raft = Message::decode(bytes).unwrap_err() != unknown;
+        assert_eq!(
+            (is_known, is_for_raft),
+            (matches!(tag, 1..=18), matches!(tag, 1..=11 | 13 | 14)),
+            "tag {tag}"
+        );
+    }
+}

@@ -104,10 +104,10 @@ fn nodes_with_certificates_link_and_messages_pass() {
     let mut world = secured(false).bootstrap(3);
     for (from, to) in [(1, 2), (2, 3), (3, 1)] {
         assert!(world.node(from).bus.link(member(to)).is_some(), "from {from} to {to}");
-        world.node(from).bus.send(
-            member(to),
-            &PeerMessage::Raft(Message::TimeoutNow(TimeoutNow { term: kvstore_core::types::Term(7) })),
-        );
+        world
+            .node(from)
+            .bus
+            .send(member(to), &PeerMessage::Raft(Message::TimeoutNow(TimeoutNow { term: Term(7) })));
         world.node(from).bus.flush();
         world.settle();
         assert!(matches!(world.inbound(to)[..], [Inbound::Message(sender, _)] if sender == member(from)));
