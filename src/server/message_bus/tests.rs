@@ -1,7 +1,7 @@
 use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
-use kvstore_core::raft::{Heartbeat, Message, Term, TimeoutNow};
+use kvstore_core::raft::{Heartbeat, Message, TimeoutNow};
 use kvstore_core::time::Duration;
 use kvstore_core::types::BootNumber;
 use kvstore_core::types::NodeId;
