@@ -1,5 +1,6 @@
 //! Tests how the leader fits the stored data to the voters' memory and disks.
 
+use kvstore_core::raft::AppendResult;
 use kvstore_core::wire::client::{MemberChange, StoreError};
 use kvstore_core::wire::peer::JoinRequest;
 
@@ -169,12 +170,16 @@ fn new_leader_does_not_propose_the_limits_of_its_predecessor_again() {
     world.kill(2);
     world.free[2].max_data_bytes.set(2 * MIB);
     world.restart(2);
-    // Without acknowledgements, the entry with the lower quota is replicated but not committed.
+    // Without its acknowledgements, the entry with the lower quota is replicated but not committed.
     for _ in 0..100 {
         world.now += Duration::from_millis(1);
         (0..3).for_each(|node| world.turn(node));
-        let queue = &mut world.network.queue;
-        queue.retain(|sent| !matches!(sent.2, PeerMessage::Raft(Message::AppendEntriesResponse(_))));
+        world.network.queue.retain(|(.., message)| match message {
+            PeerMessage::Raft(Message::AppendEntriesResponse(response)) => {
+                response.result != AppendResult::Match { match_index: limits }
+            }
+            _ => true,
+        });
         world.deliver_all();
     }
     assert_eq!((world.node(1).durable_index(), world.quota_mib()), (limits, 4));
