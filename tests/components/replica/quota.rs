@@ -1,5 +1,6 @@
 //! Tests how the leader fits the stored data to the voters' memory and disks.
 
+use kvstore_core::raft::AppendResult;
 use kvstore_core::wire::client::{MemberChange, StoreError};
 use kvstore_core::wire::peer::JoinRequest;
 
@@ -72,7 +73,7 @@ fn learner_that_is_too_small_for_the_data_gets_no_vote_and_does_not_lower_the_qu
     world.pass(50);
     let (now, index) = (world.now, world.node(0).seen_members().index);
     let configuration = world.node(0).configuration().unwrap().clone();
-    world.node(1).on_message(now, member(1), Message::JoinAccept(JoinAccept { index, configuration }));
+    world.node(1).on_message(now, member(1), PeerMessage::JoinAccept(JoinAccept { index, configuration }));
     world.link_all();
     world.pass(3_000);
     let ResponseBody::Members(list) = world.write_at_leader(3, RequestBody::Members) else { panic!() };
@@ -153,10 +154,39 @@ fn idle_leader_proposes_a_lower_quota_once() {
     for _ in 0..400 {
         world.now += Duration::from_millis(1);
         (0..3).for_each(|node| world.turn(node));
-        world.network.queue.retain(|(.., message)| !matches!(message, Message::AppendEntries(_)));
+        world
+            .network
+            .queue
+            .retain(|(.., message)| !matches!(message, PeerMessage::Raft(Message::AppendEntries(_))));
         world.deliver_all();
     }
     assert_eq!(world.node(0).durable_index(), before.next());
+}
+
+#[test]
+fn new_leader_does_not_propose_the_limits_of_its_predecessor_again() {
+    let mut world = World::with_max_data_mib(&[4, 4, 4]);
+    let limits = world.node(0).durable_index().next();
+    world.kill(2);
+    world.free[2].max_data_bytes.set(2 * MIB);
+    world.restart(2);
+    // Without its acknowledgements, the entry with the lower quota is replicated but not committed.
+    for _ in 0..100 {
+        world.now += Duration::from_millis(1);
+        (0..3).for_each(|node| world.turn(node));
+        world.network.queue.retain(|(.., message)| match message {
+            PeerMessage::Raft(Message::AppendEntriesResponse(response)) => {
+                response.result != AppendResult::Match { match_index: limits }
+            }
+            _ => true,
+        });
+        world.deliver_all();
+    }
+    assert_eq!((world.node(1).durable_index(), world.quota_mib()), (limits, 4));
+    world.kill(0);
+    world.pass(500);
+    assert_eq!(world.quota_mib(), 2);
+    assert_eq!(world.node(1).durable_index(), limits.next(), "the new leader appends only its no-op");
 }
 
 #[test]

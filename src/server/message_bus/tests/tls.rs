@@ -107,7 +107,7 @@ fn nodes_with_certificates_link_and_messages_pass() {
         world
             .node(from)
             .bus
-            .send(member(to), &Message::TimeoutNow(TimeoutNow { term: kvstore_core::types::Term(7) }));
+            .send(member(to), &PeerMessage::Raft(Message::TimeoutNow(TimeoutNow { term: Term(7) })));
         world.node(from).bus.flush();
         world.settle();
         assert!(matches!(world.inbound(to)[..], [Inbound::Message(sender, _)] if sender == member(from)));

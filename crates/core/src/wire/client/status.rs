@@ -1,26 +1,10 @@
 //! The status reports of a node and of the named sessions.
 
-use serde_json::{Map, Value, json};
-
 use super::follow::Following;
 use crate::types::{ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
 use crate::wire::hello::MemberAddress;
 use crate::wire::layout::{Line, layout};
-
-/// A node's Raft role, as shown in its status.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RoleName {
-    /// The node follows a leader, or is waiting for one.
-    Follower,
-    /// The node is running a pre-vote to find out whether it could win an election.
-    PreCandidate,
-    /// The node is requesting votes in an election.
-    Candidate,
-    /// The node is the leader of its term.
-    Leader,
-    /// The node replicates the log but does not vote.
-    Learner,
-}
+use crate::wire::raft::RoleName;
 
 /// A node's local view of itself and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -125,69 +109,6 @@ pub struct SessionInfo {
     pub kept_results: u32,
     /// The revision of the session's last write.
     pub last_write: Revision,
-}
-
-impl RoleName {
-    /// Returns the role's name as it appears in command-line and JSON output.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            RoleName::Follower => "follower",
-            RoleName::PreCandidate => "pre-candidate",
-            RoleName::Candidate => "candidate",
-            RoleName::Leader => "leader",
-            RoleName::Learner => "learner",
-        }
-    }
-}
-
-layout! {
-    enum RoleName "role" {
-        1 => Follower,
-        2 => PreCandidate,
-        3 => Candidate,
-        4 => Leader,
-        5 => Learner,
-    }
-}
-
-impl NodeStatus {
-    /// Returns this status as an element of `nodes` in `kv_client status --json`. `address` is where the node
-    /// was reached, and its lag is measured against `commit`.
-    #[must_use]
-    pub fn to_json(&self, address: &str, commit: LogIndex) -> Value {
-        let resources = self.resources.iter();
-        let resources = resources
-            .map(|resource| (resource.name.clone(), json!({ "used": resource.used, "cap": resource.limit })));
-        json!({
-            "id": self.id.0,
-            "addr": address,
-            "reachable": true,
-            "cluster": self.cluster.as_ref().ok().map(ToString::to_string),
-            "role": self.cluster.is_ok().then(|| self.role.as_str()),
-            "term": self.term.0,
-            "leader": self.leader.map(|leader| leader.0),
-            "commit": self.commit.0,
-            "applied": self.applied.0,
-            "first_index": self.first_index.0,
-            "last_index": self.last_index.0,
-            "lag": commit.0.saturating_sub(self.applied.0),
-            "fsync": self.disk.fsync,
-            "free_bytes": self.disk.free_bytes,
-            "reserve_bytes": self.disk.reserve_bytes,
-            "live_bytes": self.quota.live_bytes,
-            "stored_bytes": self.quota.stored_bytes,
-            "quota_bytes": self.quota.quota_bytes,
-            "alarm": self.quota.alarm,
-            "following": self.following.as_ref().map(|following| following.json(self.cluster_time)),
-            "insecure": self.security.insecure,
-            "certificate_expires": self.security.certificate_expires,
-            "expiring_ca": self.security.expiring_ca,
-            "certificate_trouble": self.security.last_error,
-            "version": self.version,
-            "bounds": resources.collect::<Map<_, _>>(),
-        })
-    }
 }
 
 layout! {
