@@ -68,7 +68,7 @@ use retention::{Circumstances, Retention};
 pub use snapshots::SnapshotOptions;
 use snapshots::Snapshots;
 use space::Space;
-use time::{ClusterClock, Deadlines, ReplicaTimer, SessionExpiry, Timers};
+use time::{ClusterClock, ReplicaTimer, SessionExpiry, Timers};
 use transport::Responses;
 pub use transport::{ClientConnection, Transport};
 pub use watches::WatchCounters;
@@ -650,16 +650,19 @@ impl<D: Disk> Replica<D> {
     }
 
     fn arm_timers(&mut self, now: Instant) {
-        self.timers.arm(Deadlines {
-            raft: Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX),
-            expiry: self.session_expiry.deadline(&self.clock, &self.state),
-            leases: self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
-            pacing: self.pacer.deadline(now),
-            defragmentation: self.defragmentation.deadline(),
-            announcements: self.membership.status_deadline(&self.space, &self.raft),
-            snapshot: self.snapshots.deadline(now),
-            watches: self.watches.deadline(self.state.changes()).filter(|_| self.has_state()),
-        });
+        let deadlines = [
+            (ReplicaTimer::Raft, Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX)),
+            (ReplicaTimer::Expiry, self.session_expiry.deadline(&self.clock, &self.state)),
+            (ReplicaTimer::Leases, self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space)),
+            (ReplicaTimer::Pacing, self.pacer.deadline(now)),
+            (ReplicaTimer::Defragmentation, self.defragmentation.deadline()),
+            (ReplicaTimer::Announcements, self.membership.status_deadline(&self.space, &self.raft)),
+            (ReplicaTimer::Snapshot, self.snapshots.deadline(now)),
+            (ReplicaTimer::Watches, self.watches.deadline(self.state.changes()).filter(|_| self.has_state())),
+        ];
+        for (timer, deadline) in deadlines {
+            self.timers.arm(timer, deadline);
+        }
     }
 }
 

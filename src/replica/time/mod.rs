@@ -6,4 +6,4 @@ mod timers;
 
 pub(super) use cluster_clock::{ClusterClock, LeaseState};
 pub(super) use session_expiry::SessionExpiry;
-pub(super) use timers::{Deadlines, ReplicaTimer, Timers};
+pub(super) use timers::{ReplicaTimer, Timers};

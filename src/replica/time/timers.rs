@@ -1,10 +1,12 @@
 //! The timers that wake a replica.
 
+use std::collections::BTreeMap;
+
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 
 /// The purpose of a timer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReplicaTimer {
     /// Raft's next deadline: an election, a heartbeat or a quorum check.
     Raft,
@@ -30,32 +32,13 @@ pub(crate) enum ReplicaTimer {
 /// [`ReplicaTimer`] exists at most once.
 pub(crate) struct Timers {
     wheel: TimerWheel<ReplicaTimer>,
-    raft: Armed,
-    expiry: Armed,
-    leases: Armed,
-    pacing: Armed,
-    defragmentation: Armed,
-    announcements: Armed,
-    snapshot: Armed,
-    watches: Armed,
+    /// The key and deadline of each timer in the wheel, except those of parked requests.
+    armed: BTreeMap<ReplicaTimer, (TimerKey, Instant)>,
 }
-
-/// The key and deadline of a timer, while it is in the wheel.
-type Armed = Option<(TimerKey, Instant)>;
 
 impl Timers {
     pub(crate) fn new(now: Instant) -> Self {
-        Self {
-            wheel: TimerWheel::new(now),
-            raft: None,
-            expiry: None,
-            leases: None,
-            pacing: None,
-            defragmentation: None,
-            announcements: None,
-            snapshot: None,
-            watches: None,
-        }
+        Self { wheel: TimerWheel::new(now), armed: BTreeMap::new() }
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
@@ -67,17 +50,7 @@ impl Timers {
         let mut fired = Vec::new();
         self.wheel.advance(now, &mut fired);
         for (_, timer) in &fired {
-            match timer {
-                ReplicaTimer::Raft => self.raft = None,
-                ReplicaTimer::Expiry => self.expiry = None,
-                ReplicaTimer::Leases => self.leases = None,
-                ReplicaTimer::Pacing => self.pacing = None,
-                ReplicaTimer::Defragmentation => self.defragmentation = None,
-                ReplicaTimer::Announcements => self.announcements = None,
-                ReplicaTimer::Snapshot => self.snapshot = None,
-                ReplicaTimer::Watches => self.watches = None,
-                ReplicaTimer::Parked { .. } => {}
-            }
+            self.armed.remove(timer);
         }
         fired
     }
@@ -91,54 +64,17 @@ impl Timers {
         self.wheel.cancel(key);
     }
 
-    /// Sets each timer to fire no later than its deadline.
+    /// Sets `timer` to fire no later than `deadline`. `None` means that the timer is not needed.
     ///
     /// A timer is never postponed. If its deadline moves later, as it does with every heartbeat, the timer
     /// fires early once and is then set again.
-    pub(crate) fn arm(&mut self, deadlines: Deadlines) {
-        arm(&mut self.wheel, &mut self.raft, deadlines.raft, ReplicaTimer::Raft);
-        arm(&mut self.wheel, &mut self.expiry, deadlines.expiry, ReplicaTimer::Expiry);
-        arm(&mut self.wheel, &mut self.leases, deadlines.leases, ReplicaTimer::Leases);
-        arm(&mut self.wheel, &mut self.pacing, deadlines.pacing, ReplicaTimer::Pacing);
-        arm(
-            &mut self.wheel,
-            &mut self.defragmentation,
-            deadlines.defragmentation,
-            ReplicaTimer::Defragmentation,
-        );
-        arm(&mut self.wheel, &mut self.announcements, deadlines.announcements, ReplicaTimer::Announcements);
-        arm(&mut self.wheel, &mut self.snapshot, deadlines.snapshot, ReplicaTimer::Snapshot);
-        arm(&mut self.wheel, &mut self.watches, deadlines.watches, ReplicaTimer::Watches);
-    }
-}
-
-/// The next deadline for each kind of [`ReplicaTimer`] except `Parked`. `None` means that the timer is not
-/// needed.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Deadlines {
-    pub(crate) raft: Option<Instant>,
-    pub(crate) expiry: Option<Instant>,
-    pub(crate) leases: Option<Instant>,
-    pub(crate) pacing: Option<Instant>,
-    pub(crate) defragmentation: Option<Instant>,
-    pub(crate) announcements: Option<Instant>,
-    pub(crate) snapshot: Option<Instant>,
-    pub(crate) watches: Option<Instant>,
-}
-
-fn arm(
-    wheel: &mut TimerWheel<ReplicaTimer>,
-    armed: &mut Armed,
-    deadline: Option<Instant>,
-    timer: ReplicaTimer,
-) {
-    let Some(deadline) = deadline else { return };
-    match armed {
-        None => *armed = Some((wheel.insert(deadline, timer), deadline)),
-        Some((key, at)) if deadline < *at => {
-            wheel.reschedule(*key, deadline);
+    pub(crate) fn arm(&mut self, timer: ReplicaTimer, deadline: Option<Instant>) {
+        let Some(deadline) = deadline else { return };
+        let (key, at) =
+            self.armed.entry(timer).or_insert_with(|| (self.wheel.insert(deadline, timer), deadline));
+        if deadline < *at {
+            self.wheel.reschedule(*key, deadline);
             *at = deadline;
         }
-        Some(_) => {}
     }
 }
