@@ -62,7 +62,7 @@ impl<D: Disk> Replica<D> {
         if (is_for_leader || timing == Timing::Read) && self.leader().is_none()
             || is_for_leader && !self.knows_better_leader(now, pending.request.unresponsive_leader)
         {
-            return self.requests.park(now, pending, &mut self.timers);
+            return self.requests.parking.park(now, pending, &mut self.timers);
         }
         if is_for_leader && !self.raft.is_leader() {
             return Err(self.not_leader());
@@ -221,12 +221,12 @@ impl<D: Disk> Replica<D> {
         if is_joining(&self.raft) {
             return Err(self.not_leader());
         }
-        self.requests.push_read(self.with_estimate(pending))
+        self.requests.reads.push(self.with_estimate(pending))
     }
 
     /// Starts a read that needs no read index.
     fn on_stale_read(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
-        self.requests.push_stale_read(self.with_estimate(pending), self.raft.log().applied())
+        self.requests.reads.push_stale(self.raft.log().applied(), self.with_estimate(pending))
     }
 
     fn with_estimate(&self, mut read: PendingRequest) -> PendingRequest {
@@ -265,7 +265,7 @@ impl<D: Disk> Replica<D> {
             return Ok(());
         }
         self.requests.check_write_limit(waiter.account)?;
-        if let Some(index) = self.requests.find_in_flight(&write, self.raft.log()) {
+        if let Some(index) = self.requests.writes.find_in_flight(self.raft.log(), &write) {
             self.requests.wait_for_entry(waiter, index, self.raft.log());
             return Ok(());
         }
@@ -287,7 +287,7 @@ impl<D: Disk> Replica<D> {
                 Ok(())
             }
             Err(ProposeError::NotLeader) => Err(self.not_leader()),
-            Err(ProposeError::Transferring) => self.requests.park(now, pending, &mut self.timers),
+            Err(ProposeError::Transferring) => self.requests.parking.park(now, pending, &mut self.timers),
             Err(ProposeError::Full) => Err(busy(LOG_FULL)),
         }
     }
@@ -323,7 +323,7 @@ impl<D: Disk> Replica<D> {
     /// Adds a renewal to this turn's log entry.
     fn on_renewal(&mut self, now: Instant, pending: PendingRequest, id: LeaseId) -> Result<(), RequestError> {
         if self.raft.transferring_to().is_some() {
-            return self.requests.park(now, pending, &mut self.timers);
+            return self.requests.parking.park(now, pending, &mut self.timers);
         }
         self.space.check_renewal(&self.raft, &self.state)?;
         self.leases.add_renewal(pending.waiter(), id)
@@ -335,7 +335,7 @@ impl<D: Disk> Replica<D> {
     /// fault is in the client's connection to it. There is no redirect if the client has seen a later term,
     /// because this node's leader is then about to be deposed.
     pub(super) fn on_parking_timeout(&mut self, now: Instant, slot: usize, timer: TimerKey) {
-        let Some(pending) = self.requests.take_timed_out(slot, timer) else { return };
+        let Some(pending) = self.requests.parking.take(slot, timer) else { return };
         let is_outdated = pending
             .request
             .unresponsive_leader
@@ -351,7 +351,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
             self.watches.on_read_state(&state);
-            for read in self.requests.on_read_state(state) {
+            for read in self.requests.reads.on_read_state(state) {
                 self.serve(now, read);
             }
         }
@@ -366,7 +366,7 @@ impl<D: Disk> Replica<D> {
         let applied = self.raft.log().applied();
         let (mut work_bytes, mut has_scanned) = (0, false);
         for _ in 0..MAX_ANSWERED_READS {
-            let Some(read) = self.requests.next_read(applied, may_scan) else { break };
+            let Some(read) = self.requests.reads.next_answerable(applied, may_scan) else { break };
             has_scanned |= read.is_scan();
             work_bytes += self.respond_to_read(now, read);
             if work_bytes >= MAX_READ_BYTES {
@@ -385,7 +385,7 @@ impl<D: Disk> Replica<D> {
         if self.state.is_busy() {
             return 0;
         }
-        let scan = self.requests.next_scan(self.raft.log().applied());
+        let scan = self.requests.reads.next_scan(self.raft.log().applied());
         scan.map_or(0, |scan| self.respond_to_read(now, scan))
     }
 
@@ -503,14 +503,14 @@ impl<D: Disk> Replica<D> {
     /// Rejects all waiting requests and ends all watches, so that their clients try other nodes. Call
     /// this after the cluster has removed this node, since it will receive no more entries.
     pub fn dismiss_clients(&mut self, transport: &mut impl Transport) {
-        let writes = self.requests.take_overwritten(LogIndex(u64::MAX));
+        let writes = self.requests.writes.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);
         let renewals = self.leases.take_waiters();
         self.reject_lost(renewals);
         self.reject_relayed(|_| true);
-        let parked = self.requests.take_parked(&mut self.timers);
+        let parked = self.requests.parking.take_all(&mut self.timers);
         let unproposed = parked.into_iter().chain(self.pacer.reset()).chain(self.leases.take_arrivals());
-        for pending in unproposed.chain(self.requests.take_reads()) {
+        for pending in unproposed.chain(self.requests.reads.take_all()) {
             self.reject(pending.waiter(), self.not_leader());
         }
         self.send_responses(transport);

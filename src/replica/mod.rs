@@ -472,7 +472,7 @@ impl<D: Disk> Replica<D> {
             Payload::Configuration(configuration) => {
                 self.state.apply_configuration(index, entry.timestamp, configuration.cluster);
                 self.membership.forget_removed(index, &configuration, &self.raft, &mut self.storage);
-                for waiter in self.requests.take_waiters(index, entry.term) {
+                for waiter in self.requests.writes.on_applied(index, entry.term) {
                     let description = self.membership.finish_change(waiter).unwrap_or_default();
                     self.respond(waiter, ResponseBody::MembersChanged(description));
                 }
@@ -483,7 +483,7 @@ impl<D: Disk> Replica<D> {
                 } else {
                     let command =
                         Command::decode(command).expect("commands are validated before they are stored");
-                    self.requests.on_applying(&command);
+                    self.requests.writes.on_applying(&command);
                     self.state.apply(index, entry.timestamp, command)
                 };
                 if applied == Applied::InProgress {
@@ -500,7 +500,7 @@ impl<D: Disk> Replica<D> {
         }
         let entry = self.raft.next_to_apply().expect("the applied entry is the next committed one");
         self.snapshots.on_applied(&entry);
-        let overwritten = self.requests.take_overwritten(index);
+        let overwritten = self.requests.writes.take_overwritten(index);
         self.reject_lost(overwritten);
     }
 
@@ -532,7 +532,7 @@ impl<D: Disk> Replica<D> {
             if is_new {
                 self.clock.stop();
             }
-            let truncated = self.requests.take_truncated(self.raft.log());
+            let truncated = self.requests.writes.take_lost(self.raft.log());
             self.reject_lost(truncated);
         }
         let lost = self.leases.take_lost(&self.raft);
@@ -554,7 +554,7 @@ impl<D: Disk> Replica<D> {
             }
         }
         if (is_new || was_transferring) && self.leader().is_some() && self.raft.transferring_to().is_none() {
-            for pending in self.requests.take_parked(&mut self.timers) {
+            for pending in self.requests.parking.take_all(&mut self.timers) {
                 self.serve(now, pending);
             }
         }

@@ -21,19 +21,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use back_pressure::BackPressure;
-use kvstore_core::raft::{Log, ProposeError, Raft, ReadState};
+use kvstore_core::raft::{Log, ProposeError, Raft};
 use kvstore_core::time::Instant;
-use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::identity::Identity;
 use kvstore_core::types::{ClusterTime, LogIndex, Revision, Term};
-use kvstore_core::wire::client::{Command, Request, RequestError, ResponseBody, Write};
+use kvstore_core::wire::client::{Command, Request, RequestError, ResponseBody};
 use kvstore_core::wire::entry::Member;
 pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
 use parking::Parking;
 pub(super) use pending::PendingRequest;
 use reads::Reads;
-use writes::{Waiters, Writes};
+use writes::Writes;
 
 use super::Budget;
 use super::time::Timers;
@@ -49,9 +48,9 @@ pub(super) struct Requests {
     /// The account and identity of each connection that presented a certificate. Other connections are
     /// anonymous.
     identities: BTreeMap<ClientConnection, (Account, Arc<Identity>)>,
-    parking: Parking,
-    reads: Reads,
-    writes: Writes,
+    pub(super) parking: Parking,
+    pub(super) reads: Reads,
+    pub(super) writes: Writes,
     back_pressure: BackPressure,
     /// The leader and term at the last call to `observe_leader`.
     leader_seen: (Option<Member>, Term),
@@ -148,68 +147,8 @@ impl Requests {
     }
 }
 
-// Parked requests, which wait until a leader is known.
-impl Requests {
-    /// Parks a request until a leader is known. Rejects it if too many are parked or its deadline has passed.
-    pub(super) fn park(
-        &mut self,
-        now: Instant,
-        pending: PendingRequest,
-        timers: &mut Timers,
-    ) -> Result<(), RequestError> {
-        if !self.parking.allows(&pending) {
-            return Err(busy("too many requests are waiting for a leader"));
-        }
-        if now >= pending.parking_timeout() {
-            return Err(RequestError::NoLeader);
-        }
-        let timer = timers.start_parked(pending.parking_timeout(), self.parking.vacant());
-        self.parking.park(pending, timer);
-        Ok(())
-    }
-
-    /// Removes and returns the parked (waiting for a leader) request whose timer fired. Returns `None` if the
-    /// request is no longer parked.
-    pub(super) fn take_timed_out(&mut self, slot: usize, timer: TimerKey) -> Option<PendingRequest> {
-        self.parking.take(slot, timer)
-    }
-
-    /// Removes and returns all requests that are waiting for a leader, and cancels their timers.
-    pub(super) fn take_parked(&mut self, timers: &mut Timers) -> Vec<PendingRequest> {
-        let (arrivals, keys): (Vec<_>, Vec<_>) = self.parking.take_all().into_iter().unzip();
-        keys.into_iter().for_each(|key| timers.cancel_parked(key));
-        arrivals
-    }
-}
-
 // Reads.
 impl Requests {
-    /// Queues a linearizable read. All reads queued in one turn of the event loop share one read index.
-    pub(super) fn push_read(&mut self, read: PendingRequest) -> Result<(), RequestError> {
-        self.check_read_limit(&read)?;
-        self.reads.push(read);
-        Ok(())
-    }
-
-    /// Queues a stale read, which needs no confirmation from the leader. It can be served once the log is
-    /// applied up to `applied`.
-    pub(super) fn push_stale_read(
-        &mut self,
-        read: PendingRequest,
-        applied: LogIndex,
-    ) -> Result<(), RequestError> {
-        self.check_read_limit(&read)?;
-        self.reads.push_stale(applied, read);
-        Ok(())
-    }
-
-    fn check_read_limit(&self, read: &PendingRequest) -> Result<(), RequestError> {
-        if !self.reads.allows_scan(read) {
-            return Err(busy("too many reads that examine many keys are waiting"));
-        }
-        if self.reads.allows(read) { Ok(()) } else { Err(busy("too many reads are in progress")) }
-    }
-
     /// Drops the reads of the connections that closed in this turn.
     pub(super) fn drop_abandoned_reads(&mut self) {
         self.reads.forget_gone();
@@ -220,28 +159,6 @@ impl Requests {
         if let Some(batch) = self.reads.begin_batch() {
             raft.read_index(batch);
         }
-    }
-
-    /// Records the read index that Raft confirmed for a batch of reads. If Raft could not confirm one,
-    /// returns the batch's reads so that they can be routed again.
-    pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<PendingRequest> {
-        self.reads.on_read_state(state)
-    }
-
-    /// Removes and returns the next read whose read index is at most `applied`. Scans are returned only after
-    /// all other such reads, and only if `may_scan` is set.
-    pub(super) fn next_read(&mut self, applied: LogIndex, may_scan: bool) -> Option<PendingRequest> {
-        self.reads.next_answerable(applied, may_scan)
-    }
-
-    /// Removes and returns the next scan whose read index is at most `applied`.
-    pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
-        self.reads.next_scan(applied)
-    }
-
-    /// Takes all waiting reads.
-    pub(super) fn take_reads(&mut self) -> Vec<PendingRequest> {
-        self.reads.take_all()
     }
 }
 
@@ -260,11 +177,6 @@ impl Requests {
             ));
         }
         Ok(())
-    }
-
-    /// Returns the index of an earlier attempt of `write` that is in the log but not yet applied.
-    pub(super) fn find_in_flight(&self, write: &Write, log: &Log) -> Option<LogIndex> {
-        self.writes.find_in_flight(log, write)
     }
 
     /// Proposes `command` to Raft, and makes `waiter` wait until the entry is applied. Returns its index.
@@ -287,13 +199,6 @@ impl Requests {
         self.writes.wait_for(index, term, waiter);
     }
 
-    /// Records that `command` is being applied, so it is no longer in flight.
-    pub(super) fn on_applying(&mut self, command: &Command) {
-        if let Some(write) = command.as_write() {
-            self.writes.on_recorded(write);
-        }
-    }
-
     /// Responds to the clients that wait for the command that was just applied: the entry of `term` at
     /// `header.index`.
     pub(super) fn on_command_applied(
@@ -303,7 +208,7 @@ impl Requests {
         applied: Applied,
         responses: &mut Responses,
     ) {
-        let mut waiters = self.take_waiters(header.index, term);
+        let mut waiters = self.writes.on_applied(header.index, term);
         let Some(newest) = waiters.pop() else { return };
         let (revision, body) = response_of(applied, header.revision);
         let mut responder = responses.at(Header { revision, ..header });
@@ -316,23 +221,6 @@ impl Requests {
             responder.respond(waiter, copy);
         }
         responder.respond(newest, body);
-    }
-
-    /// Takes the clients that wait for an entry that was just applied.
-    pub(super) fn take_waiters(&mut self, index: LogIndex, term: Term) -> Waiters {
-        self.writes.on_applied(index, term)
-    }
-
-    /// Removes and returns the clients that still wait for an entry at or below the applied `index`. Another
-    /// leader has overwritten their entries.
-    pub(super) fn take_overwritten(&mut self, index: LogIndex) -> Vec<Waiter> {
-        self.writes.take_overwritten(index)
-    }
-
-    /// Removes and returns the clients whose entries a new leader has truncated. It may be long before other
-    /// entries are applied at those indexes, so [`Self::take_overwritten`] would find these clients too late.
-    pub(super) fn take_truncated(&mut self, log: &Log) -> Vec<Waiter> {
-        self.writes.take_lost(log)
     }
 }
 

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
+use kvstore_core::wire::client::RequestError;
 use slab::Slab;
 
 use super::pending::{Backlog, PendingRequest};
 use crate::replica::QueueLimit;
-use crate::replica::transport::ClientConnection;
+use crate::replica::time::Timers;
+use crate::replica::transport::{ClientConnection, busy};
 
 /// The requests that wait until a leader is known.
 ///
@@ -17,7 +20,7 @@ use crate::replica::transport::ClientConnection;
 ///   `limit.bytes`.
 /// - `of_clients` indexes the slots by connection, so closing a connection does not scan all requests.
 #[derive(Debug, Default)]
-pub(super) struct Parking {
+pub(crate) struct Parking {
     parked: Slab<(PendingRequest, TimerKey)>,
     of_clients: BTreeSet<(ClientConnection, usize)>,
     backlog: Backlog,
@@ -38,37 +41,41 @@ impl Parking {
         self.backlog.bytes().total()
     }
 
-    /// Returns whether `pending` can be parked without exceeding the limits, or its client identity's share
-    /// of them.
-    pub(super) fn allows(&self, pending: &PendingRequest) -> bool {
-        self.backlog.allows(pending.waiter(), self.limit)
-    }
-
-    /// Returns the slot that the next call to `park` will use, so that the request's timer can refer to it.
-    pub(super) fn vacant(&self) -> usize {
-        self.parked.vacant_key()
-    }
-
-    pub(super) fn park(&mut self, mut pending: PendingRequest, timer: TimerKey) {
-        assert!(self.allows(&pending), "the caller must check the limits first");
+    /// Parks a request until a leader is known. Rejects it if too many are parked or its deadline has passed.
+    pub(crate) fn park(
+        &mut self,
+        now: Instant,
+        mut pending: PendingRequest,
+        timers: &mut Timers,
+    ) -> Result<(), RequestError> {
+        if !self.backlog.allows(pending.waiter(), self.limit) {
+            return Err(busy("too many requests are waiting for a leader"));
+        }
+        if now >= pending.parking_timeout() {
+            return Err(RequestError::NoLeader);
+        }
+        let slot = self.parked.vacant_key();
+        let timer = timers.start_parked(pending.parking_timeout(), slot);
         pending.request.body.detach();
         self.backlog.add(pending.waiter());
-        self.of_clients.insert((pending.client, self.parked.vacant_key()));
+        self.of_clients.insert((pending.client, slot));
         self.parked.insert((pending, timer));
+        Ok(())
     }
 
     /// Removes and returns the request in `slot` whose `timer` fired. Returns `None` if that request was
     /// already removed, even if another request now occupies the slot.
-    pub(super) fn take(&mut self, slot: usize, timer: TimerKey) -> Option<PendingRequest> {
+    pub(crate) fn take(&mut self, slot: usize, timer: TimerKey) -> Option<PendingRequest> {
         let is_same = self.parked.get(slot).is_some_and(|(_, key)| *key == timer);
         is_same.then(|| self.remove(slot).0)
     }
 
-    /// Takes all requests in slot order, each with the timer that the caller must cancel.
-    pub(super) fn take_all(&mut self) -> Vec<(PendingRequest, TimerKey)> {
+    /// Removes and returns all requests that are waiting for a leader, and cancels their timers.
+    pub(crate) fn take_all(&mut self, timers: &mut Timers) -> Vec<PendingRequest> {
         self.backlog = Backlog::default();
         self.of_clients.clear();
-        self.parked.drain().collect()
+        self.parked.iter().for_each(|(_, (_, timer))| timers.cancel_parked(*timer));
+        self.parked.drain().map(|(pending, _)| pending).collect()
     }
 
     /// Removes the requests of a closed connection, and returns their timers.

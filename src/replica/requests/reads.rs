@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore_core::raft::ReadState;
 use kvstore_core::types::LogIndex;
+use kvstore_core::wire::client::RequestError;
 
 use super::fair_queue::FairQueue;
 use super::pending::{Backlog, PendingRequest};
 use crate::replica::QueueLimit;
-use crate::replica::transport::ClientConnection;
+use crate::replica::transport::{ClientConnection, busy};
 
 /// The pending reads. Retried transactions, and all retried writes of named sessions, also wait here before
 /// their recorded result is returned.
@@ -25,7 +26,7 @@ use crate::replica::transport::ClientConnection;
 ///
 /// Invariant: `backlog` counts all four queues, and only the newest read may take it past `limit.bytes`.
 #[derive(Debug, Default)]
-pub(super) struct Reads {
+pub(crate) struct Reads {
     turn: Vec<PendingRequest>,
     asked: BTreeMap<u64, Vec<PendingRequest>>,
     /// The reads that have a read index, keyed by that index. Element 1 of the array holds scans, and element
@@ -54,28 +55,23 @@ impl Reads {
         self.backlog.bytes().total()
     }
 
-    /// Returns whether `read` can be queued without exceeding the limits, or its client identity's share of
-    /// them.
-    pub(super) fn allows(&self, read: &PendingRequest) -> bool {
-        self.backlog.allows(read.waiter(), self.limit)
-    }
-
-    /// Returns whether the connection of `read` may add to its expensive scans. Those that still wait for their read
-    /// index do not count.
-    pub(super) fn allows_scan(&self, read: &PendingRequest) -> bool {
-        self.scans.allows(read)
-    }
-
-    pub(super) fn push(&mut self, mut read: PendingRequest) {
-        self.count_in(&mut read);
+    /// Queues a linearizable read. All reads queued in one turn of the event loop share one read index.
+    pub(crate) fn push(&mut self, mut read: PendingRequest) -> Result<(), RequestError> {
+        self.count_in(&mut read)?;
         self.turn.push(read);
+        Ok(())
     }
 
     /// Queues a stale read, which needs no confirmation from the leader. It can be served once the log is
     /// applied up to `applied`.
-    pub(super) fn push_stale(&mut self, applied: LogIndex, mut read: PendingRequest) {
-        self.count_in(&mut read);
+    pub(crate) fn push_stale(
+        &mut self,
+        applied: LogIndex,
+        mut read: PendingRequest,
+    ) -> Result<(), RequestError> {
+        self.count_in(&mut read)?;
         self.confirm(applied, read);
+        Ok(())
     }
 
     fn confirm(&mut self, index: LogIndex, read: PendingRequest) {
@@ -100,7 +96,7 @@ impl Reads {
 
     /// Records the read index that Raft confirmed for a batch of reads. If Raft could not confirm one,
     /// returns the batch's reads so that they can be routed again.
-    pub(super) fn on_read_state(&mut self, state: ReadState) -> Vec<PendingRequest> {
+    pub(crate) fn on_read_state(&mut self, state: ReadState) -> Vec<PendingRequest> {
         let batch = self.asked.remove(&state.batch).unwrap_or_default();
         match state.read_index {
             Some(index) => {
@@ -155,13 +151,13 @@ impl Reads {
 
     /// Removes and returns the next read whose read index is at most `applied`. Scans are returned only after
     /// all other such reads, and only if `may_scan` is set.
-    pub(super) fn next_answerable(&mut self, applied: LogIndex, may_scan: bool) -> Option<PendingRequest> {
+    pub(crate) fn next_answerable(&mut self, applied: LogIndex, may_scan: bool) -> Option<PendingRequest> {
         let read = self.next_of(0, applied).inspect(|read| self.count_out(read));
         if read.is_none() && may_scan { self.next_scan(applied) } else { read }
     }
 
     /// Removes and returns the next scan whose read index is at most `applied`.
-    pub(super) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
+    pub(crate) fn next_scan(&mut self, applied: LogIndex) -> Option<PendingRequest> {
         while let Some(scan) = self.next_of(1, applied) {
             self.scans.push(scan);
         }
@@ -178,7 +174,7 @@ impl Reads {
     }
 
     /// Takes the reads from all queues.
-    pub(super) fn take_all(&mut self) -> Vec<PendingRequest> {
+    pub(crate) fn take_all(&mut self) -> Vec<PendingRequest> {
         let Self { turn, asked, confirmed, mut scans, .. } = std::mem::take(self);
         let asked = asked.into_values().flatten();
         turn.into_iter()
@@ -188,9 +184,17 @@ impl Reads {
             .collect()
     }
 
-    fn count_in(&mut self, read: &mut PendingRequest) {
+    /// Counts `read` towards the limits, or rejects it if it exceeds them or its client's share of them.
+    fn count_in(&mut self, read: &mut PendingRequest) -> Result<(), RequestError> {
+        if !self.scans.allows(read) {
+            return Err(busy("too many reads that examine many keys are waiting"));
+        }
+        if !self.backlog.allows(read.waiter(), self.limit) {
+            return Err(busy("too many reads are in progress"));
+        }
         read.request.body.detach();
         self.backlog.add(read.waiter());
+        Ok(())
     }
 
     fn count_out(&mut self, read: &PendingRequest) {

@@ -41,7 +41,7 @@ impl AwaitedEntry {
 /// Invariants: `awaited` is strictly ascending by index and term, and `backlog` counts its waiters. It is
 /// used as a FIFO queue, except briefly after a leader change.
 #[derive(Debug, Default)]
-pub(super) struct Writes {
+pub(crate) struct Writes {
     awaited: VecDeque<AwaitedEntry>,
     backlog: Backlog,
     /// The maximum number of waiting writes. Further writes are rejected as busy.
@@ -125,8 +125,8 @@ impl Writes {
         }
     }
 
-    /// Returns the index of an unapplied entry that contains exactly this write.
-    pub(super) fn find_in_flight(&self, log: &Log, write: &Write) -> Option<LogIndex> {
+    /// Returns the index of an earlier attempt of `write` that is in the log but not yet applied.
+    pub(crate) fn find_in_flight(&self, log: &Log, write: &Write) -> Option<LogIndex> {
         let index = *self.in_flight.get(&Self::hint(write)?)?;
         let command = command_of(log.entry(index)?)?;
         let held = command.as_write()?;
@@ -137,7 +137,7 @@ impl Writes {
     }
 
     /// Takes the clients that wait for an entry that was just applied.
-    pub(super) fn on_applied(&mut self, index: LogIndex, term: Term) -> Waiters {
+    pub(crate) fn on_applied(&mut self, index: LogIndex, term: Term) -> Waiters {
         let awaited = self.find(index, term).ok().and_then(|at| self.awaited.remove(at));
         let waiters = awaited.map(|awaited| awaited.waiters).unwrap_or_default();
         waiters.iter().for_each(|waiter| self.backlog.remove(*waiter));
@@ -151,7 +151,7 @@ impl Writes {
 
     /// Removes and returns the clients that still wait for an entry at or below the applied `index`. Another
     /// leader has overwritten their entries.
-    pub(super) fn take_overwritten(&mut self, index: LogIndex) -> Vec<Waiter> {
+    pub(crate) fn take_overwritten(&mut self, index: LogIndex) -> Vec<Waiter> {
         let mut waiters = Vec::new();
         while let Some(first) = self.awaited.pop_front_if(|first| first.index <= index) {
             waiters.extend(first.waiters);
@@ -160,8 +160,9 @@ impl Writes {
         waiters
     }
 
-    /// Takes the clients whose entries a new leader has truncated from the end of the log.
-    pub(super) fn take_lost(&mut self, log: &Log) -> Vec<Waiter> {
+    /// Removes and returns the clients whose entries a new leader has truncated. It may be long before other
+    /// entries are applied at those indexes, so [`Self::take_overwritten`] would find these clients too late.
+    pub(crate) fn take_lost(&mut self, log: &Log) -> Vec<Waiter> {
         let mut waiters = Vec::new();
         while let Some(last) = self.awaited.pop_back_if(|last| log.term_at(last.index) != Some(last.term)) {
             waiters.extend(last.waiters);
@@ -171,8 +172,8 @@ impl Writes {
     }
 
     /// Removes a write from the table of unapplied writes (`in_flight`), because it is being applied.
-    pub(super) fn on_recorded(&mut self, write: &Write) {
-        if let Some(hint) = Self::hint(write) {
+    pub(crate) fn on_applying(&mut self, command: &Command) {
+        if let Some(hint) = command.as_write().and_then(Self::hint) {
             self.in_flight.remove(&hint);
         }
     }
