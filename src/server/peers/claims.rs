@@ -12,38 +12,25 @@
 //! link, and its boot number is not trusted. One dial-back covers many claims and dial-backs are
 //! rate-limited, so a flood of claims is cheap.
 
-use std::collections::BTreeMap;
-
 use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 use kvstore_net::ConnectionId;
 
-use super::address_book::{AddressBook, AlternateAddresses};
+use super::Peers;
+use super::address_book::AlternateAddresses;
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
-use super::link_table::LinkTable;
 
 /// An incoming connection that claims to be a node and is not verified yet.
 #[derive(Debug)]
-struct Claim {
-    hello: PeerHello,
+pub(super) struct Claim {
+    pub(super) hello: PeerHello,
     since: Instant,
 }
 
-/// The unverified incoming connections. Each waits for a dial-back: this node connects to the claimed sender
-/// and asks whether that sender opened the connection.
-#[derive(Debug, Default)]
-pub(super) struct Claims {
-    claims: BTreeMap<ConnectionId, Claim>,
-}
-
-impl Claims {
-    pub(super) fn get(&self, connection: ConnectionId) -> Option<&PeerHello> {
-        self.claims.get(&connection).map(|claim| &claim.hello)
-    }
-
+impl Peers {
     /// Returns the hello of every unverified connection.
     pub(super) fn claimants(&self) -> impl Iterator<Item = &PeerHello> {
         self.claims.values().map(|claim| &claim.hello)
@@ -51,57 +38,44 @@ impl Claims {
 
     /// Records an unverified incoming connection, and returns the address book entries at which to verify it.
     /// Returns a rejection if its dial number is missing or reused, or if there is no such entry.
-    pub(super) fn insert(
+    pub(super) fn add_claim(
         &mut self,
-        view: &ClusterView,
-        book: &mut AddressBook,
-        links: &LinkTable,
         now: Instant,
         connection: ConnectionId,
         hello: PeerHello,
     ) -> Result<Vec<usize>, Reject> {
-        let is_shown = links.hellos().chain(self.claimants()).any(|other| other.dial == hello.dial);
+        let is_shown = self.links.hellos().chain(self.claimants()).any(|other| other.dial == hello.dial);
         if hello.dial == DialNumber::NONE || is_shown {
             let why = "its hello has a missing or reused dial number; run the same version of kvstore on both \
                  nodes";
-            return Err(not_confirmed(view, hello.node, why));
+            return Err(not_confirmed(&self.view, hello.node, why));
         }
-        if view.is_member() && book.elsewhere(view, hello.node) == AlternateAddresses::Anywhere {
-            book.entry_of_claimed(&hello);
+        if self.view.is_member()
+            && self.book.elsewhere(&self.view, hello.node) == AlternateAddresses::Anywhere
+        {
+            self.book.entry_of_claimed(&hello);
         }
         let (id, is_of_cluster) = (hello.node, hello.cluster.is_some());
         self.claims.insert(connection, Claim { hello, since: now });
-        let entries: Vec<usize> =
-            book.entries().filter(|entry| self.may_respond(view, book, links, *entry, id)).collect();
+        let entries: Vec<usize> = self.book.entries().filter(|entry| self.may_respond(*entry, id)).collect();
         if !entries.is_empty() {
             return Ok(entries);
         }
         self.claims.remove(&connection);
-        if is_of_cluster && !view.is_member() {
-            return Err(rejection_before_join(view));
+        if is_of_cluster && !self.view.is_member() {
+            return Err(rejection_before_join(&self.view));
         }
-        let local = view.local_id();
+        let local = self.view.local_id();
         let why = format!(
             "node {local} has no address for it; add {id}=HOST:PORT to --peers of node {local} and \
              restart that node"
         );
-        Err(not_confirmed(view, id, &why))
-    }
-
-    pub(super) fn remove(&mut self, connection: ConnectionId) -> Option<PeerHello> {
-        self.claims.remove(&connection).map(|claim| claim.hello)
+        Err(not_confirmed(&self.view, id, &why))
     }
 
     /// Returns the dial numbers of the unverified connections that a dial-back to `entry` could confirm.
-    pub(super) fn claimed_at(
-        &self,
-        view: &ClusterView,
-        book: &AddressBook,
-        links: &LinkTable,
-        entry: usize,
-    ) -> impl Iterator<Item = DialNumber> {
-        let claims =
-            self.claimants().filter(move |hello| self.may_respond(view, book, links, entry, hello.node));
+    pub(super) fn claimed_at(&self, entry: usize) -> impl Iterator<Item = DialNumber> {
+        let claims = self.claimants().filter(move |hello| self.may_respond(entry, hello.node));
         claims.map(|hello| hello.dial)
     }
 
@@ -111,21 +85,18 @@ impl Claims {
     /// A clone of the member would also confirm the dials that it made. A response from an unknown address
     /// (neither the member's address in the log nor in `--peers`) therefore needs more proof: the member must
     /// have left its address in the log. That must have been checked after the connection arrived.
-    pub(super) fn decided_by(
+    pub(super) fn claims_decided_by(
         &self,
-        view: &ClusterView,
-        book: &AddressBook,
-        links: &LinkTable,
         entry: usize,
         member: Member,
         asked: &[DialNumber],
     ) -> Vec<ConnectionId> {
-        let is_expected = book[entry].is_noted(member.id) || book[entry].is_listed();
+        let is_expected = self.book[entry].is_noted(member.id) || self.book[entry].is_listed();
         let is_decided = |Claim { hello, since }: &Claim| {
             hello.member() == member
                 && asked.contains(&hello.dial)
-                && self.may_respond(view, book, links, entry, member.id)
-                && (is_expected || book.has_left(view, member.id, *since))
+                && self.may_respond(entry, member.id)
+                && (is_expected || self.book.has_left(&self.view, member.id, *since))
         };
         self.claims.iter().filter(|(_, claim)| is_decided(claim)).map(|(connection, _)| *connection).collect()
     }
@@ -133,14 +104,8 @@ impl Claims {
     /// Returns whether connections that claim to be `node` should be verified at `entry`. Normally only the
     /// node's known address qualifies. If the node has no known address or has left it, any address at which
     /// the node could be qualifies.
-    fn may_respond(
-        &self,
-        view: &ClusterView,
-        book: &AddressBook,
-        links: &LinkTable,
-        entry: usize,
-        node: NodeId,
-    ) -> bool {
+    fn may_respond(&self, entry: usize, node: NodeId) -> bool {
+        let Self { view, book, links, .. } = self;
         let dialler = &book[entry];
         if view.is_member() {
             if dialler.is_noted(node) {
@@ -170,21 +135,16 @@ impl Claims {
     /// Returns the rejection for an incoming connection that was not verified in time, or `None` if the
     /// connection is not awaiting verification.
     #[must_use]
-    pub(super) fn rejection_of_overdue(
-        &self,
-        view: &ClusterView,
-        book: &AddressBook,
-        links: &LinkTable,
-        claim: ConnectionId,
-    ) -> Option<Reject> {
-        let hello = self.get(claim)?;
+    pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
+        let Self { view, book, .. } = self;
+        let hello = &self.claims.get(&claim)?.hello;
         let (id, local) = (hello.node, view.local_id());
         if hello.cluster.is_some() && !view.has_joined() {
             // A joining node needs only one member in `--peers`, so failing to verify the other members is
             // not a configuration error.
             return Some(rejection_before_join(view));
         }
-        let mut asked = book.entries().filter(|entry| self.may_respond(view, book, links, *entry, id));
+        let mut asked = book.entries().filter(|entry| self.may_respond(*entry, id));
         let first = asked.next().map_or("any address", |entry| book[entry].address());
         let others = match asked.count() {
             0 => String::new(),

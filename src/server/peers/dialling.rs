@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject};
+use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello};
 use kvstore_core::wire::peer::JoinRequest;
 use kvstore_net::ConnectionId;
 use rand::RngExt;
@@ -156,7 +156,7 @@ impl Peers {
             return;
         }
         if elsewhere == AlternateAddresses::Anywhere {
-            for hello in self.claims.claimants().filter(|hello| hello.node == id) {
+            for hello in self.claims.values().map(|claim| &claim.hello).filter(|hello| hello.node == id) {
                 self.book.entry_of_claimed(hello);
             }
         }
@@ -226,10 +226,6 @@ impl Peers {
             self.request_dial_back(now, entry);
         }
     }
-
-    fn claimed_at(&self, entry: usize) -> impl Iterator<Item = DialNumber> {
-        self.claims.claimed_at(&self.view, &self.book, &self.links, entry)
-    }
 }
 
 // The steps of a dial-back.
@@ -274,10 +270,10 @@ impl Peers {
             self.effects
                 .push(Effect::JoinRequest(JoinRequest { member, address: self.address(entry).to_owned() }));
         }
-        let decided = self.claims.decided_by(&self.view, &self.book, &self.links, entry, member, &asked);
+        let decided = self.claims_decided_by(entry, member, &asked);
         if let Some(address) = tried.filter(|_| !decided.is_empty()) {
             self.book.note_link_entry(entry, member);
-            let mut hellos = decided.iter().filter_map(|connection| self.claims.get(*connection));
+            let mut hellos = decided.iter().map(|connection| &self.claims[connection].hello);
             let is_new = self.is_member() && hellos.any(|hello| hello.advertise == self.address(entry));
             self.book[entry].on_confirmation(member, address, is_new);
         }
@@ -295,7 +291,7 @@ impl Peers {
         connection: ConnectionId,
         response: &Confirmation,
     ) {
-        let hello = self.claims.remove(connection).expect("the connection is awaiting verification");
+        let hello = self.claims.remove(&connection).expect("the connection is awaiting verification").hello;
         let has_restarted = hello.boot < response.boot;
         let is_duplicate = self.links.hello_of(hello.member()).is_some_and(|link| link.boot == hello.boot);
         if hello.boot == response.boot && response.dials.contains(&hello.dial) {
@@ -317,12 +313,5 @@ impl Peers {
             self.on_seen(now, entry, seen);
         }
         self.request_dial_back(now, entry);
-    }
-
-    /// Returns the rejection for an incoming connection that was not verified in time, or `None` if the
-    /// connection is not awaiting verification.
-    #[must_use]
-    pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
-        self.claims.rejection_of_overdue(&self.view, &self.book, &self.links, claim)
     }
 }

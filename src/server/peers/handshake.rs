@@ -80,7 +80,7 @@ impl Peers {
         hello: PeerHello,
     ) -> Result<(), Reject> {
         self.may_link(None, &hello)?;
-        for entry in self.claims.insert(&self.view, &mut self.book, &self.links, now, connection, hello)? {
+        for entry in self.add_claim(now, connection, hello)? {
             self.request_dial_back(now, entry);
         }
         Ok(())
@@ -189,7 +189,7 @@ impl Peers {
     /// Handles a closed connection, and schedules a redial if it was a link. Failed dials go to
     /// [`Peers::on_dial_failed`] instead.
     pub fn on_closed(&mut self, now: Instant, connection: ConnectionId) {
-        self.claims.remove(connection);
+        self.claims.remove(&connection);
         self.book.end_dial(connection);
         let Some((node, since)) = self.links.on_closed(connection, &mut self.effects) else { return };
         // A link that was short-lived does not reset the backoff, so that two nodes that keep closing it do

@@ -39,7 +39,7 @@ mod membership;
 mod plain_fallback;
 mod rejections;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, LogIndex, NodeId};
@@ -54,7 +54,7 @@ use rand::rngs::StdRng;
 use self::address_book::AddressBook;
 use self::addresses::ProbeResult;
 use self::bootstrap::WaitReason;
-use self::claims::Claims;
+use self::claims::Claim;
 use self::clone_check::CloneCheck;
 use self::cluster_view::ClusterView;
 pub use self::cluster_view::LocalIdentity;
@@ -122,7 +122,9 @@ pub struct Peers {
     /// The verified connections, and the link to each member.
     links: LinkTable,
     /// Incoming connections that are not verified yet.
-    claims: Claims,
+    /// The unverified incoming connections. Each waits for a dial-back: this node connects to the claimed sender
+    /// and asks whether that sender opened the connection.
+    claims: BTreeMap<ConnectionId, Claim>,
     random: StdRng,
     effects: Vec<Effect>,
 }
@@ -146,7 +148,7 @@ impl Peers {
             clone_check: CloneCheck::new(),
             discovery: Discovery::new(),
             links: LinkTable::default(),
-            claims: Claims::default(),
+            claims: BTreeMap::new(),
             random: StdRng::from_seed(seed),
             effects: Vec::new(),
         }
@@ -221,7 +223,7 @@ impl Peers {
     /// Returns whether `connection` is waiting for a dial-back to verify it.
     #[must_use]
     pub fn is_claim(&self, connection: ConnectionId) -> bool {
-        self.claims.get(connection).is_some()
+        self.claims.contains_key(&connection)
     }
 
     /// Returns the `HOST:PORT` of an address book entry.
