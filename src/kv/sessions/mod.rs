@@ -129,7 +129,7 @@ impl SessionLimits {
             }
             WriteStatus::New => {
                 session.record(write, receipt.clone(), timestamp, self.window);
-                session.set_holder(holder);
+                session.holder = holder;
                 SessionCheck::New
             }
             WriteStatus::Recorded(receipt) => SessionCheck::Recorded(receipt.clone()),
@@ -435,7 +435,7 @@ impl Sessions {
         if timestamp.since(id.born) > self.limits.lifetime {
             self.forget(id);
         } else {
-            self.add_closed(ClosedId { id, holder: session.holder() });
+            self.add_closed(ClosedId { id, holder: session.holder });
         }
     }
 
@@ -551,7 +551,7 @@ impl Sessions {
             table.sessions.iter().for_each(|session| sum.add(session.recomputed_totals(self.limits.window)));
             assert_eq!(sum, table.totals);
             let mut ledger = Ledger::default();
-            table.sessions.iter().for_each(|session| ledger.add(session.holder(), session.kept_bytes()));
+            table.sessions.iter().for_each(|session| ledger.add(session.holder, session.kept_bytes()));
             if std::ptr::eq(table, &self.ephemeral) {
                 self.ended.holders().for_each(|holder| ledger.add(holder, 0));
             }
@@ -587,7 +587,7 @@ impl Sessions {
 impl Table {
     fn insert(&mut self, session: SessionState) {
         self.totals.add(session.totals());
-        self.ledger.add(session.holder(), session.kept_bytes());
+        self.ledger.add(session.holder, session.kept_bytes());
         let replaced = self.sessions.insert(Arc::new(session));
         assert!(replaced.is_none(), "the client already has a session");
     }
@@ -595,7 +595,7 @@ impl Table {
     fn remove(&mut self, client: &ClientId) -> Option<Arc<SessionState>> {
         let session = self.sessions.remove(client)?;
         self.totals.subtract(session.totals());
-        self.ledger.remove(session.holder(), session.kept_bytes());
+        self.ledger.remove(session.holder, session.kept_bytes());
         Some(session)
     }
 
@@ -605,9 +605,9 @@ impl Table {
         self.sessions.update(client, |session| {
             let session = Arc::make_mut(session);
             self.totals.subtract(session.totals());
-            let before = (session.holder(), session.kept_bytes());
+            let before = (session.holder, session.kept_bytes());
             let result = change(session);
-            self.ledger.replace(before, (session.holder(), session.kept_bytes()));
+            self.ledger.replace(before, (session.holder, session.kept_bytes()));
             self.totals.add(session.totals());
             result
         })

@@ -54,7 +54,7 @@ pub(crate) struct Totals {
 #[derive(Clone)]
 pub(crate) struct SessionState {
     client: ClientId,
-    holder: Holder,
+    pub(super) holder: Holder,
     floor: Sequence,
     last_sequence: Sequence,
     last_revision: Revision,
@@ -93,16 +93,6 @@ impl SessionState {
     /// Returns the client that owns the session.
     pub(crate) fn client(&self) -> &ClientId {
         &self.client
-    }
-
-    /// Returns the client identity whose share of the quota this session uses.
-    pub(crate) fn holder(&self) -> Holder {
-        self.holder
-    }
-
-    /// Counts the session towards the quota share of `holder` from now on.
-    pub(crate) fn set_holder(&mut self, holder: Holder) {
-        self.holder = holder;
     }
 
     /// Appends the session to `out` in the snapshot format.

@@ -59,7 +59,7 @@ pub(crate) struct ConnectionSlot<S> {
     pub(super) kind: ConnectionKind,
     pub(super) rank: Priority,
     /// Whether the input buffer may hold frames that the last turn did not process.
-    pub(super) has_more: bool,
+    pub(crate) has_more: bool,
     /// When the incomplete frame or request in the input buffer began to arrive.
     pub(super) input_since: Option<Instant>,
     /// When bytes last arrived.
@@ -101,12 +101,6 @@ impl<S: Socket> ConnectionSlot<S> {
         self.input_since
     }
 
-    /// Records whether the input buffer may hold another frame or request. The poll reports no event for
-    /// buffered input.
-    pub(crate) fn set_has_more(&mut self, has_more: bool) {
-        self.has_more = has_more;
-    }
-
     /// Treats the remote end as unresponsive if it sends nothing for `interval`.
     pub(crate) fn expect_input_every(&mut self, interval: Duration) {
         self.due_within = Some(interval);
@@ -121,11 +115,6 @@ impl<S: Socket> ConnectionSlot<S> {
     /// Returns whether the socket may be readable or the input buffer holds unprocessed frames.
     pub(crate) fn has_input(&self) -> bool {
         self.stream.is_readable() || self.has_more
-    }
-
-    /// Returns whether the input buffer may hold frames that the last turn did not process.
-    pub(crate) fn has_more(&self) -> bool {
-        self.has_more
     }
 
     /// Returns whether the socket has accepted no output for longer than `timeout`. A connection that awaits a flush

@@ -80,7 +80,7 @@ impl HttpConnections {
             next_step: None,
         };
         if let Some(connection) = connections.get_mut(id) {
-            connection.set_has_more(true);
+            connection.has_more = true;
         }
         self.states.insert(id, http);
         connections.recognise(id, ConnectionKind::Http, Priority::Later);
@@ -158,12 +158,12 @@ impl HttpConnections {
             let request_origin = RequestOrigin { listener: http.listener, is_loopback, unauthenticated };
             if let Some(request) = protocol::cut(&mut stream.input, request_origin) {
                 // The buffer may hold another request, so check it again once the response has been sent.
-                connection.set_has_more(true);
+                connection.has_more = true;
                 (http.pending_response, http.then) = (Some(request.responder), request.then);
                 connections.on_http_activity(id);
                 return Ok(Some(request.page));
             }
-            connection.set_has_more(false);
+            connection.has_more = false;
             // Limit the bytes read per call. Otherwise a peer could keep this loop running forever by sending
             // TLS records that contain no plaintext.
             if !connection.stream.is_readable() || read_bytes >= MAX_HEAD_BYTES {
@@ -276,7 +276,7 @@ fn read_viewer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) ->
     connections.read(id, DISCARD_BYTES)?;
     if let Some(connection) = connections.get_mut(id) {
         connection.stream.input.clear();
-        connection.set_has_more(false);
+        connection.has_more = false;
     }
     connections.on_read(id, true);
     Ok(())

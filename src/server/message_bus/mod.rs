@@ -167,7 +167,13 @@ impl<S: Socket> MessageBus<S> {
         has_leader: bool,
         high_water_mark: Vec<(Member, HighWaterMark)>,
     ) {
-        self.links.set_status(self.connections.now(), last_index, committed, has_leader, high_water_mark);
+        let peers = &mut self.links.peers;
+        peers.set_has_leader(self.connections.now(), has_leader);
+        peers.set_last_index(last_index);
+        peers.set_committed(committed);
+        for (node, high_water_mark) in high_water_mark {
+            peers.on_high_water_mark(node, high_water_mark);
+        }
         self.settle();
     }
 
@@ -205,7 +211,7 @@ impl<S: Socket> MessageBus<S> {
     /// Returns the connection that is the link to `node`, if there is one.
     #[must_use]
     pub fn link(&self, node: Member) -> Option<ConnectionId> {
-        self.links.link(node)
+        self.links.peers.link(node)
     }
 
     /// Reads from the node connection or unidentified connection that has waited longest. An unidentified
@@ -293,7 +299,7 @@ impl<S: Socket> MessageBus<S> {
                     self.clients.on_timer(&mut self.connections, &mut self.inbox)
                 }
                 ConnectionTimer::Redial(entry) => self.links.on_redial(&mut self.connections, entry),
-                ConnectionTimer::DialBack(entry) => self.links.on_dial_back_timer(now, entry),
+                ConnectionTimer::DialBack(entry) => self.links.peers.on_dial_back_timer(now, entry),
                 ConnectionTimer::Bootstrap => self.links.on_bootstrap_timer(&mut self.connections),
             }
         }
@@ -315,7 +321,7 @@ impl<S: Socket> MessageBus<S> {
     /// Returns whether this node still has to rule out that its data directory was cloned from a running
     /// node.
     pub(super) fn may_be_clone(&mut self, now: Instant) -> bool {
-        self.links.may_be_clone(now)
+        self.links.peers.may_be_clone(now)
     }
 
     /// Queues the response to an [`Inbound::Http`].
@@ -394,7 +400,7 @@ impl<S: Socket> MessageBus<S> {
         if kind == ConnectionKind::Client {
             budget.frames = budget.frames.min(self.clients.available(id, stream.unsent()));
             budget.bytes = budget.bytes.min(self.clients.input_allowance(&self.connections, id));
-            if budget.frames > 0 && budget.bytes == 0 && !connection.has_more() {
+            if budget.frames > 0 && budget.bytes == 0 && !connection.has_more {
                 self.clients.wait_for_turn(id);
                 budget.frames = 0;
             }
@@ -445,7 +451,7 @@ impl<S: Socket> MessageBus<S> {
                 connection.stream.input.clear();
             }
             let has_more = *frames == budget.frames && !connection.stream.input.is_empty();
-            connection.set_has_more(has_more);
+            connection.has_more = has_more;
             if has_more {
                 break;
             }
@@ -564,7 +570,7 @@ impl<S: Socket> MessageBus<S> {
             None => {}
             Some(at) if at > now => self.connections.set_timer(id, at),
             Some(_) => {
-                let rejection = self.links.rejection_of_overdue(id);
+                let rejection = self.links.peers.rejection_of_overdue(id);
                 self.end(
                     id,
                     rejection.map_or(CloseCause::Local("the connection timed out"), CloseCause::Rejecting),
@@ -596,7 +602,11 @@ impl<S: Socket> Transport for MessageBus<S> {
     }
 
     fn unsent(&self, to: Member) -> usize {
-        self.links.link(to).and_then(|id| self.connections.get(id)).map_or(0, |link| link.stream.unsent())
+        self.links
+            .peers
+            .link(to)
+            .and_then(|id| self.connections.get(id))
+            .map_or(0, |link| link.stream.unsent())
     }
 
     fn reply(&mut self, client: ClientConnection, response: &Response) {
@@ -636,7 +646,13 @@ impl<S: Socket> Transport for MessageBus<S> {
     fn resources(&self) -> Vec<ResourceUsage> {
         let limits = self.connections.limits();
         let most_others = |bytes: fn(&ConnectionSlot<S>) -> usize| {
-            self.links.connections().filter_map(|id| self.connections.get(id)).map(bytes).max().unwrap_or(0)
+            self.links
+                .peers
+                .connections()
+                .filter_map(|id| self.connections.get(id))
+                .map(bytes)
+                .max()
+                .unwrap_or(0)
         };
         let input = most_others(|connection| connection.stream.input.len());
         let output = most_others(|connection| connection.stream.unsent());

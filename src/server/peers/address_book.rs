@@ -356,7 +356,7 @@ impl AddressBook {
     /// dial-backs made since `since` count.
     pub(super) fn has_left(&self, view: &ClusterView, id: NodeId, since: Instant) -> bool {
         self.noted_for(id).all(|dialler| {
-            let seen = dialler.dial_back_queue().found_since(since);
+            let seen = dialler.dial_back_queue.found_since(since);
             seen.is_some_and(|seen| elsewhere_by(view, id, seen) == AlternateAddresses::Anywhere)
         })
     }
@@ -402,7 +402,7 @@ fn elsewhere_by(view: &ClusterView, id: NodeId, seen: ProbeResult) -> AlternateA
         ProbeResult::Node(other) if other.id != id || !view.membership().has(other) => {
             AlternateAddresses::Anywhere
         }
-        ProbeResult::NoResponse if !view.has_leader() => AlternateAddresses::Listed,
+        ProbeResult::NoResponse if !view.has_leader => AlternateAddresses::Listed,
         ProbeResult::Unknown | ProbeResult::Node(_) | ProbeResult::NoResponse => AlternateAddresses::No,
     }
 }

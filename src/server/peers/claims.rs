@@ -153,7 +153,7 @@ impl Peers {
         let moved_to = &hello.advertise;
         let noted = view.membership().record(id).map(|record| &record.address);
         let why = if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
-            let hint = match view.has_leader() {
+            let hint = match view.has_leader {
                 true => format!("run kv_client --port {} member move {id} {moved_to}", view.local_port()),
                 false => format!("restart nodes {local} and {id} with the new addresses in --peers"),
             };

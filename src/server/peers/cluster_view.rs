@@ -33,7 +33,7 @@ pub(super) struct ClusterView {
     identity: LocalIdentity,
     membership: MembershipView,
     /// Whether this node knows of a current leader.
-    has_leader: bool,
+    pub(super) has_leader: bool,
     /// The highest boot number and log index observed for each member.
     high_water_mark: BTreeMap<Member, HighWaterMark>,
 }
@@ -79,10 +79,6 @@ impl ClusterView {
         &self.membership
     }
 
-    pub(super) fn has_leader(&self) -> bool {
-        self.has_leader
-    }
-
     /// Returns whether this node belongs to a cluster and has at least one log entry.
     pub(super) fn is_member(&self) -> bool {
         self.membership.join_record.is_some()
@@ -106,10 +102,6 @@ impl ClusterView {
             self.high_water_mark.remove(&member);
         }
         previous
-    }
-
-    pub(super) fn set_has_leader(&mut self, has_leader: bool) {
-        self.has_leader = has_leader;
     }
 
     pub(super) fn set_last_index(&mut self, last_index: LogIndex) {

@@ -43,7 +43,7 @@ pub(super) struct DialBackQueue {
     found: (ProbeResult, Instant),
     /// A node that is invited to join and advertises this address. It is cleared once a dial-back shows
     /// whether the node is reachable there.
-    invited: Option<Member>,
+    pub(super) invited: Option<Member>,
 }
 
 impl DialBackQueue {
@@ -65,14 +65,6 @@ impl DialBackQueue {
     pub(super) fn found_since(&self, since: Instant) -> Option<ProbeResult> {
         let (seen, as_of) = self.found;
         (as_of >= since).then_some(seen)
-    }
-
-    pub(super) fn invited(&self) -> Option<Member> {
-        self.invited
-    }
-
-    pub(super) fn set_invited(&mut self, invited: Option<Member>) {
-        self.invited = invited;
     }
 
     /// Returns whether `member`, which has just responded to a dial-back, is the node invited to join. If

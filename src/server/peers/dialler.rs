@@ -122,7 +122,7 @@ pub(super) struct Dialler {
     undecided: Option<Undecided>,
 
     /// The state of the dial-backs to this address, which verify incoming connections.
-    dial_back_queue: DialBackQueue,
+    pub(super) dial_back_queue: DialBackQueue,
 }
 
 /// Why no link can be established through an address book entry.
@@ -548,14 +548,6 @@ impl Dialler {
 
 // Dial-backs. They share the entry's socket addresses with its dials.
 impl Dialler {
-    pub(super) fn dial_back_queue(&self) -> &DialBackQueue {
-        &self.dial_back_queue
-    }
-
-    pub(super) fn dial_back_queue_mut(&mut self) -> &mut DialBackQueue {
-        &mut self.dial_back_queue
-    }
-
     /// Requests a dial-back to this entry, and returns the delay before it may start. See
     /// [`DialBackQueue::begin`].
     pub(super) fn begin_dial_back(&mut self, now: Instant, pause: Duration) -> Option<Duration> {

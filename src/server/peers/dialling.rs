@@ -53,7 +53,7 @@ impl Peers {
             if !is_known && !dialler.addresses().is_looked_up() {
                 // The name does not resolve, so stop looking for an invited node there. If that node is still
                 // running, its next hello restarts the search.
-                dialler.dial_back_queue_mut().set_invited(None);
+                dialler.dial_back_queue.invited = None;
                 self.on_seen(now, entry, ProbeResult::NoResponse);
             }
             if is_waiting && (has_new || !is_known) && self.is_worth_a_dial(entry) {
@@ -179,15 +179,15 @@ impl Peers {
     /// host name.
     pub(super) fn request_dial_back(&mut self, now: Instant, entry: usize) {
         let (dialler, membership) = (&self.book[entry], self.view.membership());
-        let is_invited = dialler.dial_back_queue().invited().is_some_and(|member| membership.awaits(member));
+        let is_invited = dialler.dial_back_queue.invited.is_some_and(|member| membership.awaits(member));
         let pause = if is_invited || self.claimed_at(entry).next().is_some() {
             min_pause(self.heartbeat())
         } else if self.links.with_new_address(membership).any(|hello| hello.advertise == dialler.address()) {
             MAX_PAUSE
-        } else if dialler.dial_back_queue().has_more_to_try() && self.has_unlinked_member_at(entry) {
+        } else if dialler.dial_back_queue.has_more_to_try() && self.has_unlinked_member_at(entry) {
             min_pause(self.heartbeat())
         } else {
-            self.book[entry].dial_back_queue_mut().rewind();
+            self.book[entry].dial_back_queue.rewind();
             return;
         };
         self.book.dial_back(now, entry, pause, &mut self.effects);
@@ -222,7 +222,7 @@ impl Peers {
             && self.view.membership().awaits(member)
             && let Some(entry) = self.book.entry_of_claimed(hello)
         {
-            self.book[entry].dial_back_queue_mut().set_invited(Some(member));
+            self.book[entry].dial_back_queue.invited = Some(member);
             self.request_dial_back(now, entry);
         }
     }
@@ -232,7 +232,7 @@ impl Peers {
 impl Peers {
     /// Handles the end of the pause before the next dial-back to `entry`.
     pub fn on_dial_back_timer(&mut self, now: Instant, entry: usize) {
-        if self.book[entry].dial_back_queue_mut().on_timer() {
+        if self.book[entry].dial_back_queue.on_timer() {
             self.request_dial_back(now, entry);
         }
     }
@@ -248,7 +248,7 @@ impl Peers {
     /// Builds the dial-back request for `entry` once its connection is established.
     pub fn dial_back(&mut self, entry: usize) -> DialBack {
         let dials: Vec<DialNumber> = self.claimed_at(entry).take(DialBack::MAX_DIALS).collect();
-        self.book[entry].dial_back_queue_mut().on_sent(dials.clone());
+        self.book[entry].dial_back_queue.on_sent(dials.clone());
         DialBack { node: self.view.local_id(), advertise: self.view.local_address().to_owned(), dials }
     }
 
@@ -261,7 +261,7 @@ impl Peers {
     /// the dial-back asked about.
     pub fn on_confirmation(&mut self, now: Instant, entry: usize, response: &Confirmation) {
         let member = Member { id: response.node, incarnation: response.incarnation };
-        let dial_back_queue = self.book[entry].dial_back_queue_mut();
+        let dial_back_queue = &mut self.book[entry].dial_back_queue;
         let tried = dial_back_queue.last_tried();
         let Some(asked) = dial_back_queue.on_response(member) else { return };
         self.on_seen(now, entry, ProbeResult::Node(member));

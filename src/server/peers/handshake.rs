@@ -104,7 +104,7 @@ impl Peers {
         self.effects.push(Effect::Hello(connection));
         self.book.learn_again(&hello);
         let dialler = &self.book[entry];
-        let is_address_verified = dialler.is_at(&hello.advertise, dialler.dial_back_queue().last_tried());
+        let is_address_verified = dialler.is_at(&hello.advertise, dialler.dial_back_queue.last_tried());
         self.accept(now, connection, EstablishedConnection::new(hello, None, is_address_verified, now));
         // Only nodes that this node has dialled count towards a bootstrap, so dial now instead of waiting for
         // the timer.

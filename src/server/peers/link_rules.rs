@@ -33,7 +33,7 @@ pub(super) fn may_link(
     // replication will show who the members are.
     let (member, membership) = (hello.member(), view.membership());
     let is_known = membership.has(member) || membership.vouched.contains(&member);
-    if view.is_member() && view.has_leader() && !is_known {
+    if view.is_member() && view.has_leader && !is_known {
         return Err(not_known_yet(member));
     }
     view.check_no_rollback(hello)?;

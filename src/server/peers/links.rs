@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
-use kvstore_core::types::{LogIndex, Term};
+use kvstore_core::types::Term;
 use kvstore_core::wire::DecodeError;
-use kvstore_core::wire::entry::{HighWaterMark, Member};
+use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::hello::{Confirmation, DialBack, PeerHello, Reject};
 use kvstore_core::wire::peer::Message;
@@ -43,7 +43,7 @@ const BOOTSTRAP_LOG_PERIOD: Duration = Duration::from_secs(1);
 /// The connections to other nodes.
 #[derive(Debug)]
 pub(crate) struct Links {
-    peers: Peers,
+    pub(crate) peers: Peers,
     /// Each `HOST:PORT` that is waiting for a DNS lookup to start.
     look_ups: Vec<String>,
     /// The timer for the next dial of each address book entry, if one is scheduled.
@@ -90,53 +90,14 @@ impl Links {
         self.drive_bootstrap(connections);
     }
 
-    /// Passes the replica's log progress, and the highest boot number and log index that it has observed for
-    /// other members, to [`Peers`].
-    pub(crate) fn set_status(
-        &mut self,
-        now: Instant,
-        last_index: LogIndex,
-        committed: LogIndex,
-        has_leader: bool,
-        high_water_mark: Vec<(Member, HighWaterMark)>,
-    ) {
-        self.peers.set_has_leader(now, has_leader);
-        self.peers.set_last_index(last_index);
-        self.peers.set_committed(committed);
-        for (node, high_water_mark) in high_water_mark {
-            self.peers.on_high_water_mark(node, high_water_mark);
-        }
-    }
-
-    /// Returns the connection that is the link to `node`.
-    pub(crate) fn link(&self, node: Member) -> Option<ConnectionId> {
-        self.peers.link(node)
-    }
-
-    /// Returns the verified connections to other nodes.
-    pub(crate) fn connections(&self) -> impl Iterator<Item = ConnectionId> {
-        self.peers.connections()
-    }
-
     pub(crate) fn round_trips(&self) -> &RoundTrips {
         &self.round_trips
-    }
-
-    /// Returns whether this node still has to rule out that its data directory was cloned from a running
-    /// node.
-    pub(crate) fn may_be_clone(&mut self, now: Instant) -> bool {
-        self.peers.may_be_clone(now)
     }
 
     /// Describes what this node is waiting for before it can join or bootstrap a cluster.
     pub(crate) fn waiting_for(&self) -> String {
         let waiting = self.peers.waiting();
         waiting.map_or_else(|| "the cluster is being bootstrapped".to_owned(), |waiting| waiting.to_string())
-    }
-
-    /// Returns the rejection to send on a connection that has timed out, if [`Peers`] knows the reason.
-    pub(crate) fn rejection_of_overdue(&self, id: ConnectionId) -> Option<Reject> {
-        self.peers.rejection_of_overdue(id)
     }
 
     /// Runs the effects that [`Peers`] has queued, which may queue more. Returns whether there were any.
@@ -315,11 +276,6 @@ impl Links {
     pub(crate) fn on_redial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
         self.redials[entry] = None;
         self.peers.on_dial_timer(connections.now(), entry);
-    }
-
-    /// Handles the end of the pause before the next dial-back to `entry`.
-    pub(crate) fn on_dial_back_timer(&mut self, now: Instant, entry: usize) {
-        self.peers.on_dial_back_timer(now, entry);
     }
 
     /// Checks whether a non-blocking connect has finished. If it succeeded, queues this node's hello or its

@@ -256,7 +256,7 @@ impl Peers {
     /// before this node has a cluster, and while it checks whether it is a clone.
     #[must_use]
     pub fn hint_if_unresponsive(&self) -> Option<&'static str> {
-        match self.view.has_leader() {
+        match self.view.has_leader {
             _ if !self.is_member() || self.clone_check.is_in_doubt() => None,
             true => Some("retrying"),
             false => {
@@ -311,8 +311,8 @@ impl Peers {
     /// Sets whether this node knows of a leader. After losing the leader, searches for unresponsive members
     /// at other addresses.
     pub fn set_has_leader(&mut self, now: Instant, has_leader: bool) {
-        let has_lost_leader = self.view.has_leader() && !has_leader;
-        self.view.set_has_leader(has_leader);
+        let has_lost_leader = self.view.has_leader && !has_leader;
+        self.view.has_leader = has_leader;
         if has_lost_leader {
             let unresponsive = self.book.iter().filter(|dialler| dialler.seen() == ProbeResult::NoResponse);
             let ids: Vec<NodeId> = unresponsive.flat_map(Dialler::noted).copied().collect();
