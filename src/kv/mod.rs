@@ -391,7 +391,7 @@ impl StateMachine {
         if let Operation::Txn(txn) = &write.operation {
             *work_bytes += txn::fixed_work_bytes(txn);
         }
-        let mut budget = Budget::new();
+        let mut budget = Budget::default();
         let outcome = txn::outcome(&self.keyspace, &write.operation, receipt, &mut budget);
         *work_bytes += budget.work_bytes();
         Some(Recorded { revision, outcome })

@@ -8,7 +8,7 @@ use log::warn;
 const LINE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Timing state and statistics for the turns of the event loop.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Turns {
     heartbeat: Duration,
     /// When the current turn began, which is when its poll returned.
@@ -26,15 +26,7 @@ impl Turns {
     /// Creates a tracker that counts a turn as long if it takes more than `heartbeat`.
     #[must_use]
     pub(super) fn new(heartbeat: Duration, now: Instant) -> Self {
-        Self {
-            heartbeat,
-            began: now,
-            wake: Instant::MAX,
-            is_stalled: false,
-            durations: Histogram::default(),
-            long: 0,
-            last_line: None,
-        }
+        Self { heartbeat, began: now, wake: Instant::MAX, ..Self::default() }
     }
 
     /// Returns the histogram of turn durations.

@@ -111,7 +111,7 @@ impl Keyspace {
         work_bytes: &mut u64,
     ) -> Result<RangeResult, StoreError> {
         super::check::check_range(range)?;
-        let mut budget = Budget::new().limited_to(max_bytes);
+        let mut budget = Budget::default().limited_to(max_bytes);
         let page = self.view(range.revision, readable)?.range(range, PageLimits::STANDARD, &mut budget);
         *work_bytes += budget.work_bytes();
         page

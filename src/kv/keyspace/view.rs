@@ -52,10 +52,6 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    pub(crate) fn new() -> Self {
-        Self::default()
-    }
-
     /// Returns this budget with a limit on the size of the result, in bytes.
     pub(crate) fn limited_to(self, max_bytes: usize) -> Self {
         Self { max_result_bytes: Some(max_bytes), ..self }

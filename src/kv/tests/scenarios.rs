@@ -215,7 +215,7 @@ fn forged_retry_reveals_no_pair_outside_its_own_keys() {
     driver.put("secret", "new");
     let receipt = driver.state.sessions.recorded(&write).unwrap().clone();
     let forged = Operation::Txn(Txn::default().then(Put { previous: true, ..Put::new("mine", "") }));
-    let outcome = txn::outcome(&driver.state.keyspace, &forged, receipt, &mut Budget::new());
+    let outcome = txn::outcome(&driver.state.keyspace, &forged, receipt, &mut Budget::default());
     let results = vec![OpResult::Put { previous: None }];
     assert_eq!(outcome, Outcome::Txn(TxnResult { succeeded: true, results }));
 }

@@ -60,7 +60,7 @@ pub(crate) struct Plan {
 impl Plan {
     /// Returns a plan with a single step.
     pub(crate) fn of(step: Step) -> Self {
-        Self { steps: SmallVec::from_buf([step]), budget: Budget::new() }
+        Self { steps: SmallVec::from_buf([step]), budget: Budget::default() }
     }
 
     /// Returns whether the plan changes a key, and so creates a revision.
@@ -92,7 +92,7 @@ impl Plan {
         check_lease: &mut dyn FnMut(LeaseId) -> Result<(), StoreError>,
     ) -> (Self, Summary) {
         let (plan, trace, deleted) = (Self::default(), Vec::new(), Spans::default());
-        let (budget, range_error) = (Budget::new(), None);
+        let (budget, range_error) = (Budget::default(), None);
         let mut planner = Planner { keyspace, check_lease, plan, trace, deleted, budget, range_error };
         let planned = planner.txn(txn).and_then(|()| planner.range_error.map_or(Ok(()), Err));
         let budget = planner.budget;
@@ -111,7 +111,7 @@ impl Plan {
     /// Plans the end of a lease that is revoked or has expired, which deletes its keys in key order.
     pub(crate) fn end_lease(leases: &Leases, id: LeaseId) -> Self {
         let delete = leases.keys(id).next().map(|_| Step::DeleteLeased(id));
-        Self { steps: delete.into_iter().chain([Step::RemoveLease(id)]).collect(), budget: Budget::new() }
+        Self { steps: delete.into_iter().chain([Step::RemoveLease(id)]).collect(), budget: Budget::default() }
     }
 
     /// Plans a compaction, which fails if `revision` is in the future, or not after an earlier compaction.

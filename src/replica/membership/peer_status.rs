@@ -27,7 +27,7 @@ use crate::replica::transport::Transport;
 const REPEATED_AFTER_HEARTBEATS: u32 = 10;
 
 /// Decides when to send this node's status, and to which peers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Announcements {
     /// The boot number of this process, which increases each time the node starts.
     boot: BootNumber,
@@ -43,13 +43,7 @@ pub(super) struct Announcements {
 
 impl Announcements {
     pub(super) fn new(boot: BootNumber) -> Self {
-        Self {
-            boot,
-            last_sent: None,
-            sent_at: Instant::ZERO,
-            sent_progress_version: 0,
-            newcomers: BTreeSet::new(),
-        }
+        Self { boot, ..Self::default() }
     }
 
     pub(super) fn on_link_up(&mut self, peer: Member) {

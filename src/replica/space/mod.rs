@@ -47,7 +47,7 @@ const LEASE_MARGIN_DIVISOR: u64 = 4;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// The free disk space and memory of this node and its peers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Space {
     /// Whether writes to this disk are synced. Only reported in `status`.
     fsync: bool,
@@ -74,19 +74,7 @@ pub(super) struct Space {
 
 impl Space {
     pub(super) fn new(fsync: bool, segment_bytes: u64, memory_bytes: u64, max_data_bytes: u64) -> Self {
-        Self {
-            fsync,
-            segment_bytes,
-            disk_space: DiskSpace::default(),
-            quota: QuotaState::new(memory_bytes, max_data_bytes),
-            peers: PeerReports::default(),
-            looked_at: None,
-            taken_bytes: [0; 2],
-            lease_bytes: [0; 2],
-            last_transfer: None,
-            no_segment_until: None,
-            is_too_full_for_spare: false,
-        }
+        Self { fsync, segment_bytes, quota: QuotaState::new(memory_bytes, max_data_bytes), ..Self::default() }
     }
 
     pub(super) fn disk_space(&self) -> DiskSpace {

@@ -34,7 +34,7 @@ const MIN_HISTORY_BYTES: u64 = 1 << 20;
 const LOG_PAUSE: Duration = Duration::from_secs(1);
 
 /// This node's memory, and the progress of its changes to the storage limits.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct QuotaState {
     memory_bytes: u64,
     capacity: Capacity,
@@ -51,15 +51,8 @@ pub(super) struct QuotaState {
 
 impl QuotaState {
     pub(super) fn new(memory_bytes: u64, max_data_bytes: u64) -> Self {
-        Self {
-            memory_bytes,
-            capacity: Capacity { max_data_bytes, ..Capacity::default() },
-            needed_bytes: 0,
-            is_check_due: true,
-            proposed: (Term::ZERO, LogIndex::ZERO),
-            was_full: false,
-            next_log_at: Instant::ZERO,
-        }
+        let capacity = Capacity { max_data_bytes, ..Capacity::default() };
+        Self { memory_bytes, capacity, is_check_due: true, ..Self::default() }
     }
 
     pub(super) fn on_peer_report(&mut self) {

@@ -9,7 +9,7 @@ use kvstore_core::wire::peer::Message;
 pub(super) use responses::{Header, Responder, Responses, Waiter, busy};
 
 /// An opaque id for a client connection, assigned by the server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientConnection(pub u64);
 
 impl ClientConnection {

@@ -55,7 +55,7 @@ impl Interval {
 /// A set of ids for each interval.
 ///
 /// Invariants: no set is empty, and the heights of a node's children differ by at most 1.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct RangeIndex<Id> {
     root: Tree<Id>,
 }
@@ -73,12 +73,6 @@ struct Node<Id> {
     height: u8,
     /// The highest end of any interval in this subtree.
     furthest: End,
-}
-
-impl<Id> Default for RangeIndex<Id> {
-    fn default() -> Self {
-        Self { root: None }
-    }
 }
 
 impl<Id: Ord> RangeIndex<Id> {

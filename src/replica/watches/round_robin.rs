@@ -5,16 +5,10 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 /// A set that yields its members in cyclic order. Unlike a queue, it holds each member at most once and can
 /// remove any of them cheaply.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct RoundRobin<T> {
     members: BTreeSet<T>,
     last: Option<T>,
-}
-
-impl<T> Default for RoundRobin<T> {
-    fn default() -> Self {
-        Self { members: BTreeSet::new(), last: None }
-    }
 }
 
 impl<T: Copy + Ord> RoundRobin<T> {

@@ -34,7 +34,7 @@ pub(super) enum Ending {
 /// Invariants:
 /// - A watch is either *waiting* in the node's index, or listed in `behind` with its cursor's position.
 /// - A watch that is behind is in either `fresh` or `runnable`, unless it needs credit.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Subscriber {
     client: ClientConnection,
     account: Account,
@@ -60,21 +60,7 @@ pub(super) struct Subscriber {
 
 impl Subscriber {
     pub(super) fn new(client: ClientConnection, account: Account) -> Self {
-        Self {
-            client,
-            account,
-            cursors: BTreeMap::new(),
-            behind: BTreeSet::new(),
-            fresh: RoundRobin::default(),
-            fresh_turns: 0,
-            runnable: RoundRobin::default(),
-            ending: None,
-            is_notice_due: false,
-            progress_requests: Vec::new(),
-            late_notices: 0,
-            sweep_from: None,
-            swept_at: Revision(0),
-        }
+        Self { client, account, ..Self::default() }
     }
 
     pub(super) fn account(&self) -> Account {

@@ -87,7 +87,7 @@ const LEAST_WRITE_BYTES: u64 = 4 << 10;
 const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
 
 /// The state of a client connection that has completed the protocol handshake.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ClientState {
     /// The identity in the client's certificate, or `None` on a plain-text connection.
     identity: Option<Identity>,
@@ -117,13 +117,8 @@ impl ClientState {
             account: Account::of(identity.as_ref()),
             identity,
             active_at: now,
-            unanswered: 0,
-            withheld: VecDeque::new(),
-            withheld_bytes: 0,
-            input_bytes: 0,
             input_since: now,
-            output_bytes: 0,
-            stream_window: StreamWindow::default(),
+            ..Self::default()
         }
     }
 
