@@ -34,9 +34,15 @@ impl Exposition {
         writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}").expect(NO_ERROR);
     }
 
-    /// Writes a metric family that has one unlabelled sample.
-    pub fn single(&mut self, kind: &str, name: &str, help: &str, value: impl Display) {
-        self.family(kind, name, help);
+    /// Writes a gauge that has one sample and no labels.
+    pub fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
+        self.family("gauge", name, help);
+        self.sample("", value);
+    }
+
+    /// Writes a counter that has one sample and no labels.
+    pub fn counter(&mut self, name: &str, help: &str, value: impl Display) {
+        self.family("counter", name, help);
         self.sample("", value);
     }
 
@@ -67,12 +73,7 @@ impl Exposition {
     #[must_use]
     pub fn finish(mut self) -> String {
         self.prefix = "process_";
-        self.single(
-            "counter",
-            "cpu_seconds_total",
-            "CPU time used by this process.",
-            processor_time().as_secs_f64(),
-        );
+        self.counter("cpu_seconds_total", "CPU time used by this process.", processor_time().as_secs_f64());
         for (name, help, value) in [
             ("resident_memory_bytes", "Resident memory of this process.", resident_bytes()),
             ("open_fds", "Open file descriptors of this process.", open_descriptors()),

@@ -37,33 +37,28 @@ pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     let expires =
         status.security.certificate_expires.map_or("+Inf".to_owned(), |expires| expires.to_string());
     let help = "When the node's certificate or a CA in its chain expires, in seconds since 1970.";
-    out.single("gauge", "certificate_expiry_timestamp_seconds", help, expires);
+    out.gauge("certificate_expiry_timestamp_seconds", help, expires);
     out.family("gauge", "build_info", "Always 1. The label gives the running version.");
     out.sample_of("version", &status.version, 1);
     let help = "Memory that this process may use: the machine's, its cgroup's limit, or --max-memory-bytes.";
-    out.single("gauge", "memory_limit_bytes", help, node.replica.memory_bytes());
+    out.gauge("memory_limit_bytes", help, node.replica.memory_bytes());
     out.finish()
 }
 
 fn consensus<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
     let is_leader = status.role == RoleName::Leader;
     let counters = node.replica.counters();
-    out.single(
-        "gauge",
-        "has_leader",
-        "1 if this node knows the leader, else 0.",
-        u8::from(status.leader.is_some()),
-    );
-    out.single("gauge", "is_leader", "1 if this node is the leader, else 0.", u8::from(is_leader));
-    out.single("gauge", "term", "Current Raft term of this node.", status.term);
+    out.gauge("has_leader", "1 if this node knows the leader, else 0.", u8::from(status.leader.is_some()));
+    out.gauge("is_leader", "1 if this node is the leader, else 0.", u8::from(is_leader));
+    out.gauge("term", "Current Raft term of this node.", status.term);
     let help = "Times this node learned of a new leader, including a leader re-elected in a new term.";
-    out.single("counter", "leader_changes_total", help, counters.leader_changes);
+    out.counter("leader_changes_total", help, counters.leader_changes);
     out.family("counter", "elections_total", "Elections that this node started, by cause.");
     for (cause, count) in &counters.elections {
         out.sample_of("cause", cause, count);
     }
-    out.single("gauge", "commit_index", "Index of the last log entry known to be committed.", status.commit);
-    out.single("gauge", "applied_index", "Index of the last applied log entry.", status.applied);
+    out.gauge("commit_index", "Index of the last log entry known to be committed.", status.commit);
+    out.gauge("applied_index", "Index of the last applied log entry.", status.applied);
 }
 
 /// The families have samples only while the cluster follows another store.
@@ -100,18 +95,13 @@ fn durations<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     out.histogram("", &counters.syncs);
     out.family("histogram", "turn_duration_seconds", "Duration of each event loop turn.");
     out.histogram("", node.turn_durations);
-    out.single(
-        "counter",
-        "long_turns_total",
-        "Event loop turns longer than the heartbeat interval.",
-        node.long_turns,
-    );
+    out.counter("long_turns_total", "Event loop turns longer than the heartbeat interval.", node.long_turns);
 }
 
 fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let (local, configuration) = (node.replica.raft().config().member, node.replica.configuration());
     let voters: Vec<Member> = configuration.into_iter().flat_map(Configuration::voters).collect();
-    out.single("gauge", "voters", "Number of voting members.", voters.len());
+    out.gauge("voters", "Number of voting members.", voters.len());
     let help = "Additional voter failures the cluster can tolerate, as seen by this node. Negative without a \
          majority.";
     out.family("gauge", "tolerated_failures", help);
@@ -120,7 +110,7 @@ fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
         out.sample("", connected as i64 - (voters.len() / 2 + 1) as i64);
     }
     let is_joining = configuration.is_none_or(|configuration| is_joining(configuration, local));
-    out.single("gauge", "is_joining", "1 while this node is still joining, else 0.", u8::from(is_joining));
+    out.gauge("is_joining", "1 while this node is still joining, else 0.", u8::from(is_joining));
 }
 
 fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
@@ -151,27 +141,22 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
 
 fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
     let (replica, state) = (node.replica, node.replica.state());
-    out.single("gauge", "log_bytes", "Size of the log since the latest snapshot.", replica.log_bytes());
-    out.single("gauge", "snapshot_bytes", "Size of the latest snapshot.", replica.snapshot_bytes());
-    out.single("gauge", "keys", "Number of stored keys.", state.key_count());
-    out.single("gauge", "data_bytes", "Total size of the stored keys and values.", state.data_bytes());
+    out.gauge("log_bytes", "Size of the log since the latest snapshot.", replica.log_bytes());
+    out.gauge("snapshot_bytes", "Size of the latest snapshot.", replica.snapshot_bytes());
+    out.gauge("keys", "Number of stored keys.", state.key_count());
+    out.gauge("data_bytes", "Total size of the stored keys and values.", state.data_bytes());
     let quota = &status.quota;
-    out.single(
-        "gauge",
-        "live_bytes",
-        "What the keys, values and leases count towards the quota.",
-        quota.live_bytes,
-    );
-    out.single("gauge", "quota_bytes", "The cluster's limit on live data.", quota.quota_bytes);
+    out.gauge("live_bytes", "What the keys, values and leases count towards the quota.", quota.live_bytes);
+    out.gauge("quota_bytes", "The cluster's limit on live data.", quota.quota_bytes);
     let help = "1 while the data is at the quota or a voter is nearly out of memory, else 0.";
-    out.single("gauge", "quota_alarm", help, u8::from(!quota.alarm.is_empty()));
+    out.gauge("quota_alarm", help, u8::from(!quota.alarm.is_empty()));
     // The sample is omitted if the file system does not report its free space.
     out.family("gauge", "disk_free_bytes", "Free space on the data directory's disk.");
     if status.disk.free_bytes < u64::MAX {
         out.sample("", status.disk.free_bytes);
     }
     let help = "Free space needed for a snapshot and the log. With less, the node is low on space.";
-    out.single("gauge", "disk_reserve_bytes", help, status.disk.reserve_bytes);
+    out.gauge("disk_reserve_bytes", help, status.disk.reserve_bytes);
     let help = "When a client last reported a complete backup to this process, in seconds since 1970.";
     out.family("gauge", "last_backup_timestamp_seconds", help);
     if let Some(at) = replica.counters().last_backup {
@@ -183,30 +168,20 @@ fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeSt
 fn history<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let state = node.replica.state();
     let history = state.history();
-    out.single("gauge", "revision", "Current revision of the store.", state.revision());
-    out.single("gauge", "oldest_revision", "Oldest revision that can be read or watched.", history.oldest);
-    out.single("gauge", "history_bytes", "Size of the history.", history.bytes);
-    out.single(
-        "gauge",
-        "history_max_bytes",
-        "Size above which old revisions are dropped.",
-        history.max_bytes,
-    );
+    out.gauge("revision", "Current revision of the store.", state.revision());
+    out.gauge("oldest_revision", "Oldest revision that can be read or watched.", history.oldest);
+    out.gauge("history_bytes", "Size of the history.", history.bytes);
+    out.gauge("history_max_bytes", "Size above which old revisions are dropped.", history.max_bytes);
     let age = Duration::from_millis(history.age_ms).as_secs_f64();
-    out.single("gauge", "history_age_seconds", "Age of the oldest change in the history.", age);
+    out.gauge("history_age_seconds", "Age of the oldest change in the history.", age);
 }
 
 fn leases<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     let counters = node.replica.counters();
-    out.single("gauge", "leases", "Number of leases.", node.replica.state().leases().len());
+    out.gauge("leases", "Number of leases.", node.replica.state().leases().len());
     let help = "Successful lease renewals that this node applied.";
-    out.single("counter", "lease_renewals_total", help, counters.lease_renewals);
-    out.single(
-        "counter",
-        "leases_expired_total",
-        "Lease expiries that this node applied.",
-        counters.leases_expired,
-    );
+    out.counter("lease_renewals_total", help, counters.lease_renewals);
+    out.counter("leases_expired_total", "Lease expiries that this node applied.", counters.leases_expired);
 }
 
 fn clients<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
@@ -216,7 +191,7 @@ fn clients<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     out.family("counter", "responses_total", "Responses to clients, by result.");
     counts.responses().for_each(|(result, count)| out.sample_of("result", result, count));
     let watches = node.replica.watch_counters();
-    out.single("counter", "watch_events_total", "Events sent to watches.", watches.events);
+    out.counter("watch_events_total", "Events sent to watches.", watches.events);
     let help = "Watches ended because they fell behind the history or this node was cut off.";
-    out.single("counter", "watches_ended_total", help, watches.ended);
+    out.counter("watches_ended_total", help, watches.ended);
 }

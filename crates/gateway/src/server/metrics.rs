@@ -178,46 +178,25 @@ pub(super) fn render(
     let mut out = Exposition::new("");
     out.family("gauge", "kv_gateway_build_info", "The version of the gateway.");
     out.sample_of("version", env!("CARGO_PKG_VERSION"), 1);
-    for (name, help, value) in [
-        ("kv_gateway_connections", "Open connections from callers.", connections.open),
-        ("kv_gateway_held_bytes", "Memory held by requests and unsent responses.", connections.held_bytes),
-        ("kv_gateway_calls_in_flight", "Calls that wait for the cluster.", service.calls_in_flight),
-        ("kv_gateway_unsent_bytes", "Requests that wait to be written to the nodes.", service.unsent_bytes),
-        ("kv_gateway_watch_streams", "Open watch streams.", service.watch_streams),
-        ("kv_gateway_watches", "Watches on all streams.", service.watches),
-        (
-            "etcd_server_has_leader",
-            "1 if the cluster has a reachable leader.",
-            usize::from(service.has_leader),
-        ),
-    ] {
-        out.single("gauge", name, help, value);
-    }
-    for (name, help, value) in [
-        (
-            "kv_gateway_evicted_connections_total",
-            "Connections closed to stay within a limit.",
-            connections.evicted,
-        ),
-        (
-            "etcd_server_leader_changes_seen_total",
-            "Terms in which a leader has responded.",
-            service.leader_changes,
-        ),
-        (
-            "etcd_server_proposals_failed_total",
-            "Writes that were not confirmed in time.",
-            service.failed_writes,
-        ),
-    ] {
-        out.single("counter", name, help, value);
-    }
-    for (name, help, value) in [
-        ("etcd_server_quota_backend_bytes", "The cluster's quota.", service.quota_bytes),
-        ("etcd_mvcc_db_total_size_in_bytes", "The data that counts towards the quota.", service.live_bytes),
-    ] {
-        out.single("gauge", name, help, value);
-    }
+    out.gauge("kv_gateway_connections", "Open connections from callers.", connections.open);
+    let help = "Memory held by requests and unsent responses.";
+    out.gauge("kv_gateway_held_bytes", help, connections.held_bytes);
+    out.gauge("kv_gateway_calls_in_flight", "Calls that wait for the cluster.", service.calls_in_flight);
+    let help = "Requests that wait to be written to the nodes.";
+    out.gauge("kv_gateway_unsent_bytes", help, service.unsent_bytes);
+    out.gauge("kv_gateway_watch_streams", "Open watch streams.", service.watch_streams);
+    out.gauge("kv_gateway_watches", "Watches on all streams.", service.watches);
+    let help = "1 if the cluster has a reachable leader.";
+    out.gauge("etcd_server_has_leader", help, usize::from(service.has_leader));
+    let help = "Connections closed to stay within a limit.";
+    out.counter("kv_gateway_evicted_connections_total", help, connections.evicted);
+    let help = "Terms in which a leader has responded.";
+    out.counter("etcd_server_leader_changes_seen_total", help, service.leader_changes);
+    let help = "Writes that were not confirmed in time.";
+    out.counter("etcd_server_proposals_failed_total", help, service.failed_writes);
+    out.gauge("etcd_server_quota_backend_bytes", "The cluster's quota.", service.quota_bytes);
+    let help = "The data that counts towards the quota.";
+    out.gauge("etcd_mvcc_db_total_size_in_bytes", help, service.live_bytes);
     let help = "When the first certificate of each kind expires, in seconds since 1970.";
     out.family("gauge", "kv_gateway_certificate_expiry_timestamp_seconds", help);
     for (kind, expiry) in certificates {
