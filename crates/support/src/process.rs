@@ -37,6 +37,14 @@ pub fn has_huge_pages() -> bool {
         && !read("/proc/self/status").contains("THP_enabled:\t0")
 }
 
+/// Returns whether this process ignores `signal`.
+pub fn ignores_signal(signal: i32) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
+}
+
 /// Returns the number of open file descriptors, or `None` if `/proc` cannot be read.
 pub(super) fn open_descriptors() -> Option<u64> {
     const DIRECTORY: &str = "/proc/self/fd";

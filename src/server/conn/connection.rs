@@ -164,19 +164,13 @@ pub(crate) enum CloseCause {
     Frame(#[from] FrameError),
     /// This node rejects the remote end and sends it the reason.
     #[error("{}", .0.message)]
-    Rejecting(Reject),
+    Rejecting(#[from] Reject),
     /// The remote end has rejected this node.
     #[error("refused")]
     Rejected,
     /// This node closed the connection for the given reason, which is only logged.
     #[error("{0}")]
     Local(&'static str),
-}
-
-impl From<Reject> for CloseCause {
-    fn from(rejection: Reject) -> Self {
-        Self::Rejecting(rejection)
-    }
 }
 
 impl CloseCause {

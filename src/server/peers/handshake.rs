@@ -163,10 +163,6 @@ impl Peers {
         Ok(())
     }
 
-    pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> Result<(), Reject> {
-        link_rules::may_link(&self.view, &self.book, &self.clone_check, hello, entry)
-    }
-
     /// Adds a verified connection to the link table and chooses the node's link. Then sends any configuration
     /// or hello that is now due, and bootstraps a cluster if that has become possible.
     fn accept(&mut self, now: Instant, connection: ConnectionId, handshaken: EstablishedConnection) {

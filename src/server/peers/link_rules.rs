@@ -5,39 +5,36 @@ use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
 
+use super::Peers;
 use super::address_book::AddressBook;
-use super::clone_check::CloneCheck;
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
 
-/// Checks that the sender of `hello` may connect as a peer. `entry` is the address book entry that this node
-/// dialled, if any.
-pub(super) fn may_link(
-    view: &ClusterView,
-    book: &AddressBook,
-    clone_check: &CloneCheck,
-    hello: &PeerHello,
-    entry: Option<usize>,
-) -> Result<(), Reject> {
-    if hello.node == view.local_id() {
-        let message =
-            format!("id {} is already used by this node; give each node a different --id", hello.node);
-        return Err(Reject::new(RejectReason::DuplicateId, message));
+impl Peers {
+    /// Checks that the sender of `hello` may connect as a peer. `entry` is the address book entry that this node
+    /// dialled, if any.
+    pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> Result<(), Reject> {
+        let Self { view, book, clone_check, .. } = self;
+        if hello.node == view.local_id() {
+            let message =
+                format!("id {} is already used by this node; give each node a different --id", hello.node);
+            return Err(Reject::new(RejectReason::DuplicateId, message));
+        }
+        if clone_check.is_confirmed() {
+            return Err(rejection_as_stale(view));
+        }
+        belongs(view, book, hello, entry)?;
+        // Accept an unknown node only while there is no leader. The node could be a removed one that is still in
+        // `--peers` and falsely claims to have joined recently. With a leader, the risk is unnecessary:
+        // replication will show who the members are.
+        let (member, membership) = (hello.member(), view.membership());
+        let is_known = membership.has(member) || membership.vouched.contains(&member);
+        if view.is_member() && view.has_leader && !is_known {
+            return Err(not_known_yet(member));
+        }
+        view.check_no_rollback(hello)?;
+        entry.map_or(Ok(()), |entry| check_dialled(view, book, entry, member, &hello.advertise))
     }
-    if clone_check.is_confirmed() {
-        return Err(rejection_as_stale(view));
-    }
-    belongs(view, book, hello, entry)?;
-    // Accept an unknown node only while there is no leader. The node could be a removed one that is still in
-    // `--peers` and falsely claims to have joined recently. With a leader, the risk is unnecessary:
-    // replication will show who the members are.
-    let (member, membership) = (hello.member(), view.membership());
-    let is_known = membership.has(member) || membership.vouched.contains(&member);
-    if view.is_member() && view.has_leader && !is_known {
-        return Err(not_known_yet(member));
-    }
-    view.check_no_rollback(hello)?;
-    entry.map_or(Ok(()), |entry| check_dialled(view, book, entry, member, &hello.advertise))
 }
 
 /// Checks that the sender of `hello` belongs to this node's cluster, if there is one, and supports the

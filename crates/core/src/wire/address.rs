@@ -26,7 +26,7 @@ pub fn parse(text: &str, local_host: &str) -> Option<String> {
 /// Brackets around an IPv6 address are optional.
 #[must_use]
 pub fn join(host: &str, port: u16) -> Option<String> {
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    let bare = bare(host);
     let in_brackets = format!("[{bare}]:{port}");
     if port == 0 {
         None

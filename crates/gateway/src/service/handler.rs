@@ -3,7 +3,9 @@
 use std::ops::ControlFlow;
 
 use kvstore_client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
-use kvstore_client::{Error, LeaseId, NodeId, Op, OpResult, Operation, Outcome, Revision, Txn, TxnResult};
+use kvstore_client::{
+    Error, LeaseId, NodeId, Op, OpResult, Operation, Outcome, Range, Revision, Txn, TxnResult,
+};
 use kvstore_core::types::account::Caller;
 
 use super::cluster::{Cluster, NodeRequest};
@@ -73,25 +75,16 @@ pub(super) enum WriteMethod {
 impl Handler {
     /// Checks and translates a request.
     pub(super) fn new(request: Request, caller: Caller, max_txn_ops: usize) -> Result<Self, Status> {
+        let is_streamed = matches!(request, Request::RangeStream(_));
+        let read = |is_serializable, range: Range| {
+            let request_bytes = range.keys.payload_bytes();
+            Self::Read { pager: Pager::range(range), is_serializable, is_streamed, request_bytes }
+        };
         let write = |method, operation| Self::Write { method, operation };
         Ok(match request {
-            Request::Range(request) => {
-                let (is_serializable, range) = (request.serializable, kv::range(request)?);
-                Self::Read {
-                    request_bytes: range.keys.payload_bytes(),
-                    pager: Pager::range(range),
-                    is_serializable,
-                    is_streamed: false,
-                }
-            }
+            Request::Range(request) => read(request.serializable, kv::range(request)?),
             Request::RangeStream(RangeStreamRequest(request)) => {
-                let (is_serializable, range) = (request.serializable, kv::streamed_range(request)?);
-                Self::Read {
-                    request_bytes: range.keys.payload_bytes(),
-                    pager: Pager::range(range),
-                    is_serializable,
-                    is_streamed: true,
-                }
+                read(request.serializable, kv::streamed_range(request)?)
             }
             Request::Put(request) => write(WriteMethod::Put, kv::put_operation(kv::put(&request)?)),
             Request::DeleteRange(request) => write(

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
+use kvstore_support::process::ignores_signal;
 use kvstore_support::terminal::pid_one;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -51,9 +52,5 @@ impl PartialFile {
 /// Returns the common termination signals, except those that this process was started to ignore (such as
 /// SIGHUP under `nohup`).
 fn deadly_signals() -> Vec<i32> {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    let is_deadly = |signal: &i32| ignored & (1 << (signal - 1)) == 0;
-    [SIGHUP, SIGINT, SIGQUIT, SIGTERM].into_iter().filter(is_deadly).collect()
+    [SIGHUP, SIGINT, SIGQUIT, SIGTERM].into_iter().filter(|signal| !ignores_signal(*signal)).collect()
 }

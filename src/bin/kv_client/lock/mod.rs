@@ -19,9 +19,10 @@ use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use std::{env, fs, io, thread};
+use std::{env, io, thread};
 
 use kvstore::client::{Client, Deadline, Error, Lock};
+use kvstore_support::process::ignores_signal;
 use kvstore_support::terminal::{pid_one, print_error, shell_word, with_hint};
 use rustix::process::{Signal, getpid, kill_process};
 use signal_hook::iterator::Signals;
@@ -164,7 +165,8 @@ fn acquire(
 /// Starts a thread that turns SIGCHLD and the forwarded signals into events.
 fn receive_signals(events: Sender<Event>) -> io::Result<()> {
     // A handler would undo `nohup`, both for this process and for the command.
-    let forwarded = FORWARDED.into_iter().filter(|signal| *signal != Signal::HUP || !is_ignored(*signal));
+    let forwarded =
+        FORWARDED.into_iter().filter(|signal| *signal != Signal::HUP || !ignores_signal(signal.as_raw()));
     let mut signals = Signals::new(forwarded.chain([Signal::CHILD]).map(Signal::as_raw))?;
     pid_one::stop_exiting_on_signal();
     thread::Builder::new().name("signals".into()).spawn(move || {
@@ -172,12 +174,4 @@ fn receive_signals(events: Sender<Event>) -> io::Result<()> {
         _ = signals.try_for_each(|signal| events.send(Event::Signal(signal)));
     })?;
     Ok(())
-}
-
-/// Returns whether this process ignores `signal`.
-fn is_ignored(signal: Signal) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
 }

@@ -6,11 +6,11 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use kvstore_net::tls::{Certificate, Revoked};
+use kvstore_net::tls::{Certificate, Revoked, unix_now};
 use tempfile::{Builder, NamedTempFile};
 
 use super::ca::{ClusterCa, NewCertificate};
-use super::issued::{self, IssuedCertificate, now};
+use super::issued::{self, IssuedCertificate};
 
 /// The file that holds the CA's private key and certificate.
 pub(super) const CA_FILE_NAME: &str = "authority.pem";
@@ -82,7 +82,7 @@ impl CertsDirectory {
         let (mut issued, revoked) = (self.issued()?, self.revoked()?);
         issued.retain(|issued| {
             let Certificate { expires, serial, .. } = &issued.certificate;
-            issued.name() == name && *expires > now() && !revoked.has(serial)
+            issued.name() == name && *expires > unix_now() && !revoked.has(serial)
         });
         Ok(issued)
     }
@@ -163,7 +163,8 @@ impl CertsDirectory {
         lines.extend(new.map(|issued| Revoked::line(&issued.certificate.serial, &issued.name())));
         // Drop expired certificates from the revocation list only when it is full. An expired certificate
         // cannot open new connections, but it may still have open ones that revocation must close.
-        let expired = known.iter().map(|issued| &issued.certificate).filter(|known| known.expires < now());
+        let expired =
+            known.iter().map(|issued| &issued.certificate).filter(|known| known.expires < unix_now());
         let is_over = |line: &String| expired.clone().any(|known| line.starts_with(&known.serial));
         while lines.len() > Revoked::MAX {
             let oldest = lines.iter().position(is_over).with_context(|| {

@@ -1,7 +1,7 @@
 //! Parses the certificates that `kvstore certs` has issued.
 
 use std::net::IpAddr;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use kvstore_core::types::identity::{Identity, Permission, Principal};
 use kvstore_net::tls::Certificate;
@@ -80,10 +80,4 @@ pub(super) fn read(pem: &str) -> anyhow::Result<Vec<IssuedCertificate>> {
 fn address(bytes: &[u8]) -> Option<String> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_string())
-}
-
-/// Returns the current time in seconds since the Unix epoch.
-pub(super) fn now() -> i64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    0_i64.saturating_add_unsigned(now.as_secs())
 }

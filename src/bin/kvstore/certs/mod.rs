@@ -14,11 +14,11 @@ use anyhow::{Context, bail, ensure};
 use ca::{ClusterCa, LONG_LIFE, NODE_NAME};
 use clap::{Args, Subcommand};
 use folder::{CA_FILE_NAME, CertsDirectory, PUBLIC_CA_FILE_NAME};
-use issued::{IssuedCertificate, name_of, now};
+use issued::{IssuedCertificate, name_of};
 use kvstore_core::types::NodeId;
 use kvstore_core::types::identity::{Identity, IdentityError, Permission, Principal};
 use kvstore_core::wire::address;
-use kvstore_net::tls::{Certificate, NOTICE_SECONDS, Revoked, day};
+use kvstore_net::tls::{Certificate, NOTICE_SECONDS, Revoked, day, unix_now};
 use kvstore_support::terminal::{Part, part_of_list, print_error, stdout, write_table};
 
 use crate::{after_printing, wrong_usage};
@@ -325,7 +325,7 @@ impl CertsFlags {
         let (ca, revoked) = (folder.ca()?, folder.revoked()?);
         let state = |expires: i64, serial: &str| match () {
             () if revoked.has(serial) => "revoked".to_owned(),
-            () if expires < now() => format!("{}, expired", day(expires)),
+            () if expires < unix_now() => format!("{}, expired", day(expires)),
             () => day(expires),
         };
         let own = (ca.expires(), ca.serial());
@@ -398,7 +398,7 @@ impl CertsFlags {
 /// Warns if the CA's certificate expires soon. Nodes and `kv_client` check only the CA's key, but browsers,
 /// curl and metrics collectors also check its expiry.
 fn warn_of_end(ca: &ClusterCa, out: &mut Vec<u8>) -> anyhow::Result<()> {
-    if ca.expires() - now() < NOTICE_SECONDS {
+    if ca.expires() - unix_now() < NOTICE_SECONDS {
         let day = day(ca.expires());
         writeln!(
             out,

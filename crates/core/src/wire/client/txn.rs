@@ -430,12 +430,9 @@ impl OpResult {
     /// Returns the size of the keys and values plus a fixed overhead, which is at least the encoded size.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
-        let with = |pairs: &[KeyValue]| ITEM_BYTES + pairs.iter().map(KeyValue::payload_bytes).sum::<usize>();
         match self {
-            OpResult::Range(range) => range.payload_bytes(),
-            OpResult::Put { previous } => with(previous.as_slice()),
-            OpResult::Delete { previous, .. } => with(previous),
             OpResult::Txn(nested) => nested.payload_bytes(),
+            _ => ITEM_BYTES + self.pairs().iter().map(KeyValue::payload_bytes).sum::<usize>(),
         }
     }
 }

@@ -10,9 +10,10 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
 use kvstore_net::tls::{NOTICE_SECONDS, Revoked, Tls, day, unix_now};
 use kvstore_support::REMINDER_PERIOD;
+use rustls::ServerConfig;
 
-use super::standard::{ClientCas, ServerCertificate, StandardAcceptor};
-use super::{Authentication, Certified, Expiries, ListenerTls, PROTOCOLS, TrustChange, missing, rejected};
+use super::standard::{ClientCas, ServerCertificate, server_config};
+use super::{Authentication, Certified, Expiries, ListenerTls, TrustChange, missing, rejected};
 use crate::reload::Reloading;
 
 /// The options that have the same names and meanings as in etcd.
@@ -80,7 +81,7 @@ impl EtcdTlsFlags {
         });
         let (cas, revoked) = (cas.transpose()?, revoked.transpose()?);
         Ok(Some(EtcdTls {
-            acceptor: acceptor(&certificate, cas.as_ref()),
+            config: server_config(certificate.get(), cas.as_ref().map(Reloading::get)),
             certificate,
             cas,
             revoked,
@@ -98,18 +99,11 @@ pub struct EtcdTls {
     certificate: Reloading<ServerCertificate>,
     cas: Option<Reloading<Arc<ClientCas>>>,
     revoked: Option<Reloading<Revoked>>,
-    acceptor: StandardAcceptor,
+    config: Arc<ServerConfig>,
     /// Whether a certificate's common name identifies a user.
     names_users: bool,
     /// When to look for certificates that expire soon.
     next_reminder: Instant,
-}
-
-fn acceptor(
-    certificate: &Reloading<ServerCertificate>,
-    cas: Option<&Reloading<Arc<ClientCas>>>,
-) -> StandardAcceptor {
-    StandardAcceptor::new(certificate.get(), cas.map(|cas| Arc::clone(cas.get())), &PROTOCOLS)
 }
 
 impl EtcdTls {
@@ -144,7 +138,7 @@ impl ListenerTls for EtcdTls {
             .and_then(|cas| cas.advance(now).map(|previous| !cas.get().trusts_all_of(&previous)));
         let has_new_list = self.revoked.as_mut().and_then(|revoked| revoked.advance(now)).is_some();
         if is_renewed || has_lost_ca.is_some() {
-            self.acceptor = acceptor(&self.certificate, self.cas.as_ref());
+            self.config = server_config(self.certificate.get(), self.cas.as_ref().map(Reloading::get));
         }
         if has_lost_ca.is_some() {
             self.log_trust();
@@ -161,7 +155,7 @@ impl ListenerTls for EtcdTls {
     }
 
     fn accept(&self) -> Tls {
-        self.acceptor.accept()
+        Tls::accept(&self.config)
     }
 
     fn authenticate(&self, tls: &Tls) -> Authentication {

@@ -10,7 +10,7 @@ use kvstore_net::tls::chain::ChainCertificate;
 use kvstore_net::tls::rejection::{self, seconds};
 use kvstore_net::tls::signers::{self, Side};
 use kvstore_net::tls::verifier::{self, record};
-use kvstore_net::tls::{Revoked, Tls, gateway_config, pem, provider};
+use kvstore_net::tls::{Revoked, gateway_config, pem, provider};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{self, CryptoProvider};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime};
@@ -86,28 +86,14 @@ fn read_certificates(text: &[u8]) -> Result<Vec<ChainCertificate>, String> {
     (1..).zip(&blocks.certificates).map(read).collect()
 }
 
-/// Starts TLS on the connections that a gateway accepts.
-#[derive(Debug)]
-pub(super) struct StandardAcceptor(Arc<ServerConfig>);
-
-impl StandardAcceptor {
-    /// Creates an acceptor with the ALPN `protocols`, in order of preference. With `cas`, a handshake fails unless
-    /// the client presents a certificate that they accept. Without, no client is asked for one.
-    #[must_use]
-    pub(super) fn new(
-        certificate: &ServerCertificate,
-        cas: Option<Arc<ClientCas>>,
-        protocols: &[&[u8]],
-    ) -> Self {
-        let clients = cas.map_or::<Arc<dyn ClientCertVerifier>, _>(Arc::new(NoClientAuth), |cas| cas);
-        Self(gateway_config(clients, Arc::new(SingleCertAndKey::from(certificate.key.clone())), protocols))
-    }
-
-    /// Starts TLS on an accepted connection.
-    #[must_use]
-    pub(super) fn accept(&self) -> Tls {
-        Tls::accept(&self.0)
-    }
+/// Returns the configuration of a listener that presents `certificate`. With `cas`, every client must present a
+/// certificate that they accept.
+pub(super) fn server_config(
+    certificate: &ServerCertificate,
+    cas: Option<&Arc<ClientCas>>,
+) -> Arc<ServerConfig> {
+    let clients = cas.map_or::<Arc<dyn ClientCertVerifier>, _>(Arc::new(NoClientAuth), |cas| cas.clone());
+    gateway_config(clients, Arc::new(SingleCertAndKey::from(certificate.key.clone())), &super::PROTOCOLS)
 }
 
 /// The certificates that a server trusts to identify its clients.
