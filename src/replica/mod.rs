@@ -70,6 +70,7 @@ use snapshots::Snapshots;
 use space::Space;
 use time::{ClusterClock, ReplicaTimer, SessionExpiry, Timers};
 use transport::Responses;
+pub(crate) use transport::resource_usage;
 pub use transport::{ClientConnection, Transport};
 pub use watches::WatchCounters;
 use watches::Watches;

@@ -11,7 +11,7 @@ use kvstore_core::wire::hello::ServerHello;
 use kvstore_storage::Disk;
 
 use super::membership::seen_members;
-use super::{Counters, Replica, WatchCounters};
+use super::{Counters, Replica, WatchCounters, resource_usage};
 use crate::kv::StateMachine;
 
 impl<D: Disk> Replica<D> {
@@ -222,14 +222,7 @@ impl<D: Disk> Replica<D> {
             .chain([self.leases.limit()])
             .chain(self.snapshots.downloads.limits())
             .chain([super::retention::limit(&self.state)]);
-        limits
-            .map(|(name, used, limit)| ResourceUsage {
-                name: name.to_owned(),
-                used: used as u64,
-                limit: limit as u64,
-            })
-            .chain(self.state.resources())
-            .collect()
+        limits.map(resource_usage).chain(self.state.resources()).collect()
     }
 
     /// Returns the memory that this node may use, in bytes.

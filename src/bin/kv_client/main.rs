@@ -113,7 +113,7 @@ enum Failure {
     Input(io::Error),
     /// The backup could not be written.
     #[error(transparent)]
-    Backup(BackupError),
+    Backup(#[from] BackupError),
     /// A node sent data that is not a valid snapshot.
     #[error(
         "node {node} sent a damaged snapshot ({cause}): check its log, and take the backup from \

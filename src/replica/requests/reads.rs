@@ -186,6 +186,7 @@ impl Reads {
 
     /// Counts `read` towards the limits, or rejects it if it exceeds them or its client's share of them.
     fn count_in(&mut self, read: &mut PendingRequest) -> Result<(), RequestError> {
+        // Scans that still wait for their read index do not count towards this limit.
         if !self.scans.allows(read) {
             return Err(busy("too many reads that examine many keys are waiting"));
         }

@@ -125,7 +125,7 @@ impl Writes {
         }
     }
 
-    /// Returns the index of an earlier attempt of `write` that is in the log but not yet applied.
+    /// Returns the index of an unapplied entry that contains exactly this write.
     pub(crate) fn find_in_flight(&self, log: &Log, write: &Write) -> Option<LogIndex> {
         let index = *self.in_flight.get(&Self::hint(write)?)?;
         let command = command_of(log.entry(index)?)?;

@@ -55,3 +55,8 @@ pub trait Transport {
         String::new()
     }
 }
+
+/// Converts the name, current usage and maximum of a limit to the form in which the node's status reports them.
+pub(crate) fn resource_usage((name, used, limit): (&str, usize, usize)) -> ResourceUsage {
+    ResourceUsage { name: name.to_owned(), used: used as u64, limit: limit as u64 }
+}

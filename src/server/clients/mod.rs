@@ -36,7 +36,8 @@ use kvstore_core::wire::client::{
 };
 use kvstore_core::wire::frame::{self, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::hello::{ClientHello, Reject};
-use kvstore_core::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, Writer};
+use kvstore_core::wire::layout::to_bytes;
+use kvstore_core::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES};
 use kvstore_net::tls::MAX_RECORD_BYTES;
 use kvstore_net::{ConnectionId, Socket, Stream};
 
@@ -713,11 +714,7 @@ fn held_bytes(response: &Response) -> usize {
         ResponseBody::Written { outcome: Outcome::Mismatch { current: Some(value), .. }, .. } => {
             response.body.payload_bytes() + value.len()
         }
-        ResponseBody::Status(_) | ResponseBody::Members(_) => {
-            let mut encoded = Writer::new();
-            response.encode(&mut encoded);
-            encoded.len()
-        }
+        ResponseBody::Status(_) | ResponseBody::Members(_) => to_bytes(response).len(),
         body => body.payload_bytes(),
     };
     if bytes > SMALL_RESPONSE_BYTES { bytes } else { 0 }

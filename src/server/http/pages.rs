@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::client::RoleName;
 use kvstore_core::wire::hello::MemberAddress;
 use kvstore_core::wire::peer::Message;
 use kvstore_storage::Disk;
@@ -65,7 +64,7 @@ impl Pages {
             HttpRoute::Ready => yes_or_no(self.not_ready_reason(node.replica)),
             HttpRoute::Leading => {
                 // A leader that has not heard from a majority recently may already have been replaced.
-                let is_leader = leads(node.replica) && node.replica.raft().is_sticky(now);
+                let is_leader = node.replica.raft().is_leader() && node.replica.raft().is_sticky(now);
                 yes_or_no((!is_leader).then_some("not leader"))
             }
             HttpRoute::Metrics => HttpResponse::ok(prometheus::CONTENT_TYPE, self.metrics(now, node)),
@@ -141,7 +140,7 @@ impl Pages {
             Some(index) => log.applied() >= index,
             // No other leader has sent entries since startup. A leader has caught up once it applies an entry
             // of its current term.
-            None => leads(replica) && log.term_at(log.applied()) == Some(replica.raft().term()),
+            None => replica.raft().is_leader() && log.term_at(log.applied()) == Some(replica.raft().term()),
         };
         match () {
             () if replica.exit_at().is_some() => Some("leaving"),
@@ -165,10 +164,6 @@ impl Pages {
         };
         text.clone()
     }
-}
-
-fn leads<D: Disk>(replica: &Replica<D>) -> bool {
-    replica.raft().role_name() == RoleName::Leader
 }
 
 /// Returns whether an `Origin` header names a cluster member. For a loopback origin, only the port has to

@@ -45,7 +45,7 @@ use super::metrics::{
     ElectionSteps, HandshakeCounts, HandshakeEnd, NetworkMetrics, RequestCounts, RoundTrips,
 };
 use super::peers::{Links, MembershipView, Peers};
-use crate::replica::{ClientConnection, Transport};
+use crate::replica::{ClientConnection, Transport, resource_usage};
 
 const HELLO_BUDGET: ReadBudget = ReadBudget { bytes: MAX_HELLO_BYTES as usize + HEADER_BYTES, frames: 1 };
 const CLIENT_BUDGET: ReadBudget = ReadBudget { bytes: 64 << 10, frames: 128 };
@@ -664,12 +664,7 @@ impl<S: Socket> Transport for MessageBus<S> {
             ("viewer_output_bytes", viewer_output, VIEWER_OUTPUT_BYTES),
         ];
         let all = self.connections.counts().into_iter().chain(self.clients.resources(limits)).chain(others);
-        all.map(|(name, used, limit)| ResourceUsage {
-            name: name.to_owned(),
-            used: used as u64,
-            limit: limit as u64,
-        })
-        .collect()
+        all.map(resource_usage).collect()
     }
 
     fn security(&self) -> SecurityStatus {

@@ -84,12 +84,9 @@ impl Addresses {
     /// Marks a DNS lookup as started if one is due. Returns whether the caller must perform it.
     pub(super) fn begin_look_up(&mut self, now: Instant) -> bool {
         let may_begin = |look_up: &&mut LookUp| !look_up.is_in_flight && look_up.not_before <= now;
-        let look_up = self.look_up.as_mut().filter(may_begin);
-        let begins = look_up.is_some();
-        if let Some(look_up) = look_up {
-            *look_up = LookUp { is_in_flight: true, not_before: now + LOOK_UP_PAUSE, began: now, ..*look_up };
-        }
-        begins
+        let Some(look_up) = self.look_up.as_mut().filter(may_begin) else { return false };
+        *look_up = LookUp { is_in_flight: true, not_before: now + LOOK_UP_PAUSE, began: now, ..*look_up };
+        true
     }
 
     /// Stores the result of a DNS lookup, which is empty if the lookup failed. Returns whether it contains a

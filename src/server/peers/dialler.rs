@@ -245,10 +245,7 @@ impl Dialler {
         };
         let has_new = self.addresses.on_looked_up(found);
         if self.addresses.is_known() {
-            self.last_error = self
-                .last_error
-                .take()
-                .filter(|last_error| !has_new && !matches!(last_error, DialError::NoAddress(_)));
+            self.last_error.take_if(|error| has_new || matches!(error, DialError::NoAddress(_)));
         } else {
             self.last_error = error.map(DialError::NoAddress);
         }

@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::num::NonZeroUsize;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
@@ -18,7 +18,7 @@ use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArg
 use kvstore::client::{Error, Options, WriteId};
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore_core::wire::client::Txn;
-use kvstore_net::tls::{Credential, Expiry, NOTICE_SECONDS, day};
+use kvstore_net::tls::{Credential, Expiry, NOTICE_SECONDS, day, unix_now};
 use kvstore_support::terminal::{
     ENDPOINTS_VARIABLE, GenerateFlags, Part, TLS_VARIABLE, find_nodes, part_of_list, print_error,
 };
@@ -521,8 +521,7 @@ impl Cas {
 
 /// Returns the seconds from now to the Unix time `until`. The result is negative if that time has passed.
 pub(crate) fn seconds_left(until: i64) -> i64 {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    until.saturating_sub_unsigned(now.as_secs())
+    until.saturating_sub(unix_now())
 }
 
 /// Warns on stderr if the certificate expires soon, since the user may not notice otherwise.

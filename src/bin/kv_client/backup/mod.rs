@@ -240,9 +240,3 @@ fn failure(error: BackupError, node: NodeId) -> Failure {
         error => Failure::Backup(error),
     }
 }
-
-impl From<BackupError> for Failure {
-    fn from(error: BackupError) -> Self {
-        Failure::Backup(error)
-    }
-}

@@ -76,11 +76,10 @@ impl Workload {
             return Task { key, call: TaskKind::Read(RequestBody::Get { key: name(key), stale }) };
         }
         let key = self.distribution.write(&mut self.rng);
-        match self.op {
+        let operation = match self.op {
             Op::Cas => {
                 let (expected, new) = (self.seen.get(&key).cloned(), self.value());
-                let operation = Operation::CompareAndSet { key: name(key), expected, new };
-                Task { key, call: TaskKind::Write(operation) }
+                Operation::CompareAndSet { key: name(key), expected, new }
             }
             Op::Txn => {
                 // The condition always holds, so that every transaction does the same work.
@@ -89,14 +88,12 @@ impl Workload {
                     .then(Range::new(KeyRange::key(name(key))))
                     .then(Put::new(name(key), self.value()))
                     .then(Put::new(name(key + 1), self.value()));
-                Task { key, call: TaskKind::Write(Operation::Txn(txn)) }
+                Operation::Txn(txn)
             }
-            Op::Watch => {
-                let operation = Operation::Put { key: name(key), value: with_timestamp(&self.value()) };
-                Task { key, call: TaskKind::Write(operation) }
-            }
-            _ => self.put(key),
-        }
+            Op::Watch => Operation::Put { key: name(key), value: with_timestamp(&self.value()) },
+            _ => return self.put(key),
+        };
+        Task { key, call: TaskKind::Write(operation) }
     }
 
     /// Generates a put of a random value to `key`.

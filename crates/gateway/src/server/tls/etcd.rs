@@ -94,7 +94,7 @@ impl EtcdTlsFlags {
 /// The listener of `--cert-file`. Its three sets of files are reloaded separately, so that a damaged one cannot
 /// delay a renewal or a revocation in another.
 ///
-/// Invariant: `acceptor` was built from the current `certificate` and `cas`.
+/// Invariant: `config` was built from the current `certificate` and `cas`.
 pub struct EtcdTls {
     certificate: Reloading<ServerCertificate>,
     cas: Option<Reloading<Arc<ClientCas>>>,

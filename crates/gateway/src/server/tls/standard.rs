@@ -87,7 +87,7 @@ fn read_certificates(text: &[u8]) -> Result<Vec<ChainCertificate>, String> {
 }
 
 /// Returns the configuration of a listener that presents `certificate`. With `cas`, every client must present a
-/// certificate that they accept.
+/// certificate that they accept. Without, no client is asked for one.
 pub(super) fn server_config(
     certificate: &ServerCertificate,
     cas: Option<&Arc<ClientCas>>,
