@@ -100,20 +100,6 @@ impl ClosedIds {
     pub(crate) fn into_leaves(self) -> Leaves<Vec<ClosedId>> {
         self.closed.into_leaves()
     }
-
-    /// Returns the identity that is charged for each closed id.
-    #[cfg(test)]
-    pub(crate) fn holders(&self) -> impl Iterator<Item = Holder> {
-        self.closed.iter().map(|closed| closed.holder)
-    }
-
-    /// Asserts the invariants, recomputing the digest from scratch, and returns the digest.
-    #[cfg(test)]
-    pub(crate) fn recomputed_digest(&self) -> u64 {
-        let sum = self.closed.iter().fold(0_u64, |sum, id| sum.wrapping_add(id.hash()));
-        assert_eq!(sum, self.digest);
-        self.digest()
-    }
 }
 
 impl EphemeralId {
@@ -140,5 +126,24 @@ impl Keyed for ClosedId {
 
     fn key(&self) -> &EphemeralId {
         &self.id
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl ClosedIds {
+        /// Returns the identity that is charged for each closed id.
+        pub(crate) fn holders(&self) -> impl Iterator<Item = Holder> {
+            self.closed.iter().map(|closed| closed.holder)
+        }
+
+        /// Asserts the invariants, recomputing the digest from scratch, and returns the digest.
+        pub(crate) fn recomputed_digest(&self) -> u64 {
+            let sum = self.closed.iter().fold(0_u64, |sum, id| sum.wrapping_add(id.hash()));
+            assert_eq!(sum, self.digest);
+            self.digest()
+        }
     }
 }

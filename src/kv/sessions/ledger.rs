@@ -100,10 +100,16 @@ impl Ledger {
         });
         changed.expect("every session's holder is in the ledger");
     }
+}
 
-    /// Returns the usage of every account, ordered by account.
-    #[cfg(test)]
-    pub(crate) fn holdings(&self) -> Vec<Holding> {
-        self.0.iter().copied().collect()
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Ledger {
+        /// Returns the usage of every account, ordered by account.
+        pub(crate) fn holdings(&self) -> Vec<Holding> {
+            self.0.iter().copied().collect()
+        }
     }
 }

@@ -543,32 +543,6 @@ impl Sessions {
         is_new
     }
 
-    /// Asserts the invariants, recomputing the digest from scratch, and returns the digest.
-    #[cfg(test)]
-    pub(super) fn recomputed_digest(&self) -> u64 {
-        for (table, quota) in [(&self.ephemeral, &self.limits.ephemeral), (&self.named, &self.limits.named)] {
-            let mut sum = Totals::default();
-            table.sessions.iter().for_each(|session| sum.add(session.recomputed_totals(self.limits.window)));
-            assert_eq!(sum, table.totals);
-            let mut ledger = Ledger::default();
-            table.sessions.iter().for_each(|session| ledger.add(session.holder, session.kept_bytes()));
-            if std::ptr::eq(table, &self.ephemeral) {
-                self.ended.holders().for_each(|holder| ledger.add(holder, 0));
-            }
-            assert_eq!(ledger.holdings(), table.ledger.holdings());
-            assert!(table.sessions.len() <= quota.sessions && sum.kept_bytes <= quota.kept_bytes);
-        }
-        assert!(self.ephemeral.sessions.len() + self.ended.len() <= self.limits.ephemeral.sessions);
-        assert_eq!(self.ended.recomputed_digest(), self.ended.digest());
-        assert_eq!(self.deadlines.len(), self.ephemeral.sessions.len());
-        for deadline in self.deadlines.iter() {
-            let alive = self.ephemeral.sessions.get(&deadline.client).unwrap().alive();
-            assert_eq!(self.limits.counted_from(alive), deadline.alive);
-            assert!(!self.ended.is_closed(EphemeralId::of(&deadline.client).unwrap()));
-        }
-        self.digest()
-    }
-
     fn table(&self, client: &ClientId) -> &Table {
         match client {
             ClientId::Ephemeral { .. } => &self.ephemeral,
@@ -619,5 +593,42 @@ impl Keyed for Deadline {
 
     fn key(&self) -> &Self {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Sessions {
+        /// Asserts the invariants, recomputing the digest from scratch, and returns the digest.
+        pub(crate) fn recomputed_digest(&self) -> u64 {
+            for (table, quota) in
+                [(&self.ephemeral, &self.limits.ephemeral), (&self.named, &self.limits.named)]
+            {
+                let mut sum = Totals::default();
+                table
+                    .sessions
+                    .iter()
+                    .for_each(|session| sum.add(session.recomputed_totals(self.limits.window)));
+                assert_eq!(sum, table.totals);
+                let mut ledger = Ledger::default();
+                table.sessions.iter().for_each(|session| ledger.add(session.holder, session.kept_bytes()));
+                if std::ptr::eq(table, &self.ephemeral) {
+                    self.ended.holders().for_each(|holder| ledger.add(holder, 0));
+                }
+                assert_eq!(ledger.holdings(), table.ledger.holdings());
+                assert!(table.sessions.len() <= quota.sessions && sum.kept_bytes <= quota.kept_bytes);
+            }
+            assert!(self.ephemeral.sessions.len() + self.ended.len() <= self.limits.ephemeral.sessions);
+            assert_eq!(self.ended.recomputed_digest(), self.ended.digest());
+            assert_eq!(self.deadlines.len(), self.ephemeral.sessions.len());
+            for deadline in self.deadlines.iter() {
+                let alive = self.ephemeral.sessions.get(&deadline.client).unwrap().alive();
+                assert_eq!(self.limits.counted_from(alive), deadline.alive);
+                assert!(!self.ended.is_closed(EphemeralId::of(&deadline.client).unwrap()));
+            }
+            self.digest()
+        }
     }
 }

@@ -217,18 +217,6 @@ impl SessionState {
         Totals { kept_bytes: self.records_totals.kept_bytes, digest: hash.finish() }
     }
 
-    /// Asserts the invariants, recomputing the totals from scratch, and returns the totals.
-    #[cfg(test)]
-    pub(crate) fn recomputed_totals(&self, window: usize) -> Totals {
-        let mut sum = Totals::default();
-        self.records.iter().for_each(|record| sum.add(record.totals()));
-        assert_eq!(sum, self.records_totals);
-        assert!(self.records.iter().is_sorted_by(|a, b| a.sequence < b.sequence));
-        assert!(self.records.front().is_none_or(|record| record.sequence >= self.floor));
-        assert!(self.records.len() <= window);
-        self.totals()
-    }
-
     fn position(&self, sequence: Sequence) -> Result<usize, usize> {
         self.records.binary_search_by_key(&sequence, |record| record.sequence)
     }
@@ -306,6 +294,19 @@ mod tests {
     use kvstore_core::types::account::Account;
 
     use super::*;
+
+    impl SessionState {
+        /// Asserts the invariants, recomputing the totals from scratch, and returns the totals.
+        pub(crate) fn recomputed_totals(&self, window: usize) -> Totals {
+            let mut sum = Totals::default();
+            self.records.iter().for_each(|record| sum.add(record.totals()));
+            assert_eq!(sum, self.records_totals);
+            assert!(self.records.iter().is_sorted_by(|a, b| a.sequence < b.sequence));
+            assert!(self.records.front().is_none_or(|record| record.sequence >= self.floor));
+            assert!(self.records.len() <= window);
+            self.totals()
+        }
+    }
 
     #[test]
     fn acknowledged_results_release_their_memory() {

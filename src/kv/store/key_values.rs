@@ -220,22 +220,21 @@ impl Leaf for KeyValues {
 }
 
 #[cfg(test)]
-impl KeyValues {
-    /// Asserts that the offsets and keys are sorted, and that little capacity is wasted.
-    pub(crate) fn check(&self) {
-        assert!(self.ends.is_sorted() && self.ends.len() == self.shared.len());
-        assert_eq!(self.ends.last().map_or(0, |end| *end as usize), self.bytes.len());
-        assert!((1..self.ends.len()).all(|at| self.key(at - 1) < self.key(at)));
-        assert!(
-            self.bytes.capacity() <= self.bytes.len() * 2 + MAX_BYTES,
-            "the leaf has too much spare capacity"
-        );
-    }
-}
-
-#[cfg(test)]
 mod tests {
     use super::*;
+
+    impl KeyValues {
+        /// Asserts that the offsets and keys are sorted, and that little capacity is wasted.
+        pub(crate) fn check(&self) {
+            assert!(self.ends.is_sorted() && self.ends.len() == self.shared.len());
+            assert_eq!(self.ends.last().map_or(0, |end| *end as usize), self.bytes.len());
+            assert!((1..self.ends.len()).all(|at| self.key(at - 1) < self.key(at)));
+            assert!(
+                self.bytes.capacity() <= self.bytes.len() * 2 + MAX_BYTES,
+                "the leaf has too much spare capacity"
+            );
+        }
+    }
 
     fn pairs(sizes: &[usize]) -> KeyValues {
         let mut pairs = KeyValues::default();

@@ -234,14 +234,6 @@ impl Store {
     pub(super) fn into_leaves(self) -> Leaves<KeyValues> {
         self.pairs.into_leaves()
     }
-
-    /// Recomputes the digest from all key-value pairs.
-    #[cfg(test)]
-    pub(super) fn recomputed_digest(&self) -> u64 {
-        let mut sums = Sums::default();
-        self.pairs.range(Bound::Unbounded).for_each(|(pairs, at)| sums.add(pairs.pair(at).hashed()));
-        sums.digest
-    }
 }
 
 #[cfg(test)]
@@ -251,6 +243,15 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    impl Store {
+        /// Recomputes the digest from all key-value pairs.
+        pub(crate) fn recomputed_digest(&self) -> u64 {
+            let mut sums = Sums::default();
+            self.pairs.range(Bound::Unbounded).for_each(|(pairs, at)| sums.add(pairs.pair(at).hashed()));
+            sums.digest
+        }
+    }
 
     type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 

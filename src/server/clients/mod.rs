@@ -743,24 +743,26 @@ fn retry_error(response: &Response) -> Response {
     Response { body: ResponseBody::Error(error), ..*response }
 }
 
-/// Test access to the memory counters, so that tests can reach the limits without sending hundreds of
-/// megabytes.
 #[cfg(test)]
-impl Clients {
-    pub(super) fn input_pool(&mut self) -> &mut AccountShares {
-        &mut self.input
-    }
+mod tests {
+    use super::*;
 
-    pub(super) fn withheld_pool(&mut self) -> &mut AccountShares {
-        &mut self.withheld
-    }
+    impl Clients {
+        pub(crate) fn input_pool(&mut self) -> &mut AccountShares {
+            &mut self.input
+        }
 
-    pub(super) fn output_bytes(&self) -> usize {
-        self.output.sum()
-    }
+        pub(crate) fn withheld_pool(&mut self) -> &mut AccountShares {
+            &mut self.withheld
+        }
 
-    /// Returns when a client's incomplete frame began, and how many bytes of it have arrived.
-    pub(super) fn partial_frame(&self, id: ConnectionId) -> Option<(Instant, usize)> {
-        self.clients.get(id).map(|client| (client.input_since, client.input_bytes))
+        pub(crate) fn output_bytes(&self) -> usize {
+            self.output.sum()
+        }
+
+        /// Returns when a client's incomplete frame began, and how many bytes of it have arrived.
+        pub(crate) fn partial_frame(&self, id: ConnectionId) -> Option<(Instant, usize)> {
+            self.clients.get(id).map(|client| (client.input_since, client.input_bytes))
+        }
     }
 }

@@ -324,11 +324,6 @@ impl<S: Socket> Connections<S> {
         !is_idle || may_accept || !self.ended.is_empty() || !self.unwanted.is_empty()
     }
 
-    #[cfg(test)]
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnectionId, &ConnectionSlot<S>)> {
-        self.slots.iter().map(|(_, connection)| (connection.id, connection))
-    }
-
     pub(crate) fn limits(&self) -> &Limits {
         self.limits.limits()
     }
@@ -354,11 +349,6 @@ impl<S: Socket> Connections<S> {
     pub(crate) fn count_handshake(&mut self, end: HandshakeEnd) {
         self.handshake_counts.record(end);
     }
-
-    #[cfg(test)]
-    pub(crate) fn len(&self) -> usize {
-        self.slots.len()
-    }
 }
 
 #[cfg(test)]
@@ -368,6 +358,16 @@ mod tests {
     use kvstore_net::test_util::ScriptedSocket;
 
     use super::*;
+
+    impl<S: Socket> Connections<S> {
+        pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnectionId, &ConnectionSlot<S>)> {
+            self.slots.iter().map(|(_, connection)| (connection.id, connection))
+        }
+
+        pub(crate) fn len(&self) -> usize {
+            self.slots.len()
+        }
+    }
 
     const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9001);
 
