@@ -54,6 +54,7 @@ pub(crate) struct Totals {
 #[derive(Clone)]
 pub(crate) struct SessionState {
     client: ClientId,
+    /// The client identity whose share of the quota this session uses.
     pub(super) holder: Holder,
     floor: Sequence,
     last_sequence: Sequence,

@@ -747,6 +747,8 @@ fn retry_error(response: &Response) -> Response {
 mod tests {
     use super::*;
 
+    /// Test access to the memory counters, so that tests can reach the limits without sending hundreds of
+    /// megabytes.
     impl Clients {
         pub(crate) fn input_pool(&mut self) -> &mut AccountShares {
             &mut self.input

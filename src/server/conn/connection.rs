@@ -58,7 +58,8 @@ pub(crate) struct ConnectionSlot<S> {
     pub(crate) stream: Stream<S>,
     pub(super) kind: ConnectionKind,
     pub(super) rank: Priority,
-    /// Whether the input buffer may hold frames that the last turn did not process.
+    /// Whether the input buffer may hold frames that the last turn did not process. The poll reports no event
+    /// for buffered input.
     pub(crate) has_more: bool,
     /// When the incomplete frame or request in the input buffer began to arrive.
     pub(super) input_since: Option<Instant>,
