@@ -123,7 +123,6 @@ impl StateMachine {
 
     /// Returns whether an entry is in progress. Until it is complete, the keys must not be read and the state must not be
     /// saved. The index, the revision, the digest and the history's changes are those from before the entry.
-    #[must_use]
     pub fn is_busy(&self) -> bool {
         self.unfinished.is_some()
     }

@@ -37,7 +37,6 @@ pub struct StateBuilder(StateMachine);
 
 impl StateBuilder {
     /// Starts an empty state at `revision`, or at [`Revision::FIRST`] if that is higher.
-    #[must_use]
     pub fn new(revision: Revision) -> Self {
         let mut state = StateMachine { index: LogIndex(1), ..StateMachine::new(SessionLimits::STANDARD) };
         let revision = revision.max(Revision::FIRST);

@@ -31,19 +31,16 @@ const MAX_NUMBER: u64 = 1 << 62;
 // Queries.
 impl StateMachine {
     /// Returns the following state, or `None` if the store has never followed another.
-    #[must_use]
     pub fn following(&self) -> Option<&Following> {
         self.following.as_deref()
     }
 
     /// Returns whether the store follows another, and so rejects ordinary writes.
-    #[must_use]
     pub fn is_following(&self) -> bool {
         self.following().is_some_and(Following::is_active)
     }
 
     /// Returns whether the keys are an incomplete copy, which clients must not read.
-    #[must_use]
     pub fn is_copying(&self) -> bool {
         self.following().is_some_and(|following| following.stage == FollowStage::Copying)
     }

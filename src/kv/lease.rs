@@ -117,25 +117,21 @@ struct Grants {
 // Queries.
 impl Leases {
     /// Returns the number of leases.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
     /// Returns whether there are no leases.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Returns the lease with this id, if it exists.
-    #[must_use]
     pub fn get(&self, id: LeaseId) -> Option<&LeaseRecord> {
         self.records.get(&id)
     }
 
     /// Returns whether a lease with this id exists.
-    #[must_use]
     pub fn contains(&self, id: LeaseId) -> bool {
         self.get(id).is_some()
     }
@@ -166,7 +162,6 @@ impl Leases {
     ///
     /// The search skips all keys under a matching prefix in one step, so its cost depends on the number of
     /// prefixes and not on the number of keys.
-    #[must_use]
     pub fn has_keys_only_within(&self, id: LeaseId, prefixes: &[Bytes]) -> bool {
         let mut start = Bytes::new();
         while let Some(key) = self.keys_from(id, start).next() {
@@ -179,7 +174,6 @@ impl Leases {
     }
 
     /// Returns the earliest timestamp at which an `ExpireLeases` entry would remove a lease.
-    #[must_use]
     pub fn next_expiry(&self) -> Option<ClusterTime> {
         self.deadlines.iter().next().map(|deadline| deadline.0.plus(Duration::from_millis(1)))
     }

@@ -154,7 +154,6 @@ impl StateMachine {
     ///
     /// # Panics
     /// If the window in `limits` is 0, or its grace period is longer than its lifetime.
-    #[must_use]
     pub fn new(limits: SessionLimits) -> Self {
         Self {
             cluster: ClusterId(0),
@@ -200,19 +199,16 @@ impl StateMachine {
     }
 
     /// Returns the index of the last applied log entry.
-    #[must_use]
     pub fn index(&self) -> LogIndex {
         LogIndex(self.index.0 - u64::from(self.is_busy()))
     }
 
     /// Returns the store's revision. It starts at 1, and each entry that changes a key adds one.
-    #[must_use]
     pub fn revision(&self) -> Revision {
         self.keyspace.revision()
     }
 
     /// Returns the timestamp of the last applied log entry.
-    #[must_use]
     pub fn cluster_time(&self) -> ClusterTime {
         self.cluster_time
     }
@@ -221,13 +217,11 @@ impl StateMachine {
     ///
     /// Entry size is a poor measure of work: a small entry can delete a large value or expire a thousand
     /// sessions.
-    #[must_use]
     pub fn work_bytes(&self) -> u64 {
         self.keyspace.store.work_bytes() + self.other_work_bytes
     }
 
     /// Returns the value of `key`, or `None` if the key does not exist.
-    #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
         Some(self.readable().store.pair(key)?.owned_value())
     }
@@ -313,43 +307,36 @@ impl StateMachine {
     }
 
     /// Returns the recent changes to the keys.
-    #[must_use]
     pub fn changes(&self) -> &History {
         &self.keyspace.history
     }
 
     /// Returns the size, limit and age of the history.
-    #[must_use]
     pub fn history(&self) -> HistoryInfo {
         self.changes().info(self.cluster_time, self.history_capacity_bytes())
     }
 
     /// Returns the oldest revision that can be read.
-    #[must_use]
     pub fn oldest_revision(&self) -> Revision {
         self.changes().oldest()
     }
 
     /// Returns the leases and the keys that are attached to them.
-    #[must_use]
     pub fn leases(&self) -> &Leases {
         &self.leases
     }
 
     /// Returns the number of keys.
-    #[must_use]
     pub fn key_count(&self) -> usize {
         self.keyspace.store.len()
     }
 
     /// Returns the total size of all keys and values, in bytes.
-    #[must_use]
     pub fn data_bytes(&self) -> u64 {
         self.keyspace.store.bytes()
     }
 
     /// Returns a close upper estimate of the size of a snapshot of this state, in bytes.
-    #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
         const SESSION_OVERHEAD_BYTES: u64 = 169;
         const CLOSED_ID_BYTES: u64 = 30;
@@ -373,7 +360,6 @@ impl StateMachine {
     ///
     /// `None` proves nothing: the write may be new, in flight, or one that its session will reject. Only
     /// [`StateMachine::apply`] can decide.
-    #[must_use]
     pub fn recorded(&self, write: &Write) -> Option<Recorded> {
         self.recorded_counted(write, &mut 0)
     }
@@ -398,25 +384,21 @@ impl StateMachine {
     }
 
     /// Returns the named sessions, sorted by name.
-    #[must_use]
     pub fn sessions(&self) -> Vec<SessionInfo> {
         self.sessions.named()
     }
 
     /// Returns the number of open sessions, ephemeral and named.
-    #[must_use]
     pub fn session_count(&self) -> usize {
         self.sessions.count()
     }
 
     /// Returns the total size of the write results that sessions keep for retries, in bytes.
-    #[must_use]
     pub fn kept_bytes(&self) -> u64 {
         self.sessions.kept_bytes()
     }
 
     /// Returns the current usage of the limits on sessions and leases, for `status`.
-    #[must_use]
     pub fn resources(&self) -> Vec<ResourceUsage> {
         self.sessions.resources(self.quota_bytes()).into_iter().chain([self.leases.resource()]).collect()
     }
@@ -428,7 +410,6 @@ impl StateMachine {
     /// the session lifetime without any entry, to keep the log's timestamps close to the leader's clock.
     /// Clients create their ids from that clock, but a new leader resumes from the log's last timestamp. If
     /// the two were far apart, the new leader would reject those ids as too far in the future.
-    #[must_use]
     pub fn next_expiry(&self) -> ClusterTime {
         let idle = self.cluster_time.plus(self.sessions.lifetime() / 4);
         self.sessions.next_expiry().map_or(idle, |expiry| expiry.min(idle))
@@ -436,7 +417,6 @@ impl StateMachine {
 
     /// Returns a hash of the whole replicated state. It is maintained incrementally, so
     /// comparing nodes after every entry is cheap.
-    #[must_use]
     pub fn digest(&self) -> u64 {
         if let Some(entry) = &self.unfinished {
             return entry.digest;

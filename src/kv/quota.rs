@@ -27,20 +27,17 @@ const FULL_DIVISOR: u64 = 8;
 
 impl StateMachine {
     /// Returns the limits that a leader last set.
-    #[must_use]
     pub fn storage_limits(&self) -> StorageLimits {
         self.storage_limits
     }
 
     /// Returns the cluster's limit on live data in bytes, or `u64::MAX` until a leader has set one.
-    #[must_use]
     pub fn quota_bytes(&self) -> u64 {
         self.storage_limits.quota_bytes
     }
 
     /// Returns what the current keys, values and leases count towards the quota, in bytes. It is close to the memory
     /// that they use.
-    #[must_use]
     pub fn live_bytes(&self) -> u64 {
         let pairs = self.keyspace.store.stored_bytes() + self.staged.stored_bytes();
         pairs + LEASE_BYTES * self.leases.len() as u64 + self.leases.attached_bytes()
@@ -52,13 +49,11 @@ impl StateMachine {
     }
 
     /// Returns the live data plus the history, in bytes.
-    #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         self.live_bytes() + self.changes().bytes()
     }
 
     /// Returns whether the quota has no space for the largest write. Smaller writes may still fit.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.free_quota_bytes() < u64::from(MAX_CLIENT_FRAME_BYTES).min(self.quota_bytes() / FULL_DIVISOR)
     }

@@ -103,7 +103,6 @@ impl SnapshotWriter {
     ///
     /// # Panics
     /// If an entry is in progress.
-    #[must_use]
     pub fn new(state: StateMachine) -> Self {
         let history = &state.readable().history;
         let (watchable, limits) = (history.watchable(), history.limits());
@@ -309,7 +308,6 @@ impl SnapshotReader {
     ///
     /// # Panics
     /// Under the same conditions as [`StateMachine::new`].
-    #[must_use]
     pub fn new(limits: SessionLimits) -> Self {
         let state = StateMachine::new(limits);
         Self {

@@ -63,7 +63,6 @@ impl Budget {
     pub const MAX: Self = Self::for_memory(u64::MAX);
 
     /// Returns the limits of a node that may use `memory_bytes`.
-    #[must_use]
     pub const fn for_memory(memory_bytes: u64) -> Self {
         let part = if memory_bytes < MIN_MEMORY_BYTES { MIN_MEMORY_BYTES } else { memory_bytes } / PARTS;
         let requests = part / 2 / REQUEST_BYTES;
@@ -83,7 +82,6 @@ impl Budget {
     }
 
     /// Returns how much of [`Self::withheld_bytes`] one client may use.
-    #[must_use]
     pub const fn client_withheld_bytes(&self) -> usize {
         at_most(self.withheld_bytes as u64, 64 << 20)
     }

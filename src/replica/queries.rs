@@ -16,43 +16,36 @@ use crate::kv::StateMachine;
 
 impl<D: Disk> Replica<D> {
     /// Returns the Raft state.
-    #[must_use]
     pub fn raft(&self) -> &Raft {
         &self.raft
     }
 
     /// Returns the key-value state machine.
-    #[must_use]
     pub fn state(&self) -> &StateMachine {
         &self.state
     }
 
     /// Returns `false` while this node has freed its data in order to load a snapshot. Reads and watches then wait.
-    #[must_use]
     pub fn has_state(&self) -> bool {
         self.snapshots.has_state()
     }
 
     /// Returns the leader of the current term, if known. It may be this node.
-    #[must_use]
     pub fn leader(&self) -> Option<Member> {
         self.raft.leader()
     }
 
     /// Returns the latest cluster configuration, or `None` if this node has none yet.
-    #[must_use]
     pub fn configuration(&self) -> Option<&Configuration> {
         self.raft.configuration()
     }
 
     /// Returns the deadline for the next call to `tick`, or `None` if no timer is set.
-    #[must_use]
     pub fn next_wake(&self) -> Option<Instant> {
         self.timers.next_wake()
     }
 
     /// Returns whether `process_ready` has work that it can do immediately.
-    #[must_use]
     pub fn has_work(&self, now: Instant) -> bool {
         let has_work_on_state = self.raft.log().peek_to_apply().is_some()
             || self.requests.has_work(self.raft.log().applied())
@@ -70,7 +63,6 @@ impl<D: Disk> Replica<D> {
     ///
     /// Reading pauses while the uncommitted log is full, since a commit usually frees space quickly. After
     /// 150 ms without a commit, reading resumes so that clients get a `Busy` response.
-    #[must_use]
     pub fn takes_requests(&self, now: Instant) -> bool {
         self.requests.takes_requests(now)
     }
@@ -80,7 +72,6 @@ impl<D: Disk> Replica<D> {
     /// A leader waits until it has transferred leadership, even if no follower is connected at the moment,
     /// and until all waiting clients have a response or a redirect. It waits at most one maximum election
     /// timeout. Requests still pending then get no response, because their outcome is unknown.
-    #[must_use]
     pub fn may_exit(&self, now: Instant) -> bool {
         self.leadership_transfer.may_exit(
             now,
@@ -95,72 +86,61 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the shutdown deadline, at which `may_exit` becomes true, or `None` if this node is not
     /// shutting down.
-    #[must_use]
     pub fn exit_at(&self) -> Option<Instant> {
         self.leadership_transfer.exit_at()
     }
 
     /// Returns the cluster that this node belongs to, or `None` before it has joined one.
-    #[must_use]
     pub fn join_record(&self) -> Option<JoinRecord> {
         self.membership.join_record()
     }
 
     /// Returns the configurations whose members this node stays connected to: the last committed one and all
     /// later ones. The configuration received when joining is included until the log catches up with it.
-    #[must_use]
     pub fn configurations(&self) -> Vec<Configuration> {
         self.membership.configurations(&self.raft)
     }
 
     /// Returns the nodes to which other members report having a connection. Only reports from current members
     /// and connected peers count.
-    #[must_use]
     pub fn vouched(&self) -> BTreeSet<Member> {
         self.membership.vouched(&self.raft)
     }
 
     /// Returns a number that increases whenever the result of [`Replica::configurations`] or
     /// [`Replica::vouched`] changes.
-    #[must_use]
     pub fn configuration_version(&self) -> u64 {
         self.membership.version(&self.raft)
     }
 
     /// Returns the members whose removal this process has applied, each with the index of that removal.
-    #[must_use]
     pub fn removed_members(&self) -> &BTreeMap<Member, LogIndex> {
         self.membership.removed_members()
     }
 
     /// Returns the version of the current configuration, which a client must include in a membership change.
-    #[must_use]
     pub fn seen_members(&self) -> SeenMembers {
         seen_members(&self.raft)
     }
 
     /// Returns this node's high-water mark: its boot number, and the last index that is both committed and on
     /// its disk.
-    #[must_use]
     pub fn high_water_mark(&self) -> HighWaterMark {
         self.membership.high_water_mark(&self.raft)
     }
 
     /// Returns the high-water mark of `member`: the highest boot number and log index that this node knows it
     /// to have reached.
-    #[must_use]
     pub fn seen(&self, member: Member) -> HighWaterMark {
         self.membership.seen(member)
     }
 
     /// Returns the last log index that is synced to this node's disk.
-    #[must_use]
     pub fn durable_index(&self) -> LogIndex {
         self.raft.log().stable()
     }
 
     /// Returns the hello message that the server sends to a new client.
-    #[must_use]
     pub fn server_hello(&self, now: Instant) -> ServerHello {
         // Report at least the log's last timestamp. After a restart the state machine's time lags behind, and
         // a client id created from that time would soon be too old to open a session.
@@ -180,7 +160,6 @@ impl<D: Disk> Replica<D> {
 
     /// Returns this node's status. The transport later adds its resource limits, its security settings and,
     /// if this node is not in a cluster, what the node is waiting for.
-    #[must_use]
     pub fn status(&self) -> NodeStatus {
         let log = self.raft.log();
         NodeStatus {
@@ -226,43 +205,36 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Returns the memory that this node may use, in bytes.
-    #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         self.space.memory_bytes()
     }
 
     /// Returns the metrics accumulated since the process started.
-    #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
     /// Returns what this node has sent to watches since the process started.
-    #[must_use]
     pub fn watch_counters(&self) -> WatchCounters {
         self.watches.counters()
     }
 
     /// Returns the Raft events from the last turn of the event loop.
-    #[must_use]
     pub fn events(&self) -> &[RaftEvent] {
         self.event_log.events()
     }
 
     /// Returns the approximate on-disk size of the entries applied since the last snapshot.
-    #[must_use]
     pub fn log_bytes(&self) -> u64 {
         self.snapshots.log_bytes()
     }
 
     /// Returns the last log index covered by the snapshot on disk, or 0 if there is no snapshot.
-    #[must_use]
     pub fn snapshot_index(&self) -> LogIndex {
         self.storage.snapshot_id().map_or(LogIndex(0), |snapshot| snapshot.index)
     }
 
     /// Returns the size of the last snapshot in bytes, or 0 if there is none.
-    #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
         self.snapshots.last_bytes()
     }

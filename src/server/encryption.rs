@@ -29,7 +29,6 @@ pub struct Encryption {
 impl Encryption {
     /// Enables TLS with `credential`. `takes_plain` also allows plain text, which a running cluster needs
     /// while it migrates to TLS.
-    #[must_use]
     pub fn new(credential: Credential, takes_plain: bool) -> Self {
         Self { credential: Some(credential), takes_plain, ..Self::default() }
     }

@@ -50,13 +50,11 @@ impl<D: Disk, S: Socket> Node<D, S> {
     }
 
     /// Returns the message bus, which owns the node's connections.
-    #[must_use]
     pub fn bus(&self) -> &MessageBus<S> {
         &self.bus
     }
 
     /// Returns the replica, which owns the Raft state and the store.
-    #[must_use]
     pub fn replica(&self) -> &Replica<D> {
         &self.replica
     }
@@ -224,7 +222,6 @@ impl<D: Disk, S: Socket> Node<D, S> {
     }
 
     /// Returns whether the graceful shutdown has finished, so that the process may exit.
-    #[must_use]
     pub fn may_exit(&self, now: Instant) -> bool {
         self.replica.may_exit(now)
     }

@@ -24,7 +24,6 @@ pub(super) struct Turns {
 
 impl Turns {
     /// Creates a tracker that counts a turn as long if it takes more than `heartbeat`.
-    #[must_use]
     pub(super) fn new(heartbeat: Duration, now: Instant) -> Self {
         Self { heartbeat, began: now, wake: Instant::MAX, ..Self::default() }
     }

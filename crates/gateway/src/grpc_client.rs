@@ -45,7 +45,6 @@ pub trait Callable: Message {
     fn path() -> &'static str;
 
     /// Returns whether a call can have more than one response.
-    #[must_use]
     fn is_streaming() -> bool {
         false
     }
@@ -319,7 +318,6 @@ impl GrpcClient {
     }
 
     /// Returns `false` once a method has found the connection closed.
-    #[must_use]
     pub fn is_open(&self) -> bool {
         self.connection.is_some()
     }

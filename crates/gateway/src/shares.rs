@@ -91,7 +91,6 @@ impl Limits {
     }
 
     /// Returns the value of `limit`.
-    #[must_use]
     pub fn get(&self, limit: Limit) -> usize {
         self.0.iter().rfind(|(set, _)| *set == limit).map_or(limit.default_value(), |(_, value)| *value)
     }

@@ -65,7 +65,6 @@ impl ConnectionId {
     }
 
     /// Unpacks an id that [`ConnectionId::to_u64`] produced.
-    #[must_use]
     pub fn from_u64(bits: u64) -> Self {
         Self { generation: (bits >> 32) as u32, slot: bits as u32 }
     }
@@ -169,7 +168,6 @@ pub trait Socket: SocketIo + Sized {
 
 /// Returns whether `error` from a connect or accept means that file descriptors or memory have run out.
 /// Connections that are still waiting to be accepted trigger no new event, so the caller must retry later.
-#[must_use]
 pub fn is_exhausted(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let exhausted = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::NOBUFS];

@@ -254,7 +254,6 @@ pub fn finish_connect(socket: &impl AsFd) -> io::Result<bool> {
 
 /// Converts a mio event to readiness flags. A socket error sets both `readable` and `writable`, so that the
 /// next read or write returns that error.
-#[must_use]
 pub fn readiness(event: &Event) -> Readiness {
     Readiness {
         readable: event.is_readable() || event.is_read_closed() || event.is_error(),

@@ -156,13 +156,11 @@ impl<D: Disk> BackupWriter<D> {
     }
 
     /// Returns the verifier, which tracks how many bytes have been written.
-    #[must_use]
     pub fn check(&self) -> &SnapshotCheck {
         &self.check
     }
 
     /// Returns the path of the temporary file.
-    #[must_use]
     pub fn path(&self) -> String {
         self.disk.path_of(&unfinished(&self.name))
     }

@@ -158,7 +158,6 @@ impl<D: Disk> Storage<D> {
 
     /// Returns an index after which the log's entries take up at most `max_bytes` on disk. It is the lowest such
     /// index, to within a sixteenth of a segment or one batch.
-    #[must_use]
     pub fn index_before_last(&self, max_bytes: u64) -> LogIndex {
         let spans = &self.index.spans;
         let total_bytes = spans.back().map_or(0, Span::bytes_through);

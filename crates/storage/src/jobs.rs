@@ -95,7 +95,6 @@ pub(super) enum JobOutcome<F> {
 
 impl<F> Job<F> {
     /// Returns the queue that this job runs in.
-    #[must_use]
     pub fn kind(&self) -> JobKind {
         match self.work {
             JobWork::Write { .. }

@@ -109,7 +109,6 @@ impl Default for StorageOptions {
 impl StorageOptions {
     /// Returns options for a log that is compacted at `log_bytes`. A segment is at most a quarter of that
     /// size, so that compaction can release whole segments.
-    #[must_use]
     pub fn for_log(log_bytes: u64) -> Self {
         Self { segment_bytes: (log_bytes / 4).min(MAX_SEGMENT_BYTES), ..Self::default() }
     }
@@ -190,7 +189,6 @@ pub struct Batch<'a> {
 
 impl Batch<'_> {
     /// Returns whether the batch contains nothing to store.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         let has_state = self.hard_state.is_some() || self.join_record.is_some();
         !has_state && self.entries.is_empty() && self.peers.is_empty()
@@ -331,7 +329,6 @@ impl<D: Disk> Storage<D> {
 
     /// Returns the index and term after which all entries are on disk, followed by those of the first entry of each
     /// later term.
-    #[must_use]
     pub fn term_starts(&self) -> &[(LogIndex, Term)] {
         self.summary.term_starts()
     }
@@ -382,7 +379,6 @@ impl<D: Disk> Storage<D> {
 
     /// Returns whether a disk job ran synchronously and its result is waiting. Such a job does not wake the
     /// event loop, so call [`Storage::next_event`] before sleeping.
-    #[must_use]
     pub fn has_news(&self) -> bool {
         !self.done.is_empty()
     }
@@ -431,7 +427,6 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Returns the configured size of a log segment, in bytes.
-    #[must_use]
     pub fn segment_bytes(&self) -> u64 {
         self.wal.segment_bytes()
     }

@@ -50,13 +50,11 @@ impl<F> SnapshotRead<F> {
 
 impl<F> OpenSnapshot<F> {
     /// Returns the id of the snapshot in this file.
-    #[must_use]
     pub fn id(&self) -> SnapshotId {
         self.id
     }
 
     /// Returns whether a chunk has been requested but not yet returned to the caller.
-    #[must_use]
     pub fn is_awaited(&self) -> bool {
         self.awaited.is_some()
     }

@@ -97,7 +97,6 @@ impl<F> SnapshotInProgress<F> {
 
 impl<D: Disk> Storage<D> {
     /// Returns the id of the current snapshot, if there is one.
-    #[must_use]
     pub fn snapshot_id(&self) -> Option<SnapshotId> {
         self.summary.state.snapshot
     }
@@ -128,7 +127,6 @@ impl<D: Disk> Storage<D> {
 
     /// Returns whether more received snapshot bytes can be queued. This applies back-pressure when the disk
     /// is slow.
-    #[must_use]
     pub fn can_receive(&self) -> bool {
         let waiting = self.writing.iter().flat_map(|writing| &writing.waiting);
         waiting.map(Bytes::len).sum::<usize>() < MAX_WAITING_BYTES
@@ -154,7 +152,6 @@ impl<D: Disk> Storage<D> {
 
     /// Returns the metadata of the snapshot being received, once its header page and first chunk have
     /// arrived.
-    #[must_use]
     pub fn received_snapshot(&self) -> Option<&Snapshot> {
         match &self.writing.as_ref()?.content {
             Content::Local(_) => None,
@@ -296,7 +293,6 @@ impl<D: Disk> Storage<D> {
     }
 
     /// Returns how many more bytes the log can hold, in its existing files and in `free_bytes` of free space.
-    #[must_use]
     pub fn log_capacity_bytes(&self, free_bytes: u64) -> u64 {
         self.wal.capacity_bytes(free_bytes)
     }
@@ -318,7 +314,6 @@ impl<D: Disk> Storage<D> {
     /// Returns the additional disk space needed for a snapshot of `snapshot_bytes` and for `segments` more
     /// log segments. Space already taken by preallocated segment files and by the pending snapshot is
     /// subtracted.
-    #[must_use]
     pub fn reserve_bytes(&self, snapshot_bytes: u64, segments: u64) -> u64 {
         let missing_bytes = (segments * self.wal.segment_bytes()).saturating_sub(self.wal.spare_bytes());
         let taken_bytes = self.writing.as_ref().map_or(0, |writing| writing.taken_bytes);

@@ -21,7 +21,6 @@ pub struct Exposition {
 
 impl Exposition {
     /// Starts a page whose metric names begin with `prefix`.
-    #[must_use]
     pub fn new(prefix: &'static str) -> Self {
         Self { text: String::with_capacity(USUAL_BYTES), prefix, name: String::new() }
     }

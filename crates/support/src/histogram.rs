@@ -36,7 +36,6 @@ impl Histogram {
     ///
     /// # Panics
     /// If there are more than 16 bounds, or they are not in ascending order.
-    #[must_use]
     pub fn with_bounds(bounds: &'static [u64]) -> Self {
         assert!(bounds.len() <= BOUNDS.len() && bounds.is_sorted(), "invalid bounds: {bounds:?}");
         Self { bounds, counts: [0; _], nanos: 0 }
@@ -60,13 +59,11 @@ impl Histogram {
     }
 
     /// Returns the total number of samples.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
     /// Returns the sum of all recorded durations.
-    #[must_use]
     pub fn sum(&self) -> Duration {
         Duration::from_nanos(self.nanos)
     }

@@ -57,7 +57,6 @@ impl<T: Send + 'static> Reloader<T> {
     }
 
     /// Returns the time at which the next read is due.
-    #[must_use]
     pub fn next_read(&self) -> Instant {
         self.next_read
     }
@@ -95,7 +94,6 @@ impl<T: Send + 'static> Reloader<T> {
     }
 
     /// Returns why the files cannot be reloaded, or an empty string if they can.
-    #[must_use]
     pub fn last_error(&self) -> &str {
         &self.last_error
     }

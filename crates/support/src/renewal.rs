@@ -51,7 +51,6 @@ impl Renewal {
     }
 
     /// Returns why the files cannot be reloaded, or an empty string if they can.
-    #[must_use]
     pub fn last_error(&self) -> &str {
         self.reloader.last_error()
     }

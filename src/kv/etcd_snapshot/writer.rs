@@ -31,7 +31,6 @@ pub struct EtcdSnapshotWriter {
 
 impl EtcdSnapshotWriter {
     /// Lays out the snapshot of `state`. This reads every pair, so do not call it on an event loop.
-    #[must_use]
     pub fn new(state: StateMachine) -> Self {
         let meta = meta_bucket(state.revision());
         let buckets = [
@@ -45,7 +44,6 @@ impl EtcdSnapshotWriter {
     }
 
     /// Returns the size of the whole snapshot, in bytes.
-    #[must_use]
     pub fn total_bytes(&self) -> u64 {
         self.database.total_bytes() + ETCD_CHECKSUM_BYTES
     }

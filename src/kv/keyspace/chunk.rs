@@ -72,20 +72,17 @@ pub struct Change<'a> {
 
 impl<'a> Change<'a> {
     /// Returns the revision that the change belongs to.
-    #[must_use]
     pub fn revision(&self) -> Revision {
         self.mark.revision
     }
 
     /// Returns the key that was changed.
-    #[must_use]
     pub fn key(&self) -> &'a [u8] {
         self.pairs.key(self.at)
     }
 
     /// Returns the change as a watch event. It includes the key's previous state if `with_previous` is set
     /// and the key existed.
-    #[must_use]
     pub fn to_event(&self, with_previous: bool) -> Event {
         let (kind, pair) = match self.pair() {
             Some(pair) => (EventKind::Put, pair),

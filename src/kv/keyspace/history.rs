@@ -107,45 +107,38 @@ impl History {
     }
 
     /// Returns the oldest revision that can be read.
-    #[must_use]
     pub fn oldest(&self) -> Revision {
         self.start.compacted.max(Revision::FIRST)
     }
 
     /// Returns the oldest revision at which a new watch can start. It is [`History::oldest`], or the next revision if
     /// the changes of that one were large.
-    #[must_use]
     pub fn watchable(&self) -> Revision {
         self.start.watchable
     }
 
     /// Returns the store's revision.
-    #[must_use]
     pub fn newest(&self) -> Revision {
         self.newest
     }
 
     /// Returns the size of the changes in bytes, which is close to the memory that they use. A value counts once it has
     /// been replaced or deleted, because it belongs to the store until then.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.appended.bytes - self.dropped_bytes()
     }
 
     /// Returns the size of all changes that were compacted since this history was created or loaded, in bytes.
-    #[must_use]
     pub fn dropped_bytes(&self) -> u64 {
         self.start.dropped.bytes
     }
 
     /// Returns the size of the changes that are compacted but not yet released, in bytes.
-    #[must_use]
     pub fn retained_bytes(&self) -> u64 {
         self.dropped_bytes() - self.retained.dropped.bytes
     }
 
     /// Returns whether this node has all changes from `revision` onwards, even if some are compacted.
-    #[must_use]
     pub fn retains(&self, revision: Revision) -> bool {
         revision >= self.retained.watchable
     }

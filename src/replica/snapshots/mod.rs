@@ -65,7 +65,6 @@ impl SnapshotOptions {
     ///
     /// The log that outlives a snapshot is half the snapshot's size. The log grows that much between two snapshots
     /// anyway, so keeping it takes no more disk space at the peak.
-    #[must_use]
     pub fn for_log(floor_bytes: u64) -> Self {
         Self { floor_bytes, slice_bytes: MAX_SNAPSHOT_CHUNK_BYTES, kept_log_percent: 50 }
     }

@@ -83,7 +83,6 @@ impl Limits {
 
     /// Derives the limits from `descriptors`, the process's limit on open files, after reserving enough for
     /// `peers` other nodes and for nodes that join later.
-    #[must_use]
     pub fn for_descriptors(descriptors: u64, peers: usize) -> Self {
         let joining = (descriptors / DESCRIPTORS_PER_JOINING).min(MAX_MEMBERS as u64);
         let peers = peers.max(joining as usize);

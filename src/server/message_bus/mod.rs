@@ -74,7 +74,6 @@ impl ReadBudget {
     }
 
     /// Returns whether either the bytes or the frames are used up.
-    #[must_use]
     pub fn is_spent(&self) -> bool {
         self.bytes == 0 || self.frames == 0
     }
@@ -188,7 +187,6 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Returns whether work is pending that no poll event will announce, so the next poll must not block.
-    #[must_use]
     pub fn has_work(&self) -> bool {
         self.connections.has_work()
             || self.clients.has_work()
@@ -197,19 +195,16 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Returns how many node connections and unidentified connections may have input.
-    #[must_use]
     pub fn ready_peers(&self) -> usize {
         self.connections.ready(Priority::First)
     }
 
     /// Returns how many client connections may have input.
-    #[must_use]
     pub fn ready_clients(&self) -> usize {
         self.connections.ready(Priority::Later)
     }
 
     /// Returns the connection that is the link to `node`, if there is one.
-    #[must_use]
     pub fn link(&self, node: Member) -> Option<ConnectionId> {
         self.links.peers.link(node)
     }
@@ -282,7 +277,6 @@ impl<S: Socket> MessageBus<S> {
 
     /// Returns the latest time at which [`MessageBus::fire_timers`] must be called, or `None` if no timer is
     /// set.
-    #[must_use]
     pub fn next_wake(&self) -> Option<Instant> {
         self.connections.next_wake()
     }

@@ -186,7 +186,6 @@ impl fmt::Display for WaitReason {
 }
 
 /// Decides whether this node bootstraps a cluster, given the state of each address in `--peers`.
-#[must_use]
 pub(super) fn decide(local: BootstrapNode<'_>, entries: &[PeerListEntry<'_>]) -> Decision {
     let BootstrapNode { member, address } = local;
     let contradiction = same_node(entries).or_else(|| same_id(member, address, entries));
@@ -214,7 +213,6 @@ pub(super) fn decide(local: BootstrapNode<'_>, entries: &[PeerListEntry<'_>]) ->
 }
 
 /// Returns this node and every node that has responded to a dial.
-#[must_use]
 pub(super) fn met(local: Member, entries: &[PeerListEntry<'_>]) -> BTreeSet<Member> {
     let reports = entries.iter().filter_map(|entry| entry.report);
     reports.map(|report| report.member).chain([local]).collect()

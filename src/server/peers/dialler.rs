@@ -152,7 +152,6 @@ struct Undecided {
 impl Dialler {
     /// Creates an entry from `--peers`. It starts in the waiting state, so the caller must dial it or set its
     /// timer.
-    #[must_use]
     pub(super) fn new(entry: PeerEntry) -> Self {
         Self {
             addresses: Addresses::of(&entry.address),
@@ -380,13 +379,11 @@ impl Dialler {
     }
 
     /// Returns whether this entry's address leads back to this node.
-    #[must_use]
     pub(super) fn is_local(&self) -> bool {
         self.state == DialState::Local
     }
 
     /// Returns whether the entry is waiting for its next dial.
-    #[must_use]
     pub(super) fn is_waiting(&self) -> bool {
         self.state == DialState::Waiting
     }

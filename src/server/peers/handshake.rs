@@ -206,7 +206,6 @@ impl Peers {
 
     /// Attaches this node's hello to a rejection that reports a removal or an outdated data directory. The
     /// receiver acts on those only after verifying the sender.
-    #[must_use]
     pub fn with_sender(&self, connection: ConnectionId, rejection: Reject) -> Reject {
         let sender = rejections::needs_sender(&rejection).then(|| Box::new(self.hello(connection)));
         Reject { sender, ..rejection }

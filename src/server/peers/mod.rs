@@ -133,7 +133,6 @@ impl Peers {
     /// Creates the state machine from the `--peers` entries, the membership in the log, and the stored
     /// high-water marks of other members. `seed` provides the randomness for jitter, dial numbers and a new
     /// cluster's ID.
-    #[must_use]
     pub fn new(
         identity: LocalIdentity,
         heartbeat: Duration,
@@ -172,38 +171,32 @@ impl Peers {
 // Read-only queries.
 impl Peers {
     /// Returns the heartbeat interval, which scales the pauses between dials.
-    #[must_use]
     pub fn heartbeat(&self) -> Duration {
         self.book.heartbeat()
     }
 
     /// Returns the IDs of the members in the latest configuration, or `None` if this node has no
     /// configuration.
-    #[must_use]
     pub fn member_ids(&self) -> Option<BTreeSet<NodeId>> {
         Some(self.view.membership().configurations.last()?.members().map(|member| member.id).collect())
     }
 
     /// Returns whether this node belongs to a cluster and has at least one log entry.
-    #[must_use]
     pub fn is_member(&self) -> bool {
         self.view.is_member()
     }
 
     /// Returns the connection that is the link to `node`, if there is one.
-    #[must_use]
     pub fn link(&self, node: Member) -> Option<ConnectionId> {
         self.links.link(node)
     }
 
     /// Returns the member at the remote end of `connection`, or `None` if the connection is not a link.
-    #[must_use]
     pub fn node_behind(&self, connection: ConnectionId) -> Option<Member> {
         self.links.node_behind(connection)
     }
 
     /// Returns whether `connection` is the link to a member of the latest configuration.
-    #[must_use]
     pub fn is_link_to_current_member(&self, connection: ConnectionId) -> bool {
         self.node_behind(connection)
             .is_some_and(|member| self.view.membership().current_record(member).is_some())
@@ -215,31 +208,26 @@ impl Peers {
     }
 
     /// Returns whether `connection` has completed its handshake and is verified.
-    #[must_use]
     pub fn is_handshaken(&self, connection: ConnectionId) -> bool {
         self.links.get(connection).is_some()
     }
 
     /// Returns whether `connection` is waiting for a dial-back to verify it.
-    #[must_use]
     pub fn is_claim(&self, connection: ConnectionId) -> bool {
         self.claims.contains_key(&connection)
     }
 
     /// Returns the `HOST:PORT` of an address book entry.
-    #[must_use]
     pub fn address(&self, entry: usize) -> &str {
         self.book[entry].address()
     }
 
     /// Returns whether a `HOST:PORT` is in `--peers` or in the log.
-    #[must_use]
     pub fn is_address_of_cluster(&self, address: &str) -> bool {
         self.book.iter().any(|dialler| dialler.address() == address && dialler.is_of_cluster())
     }
 
     /// Builds this node's current hello for `connection`.
-    #[must_use]
     pub fn hello(&self, connection: ConnectionId) -> PeerHello {
         let dial = self.book.dial_on(connection).map_or(DialNumber::NONE, |dial| dial.number);
         let met = if self.is_member() { BTreeSet::new() } else { self.discovery.met(&self.view, &self.book) };
@@ -254,7 +242,6 @@ impl Peers {
 
     /// Returns the hint to log when a dial gets no response. Returns `None` while failed dials are expected:
     /// before this node has a cluster, and while it checks whether it is a clone.
-    #[must_use]
     pub fn hint_if_unresponsive(&self) -> Option<&'static str> {
         match self.view.has_leader {
             _ if !self.is_member() || self.clone_check.is_in_doubt() => None,
@@ -373,13 +360,11 @@ impl Peers {
     }
 
     /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap one.
-    #[must_use]
     pub fn waiting(&self) -> Option<WaitReason> {
         self.discovery.waiting(&self.view, &self.book)
     }
 
     /// Returns whether a connected node still reports that it has no cluster, although this node has one.
-    #[must_use]
     pub fn has_unnotified_member(&self) -> bool {
         self.is_member() && self.links.hellos().any(|hello| hello.cluster.is_none())
     }

@@ -338,7 +338,6 @@ impl ServerConfig {
     }
 
     /// Returns whether other machines can connect to this node in plain text.
-    #[must_use]
     pub fn is_exposed(&self) -> bool {
         let host = self.listen.rsplit_once(':').map_or("", |(host, _)| host);
         self.insecure && !address::is_loopback(host)
@@ -346,7 +345,6 @@ impl ServerConfig {
 }
 
 /// Returns the default of `--max-data-bytes` for a node that may use `memory_bytes`. It is a whole number of MiB.
-#[must_use]
 pub fn default_max_data_bytes(memory_bytes: u64) -> u64 {
     let mebibytes = (memory_bytes.saturating_sub(BASE_MEMORY_BYTES) >> 20) * DEFAULT_DATA_PERCENT / 100;
     MIN_DEFAULT_DATA_BYTES.max(mebibytes << 20)

@@ -91,13 +91,11 @@ pub enum StartError {
 impl StartError {
     /// Returns whether the error may be temporary. Just after boot, network interfaces and DNS records are
     /// often not ready yet.
-    #[must_use]
     pub fn may_pass(&self) -> bool {
         matches!(self, StartError::Resolve { .. } | StartError::NotHere { .. })
     }
 
     /// Returns the `Removed` error if the data directory records that this node was removed from its cluster.
-    #[must_use]
     pub fn of_removed(recovered: &Recovered, directory: &Path) -> Option<Self> {
         let index = recovered.join_record?.removed?;
         let directory = directory.display().to_string();

@@ -37,7 +37,6 @@ pub struct Config {
 impl Config {
     /// Returns settings for a local network: heartbeats every 30 ms, and an election timeout of 150 to 250
     /// ms.
-    #[must_use]
     pub fn new(member: Member, seed: u64) -> Self {
         Self {
             member,

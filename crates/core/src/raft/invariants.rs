@@ -30,7 +30,6 @@ pub struct InvariantState {
 
 impl InvariantState {
     /// Captures the current state of `raft`.
-    #[must_use]
     pub fn of(raft: &Raft) -> Self {
         let log = raft.log();
         Self {
@@ -48,7 +47,6 @@ impl InvariantState {
 /// Returns the match index and the last acknowledged heartbeat round that a leader has recorded for `peer`,
 /// so that tests can compare them with the peer's real state. Returns `None` if `raft` is not the leader or
 /// does not track `peer`.
-#[must_use]
 pub fn counted_of(raft: &Raft, peer: Member) -> Option<(LogIndex, u64)> {
     raft.leading()?.counted_of(peer)
 }

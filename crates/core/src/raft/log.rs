@@ -74,7 +74,6 @@ pub enum Mismatch {
 
 impl Log {
     /// Builds a log without a snapshot, like [`Log::recover_after`]. The commit index starts at 0.
-    #[must_use]
     pub fn recover(entries: Vec<Entry>) -> Self {
         Self::recover_after(None, &[], entries)
     }
@@ -88,7 +87,6 @@ impl Log {
     ///
     /// # Panics
     /// If the indexes of `entries` do not increase, or their terms decrease. Storage rules out both.
-    #[must_use]
     pub fn recover_after(
         snapshot: Option<&Snapshot>,
         term_starts: &[(LogIndex, Term)],
@@ -186,37 +184,31 @@ impl Log {
 
     /// Returns the latest configuration, which is in effect even if uncommitted. Returns `None` before the
     /// log has its first entry.
-    #[must_use]
     pub fn configuration(&self) -> Option<&Configuration> {
         self.configuration_at(self.last_index())
     }
 
     /// Returns the configuration in effect at `index`, which must not be below the latest snapshot's index.
-    #[must_use]
     pub fn configuration_at(&self, index: LogIndex) -> Option<&Configuration> {
         self.configurations.iter().rfind(|(at, _)| *at <= index).map(|(_, configuration)| configuration)
     }
 
     /// Returns the index of the latest configuration's entry, or of the snapshot that it came from.
-    #[must_use]
     pub fn configured_at(&self) -> LogIndex {
         self.configured_by(self.last_index())
     }
 
     /// Returns the index of the entry or snapshot that holds the configuration in effect at `index`.
-    #[must_use]
     pub fn configured_by(&self, index: LogIndex) -> LogIndex {
         self.configurations.iter().rfind(|(at, _)| *at <= index).map_or(LogIndex::ZERO, |(at, _)| *at)
     }
 
     /// Returns the voters of the latest configuration.
-    #[must_use]
     pub fn voters(&self) -> &Voters {
         &self.voters
     }
 
     /// Returns whether the latest configuration is not yet known to be committed.
-    #[must_use]
     pub fn has_uncommitted_configuration(&self) -> bool {
         self.configured_at() > self.committed
     }
@@ -241,7 +233,6 @@ impl Log {
 
     /// Returns the members of the [committed and later configurations](Log::configurations), sorted and
     /// without duplicates.
-    #[must_use]
     pub fn members(&self) -> Vec<Member> {
         let mut members: Vec<Member> = self.configurations().flat_map(Configuration::members).collect();
         members.sort_unstable();
@@ -250,7 +241,6 @@ impl Log {
     }
 
     /// Returns a counter that increases whenever [`Log::configurations`] changes.
-    #[must_use]
     pub fn configuration_version(&self) -> u64 {
         self.configuration_version
     }
@@ -261,20 +251,17 @@ impl Log {
     }
 
     /// Returns the memory that the latest entries use, in bytes. Entries that were read back do not count.
-    #[must_use]
     pub fn held_bytes(&self) -> usize {
         self.held_bytes
     }
 
     /// Returns the log's base: the position of the last compacted entry, or index 0 if nothing is compacted.
-    #[must_use]
     pub fn base(&self) -> Position {
         self.term_starts[0]
     }
 
     /// Returns the timestamp of the entry at `index`, which must be from the applied index to the last index. For
     /// an unapplied entry that is on disk only, returns the last applied entry's timestamp, which is not later.
-    #[must_use]
     pub fn timestamp_at(&self, index: LogIndex) -> ClusterTime {
         if index == self.last.index {
             return self.last_timestamp;
@@ -284,62 +271,52 @@ impl Log {
 
     /// Returns the position of the last entry, even if that entry has been compacted. It is index 0 for a new
     /// log.
-    #[must_use]
     pub fn last(&self) -> Position {
         self.last
     }
 
     /// Returns the index of the last entry, even if that entry has been compacted. It is 0 for a new log.
-    #[must_use]
     pub fn last_index(&self) -> LogIndex {
         self.last().index
     }
 
     /// Returns the index of the first entry on disk or in memory or, if there is none, of the next entry to be appended.
-    #[must_use]
     pub fn first_index(&self) -> LogIndex {
         self.base().index.next()
     }
 
     /// Returns the index of the first entry in memory or, if there is none, of the next entry to be appended.
-    #[must_use]
     pub fn first_in_memory(&self) -> LogIndex {
         self.entries.front().map_or(self.last.index.next(), |entry| entry.index)
     }
 
     /// Returns the timestamp of the last entry, even if that entry has been compacted.
-    #[must_use]
     pub fn last_timestamp(&self) -> ClusterTime {
         self.last_timestamp
     }
 
     /// Returns the highest index known to be committed.
-    #[must_use]
     pub fn committed(&self) -> LogIndex {
         self.committed
     }
 
     /// Returns the highest index handed to the state machine.
-    #[must_use]
     pub fn applied(&self) -> LogIndex {
         self.applied
     }
 
     /// Returns the highest index that is durable on this node's disk.
-    #[must_use]
     pub fn stable(&self) -> LogIndex {
         self.stable
     }
 
     /// Returns the total encoded size of the uncommitted entries in memory. A leader keeps all uncommitted
     /// entries of its term in memory.
-    #[must_use]
     pub fn uncommitted_bytes(&self) -> usize {
         self.uncommitted_bytes
     }
 
     /// Returns the entry at `index`, if it is in memory.
-    #[must_use]
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
         let offset = index.0.checked_sub(self.first_in_memory().0)?;
         self.entries.get(usize::try_from(offset).ok()?)
@@ -347,7 +324,6 @@ impl Log {
 
     /// Returns the term of the entry at `index`, or `None` if `index` is below the last compacted entry or
     /// beyond the end of the log. Returning term 0 instead could make two missing entries appear to match.
-    #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.run_of(index).map(|run| self.term_starts[run].term)
     }
@@ -360,7 +336,6 @@ impl Log {
 
     /// Returns whether the "candidate's log is at least as up-to-date as receiver's log" (sections 5.2 and
     /// 5.4.1). The last terms are compared first, then the lengths.
-    #[must_use]
     pub fn is_up_to_date(&self, candidate: Position) -> bool {
         let local = self.last();
         (candidate.term, candidate.index) >= (local.term, local.index)
@@ -475,7 +450,6 @@ impl Log {
     /// local entry can match the log that contains `other`: that entry is either beyond `other`, or has a
     /// higher term than any entry up to `other`. Skipping those entries lets the leader find the match with
     /// one round trip per term instead of one per entry (end of section 5.3).
-    #[must_use]
     pub fn last_possible_match(&self, other: Position) -> Position {
         let too_high = self.term_starts.iter().find(|start| start.term > other.term);
         let highest = too_high.map_or(self.last.index, |start| start.index.prev());
@@ -485,7 +459,6 @@ impl Log {
 
     /// Returns the entries in memory from index `from` on, up to `max_bytes` in total. The first entry is included
     /// even if it is larger.
-    #[must_use]
     pub fn entries_from(&self, from: LogIndex, max_bytes: usize) -> Vec<Entry> {
         batch_of(self.entries.range(self.offset_of(from)..), max_bytes)
     }
@@ -519,7 +492,6 @@ impl Log {
 
     /// Returns the next committed entry without marking it as applied. Returns `None` if there is none, or if it
     /// must first be read back from disk.
-    #[must_use]
     pub fn peek_to_apply(&self) -> Option<&Entry> {
         let index = Some(self.applied.next()).filter(|index| *index <= self.committed)?;
         self.entry(index).or_else(|| self.to_apply.peek(index))
@@ -540,7 +512,6 @@ impl Log {
     }
 
     /// Returns the entries that are not yet on disk.
-    #[must_use]
     pub fn unstable(&self) -> Vec<Entry> {
         self.entries_from(self.stable.next(), usize::MAX)
     }

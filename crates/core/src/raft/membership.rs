@@ -31,13 +31,11 @@ pub struct Voters(SmallVec<[Member; 4]>);
 
 impl Voters {
     /// Returns the voters of `configuration`, or an empty set if it is `None`.
-    #[must_use]
     pub fn of(configuration: Option<&Configuration>) -> Self {
         Self(configuration.into_iter().flat_map(Configuration::voters).collect())
     }
 
     /// Returns whether `member` is a voter.
-    #[must_use]
     pub fn contains(&self, member: Member) -> bool {
         self.0.contains(&member)
     }
@@ -48,19 +46,16 @@ impl Voters {
     }
 
     /// Returns the number of voters that form a majority.
-    #[must_use]
     pub fn majority(&self) -> usize {
         majority(self.0.len())
     }
 
     /// Returns the number of voters.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns whether there are no voters, which is the case before the first configuration.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -74,7 +69,6 @@ impl Voters {
 
 /// Returns whether `next` may directly follow `before` in a log: the cluster is the same and at most one
 /// voter changes.
-#[must_use]
 pub(super) fn may_follow(before: &Configuration, next: &Configuration) -> bool {
     before.cluster == next.cluster && Voters::of(Some(before)).may_become(&Voters::of(Some(next)))
 }
@@ -146,7 +140,6 @@ impl Raft {
 
     /// Returns the replication progress of `member`, or `None` if this node is not the leader or does not
     /// replicate to it.
-    #[must_use]
     pub fn progress_of(&self, member: Member) -> Option<MemberProgress> {
         let progress = self.leading()?.progress.get(&member)?;
         let (match_index, heard_at) = (progress.match_index(), progress.seen_at);

@@ -61,7 +61,6 @@ impl Raft {
     ///
     /// # Panics
     /// If there are entries but no configuration among them. Storage rules this out.
-    #[must_use]
     pub fn new(config: Config, hard_state: HardState, entries: Vec<Entry>, now: Instant) -> Self {
         Self::recover(config, hard_state, None, &[], entries, now)
     }
@@ -71,7 +70,6 @@ impl Raft {
     ///
     /// # Panics
     /// If there is no snapshot, and there are entries but no configuration among them.
-    #[must_use]
     pub fn recover(
         config: Config,
         hard_state: HardState,
@@ -308,7 +306,6 @@ impl Raft {
     }
 
     /// Returns the time by which `tick` must be called next. Calling it earlier is harmless.
-    #[must_use]
     pub fn next_deadline(&self) -> Instant {
         match &self.role {
             Role::Follower(follower) => follower.next_deadline(&self.core),
@@ -437,7 +434,6 @@ impl Raft {
 
     /// Returns the node's role as shown to operators. Unlike the three Raft roles, the result distinguishes
     /// learners from followers and pre-candidates from candidates.
-    #[must_use]
     pub fn role_name(&self) -> RoleName {
         match &self.role {
             Role::Follower(_) if self.configuration().is_some() && !self.core.is_voter() => RoleName::Learner,
@@ -456,7 +452,6 @@ impl Raft {
     }
 
     /// Returns the leader of the current term, if known. It may be this node.
-    #[must_use]
     pub fn leader(&self) -> Option<Member> {
         match &self.role {
             Role::Follower(follower) => follower.leader(),
@@ -466,50 +461,42 @@ impl Raft {
     }
 
     /// Returns whether this node is the leader.
-    #[must_use]
     pub fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
     /// Returns this node's identity.
-    #[must_use]
     pub fn member(&self) -> Member {
         self.core.config.member
     }
 
     /// Returns whether this node is a follower that has heard from its leader within two heartbeat intervals.
-    #[must_use]
     pub fn hears_leader(&self, now: Instant) -> bool {
         let Role::Follower(follower) = &self.role else { return false };
         follower.leader().is_some() && now.since(follower.heard_at()) < self.core.config.heartbeat * 2
     }
 
     /// Returns the current term and vote, which may not be durable yet.
-    #[must_use]
     pub fn hard_state(&self) -> HardState {
         self.core.hard_state
     }
 
     /// Returns the current term.
-    #[must_use]
     pub fn term(&self) -> Term {
         self.core.term()
     }
 
     /// Returns the log.
-    #[must_use]
     pub fn log(&self) -> &Log {
         &self.core.log
     }
 
     /// Returns this node's Raft settings.
-    #[must_use]
     pub fn config(&self) -> &Config {
         &self.core.config
     }
 
     /// Returns the latest configuration in the log, or `None` if this node does not belong to a cluster yet.
-    #[must_use]
     pub fn configuration(&self) -> Option<&Configuration> {
         self.core.log.configuration()
     }

@@ -74,7 +74,6 @@ impl Progress {
     /// Starts tracking a follower: "nextIndex: initialized to leader last log index + 1; matchIndex:
     /// initialized to 0" (Figure 2). Pass `paused` if the connection to the follower is down. `now` counts as
     /// the first contact, because a new leader has just received a majority of votes.
-    #[must_use]
     pub(super) fn new(config: &Config, last_index: LogIndex, paused: bool, now: Instant) -> Self {
         Self {
             match_index: LogIndex::ZERO,
@@ -103,30 +102,25 @@ impl Progress {
     }
 
     /// Returns whether the follower keeps up well enough that making it a voter would not delay commits.
-    #[must_use]
     pub(super) fn is_ready(&self) -> bool {
         self.steady_heartbeats >= STEADY_HEARTBEATS
     }
 
     /// Returns the highest index known to be replicated on the follower.
-    #[must_use]
     pub(super) fn match_index(&self) -> LogIndex {
         self.match_index
     }
 
     /// Returns the index of the next entry to send to the follower.
-    #[must_use]
     pub(super) fn next_index(&self) -> LogIndex {
         self.next_index
     }
 
-    #[must_use]
     pub(super) fn state(&self) -> ProgressState {
         self.state
     }
 
     /// Returns whether the leader may send an AppendEntries whose first entry has `entry_bytes` bytes.
-    #[must_use]
     pub(super) fn may_send(&self, config: &Config, entry_bytes: usize) -> bool {
         match self.state {
             ProgressState::Probe { paused } => !paused,
@@ -243,7 +237,6 @@ impl Progress {
     }
 
     /// Returns whether the follower has responded to entries or snapshot chunks within the stall timeout.
-    #[must_use]
     pub(super) fn is_responsive(&self, config: &Config, now: Instant) -> bool {
         self.responded_at.is_some_and(|then| now.since(then) < config.stall())
     }

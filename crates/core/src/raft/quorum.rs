@@ -8,7 +8,6 @@ use super::membership::Voters;
 use crate::wire::entry::Member;
 
 /// Returns the size of a majority of `voters`. Any two majorities of the same voters overlap.
-#[must_use]
 pub(super) fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
@@ -18,7 +17,6 @@ pub(super) fn majority(voters: usize) -> usize {
 ///
 /// # Panics
 /// If `values` is empty.
-#[must_use]
 pub(super) fn reached<T: Ord + Copy>(values: impl Iterator<Item = T>) -> T {
     let mut values: SmallVec<[T; 8]> = values.collect();
     assert!(!values.is_empty(), "a quorum needs at least one voter");
@@ -57,7 +55,6 @@ impl Tally {
     }
 
     /// Returns the result so far. Responses from nodes outside `voters` are ignored.
-    #[must_use]
     pub(super) fn result(&self, voters: &Voters) -> VoteResult {
         let count = |response| voters.iter().filter(|voter| self.votes.get(voter) == Some(&response)).count();
         let (granted, rejected) = (count(true), count(false));

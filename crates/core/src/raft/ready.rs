@@ -94,7 +94,6 @@ pub struct Timeline {
 impl Timeline {
     /// Returns the time from the last contact with the previous leader to each step of the failover: the
     /// first pre-vote, the election win, and the first commit (`committed`).
-    #[must_use]
     pub fn steps(&self, committed: Instant) -> [Duration; 3] {
         [self.noticed, self.won, committed].map(|moment| moment.since(self.last_heard))
     }
@@ -306,7 +305,6 @@ impl Raft {
 
     /// Returns whether there is anything to send or persist now. Work that waits for a timeout or a response does not
     /// count.
-    #[must_use]
     pub fn has_ready(&self, now: Instant) -> bool {
         let core = &self.core;
         let has_role_work = match &self.role {
@@ -339,7 +337,6 @@ impl Raft {
 
     /// Returns the largest number of entry bytes in flight to any one follower, or 0 if this node is not the
     /// leader.
-    #[must_use]
     pub fn in_flight_bytes(&self) -> usize {
         self.leading().map_or(0, Leader::in_flight_bytes)
     }

@@ -35,14 +35,12 @@ pub struct SnapshotReceiver {
 
 impl Raft {
     /// Returns the metadata of this node's latest durable snapshot.
-    #[must_use]
     pub fn snapshot(&self) -> Option<&Snapshot> {
         self.core.durable.snapshot.as_ref()
     }
 
     /// Returns the metadata for a snapshot of the currently applied state. Returns `None` if nothing was
     /// applied since the last snapshot, or if the last applied entry is not on this node's disk yet.
-    #[must_use]
     pub fn next_snapshot(&self) -> Option<Snapshot> {
         let log = &self.core.log;
         let index = log.applied();
@@ -54,7 +52,6 @@ impl Raft {
     }
 
     /// Returns the metadata that describes the currently applied state, or `None` if no entry has been applied.
-    #[must_use]
     pub fn applied_snapshot(&self) -> Option<Snapshot> {
         let log = &self.core.log;
         let index = log.applied();
@@ -93,7 +90,6 @@ impl Raft {
 
     /// Returns the index after which responsive followers still need entries. A follower that is receiving a
     /// snapshot needs the entries after that snapshot. Returns the last index if this node is not the leader.
-    #[must_use]
     pub fn wanted_after(&self, now: Instant) -> LogIndex {
         self.leading().map_or(self.core.log.last_index(), |leader| leader.wanted_after(&self.core, now))
     }
@@ -117,7 +113,6 @@ impl Raft {
     }
 
     /// Returns whether the snapshot covers entries that this node's log is not known to contain.
-    #[must_use]
     pub fn needs_snapshot(&self, id: &SnapshotId) -> bool {
         self.core.needs_snapshot(id)
     }

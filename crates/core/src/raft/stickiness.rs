@@ -83,7 +83,6 @@ impl Raft {
 
     /// Returns the reason for this candidate's election or, on a follower, for the election that it would
     /// start next. Returns `None` on a leader.
-    #[must_use]
     pub fn election_cause(&self) -> Option<Cause> {
         match &self.role {
             Role::Follower(follower) => Some(follower.cause()),
@@ -98,7 +97,6 @@ impl Raft {
     ///
     /// There are three exceptions: a RequestVote with the leadership transfer flag, a follower that has
     /// evidence of its leader's death, and a pre-vote from the target of this leader's transfer.
-    #[must_use]
     pub fn is_sticky(&self, now: Instant) -> bool {
         match &self.role {
             Role::Follower(follower) => follower.is_sticky(now, &self.core.config),

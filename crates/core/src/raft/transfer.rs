@@ -194,14 +194,12 @@ impl Raft {
     }
 
     /// Returns the target of the leadership transfer in progress, if any.
-    #[must_use]
     pub fn transferring_to(&self) -> Option<Member> {
         self.leading()?.transfer.map(|transfer| transfer.to)
     }
 
     /// Returns whether this leader has allowed `peer` to campaign in a leadership transfer during the current
     /// term. If so, the transfer may succeed even after the leader has abandoned it.
-    #[must_use]
     pub fn has_confirmed_transfer(&self, peer: Member) -> bool {
         let progress = self.leading().and_then(|leader| leader.progress.get(&peer));
         progress.is_some_and(|progress| progress.may_win)

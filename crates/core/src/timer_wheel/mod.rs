@@ -110,7 +110,6 @@ struct TimerEntry<T> {
 
 impl<T> TimerWheel<T> {
     /// Creates an empty wheel whose current time is `now`.
-    #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {
             now: now.as_millis(),
@@ -123,13 +122,11 @@ impl<T> TimerWheel<T> {
     }
 
     /// Returns the number of pending timers.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.timers.len()
     }
 
     /// Returns whether no timers are pending.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.timers.is_empty()
     }
@@ -179,7 +176,6 @@ impl<T> TimerWheel<T> {
     /// The result is never later than the earliest deadline, rounded up to a whole millisecond. It is exact
     /// for a timer on level 0, and otherwise the start of the timer's slot. A timer therefore causes at most
     /// one early wake-up per higher level, plus one every 4.66 hours while it is on the far list.
-    #[must_use]
     pub fn next_wake(&self) -> Option<Instant> {
         if self.heads[OVERDUE].is_some() {
             return Some(Instant::from_millis(self.now));

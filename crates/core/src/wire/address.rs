@@ -12,7 +12,6 @@ pub fn split_list(list: &str) -> impl Iterator<Item = &str> {
 
 /// Parses `HOST:PORT`, or a bare `PORT` on `local_host`, into the canonical form. Returns `None` if `text` is
 /// neither.
-#[must_use]
 pub fn parse(text: &str, local_host: &str) -> Option<String> {
     match text.rsplit_once(':') {
         // An IPv6 address without brackets is ambiguous: the end of `::1:9001` may or may not be a port.
@@ -24,7 +23,6 @@ pub fn parse(text: &str, local_host: &str) -> Option<String> {
 
 /// Joins a host and a port in the canonical form. Returns `None` if the host is invalid or the port is 0.
 /// Brackets around an IPv6 address are optional.
-#[must_use]
 pub fn join(host: &str, port: u16) -> Option<String> {
     let bare = bare(host);
     let in_brackets = format!("[{bare}]:{port}");
@@ -47,14 +45,12 @@ fn is_of_interface(host: &str) -> bool {
 
 /// Returns whether `host` is a wildcard address such as `0.0.0.0` or `::`, which other machines cannot
 /// connect to. `0` counts too, because the system resolver reads it as `0.0.0.0`.
-#[must_use]
 pub fn is_wildcard(host: &str) -> bool {
     bare(host) == "0" || address(host).is_some_and(|address| address.is_unspecified())
 }
 
 /// Returns whether `host` is a loopback address or `localhost`. Other names do not count, because what they
 /// resolve to can change.
-#[must_use]
 pub fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || address(host).is_some_and(|address| address.is_loopback())
 }
@@ -69,7 +65,6 @@ fn bare(host: &str) -> &str {
 }
 
 /// Parses `HOST:PORT` into the canonical form, rejecting wildcard hosts.
-#[must_use]
 pub fn parse_reachable(text: &str) -> Option<String> {
     parse(text, "").filter(|address| address.rsplit_once(':').is_some_and(|(host, _)| !is_wildcard(host)))
 }

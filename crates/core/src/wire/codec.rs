@@ -63,13 +63,11 @@ pub struct Reader {
 
 impl Reader {
     /// Creates a reader at the start of `bytes`.
-    #[must_use]
     pub fn new(bytes: Bytes) -> Self {
         Self { bytes }
     }
 
     /// Returns the number of unread bytes.
-    #[must_use]
     pub fn remaining(&self) -> usize {
         self.bytes.len()
     }
@@ -189,25 +187,21 @@ impl io::Write for Writer {
 
 impl Writer {
     /// Creates an empty writer without allocating.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Creates an empty writer with space for `capacity` bytes.
-    #[must_use]
     pub fn with_capacity(capacity: usize) -> Self {
         Self { bytes: Vec::with_capacity(capacity) }
     }
 
     /// Returns the number of bytes written.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
     /// Returns whether the buffer contains no bytes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -219,7 +213,6 @@ impl Writer {
     }
 
     /// Returns the bytes written so far.
-    #[must_use]
     pub fn as_slice(&self) -> &[u8] {
         &self.bytes
     }
@@ -230,7 +223,6 @@ impl Writer {
     }
 
     /// Returns the number of bytes that the buffer can hold without reallocating.
-    #[must_use]
     pub fn capacity(&self) -> usize {
         self.bytes.capacity()
     }

@@ -134,13 +134,11 @@ pub struct MemberRecord {
 
 impl MemberRecord {
     /// Returns the node's id and incarnation, or `None` if it has not joined yet.
-    #[must_use]
     pub fn member(&self) -> Option<Member> {
         Some(Member { id: self.id, incarnation: self.directory? })
     }
 
     /// Returns whether a new data directory may join under this id.
-    #[must_use]
     pub fn is_awaited(&self) -> bool {
         self.directory.is_none() || self.goal == Some(Goal::ReplacedBy(self.id))
     }
@@ -163,7 +161,6 @@ pub struct Configuration {
 
 impl Configuration {
     /// Creates a configuration from members in any order. Returns `None` if an invariant would be violated.
-    #[must_use]
     pub fn new(cluster: ClusterId, cluster_version: u32, mut records: Vec<MemberRecord>) -> Option<Self> {
         records.sort_unstable_by_key(|record| record.id);
         let is_distinct = records.windows(2).all(|pair| pair[0].id < pair[1].id);
@@ -179,7 +176,6 @@ impl Configuration {
 
     /// Creates a cluster's initial configuration, in which all members are voters. Returns `None` if `voters`
     /// is empty, too long or has duplicate ids.
-    #[must_use]
     pub fn bootstrap(
         cluster: ClusterId,
         cluster_version: u32,
@@ -198,13 +194,11 @@ impl Configuration {
 
     /// Returns the records of all nodes, sorted by id, including nodes that were added but have not joined
     /// yet.
-    #[must_use]
     pub fn records(&self) -> &[MemberRecord] {
         &self.records
     }
 
     /// Returns the record of the node with this id, even if that node has not joined yet.
-    #[must_use]
     pub fn record(&self, id: NodeId) -> Option<&MemberRecord> {
         self.records.iter().find(|record| record.id == id)
     }
@@ -215,7 +209,6 @@ impl Configuration {
     }
 
     /// Returns the member with this id, if it has joined.
-    #[must_use]
     pub fn member(&self, id: NodeId) -> Option<Member> {
         self.record(id).and_then(MemberRecord::member)
     }
@@ -279,7 +272,6 @@ pub struct Snapshot {
 
 /// Returns the store revision of a snapshot, given the start of its state, or `None` if `state` is too short.
 /// A client uses it to describe a backup without decoding the state.
-#[must_use]
 pub fn revision_of_state(state: &[u8]) -> Option<Revision> {
     // The header item starts with its length, type, format version, log index and two timestamps.
     const OFFSET: usize = 4 + 1 + 4 + 3 * 8;
@@ -302,7 +294,6 @@ pub struct SnapshotId {
 
 impl SnapshotId {
     /// Returns whether a chunk of `chunk_bytes` at `offset` lies within the file.
-    #[must_use]
     pub fn has_chunk(&self, offset: u64, chunk_bytes: usize) -> bool {
         offset.checked_add(chunk_bytes as u64).is_some_and(|end| end <= self.bytes)
     }
@@ -345,7 +336,6 @@ pub struct Entry {
 
 impl Entry {
     /// Creates an entry and caches its encoding.
-    #[must_use]
     pub fn new(index: LogIndex, term: Term, timestamp: ClusterTime, payload: Payload) -> Self {
         let payload_bytes = if let Payload::Command(command) = &payload { command.len() } else { 64 };
         let mut out = Writer::with_capacity(ENTRY_HEADER_BYTES + payload_bytes);
@@ -376,13 +366,11 @@ impl Entry {
     }
 
     /// Returns the entry's cached encoding.
-    #[must_use]
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
 
     /// Returns the approximate memory that the entry uses, in bytes.
-    #[must_use]
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.encoded.len()
     }

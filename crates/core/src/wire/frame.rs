@@ -104,7 +104,6 @@ pub enum FrameError {
 impl FrameError {
     /// Returns whether the magic and version were valid, so that the peer will understand a
     /// [`FrameKind::Reject`].
-    #[must_use]
     pub fn header_was_sound(&self) -> bool {
         matches!(self, FrameError::TooLarge { .. } | FrameError::Kind(_) | FrameError::Checksum)
     }

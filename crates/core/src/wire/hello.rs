@@ -84,7 +84,6 @@ pub struct PeerHello {
 
 impl PeerHello {
     /// Returns the sender's id and incarnation.
-    #[must_use]
     pub fn member(&self) -> Member {
         Member { id: self.node, incarnation: self.incarnation }
     }
@@ -285,19 +284,16 @@ impl Reject {
     pub const MAX_MESSAGE_BYTES: usize = 1024;
 
     /// Creates a rejection for any reason except a removal.
-    #[must_use]
     pub fn new(reason: RejectReason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into(), removed: None, sender: None }
     }
 
     /// Creates a rejection for a node that is not in the configuration at `index`.
-    #[must_use]
     pub fn of_removal(index: LogIndex, message: impl Into<String>) -> Self {
         Self { removed: Some(index), ..Self::new(RejectReason::Removed, message) }
     }
 
     /// Returns the message with control characters replaced by spaces, because it is untrusted input.
-    #[must_use]
     pub fn line(&self) -> String {
         self.message.replace(char::is_control, " ")
     }

@@ -42,7 +42,6 @@ impl HighWaterMark {
     /// Checks a node's reported boot number and last durable index against this high-water mark, and returns
     /// the evidence of a rollback, if any. Only progress from earlier runs of the node counts, because in the
     /// current run its log may have grown since it sent the report.
-    #[must_use]
     pub fn forgotten_by(&self, boot: BootNumber, last_index: LogIndex) -> Option<RollbackEvidence> {
         let floor = self.floor(boot);
         match boot < self.boot {

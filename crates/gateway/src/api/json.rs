@@ -52,7 +52,6 @@ macro_rules! enumeration {
 
         impl $name {
             /// Returns the value with this number, or `None` if there is none.
-            #[must_use]
             pub fn from_number(number: i32) -> Option<Self> {
                 [$(Self::$value),*].into_iter().find(|value| *value as i32 == number)
             }

@@ -91,7 +91,6 @@ macro_rules! methods {
 
         impl Request {
             /// Returns the method that takes this request.
-            #[must_use]
             pub fn method(&self) -> Method {
                 match self { $(Self::$name(_) => Method::$name,)* }
             }
@@ -99,7 +98,6 @@ macro_rules! methods {
 
         impl Response {
             /// Returns the length of the protobuf form, in bytes.
-            #[must_use]
             pub fn protobuf_len(&self) -> usize {
                 match self { $(Self::$name(message) => message.encoded_len(),)* }
             }

@@ -163,7 +163,6 @@ impl Server {
     }
 
     /// Returns the address that the gateway listens on.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }

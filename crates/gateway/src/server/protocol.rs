@@ -121,7 +121,6 @@ pub trait Protocol {
 
 /// Returns the protocol of a connection that begins with `first_bytes`, or `None` if they are too few to tell.
 /// The bytes must still be passed to [`Protocol::receive`].
-#[must_use]
 pub fn detect(
     first_bytes: &[u8],
     shared: &Rc<Shared>,

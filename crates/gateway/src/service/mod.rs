@@ -299,7 +299,6 @@ impl Service {
     }
 
     /// Returns whether no call is open, and no waiter is still leaving its queue.
-    #[must_use]
     pub fn is_idle(&self) -> bool {
         self.unary.len()
             + self.keep_alives.len()
@@ -316,19 +315,16 @@ impl Service {
 
     /// Returns whether a linearizable request has succeeded in the last 3 seconds, and no shutdown has begun. The
     /// service makes such a request itself several times per second.
-    #[must_use]
     pub fn is_ready(&self, now: Instant) -> bool {
         self.cluster.is_ready(now) && !self.is_shutting_down
     }
 
     /// Returns the header for a response that needs no request to the nodes.
-    #[must_use]
     pub fn header(&self) -> Option<ResponseHeader> {
         self.cluster.header(self.cluster.revision())
     }
 
     /// Returns the current values for the metrics page.
-    #[must_use]
     pub fn metrics(&self, now: Instant) -> ServiceMetrics {
         ServiceMetrics {
             watches: self.watches.watch_count(),

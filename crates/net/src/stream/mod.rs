@@ -320,7 +320,6 @@ impl<S: SocketIo> Stream<S> {
 }
 
 /// Returns the TLS error inside an I/O error from a stream, if there is one.
-#[must_use]
 pub fn tls_error(error: &io::Error) -> Option<&TlsError> {
     error.get_ref()?.downcast_ref()
 }

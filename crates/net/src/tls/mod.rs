@@ -81,7 +81,6 @@ impl From<rustls::Error> for TlsError {
 }
 
 /// Returns the time by which certificates are checked, in seconds since 1970.
-#[must_use]
 pub fn unix_now() -> i64 {
     rejection::seconds(UnixTime::now())
 }
@@ -219,7 +218,6 @@ impl Tls {
     }
 
     /// Starts TLS with `config` on an accepted connection.
-    #[must_use]
     pub fn accept(config: &Arc<ServerConfig>) -> Self {
         Self::new(HandshakeState::Greeting(Acceptor::default(), config.clone()))
     }
@@ -321,14 +319,12 @@ impl Tls {
     }
 
     /// Returns whether the client's hello has arrived and is waiting for [`Tls::respond`].
-    #[must_use]
     pub fn is_greeted(&self) -> bool {
         matches!(self.state, HandshakeState::Greeted(..))
     }
 
     /// Returns whether the next step of an incoming handshake needs public-key cryptography, which takes a
     /// fraction of a millisecond, or a few with a large RSA key.
-    #[must_use]
     pub fn is_costly(&self) -> bool {
         match &self.state {
             HandshakeState::Greeted(..) => true,
@@ -339,7 +335,6 @@ impl Tls {
 
     /// Returns whether the peer announced through ALPN that it is a node. This is not authenticated, so any
     /// client can announce it.
-    #[must_use]
     pub fn claims_to_be_node(&self) -> bool {
         self.claims_to_be_node
     }
@@ -359,7 +354,6 @@ impl Tls {
     }
 
     /// Returns whether handshake messages or alerts are waiting to be sent. [`Tls::seal`] writes them.
-    #[must_use]
     pub fn has_output(&self) -> bool {
         match &self.state {
             HandshakeState::Open(connection) => connection.wants_write(),
@@ -370,27 +364,23 @@ impl Tls {
 
     /// Returns whether plaintext can be encrypted: the handshake is complete and the connection has not
     /// failed.
-    #[must_use]
     pub fn may_seal(&self) -> bool {
         matches!(&self.state, HandshakeState::Open(connection) if !connection.is_handshaking())
     }
 
     /// Returns how many bytes of an incomplete record are buffered. They cannot be decrypted until the rest
     /// arrives.
-    #[must_use]
     pub fn arriving(&self) -> usize {
         self.records.arrived
     }
 
     /// Returns the estimated CPU cost of decrypting all records so far, as an equivalent number of bytes.
     /// Small records count as more than their size, because each record has a fixed overhead.
-    #[must_use]
     pub fn work(&self) -> usize {
         self.records.work
     }
 
     /// Returns whether the peer has sent `close_notify`, which means that no more data follows.
-    #[must_use]
     pub fn has_ended(&self) -> bool {
         self.has_ended
     }
@@ -403,14 +393,12 @@ impl Tls {
     }
 
     /// Returns the peer's certificate, or `None` if the handshake is incomplete or the peer presented none.
-    #[must_use]
     pub fn peer(&self) -> Option<&Result<Certificate, CertificateError>> {
         self.peer.as_ref()
     }
 
     /// Returns the certificates with which the peer has completed the handshake, or `None` if the handshake is
     /// incomplete or the peer presented none.
-    #[must_use]
     pub fn client_chain(&self) -> Option<&ClientChain> {
         let HandshakeState::Open(connection) = &self.state else { return None };
         let shown = connection.peer_certificates().filter(|_| !connection.is_handshaking())?;

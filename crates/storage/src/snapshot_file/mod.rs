@@ -141,13 +141,11 @@ pub struct SnapshotCheck {
 
 impl SnapshotCheck {
     /// Creates a parser. If `id` is given, the file must match that snapshot.
-    #[must_use]
     pub fn begin(id: Option<SnapshotId>) -> Self {
         Self { id, ..Self::default() }
     }
 
     /// Returns the id of the expected snapshot, if one was given.
-    #[must_use]
     pub fn id(&self) -> Option<SnapshotId> {
         self.id
     }
@@ -170,7 +168,6 @@ impl SnapshotCheck {
     }
 
     /// Returns the number of bytes fed to the parser so far.
-    #[must_use]
     pub fn fed_bytes(&self) -> u64 {
         self.offset + self.partial.len() as u64
     }

@@ -85,7 +85,6 @@ impl Head {
     }
 
     /// Returns the value of the first header called `name`, which must be in lower case.
-    #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         values(&self.headers, name).next()
     }
@@ -113,7 +112,6 @@ fn values<'a>(headers: &'a [(String, String)], name: &str) -> impl Iterator<Item
 }
 
 /// Returns whether `host` is `localhost` or a loopback address, with or without a port.
-#[must_use]
 pub fn is_loopback(host: &str) -> bool {
     address::is_loopback(without_port(host))
 }

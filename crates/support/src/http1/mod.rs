@@ -22,14 +22,12 @@ const MAX_HEADERS: usize = 100;
 
 /// Returns a `GET` request that asks the server to close the connection after its response. No argument may
 /// contain a line break.
-#[must_use]
 pub fn get(host: &str, path: &str, header: Option<(&str, &str)>) -> String {
     let header = header.map(|(name, value)| format!("{name}: {value}\r\n")).unwrap_or_default();
     format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{header}\r\n")
 }
 
 /// Returns the status of a response and the bytes after its head, or `None` if it has no valid head.
-#[must_use]
 pub fn split_response(bytes: &[u8]) -> Option<(u16, &[u8])> {
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut response = httparse::Response::new(&mut headers);

@@ -25,20 +25,17 @@ impl Response {
     }
 
     /// Returns a response whose body is `line` and a line break, as plain text.
-    #[must_use]
     pub fn line(status: u16, line: &str) -> Self {
         Self { status, content_type: "text/plain; charset=utf-8", body: format!("{line}\n").into() }
     }
 
     /// Returns a response whose body only names its status, such as `Not Found`.
-    #[must_use]
     pub fn plain(status: u16) -> Self {
         Self::line(status, reason(status))
     }
 }
 
 /// Returns the standard name of a status, or an empty string for a status that this project never sends.
-#[must_use]
 pub fn reason(status: u16) -> &'static str {
     match status {
         200 => "OK",

@@ -73,7 +73,6 @@ pub enum VariableError {
 
 impl Variables {
     /// Adds the name of each option's variable to the help text of `command`.
-    #[must_use]
     pub fn document(&self, command: Command) -> Command {
         command.mut_args(|option| match self.name_of(&option) {
             Some(name) => {
@@ -176,7 +175,6 @@ impl Variables {
 impl Invocation {
     /// Returns `message`, followed by the variables for the flags that it mentions. An operator who configures
     /// a server through its environment can then find the setting to change.
-    #[must_use]
     pub fn explain(&self, message: &str) -> String {
         let mut notes = Vec::new();
         for word in message.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-') {

@@ -5,13 +5,11 @@
 use kvstore_client::{Error, StoreError};
 
 /// Returns the message of `error`, followed by the flags or commands that can fix it.
-#[must_use]
 pub fn with_hint(error: &Error) -> String {
     format!("{error}{}", hint(error))
 }
 
 /// Formats `error` with its causes. If the last one is a client's error, adds its hint like [`with_hint`].
-#[must_use]
 pub fn chain_with_hint(error: &anyhow::Error) -> String {
     format!("{error:#}{}", error.root_cause().downcast_ref().map_or("", hint))
 }

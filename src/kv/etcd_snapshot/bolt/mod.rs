@@ -38,7 +38,6 @@ const META_PAGE: u16 = 0x04;
 const FREE_LIST_PAGE: u16 = 0x10;
 
 /// Returns whether a file that starts with `bytes` is a bbolt database, as etcd's snapshots are.
-#[must_use]
 pub fn has_magic(bytes: &[u8]) -> bool {
     bytes.get(PAGE_HEADER_BYTES..MAGIC_END) == Some(&MAGIC.to_le_bytes())
 }

@@ -67,7 +67,6 @@ impl ServerCertificate {
     }
 
     /// Describes the presented certificate that expires first, and returns that time in seconds since 1970.
-    #[must_use]
     pub(super) fn expiry(&self) -> (String, i64) {
         (self.first_to_expire.to_string(), self.first_to_expire.expires)
     }
@@ -156,7 +155,6 @@ impl ClientCas {
 
     /// Returns whether these CAs include all of `other`. A CA that was renewed with the same name and key counts
     /// as the same CA.
-    #[must_use]
     pub(super) fn trusts_all_of(&self, other: &Self) -> bool {
         let is_kept = |old: &Trusted| {
             self.trusted.iter().any(|new| {
