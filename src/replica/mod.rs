@@ -68,8 +68,9 @@ use retention::{Circumstances, Retention};
 pub use snapshots::SnapshotOptions;
 use snapshots::Snapshots;
 use space::Space;
-use time::{ClusterClock, Deadlines, ReplicaTimer, SessionExpiry, Timers};
+use time::{ClusterClock, ReplicaTimer, SessionExpiry, Timers};
 use transport::Responses;
+pub(crate) use transport::resource_usage;
 pub use transport::{ClientConnection, Transport};
 pub use watches::WatchCounters;
 use watches::Watches;
@@ -477,7 +478,7 @@ impl<D: Disk> Replica<D> {
             Payload::Configuration(configuration) => {
                 self.state.apply_configuration(index, entry.timestamp, configuration.cluster);
                 self.membership.forget_removed(index, &configuration, &self.raft, &mut self.storage);
-                for waiter in self.requests.take_waiters(index, entry.term) {
+                for waiter in self.requests.writes.on_applied(index, entry.term) {
                     let description = self.membership.finish_change(waiter).unwrap_or_default();
                     self.respond(waiter, ResponseBody::MembersChanged(description));
                 }
@@ -488,7 +489,7 @@ impl<D: Disk> Replica<D> {
                 } else {
                     let command =
                         Command::decode(command).expect("commands are validated before they are stored");
-                    self.requests.on_applying(&command);
+                    self.requests.writes.on_applying(&command);
                     self.state.apply(index, entry.timestamp, command)
                 };
                 if applied == Applied::InProgress {
@@ -505,7 +506,7 @@ impl<D: Disk> Replica<D> {
         }
         let entry = self.raft.next_to_apply().expect("the applied entry is the next committed one");
         self.snapshots.on_applied(&entry);
-        let overwritten = self.requests.take_overwritten(index);
+        let overwritten = self.requests.writes.take_overwritten(index);
         self.reject_lost(overwritten);
     }
 
@@ -537,7 +538,7 @@ impl<D: Disk> Replica<D> {
             if is_new {
                 self.clock.stop();
             }
-            let truncated = self.requests.take_truncated(self.raft.log());
+            let truncated = self.requests.writes.take_lost(self.raft.log());
             self.reject_lost(truncated);
         }
         let lost = self.leases.take_lost(&self.raft);
@@ -559,7 +560,7 @@ impl<D: Disk> Replica<D> {
             }
         }
         if (is_new || was_transferring) && self.leader().is_some() && self.raft.transferring_to().is_none() {
-            for pending in self.requests.take_parked(&mut self.timers) {
+            for pending in self.requests.parking.take_all(&mut self.timers) {
                 self.serve(now, pending);
             }
         }
@@ -655,16 +656,19 @@ impl<D: Disk> Replica<D> {
     }
 
     fn arm_timers(&mut self, now: Instant) {
-        self.timers.arm(Deadlines {
-            raft: Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX),
-            expiry: self.session_expiry.deadline(&self.clock, &self.state),
-            leases: self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
-            pacing: self.pacer.deadline(now),
-            defragmentation: self.defragmentation.deadline(),
-            announcements: self.membership.status_deadline(&self.space, &self.raft),
-            snapshot: self.snapshots.deadline(now),
-            watches: self.watches.deadline(self.state.changes()).filter(|_| self.has_state()),
-        });
+        let deadlines = [
+            (ReplicaTimer::Raft, Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX)),
+            (ReplicaTimer::Expiry, self.session_expiry.deadline(&self.clock, &self.state)),
+            (ReplicaTimer::Leases, self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space)),
+            (ReplicaTimer::Pacing, self.pacer.deadline(now)),
+            (ReplicaTimer::Defragmentation, self.defragmentation.deadline()),
+            (ReplicaTimer::Announcements, self.membership.status_deadline(&self.space, &self.raft)),
+            (ReplicaTimer::Snapshot, self.snapshots.deadline(now)),
+            (ReplicaTimer::Watches, self.watches.deadline(self.state.changes()).filter(|_| self.has_state())),
+        ];
+        for (timer, deadline) in deadlines {
+            self.timers.arm(timer, deadline);
+        }
     }
 }
 

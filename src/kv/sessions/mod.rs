@@ -129,7 +129,7 @@ impl SessionLimits {
             }
             WriteStatus::New => {
                 session.record(write, receipt.clone(), timestamp, self.window);
-                session.set_holder(holder);
+                session.holder = holder;
                 SessionCheck::New
             }
             WriteStatus::Recorded(receipt) => SessionCheck::Recorded(receipt.clone()),
@@ -435,7 +435,7 @@ impl Sessions {
         if timestamp.since(id.born) > self.limits.lifetime {
             self.forget(id);
         } else {
-            self.add_closed(ClosedId { id, holder: session.holder() });
+            self.add_closed(ClosedId { id, holder: session.holder });
         }
     }
 
@@ -543,32 +543,6 @@ impl Sessions {
         is_new
     }
 
-    /// Asserts the invariants, recomputing the digest from scratch, and returns the digest.
-    #[cfg(test)]
-    pub(super) fn recomputed_digest(&self) -> u64 {
-        for (table, quota) in [(&self.ephemeral, &self.limits.ephemeral), (&self.named, &self.limits.named)] {
-            let mut sum = Totals::default();
-            table.sessions.iter().for_each(|session| sum.add(session.recomputed_totals(self.limits.window)));
-            assert_eq!(sum, table.totals);
-            let mut ledger = Ledger::default();
-            table.sessions.iter().for_each(|session| ledger.add(session.holder(), session.kept_bytes()));
-            if std::ptr::eq(table, &self.ephemeral) {
-                self.ended.holders().for_each(|holder| ledger.add(holder, 0));
-            }
-            assert_eq!(ledger.holdings(), table.ledger.holdings());
-            assert!(table.sessions.len() <= quota.sessions && sum.kept_bytes <= quota.kept_bytes);
-        }
-        assert!(self.ephemeral.sessions.len() + self.ended.len() <= self.limits.ephemeral.sessions);
-        assert_eq!(self.ended.recomputed_digest(), self.ended.digest());
-        assert_eq!(self.deadlines.len(), self.ephemeral.sessions.len());
-        for deadline in self.deadlines.iter() {
-            let alive = self.ephemeral.sessions.get(&deadline.client).unwrap().alive();
-            assert_eq!(self.limits.counted_from(alive), deadline.alive);
-            assert!(!self.ended.is_closed(EphemeralId::of(&deadline.client).unwrap()));
-        }
-        self.digest()
-    }
-
     fn table(&self, client: &ClientId) -> &Table {
         match client {
             ClientId::Ephemeral { .. } => &self.ephemeral,
@@ -587,7 +561,7 @@ impl Sessions {
 impl Table {
     fn insert(&mut self, session: SessionState) {
         self.totals.add(session.totals());
-        self.ledger.add(session.holder(), session.kept_bytes());
+        self.ledger.add(session.holder, session.kept_bytes());
         let replaced = self.sessions.insert(Arc::new(session));
         assert!(replaced.is_none(), "the client already has a session");
     }
@@ -595,7 +569,7 @@ impl Table {
     fn remove(&mut self, client: &ClientId) -> Option<Arc<SessionState>> {
         let session = self.sessions.remove(client)?;
         self.totals.subtract(session.totals());
-        self.ledger.remove(session.holder(), session.kept_bytes());
+        self.ledger.remove(session.holder, session.kept_bytes());
         Some(session)
     }
 
@@ -605,9 +579,9 @@ impl Table {
         self.sessions.update(client, |session| {
             let session = Arc::make_mut(session);
             self.totals.subtract(session.totals());
-            let before = (session.holder(), session.kept_bytes());
+            let before = (session.holder, session.kept_bytes());
             let result = change(session);
-            self.ledger.replace(before, (session.holder(), session.kept_bytes()));
+            self.ledger.replace(before, (session.holder, session.kept_bytes()));
             self.totals.add(session.totals());
             result
         })
@@ -619,5 +593,42 @@ impl Keyed for Deadline {
 
     fn key(&self) -> &Self {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Sessions {
+        /// Asserts the invariants, recomputing the digest from scratch, and returns the digest.
+        pub(crate) fn recomputed_digest(&self) -> u64 {
+            for (table, quota) in
+                [(&self.ephemeral, &self.limits.ephemeral), (&self.named, &self.limits.named)]
+            {
+                let mut sum = Totals::default();
+                table
+                    .sessions
+                    .iter()
+                    .for_each(|session| sum.add(session.recomputed_totals(self.limits.window)));
+                assert_eq!(sum, table.totals);
+                let mut ledger = Ledger::default();
+                table.sessions.iter().for_each(|session| ledger.add(session.holder, session.kept_bytes()));
+                if std::ptr::eq(table, &self.ephemeral) {
+                    self.ended.holders().for_each(|holder| ledger.add(holder, 0));
+                }
+                assert_eq!(ledger.holdings(), table.ledger.holdings());
+                assert!(table.sessions.len() <= quota.sessions && sum.kept_bytes <= quota.kept_bytes);
+            }
+            assert!(self.ephemeral.sessions.len() + self.ended.len() <= self.limits.ephemeral.sessions);
+            assert_eq!(self.ended.recomputed_digest(), self.ended.digest());
+            assert_eq!(self.deadlines.len(), self.ephemeral.sessions.len());
+            for deadline in self.deadlines.iter() {
+                let alive = self.ephemeral.sessions.get(&deadline.client).unwrap().alive();
+                assert_eq!(self.limits.counted_from(alive), deadline.alive);
+                assert!(!self.ended.is_closed(EphemeralId::of(&deadline.client).unwrap()));
+            }
+            self.digest()
+        }
     }
 }

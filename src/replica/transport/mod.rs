@@ -9,7 +9,7 @@ use kvstore_core::wire::peer::PeerMessage;
 pub(super) use responses::{Header, Responder, Responses, Waiter, busy};
 
 /// An opaque id for a client connection, assigned by the server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientConnection(pub u64);
 
 impl ClientConnection {
@@ -54,4 +54,9 @@ pub trait Transport {
     fn waiting_for(&self) -> String {
         String::new()
     }
+}
+
+/// Converts the name, current usage and maximum of a limit to the form in which the node's status reports them.
+pub(crate) fn resource_usage((name, used, limit): (&str, usize, usize)) -> ResourceUsage {
+    ResourceUsage { name: name.to_owned(), used: used as u64, limit: limit as u64 }
 }

@@ -36,7 +36,8 @@ use kvstore_core::wire::client::{
 };
 use kvstore_core::wire::frame::{self, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::hello::{ClientHello, Reject};
-use kvstore_core::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, Writer};
+use kvstore_core::wire::layout::to_bytes;
+use kvstore_core::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES};
 use kvstore_net::tls::MAX_RECORD_BYTES;
 use kvstore_net::{ConnectionId, Socket, Stream};
 
@@ -87,7 +88,7 @@ const LEAST_WRITE_BYTES: u64 = 4 << 10;
 const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
 
 /// The state of a client connection that has completed the protocol handshake.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ClientState {
     /// The identity in the client's certificate, or `None` on a plain-text connection.
     identity: Option<Identity>,
@@ -117,13 +118,8 @@ impl ClientState {
             account: Account::of(identity.as_ref()),
             identity,
             active_at: now,
-            unanswered: 0,
-            withheld: VecDeque::new(),
-            withheld_bytes: 0,
-            input_bytes: 0,
             input_since: now,
-            output_bytes: 0,
-            stream_window: StreamWindow::default(),
+            ..Self::default()
         }
     }
 
@@ -718,11 +714,7 @@ fn held_bytes(response: &Response) -> usize {
         ResponseBody::Written { outcome: Outcome::Mismatch { current: Some(value), .. }, .. } => {
             response.body.payload_bytes() + value.len()
         }
-        ResponseBody::Status(_) | ResponseBody::Members(_) => {
-            let mut encoded = Writer::new();
-            response.encode(&mut encoded);
-            encoded.len()
-        }
+        ResponseBody::Status(_) | ResponseBody::Members(_) => to_bytes(response).len(),
         body => body.payload_bytes(),
     };
     if bytes > SMALL_RESPONSE_BYTES { bytes } else { 0 }
@@ -751,24 +743,28 @@ fn retry_error(response: &Response) -> Response {
     Response { body: ResponseBody::Error(error), ..*response }
 }
 
-/// Test access to the memory counters, so that tests can reach the limits without sending hundreds of
-/// megabytes.
 #[cfg(test)]
-impl Clients {
-    pub(super) fn input_pool(&mut self) -> &mut AccountShares {
-        &mut self.input
-    }
+mod tests {
+    use super::*;
 
-    pub(super) fn withheld_pool(&mut self) -> &mut AccountShares {
-        &mut self.withheld
-    }
+    /// Test access to the memory counters, so that tests can reach the limits without sending hundreds of
+    /// megabytes.
+    impl Clients {
+        pub(crate) fn input_pool(&mut self) -> &mut AccountShares {
+            &mut self.input
+        }
 
-    pub(super) fn output_bytes(&self) -> usize {
-        self.output.sum()
-    }
+        pub(crate) fn withheld_pool(&mut self) -> &mut AccountShares {
+            &mut self.withheld
+        }
 
-    /// Returns when a client's incomplete frame began, and how many bytes of it have arrived.
-    pub(super) fn partial_frame(&self, id: ConnectionId) -> Option<(Instant, usize)> {
-        self.clients.get(id).map(|client| (client.input_since, client.input_bytes))
+        pub(crate) fn output_bytes(&self) -> usize {
+            self.output.sum()
+        }
+
+        /// Returns when a client's incomplete frame began, and how many bytes of it have arrived.
+        pub(crate) fn partial_frame(&self, id: ConnectionId) -> Option<(Instant, usize)> {
+            self.clients.get(id).map(|client| (client.input_since, client.input_bytes))
+        }
     }
 }

@@ -58,8 +58,9 @@ pub(crate) struct ConnectionSlot<S> {
     pub(crate) stream: Stream<S>,
     pub(super) kind: ConnectionKind,
     pub(super) rank: Priority,
-    /// Whether the input buffer may hold frames that the last turn did not process.
-    pub(super) has_more: bool,
+    /// Whether the input buffer may hold frames that the last turn did not process. The poll reports no event
+    /// for buffered input.
+    pub(crate) has_more: bool,
     /// When the incomplete frame or request in the input buffer began to arrive.
     pub(super) input_since: Option<Instant>,
     /// When bytes last arrived.
@@ -101,12 +102,6 @@ impl<S: Socket> ConnectionSlot<S> {
         self.input_since
     }
 
-    /// Records whether the input buffer may hold another frame or request. The poll reports no event for
-    /// buffered input.
-    pub(crate) fn set_has_more(&mut self, has_more: bool) {
-        self.has_more = has_more;
-    }
-
     /// Treats the remote end as unresponsive if it sends nothing for `interval`.
     pub(crate) fn expect_input_every(&mut self, interval: Duration) {
         self.due_within = Some(interval);
@@ -121,11 +116,6 @@ impl<S: Socket> ConnectionSlot<S> {
     /// Returns whether the socket may be readable or the input buffer holds unprocessed frames.
     pub(crate) fn has_input(&self) -> bool {
         self.stream.is_readable() || self.has_more
-    }
-
-    /// Returns whether the input buffer may hold frames that the last turn did not process.
-    pub(crate) fn has_more(&self) -> bool {
-        self.has_more
     }
 
     /// Returns whether the socket has accepted no output for longer than `timeout`. A connection that awaits a flush
@@ -175,19 +165,13 @@ pub(crate) enum CloseCause {
     Frame(#[from] FrameError),
     /// This node rejects the remote end and sends it the reason.
     #[error("{}", .0.message)]
-    Rejecting(Reject),
+    Rejecting(#[from] Reject),
     /// The remote end has rejected this node.
     #[error("refused")]
     Rejected,
     /// This node closed the connection for the given reason, which is only logged.
     #[error("{0}")]
     Local(&'static str),
-}
-
-impl From<Reject> for CloseCause {
-    fn from(rejection: Reject) -> Self {
-        Self::Rejecting(rejection)
-    }
 }
 
 impl CloseCause {

@@ -45,7 +45,7 @@ use super::metrics::{
     ElectionSteps, HandshakeCounts, HandshakeEnd, NetworkMetrics, RequestCounts, RoundTrips,
 };
 use super::peers::{Links, MembershipView, Peers};
-use crate::replica::{ClientConnection, Transport};
+use crate::replica::{ClientConnection, Transport, resource_usage};
 
 const HELLO_BUDGET: ReadBudget = ReadBudget { bytes: MAX_HELLO_BYTES as usize + HEADER_BYTES, frames: 1 };
 const CLIENT_BUDGET: ReadBudget = ReadBudget { bytes: 64 << 10, frames: 128 };
@@ -74,7 +74,6 @@ impl ReadBudget {
     }
 
     /// Returns whether either the bytes or the frames are used up.
-    #[must_use]
     pub fn is_spent(&self) -> bool {
         self.bytes == 0 || self.frames == 0
     }
@@ -167,7 +166,13 @@ impl<S: Socket> MessageBus<S> {
         has_leader: bool,
         high_water_mark: Vec<(Member, HighWaterMark)>,
     ) {
-        self.links.set_status(self.connections.now(), last_index, committed, has_leader, high_water_mark);
+        let peers = &mut self.links.peers;
+        peers.set_has_leader(self.connections.now(), has_leader);
+        peers.set_last_index(last_index);
+        peers.set_committed(committed);
+        for (node, high_water_mark) in high_water_mark {
+            peers.on_high_water_mark(node, high_water_mark);
+        }
         self.settle();
     }
 
@@ -182,7 +187,6 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Returns whether work is pending that no poll event will announce, so the next poll must not block.
-    #[must_use]
     pub fn has_work(&self) -> bool {
         self.connections.has_work()
             || self.clients.has_work()
@@ -191,21 +195,18 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Returns how many node connections and unidentified connections may have input.
-    #[must_use]
     pub fn ready_peers(&self) -> usize {
         self.connections.ready(Priority::First)
     }
 
     /// Returns how many client connections may have input.
-    #[must_use]
     pub fn ready_clients(&self) -> usize {
         self.connections.ready(Priority::Later)
     }
 
     /// Returns the connection that is the link to `node`, if there is one.
-    #[must_use]
     pub fn link(&self, node: Member) -> Option<ConnectionId> {
-        self.links.link(node)
+        self.links.peers.link(node)
     }
 
     /// Reads from the node connection or unidentified connection that has waited longest. An unidentified
@@ -276,7 +277,6 @@ impl<S: Socket> MessageBus<S> {
 
     /// Returns the latest time at which [`MessageBus::fire_timers`] must be called, or `None` if no timer is
     /// set.
-    #[must_use]
     pub fn next_wake(&self) -> Option<Instant> {
         self.connections.next_wake()
     }
@@ -293,7 +293,7 @@ impl<S: Socket> MessageBus<S> {
                     self.clients.on_timer(&mut self.connections, &mut self.inbox)
                 }
                 ConnectionTimer::Redial(entry) => self.links.on_redial(&mut self.connections, entry),
-                ConnectionTimer::DialBack(entry) => self.links.on_dial_back_timer(now, entry),
+                ConnectionTimer::DialBack(entry) => self.links.peers.on_dial_back_timer(now, entry),
                 ConnectionTimer::Bootstrap => self.links.on_bootstrap_timer(&mut self.connections),
             }
         }
@@ -315,7 +315,7 @@ impl<S: Socket> MessageBus<S> {
     /// Returns whether this node still has to rule out that its data directory was cloned from a running
     /// node.
     pub(super) fn may_be_clone(&mut self, now: Instant) -> bool {
-        self.links.may_be_clone(now)
+        self.links.peers.may_be_clone(now)
     }
 
     /// Queues the response to an [`Inbound::Http`].
@@ -394,7 +394,7 @@ impl<S: Socket> MessageBus<S> {
         if kind == ConnectionKind::Client {
             budget.frames = budget.frames.min(self.clients.available(id, stream.unsent()));
             budget.bytes = budget.bytes.min(self.clients.input_allowance(&self.connections, id));
-            if budget.frames > 0 && budget.bytes == 0 && !connection.has_more() {
+            if budget.frames > 0 && budget.bytes == 0 && !connection.has_more {
                 self.clients.wait_for_turn(id);
                 budget.frames = 0;
             }
@@ -445,7 +445,7 @@ impl<S: Socket> MessageBus<S> {
                 connection.stream.input.clear();
             }
             let has_more = *frames == budget.frames && !connection.stream.input.is_empty();
-            connection.set_has_more(has_more);
+            connection.has_more = has_more;
             if has_more {
                 break;
             }
@@ -564,7 +564,7 @@ impl<S: Socket> MessageBus<S> {
             None => {}
             Some(at) if at > now => self.connections.set_timer(id, at),
             Some(_) => {
-                let rejection = self.links.rejection_of_overdue(id);
+                let rejection = self.links.peers.rejection_of_overdue(id);
                 self.end(
                     id,
                     rejection.map_or(CloseCause::Local("the connection timed out"), CloseCause::Rejecting),
@@ -596,7 +596,11 @@ impl<S: Socket> Transport for MessageBus<S> {
     }
 
     fn unsent(&self, to: Member) -> usize {
-        self.links.link(to).and_then(|id| self.connections.get(id)).map_or(0, |link| link.stream.unsent())
+        self.links
+            .peers
+            .link(to)
+            .and_then(|id| self.connections.get(id))
+            .map_or(0, |link| link.stream.unsent())
     }
 
     fn reply(&mut self, client: ClientConnection, response: &Response) {
@@ -636,7 +640,13 @@ impl<S: Socket> Transport for MessageBus<S> {
     fn resources(&self) -> Vec<ResourceUsage> {
         let limits = self.connections.limits();
         let most_others = |bytes: fn(&ConnectionSlot<S>) -> usize| {
-            self.links.connections().filter_map(|id| self.connections.get(id)).map(bytes).max().unwrap_or(0)
+            self.links
+                .peers
+                .connections()
+                .filter_map(|id| self.connections.get(id))
+                .map(bytes)
+                .max()
+                .unwrap_or(0)
         };
         let input = most_others(|connection| connection.stream.input.len());
         let output = most_others(|connection| connection.stream.unsent());
@@ -648,12 +658,7 @@ impl<S: Socket> Transport for MessageBus<S> {
             ("viewer_output_bytes", viewer_output, VIEWER_OUTPUT_BYTES),
         ];
         let all = self.connections.counts().into_iter().chain(self.clients.resources(limits)).chain(others);
-        all.map(|(name, used, limit)| ResourceUsage {
-            name: name.to_owned(),
-            used: used as u64,
-            limit: limit as u64,
-        })
-        .collect()
+        all.map(resource_usage).collect()
     }
 
     fn security(&self) -> SecurityStatus {

@@ -122,7 +122,7 @@ pub(super) struct Dialler {
     undecided: Option<Undecided>,
 
     /// The state of the dial-backs to this address, which verify incoming connections.
-    dial_back_queue: DialBackQueue,
+    pub(super) dial_back_queue: DialBackQueue,
 }
 
 /// Why no link can be established through an address book entry.
@@ -152,7 +152,6 @@ struct Undecided {
 impl Dialler {
     /// Creates an entry from `--peers`. It starts in the waiting state, so the caller must dial it or set its
     /// timer.
-    #[must_use]
     pub(super) fn new(entry: PeerEntry) -> Self {
         Self {
             addresses: Addresses::of(&entry.address),
@@ -245,10 +244,7 @@ impl Dialler {
         };
         let has_new = self.addresses.on_looked_up(found);
         if self.addresses.is_known() {
-            self.last_error = self
-                .last_error
-                .take()
-                .filter(|last_error| !has_new && !matches!(last_error, DialError::NoAddress(_)));
+            self.last_error.take_if(|error| has_new || matches!(error, DialError::NoAddress(_)));
         } else {
             self.last_error = error.map(DialError::NoAddress);
         }
@@ -383,13 +379,11 @@ impl Dialler {
     }
 
     /// Returns whether this entry's address leads back to this node.
-    #[must_use]
     pub(super) fn is_local(&self) -> bool {
         self.state == DialState::Local
     }
 
     /// Returns whether the entry is waiting for its next dial.
-    #[must_use]
     pub(super) fn is_waiting(&self) -> bool {
         self.state == DialState::Waiting
     }
@@ -548,14 +542,6 @@ impl Dialler {
 
 // Dial-backs. They share the entry's socket addresses with its dials.
 impl Dialler {
-    pub(super) fn dial_back_queue(&self) -> &DialBackQueue {
-        &self.dial_back_queue
-    }
-
-    pub(super) fn dial_back_queue_mut(&mut self) -> &mut DialBackQueue {
-        &mut self.dial_back_queue
-    }
-
     /// Requests a dial-back to this entry, and returns the delay before it may start. See
     /// [`DialBackQueue::begin`].
     pub(super) fn begin_dial_back(&mut self, now: Instant, pause: Duration) -> Option<Duration> {

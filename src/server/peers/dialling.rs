@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject};
+use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello};
 use kvstore_core::wire::peer::JoinRequest;
 use kvstore_net::ConnectionId;
 use rand::RngExt;
@@ -53,7 +53,7 @@ impl Peers {
             if !is_known && !dialler.addresses().is_looked_up() {
                 // The name does not resolve, so stop looking for an invited node there. If that node is still
                 // running, its next hello restarts the search.
-                dialler.dial_back_queue_mut().set_invited(None);
+                dialler.dial_back_queue.invited = None;
                 self.on_seen(now, entry, ProbeResult::NoResponse);
             }
             if is_waiting && (has_new || !is_known) && self.is_worth_a_dial(entry) {
@@ -156,7 +156,7 @@ impl Peers {
             return;
         }
         if elsewhere == AlternateAddresses::Anywhere {
-            for hello in self.claims.claimants().filter(|hello| hello.node == id) {
+            for hello in self.claims.values().map(|claim| &claim.hello).filter(|hello| hello.node == id) {
                 self.book.entry_of_claimed(hello);
             }
         }
@@ -179,15 +179,15 @@ impl Peers {
     /// host name.
     pub(super) fn request_dial_back(&mut self, now: Instant, entry: usize) {
         let (dialler, membership) = (&self.book[entry], self.view.membership());
-        let is_invited = dialler.dial_back_queue().invited().is_some_and(|member| membership.awaits(member));
+        let is_invited = dialler.dial_back_queue.invited.is_some_and(|member| membership.awaits(member));
         let pause = if is_invited || self.claimed_at(entry).next().is_some() {
             min_pause(self.heartbeat())
         } else if self.links.with_new_address(membership).any(|hello| hello.advertise == dialler.address()) {
             MAX_PAUSE
-        } else if dialler.dial_back_queue().has_more_to_try() && self.has_unlinked_member_at(entry) {
+        } else if dialler.dial_back_queue.has_more_to_try() && self.has_unlinked_member_at(entry) {
             min_pause(self.heartbeat())
         } else {
-            self.book[entry].dial_back_queue_mut().rewind();
+            self.book[entry].dial_back_queue.rewind();
             return;
         };
         self.book.dial_back(now, entry, pause, &mut self.effects);
@@ -222,13 +222,9 @@ impl Peers {
             && self.view.membership().awaits(member)
             && let Some(entry) = self.book.entry_of_claimed(hello)
         {
-            self.book[entry].dial_back_queue_mut().set_invited(Some(member));
+            self.book[entry].dial_back_queue.invited = Some(member);
             self.request_dial_back(now, entry);
         }
-    }
-
-    fn claimed_at(&self, entry: usize) -> impl Iterator<Item = DialNumber> {
-        self.claims.claimed_at(&self.view, &self.book, &self.links, entry)
     }
 }
 
@@ -236,7 +232,7 @@ impl Peers {
 impl Peers {
     /// Handles the end of the pause before the next dial-back to `entry`.
     pub fn on_dial_back_timer(&mut self, now: Instant, entry: usize) {
-        if self.book[entry].dial_back_queue_mut().on_timer() {
+        if self.book[entry].dial_back_queue.on_timer() {
             self.request_dial_back(now, entry);
         }
     }
@@ -252,7 +248,7 @@ impl Peers {
     /// Builds the dial-back request for `entry` once its connection is established.
     pub fn dial_back(&mut self, entry: usize) -> DialBack {
         let dials: Vec<DialNumber> = self.claimed_at(entry).take(DialBack::MAX_DIALS).collect();
-        self.book[entry].dial_back_queue_mut().on_sent(dials.clone());
+        self.book[entry].dial_back_queue.on_sent(dials.clone());
         DialBack { node: self.view.local_id(), advertise: self.view.local_address().to_owned(), dials }
     }
 
@@ -265,7 +261,7 @@ impl Peers {
     /// the dial-back asked about.
     pub fn on_confirmation(&mut self, now: Instant, entry: usize, response: &Confirmation) {
         let member = Member { id: response.node, incarnation: response.incarnation };
-        let dial_back_queue = self.book[entry].dial_back_queue_mut();
+        let dial_back_queue = &mut self.book[entry].dial_back_queue;
         let tried = dial_back_queue.last_tried();
         let Some(asked) = dial_back_queue.on_response(member) else { return };
         self.on_seen(now, entry, ProbeResult::Node(member));
@@ -274,10 +270,10 @@ impl Peers {
             self.effects
                 .push(Effect::JoinRequest(JoinRequest { member, address: self.address(entry).to_owned() }));
         }
-        let decided = self.claims.decided_by(&self.view, &self.book, &self.links, entry, member, &asked);
+        let decided = self.claims_decided_by(entry, member, &asked);
         if let Some(address) = tried.filter(|_| !decided.is_empty()) {
             self.book.note_link_entry(entry, member);
-            let mut hellos = decided.iter().filter_map(|connection| self.claims.get(*connection));
+            let mut hellos = decided.iter().map(|connection| &self.claims[connection].hello);
             let is_new = self.is_member() && hellos.any(|hello| hello.advertise == self.address(entry));
             self.book[entry].on_confirmation(member, address, is_new);
         }
@@ -295,7 +291,7 @@ impl Peers {
         connection: ConnectionId,
         response: &Confirmation,
     ) {
-        let hello = self.claims.remove(connection).expect("the connection is awaiting verification");
+        let hello = self.claims.remove(&connection).expect("the connection is awaiting verification").hello;
         let has_restarted = hello.boot < response.boot;
         let is_duplicate = self.links.hello_of(hello.member()).is_some_and(|link| link.boot == hello.boot);
         if hello.boot == response.boot && response.dials.contains(&hello.dial) {
@@ -317,12 +313,5 @@ impl Peers {
             self.on_seen(now, entry, seen);
         }
         self.request_dial_back(now, entry);
-    }
-
-    /// Returns the rejection for an incoming connection that was not verified in time, or `None` if the
-    /// connection is not awaiting verification.
-    #[must_use]
-    pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
-        self.claims.rejection_of_overdue(&self.view, &self.book, &self.links, claim)
     }
 }

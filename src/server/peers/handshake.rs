@@ -80,7 +80,7 @@ impl Peers {
         hello: PeerHello,
     ) -> Result<(), Reject> {
         self.may_link(None, &hello)?;
-        for entry in self.claims.insert(&self.view, &mut self.book, &self.links, now, connection, hello)? {
+        for entry in self.add_claim(now, connection, hello)? {
             self.request_dial_back(now, entry);
         }
         Ok(())
@@ -104,7 +104,7 @@ impl Peers {
         self.effects.push(Effect::Hello(connection));
         self.book.learn_again(&hello);
         let dialler = &self.book[entry];
-        let is_address_verified = dialler.is_at(&hello.advertise, dialler.dial_back_queue().last_tried());
+        let is_address_verified = dialler.is_at(&hello.advertise, dialler.dial_back_queue.last_tried());
         self.accept(now, connection, EstablishedConnection::new(hello, None, is_address_verified, now));
         // Only nodes that this node has dialled count towards a bootstrap, so dial now instead of waiting for
         // the timer.
@@ -163,10 +163,6 @@ impl Peers {
         Ok(())
     }
 
-    pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> Result<(), Reject> {
-        link_rules::may_link(&self.view, &self.book, &self.clone_check, hello, entry)
-    }
-
     /// Adds a verified connection to the link table and chooses the node's link. Then sends any configuration
     /// or hello that is now due, and bootstraps a cluster if that has become possible.
     fn accept(&mut self, now: Instant, connection: ConnectionId, handshaken: EstablishedConnection) {
@@ -189,7 +185,7 @@ impl Peers {
     /// Handles a closed connection, and schedules a redial if it was a link. Failed dials go to
     /// [`Peers::on_dial_failed`] instead.
     pub fn on_closed(&mut self, now: Instant, connection: ConnectionId) {
-        self.claims.remove(connection);
+        self.claims.remove(&connection);
         self.book.end_dial(connection);
         let Some((node, since)) = self.links.on_closed(connection, &mut self.effects) else { return };
         // A link that was short-lived does not reset the backoff, so that two nodes that keep closing it do
@@ -210,7 +206,6 @@ impl Peers {
 
     /// Attaches this node's hello to a rejection that reports a removal or an outdated data directory. The
     /// receiver acts on those only after verifying the sender.
-    #[must_use]
     pub fn with_sender(&self, connection: ConnectionId, rejection: Reject) -> Reject {
         let sender = rejections::needs_sender(&rejection).then(|| Box::new(self.hello(connection)));
         Reject { sender, ..rejection }
