@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use kvstore::client::{Client, Deadline, Error, KeyValue, LeaseId, Options, Revision};
+use kvstore::client::{Client, Deadline, Error, KeyValue, LeaseId, Options, Rejection, Revision};
 use kvstore_core::wire::client::{
     OpResult, Operation, Outcome, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, TxnResult,
 };
@@ -45,7 +45,7 @@ fn lease_of_another_client_is_rejected() {
     let lease = client_of(&node).lease(LONG).unwrap();
     assert!(matches!(
         client_of(&node).campaign_with(lease, "job", "", &Deadline::never()),
-        Err(Error::Invalid(_))
+        Err(Error::Rejected { reason: Rejection::Invalid, .. })
     ));
 }
 

@@ -68,14 +68,16 @@ fn stopped() -> (TcpListener, String) {
 fn write_to_dead_nodes_fails_definitely_at_its_deadline() {
     let dead = [(); 3].map(|()| bound());
     let error = error_in_time(&dead.each_ref().map(address_of));
-    assert!(matches!(&error, Error::Unreachable(why) if why.contains("connection refused")), "{error}");
+    let Error::Unreachable { failures, .. } = &error else { panic!("{error}") };
+    assert!(failures.iter().any(|failure| failure.cause == "connection refused"), "{error}");
 }
 
 #[test]
 fn write_to_stopped_or_unreachable_nodes_fails_definitely_at_its_deadline() {
     let (stopped, hole) = (stopped(), black_hole());
     let error = error_in_time(&[stopped.1, hole.2]);
-    assert!(matches!(&error, Error::Unreachable(why) if why.contains("no response")), "{error}");
+    let Error::Unreachable { failures, .. } = &error else { panic!("{error}") };
+    assert!(failures.iter().any(|failure| failure.cause == "no response"), "{error}");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::thread;
 use std::time::Duration;
 
-use kvstore::client::{Client, Error, Options};
+use kvstore::client::{Client, Error, Options, Rejection};
 use kvstore_core::types::{ClientId, NodeId, Sequence, Term};
 use kvstore_core::wire::client::{Operation, Request, RequestBody, RequestError, UnresponsiveLeader, Write};
 use kvstore_core::wire::hello::MemberAddress;
@@ -121,7 +121,10 @@ fn largest_value_reaches_a_slow_node_and_larger_ones_are_not_sent() {
         client.compare_and_set("k", Some(&larger), "v").unwrap_err(),
         client.compare_and_set("k", None, &larger).unwrap_err(),
     ];
-    assert!(errors.iter().all(|error| matches!(error, Error::TooLarge(_))), "{errors:?}");
+    assert!(
+        errors.iter().all(|error| matches!(error, Error::Rejected { reason: Rejection::TooLarge, .. })),
+        "{errors:?}"
+    );
     assert_eq!(node.requests.try_iter().count(), 1, "what is too large is not sent");
 }
 

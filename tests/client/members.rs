@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvstore::client::{Client, Error, Options, UnknownReason};
+use kvstore::client::{Client, Error, Options, Rejection, UnknownReason};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::client::{
     MemberChange, MemberInfo, MemberList, Request, RequestBody, RequestError, ResponseBody, SeenMembers,
@@ -57,7 +57,7 @@ fn membership_change_that_may_have_applied_is_reported_as_unknown() {
     let remove = MemberChange::Remove { ids: vec![NodeId(3)], force: false };
     let result = after_a_lost_response(&remove, (3, 1));
     let Err(Error::Unknown { identity: None, reason, .. }) = result else { panic!("{result:?}") };
-    assert_eq!(reason, UnknownReason::LaterRejection("node 3 answers".to_owned()));
+    assert_eq!(reason, UnknownReason::LaterRejection(Box::new(Rejection::Members.error("node 3 answers"))));
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn retried_membership_change_spares_a_node_that_joined_since() {
     let Err(Error::Unknown { reason: UnknownReason::LaterRejection(why), .. }) = removed else {
         panic!("{removed:?}")
     };
-    assert!(why.starts_with("another node has replaced this member"), "{why}");
+    assert!(why.to_string().starts_with("another node has replaced this member"), "{why}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::{Client, Error, Options};
+use kvstore::client::{Client, Error, Options, Rejection};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run};
@@ -203,7 +203,10 @@ fn backup_over_the_limit_is_busy_until_another_disconnects() -> Result<()> {
     }
     let mut late = connect()?;
     late.set_timeout(Duration::from_millis(500));
-    ensure!(late.backup(None, 0).is_err_and(|error| matches!(error, kvstore::client::Error::Busy(_))));
+    ensure!(
+        late.backup(None, 0)
+            .is_err_and(|error| matches!(error, Error::Rejected { reason: Rejection::Busy, .. }))
+    );
     // A backup that has already started can continue, even after a newer snapshot is taken.
     kv(&cluster, 0, "put newer yes")?;
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
@@ -224,7 +227,10 @@ fn backup_that_cannot_be_continued_is_rejected() -> Result<()> {
     let first = connect()?.backup(None, 0)?.value;
     kv(&cluster, 0, "put newer yes")?;
     // The node keeps only the latest chunk, so it cannot continue at another offset.
-    ensure!(matches!(connect()?.backup(Some(first.snapshot), 1000), Err(Error::Malformed(_))));
+    ensure!(matches!(
+        connect()?.backup(Some(first.snapshot), 1000),
+        Err(Error::Rejected { reason: Rejection::Malformed, .. })
+    ));
     let fresh = connect()?.backup(None, 0)?.value;
     ensure!(fresh.snapshot.index > first.snapshot.index && fresh.offset == 0, "{fresh:?}");
     // A running backup can be resumed on any connection.

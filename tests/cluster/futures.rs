@@ -10,7 +10,7 @@ use std::{env, panic, thread};
 
 use anyhow::{Result, ensure};
 use kvstore::client::{
-    AsyncClient, Client, Deadline, Error, KeyRange, Options, Put, Range, Stream, Txn, WatchOptions,
+    AsyncClient, Client, Deadline, Error, KeyRange, Options, Put, Range, Rejection, Stream, Txn, WatchOptions,
 };
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
@@ -239,6 +239,9 @@ fn stream_continues_after_a_failover_and_stale_reads_need_no_majority() -> Resul
     stop(&cluster, (leader + 2) % 3)?;
     assert_eq!(survivor.range_stale(range.clone())?.value.pairs[0].value, "v");
     assert_eq!(survivor.txn_stale(Txn::default().then(range))?.value.results[0].pairs()[0].value, "v");
-    assert!(matches!(survivor.txn_stale(Txn::default().then(Put::new("k", ""))), Err(Error::Invalid(_))));
+    assert!(matches!(
+        survivor.txn_stale(Txn::default().then(Put::new("k", ""))),
+        Err(Error::Rejected { reason: Rejection::Invalid, .. })
+    ));
     Ok(())
 }

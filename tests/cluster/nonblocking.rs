@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use kvstore::client::nonblocking::mio::{Events, Poll, Token};
 use kvstore::client::nonblocking::{Clock, Driver, Registration, RequestBody};
-use kvstore::client::{Error, KeyRange, MAX_VALUE_BYTES, Operation, WatchOptions};
+use kvstore::client::{Error, KeyRange, MAX_VALUE_BYTES, Operation, Rejection, WatchOptions};
 use kvstore_support::local_cluster::TIMEOUT;
 use testkit::setup::bootstrapped;
 
@@ -46,8 +46,11 @@ fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_wat
         watch_of_call.insert(driver.write(now, deadline, put(&key, 1), None)?, watch);
     }
     let oversized = driver.write(now, deadline, put("oversized", 4 * MAX_VALUE_BYTES), None);
-    ensure!(matches!(oversized, Err(Error::TooLarge(_))), "{oversized:?}");
-    ensure!(matches!(driver.request(now, deadline, RequestBody::WatchProgress), Err(Error::Invalid(_))));
+    ensure!(matches!(oversized, Err(Error::Rejected { reason: Rejection::TooLarge, .. })), "{oversized:?}");
+    ensure!(matches!(
+        driver.request(now, deadline, RequestBody::WatchProgress),
+        Err(Error::Rejected { reason: Rejection::Invalid, .. })
+    ));
     let expired = driver.write(now, now, put("expired", 1), None)?;
     let cancelled = driver.write(now, deadline, put("cancelled", 1), None)?;
     driver.cancel(cancelled);

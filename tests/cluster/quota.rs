@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::{Client, Error, LeaseId, Put, StoreError, Txn};
+use kvstore::client::{Client, Error, LeaseId, Put, Rejection, StoreError, Txn};
 use kvstore_support::local_cluster::Cluster;
 use testkit::footprint::Footprint;
 use testkit::setup::{CALM, client_of, kv, kv_client, prepared_with};
@@ -101,7 +101,9 @@ fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<
                 }
             }
             // A node is low on memory, which must pass.
-            Err(Error::NoSpace(_)) if accepted_at.elapsed() < TIMEOUT => continue,
+            Err(Error::Rejected { reason: Rejection::NoSpace, .. }) if accepted_at.elapsed() < TIMEOUT => {
+                continue;
+            }
             Err(error) => return Err(error).context(format!("{writer:?}")),
         }
         (accepted_at, sent_bytes) = (Instant::now(), sent_bytes + value_bytes);

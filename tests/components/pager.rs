@@ -6,8 +6,8 @@ use bytes::Bytes;
 use kvstore::client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
 use kvstore::client::{
     ClientId, ClientName, ClusterTime, Compare, DeleteRange, Error, KeyRange, KeyValue, LogIndex, NodeId, Op,
-    OpResult, Operation, Outcome, Put, Range, RangeResult, Relation, Reply, Revision, RevisionBounds,
-    Sequence, SortTarget, StoreError, Term, Txn, TxnResult,
+    OpResult, Operation, Outcome, Put, Range, RangeResult, Rejection, Relation, Reply, Revision,
+    RevisionBounds, Sequence, SortTarget, StoreError, Term, Txn, TxnResult,
 };
 use kvstore::kv::{Applied, StateBuilder, StateMachine};
 use kvstore_core::wire::client::{Command, Write};
@@ -143,7 +143,7 @@ fn read_starts_again_if_its_revision_is_compacted_but_not_forever() {
         })
     };
     assert_eq!(read(3).unwrap().0, ResponseBody::Range(state.range(&everything()).unwrap()));
-    assert!(matches!(read(4), Err(Error::Busy(_))));
+    assert!(matches!(read(4), Err(Error::Rejected { reason: Rejection::Busy, .. })));
 }
 
 /// Applies `txn` to a clone of `state`. Returns the clone and the results, or `None` if `txn` writes a key twice.

@@ -85,8 +85,8 @@ pub use futures_core::Stream;
 #[doc(inline)]
 pub use kvstore_core::{
     types::{
-        ClientId, ClientName, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError, Revision, Sequence,
-        Term,
+        ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError, Revision,
+        Sequence, Term,
     },
     wire::client::{
         Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue, LeaseInfo,
@@ -99,7 +99,9 @@ pub use kvstore_core::{
 pub use kvstore_net::tls::{CertificateError, Credential, CredentialError, PemError, Revoked};
 
 pub use self::blocking::{Client, Lease, Lock, Observer, Scan, Watcher};
-pub use self::core::{Changes, Error, Reply, UnknownReason, WatchOptions, WriteId};
+pub use self::core::{
+    Changes, ConnectFailure, Error, Rejection, Reply, UnknownReason, WatchOptions, WriteId,
+};
 pub use self::operations::{
     AsyncClient, AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher, Comparison, Deadline, Options,
 };

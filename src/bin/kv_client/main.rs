@@ -166,7 +166,7 @@ impl Failure {
     /// usage error.
     fn before(consequence: &'static str, error: client::Error) -> Self {
         match error {
-            client::Error::Invalid(_) => Failure::Client(error),
+            client::Error::Rejected { reason: client::Rejection::Invalid, .. } => Failure::Client(error),
             error => Failure::Preparation { consequence, error },
         }
     }

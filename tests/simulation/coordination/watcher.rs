@@ -132,7 +132,7 @@ impl Watcher {
             // No watch can begin or resume in an incomplete copy.
             Error::Store(StoreError::Following) if may_be_copying => {}
             // Nodes with empty directories may bootstrap a second cluster.
-            Error::DifferentClusters(_) | Error::ClusterReplaced(_) => {}
+            Error::DifferentClusters { .. } | Error::ClusterReplaced { .. } => {}
             _ => violated!("only compaction ends a watch", "{self:?} ended with {error:?}"),
         }
     }

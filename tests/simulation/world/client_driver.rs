@@ -1,7 +1,7 @@
 //! Drives the clients' dispatchers over simulated connections.
 
 use kvstore::client::dispatcher::{Action, Completion, LinkId};
-use kvstore::client::{Error, WriteId};
+use kvstore::client::{Error, Rejection, WriteId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClientId;
 use kvstore_core::wire::client::{Operation, Outcome, Request, RequestBody, Response, ResponseBody};
@@ -257,7 +257,7 @@ impl World {
 
     /// Updates a client's state with the result of an operation.
     fn learn(&mut self, client: usize, number: usize, result: &Result<Completion, Error>) {
-        if matches!(result, Err(Error::NoSpace(_))) {
+        if matches!(result, Err(Error::Rejected { reason: Rejection::NoSpace, .. })) {
             self.stats.disks.refusing += 1;
         }
         let this = &mut self.clients.all[client];

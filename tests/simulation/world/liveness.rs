@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use kvstore::client::Error;
 use kvstore::client::dispatcher::Completion;
+use kvstore::client::{Error, Rejection};
 use kvstore::replica::{ClientConnection, Replica};
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
@@ -247,7 +247,7 @@ impl World {
         let is_served = matches!(
             result,
             Ok(_)
-                | Err(Error::Busy(_)
+                | Err(Error::Rejected { reason: Rejection::Busy, .. }
                     | Error::SessionExpired
                     | Error::OutcomeForgotten
                     | Error::Store(StoreError::Following))

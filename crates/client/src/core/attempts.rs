@@ -48,7 +48,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Term};
 use kvstore_core::wire::client::{RequestError, UnresponsiveLeader};
 
-use super::error::{Error, UnknownReason, WriteId};
+use super::error::{Error, Rejection, UnknownReason, WriteId};
 use super::known_nodes::LinkId;
 
 /// The source of a write's client id and sequence number.
@@ -213,7 +213,7 @@ pub(super) fn meaning_of(
 ) -> RetryDecision {
     let unknown = |reason| RetryDecision::Fail(Error::Unknown { identity: identity.cloned(), reason });
     let definite = |error: Error| match doubt {
-        true => unknown(UnknownReason::LaterRejection(error.to_string())),
+        true => unknown(UnknownReason::LaterRejection(Box::new(error))),
         false => RetryDecision::Fail(error),
     };
     let may_renew = named_by == NamedBy::Dispatcher && !renewed;
@@ -224,13 +224,13 @@ pub(super) fn meaning_of(
         | RequestError::NoCluster(_)
         | RequestError::LeadershipLost => RetryDecision::RetryNow,
         RequestError::Busy(_) => RetryDecision::RetryLater,
-        RequestError::TooLarge(message) => definite(Error::TooLarge(message.clone())),
-        RequestError::Malformed(message) => definite(Error::Malformed(message.clone())),
-        RequestError::TransferFailed(message) => definite(Error::TransferFailed(message.clone())),
-        RequestError::NoSpace(message) => definite(Error::NoSpace(message.clone())),
-        RequestError::Members(message) => definite(Error::Members(message.clone())),
+        RequestError::TooLarge(message) => definite(Rejection::TooLarge.error(message)),
+        RequestError::Malformed(message) => definite(Rejection::Malformed.error(message)),
+        RequestError::TransferFailed(message) => definite(Rejection::TransferFailed.error(message)),
+        RequestError::NoSpace(message) => definite(Rejection::NoSpace.error(message)),
+        RequestError::Members(message) => definite(Rejection::Members.error(message)),
         RequestError::MembersMoved => definite(Error::MembersMoved),
-        RequestError::Forbidden(message) => definite(Error::Forbidden(message.clone())),
+        RequestError::Forbidden(message) => definite(Rejection::Forbidden.error(message)),
         RequestError::Store(error) => definite(Error::Store(*error)),
         RequestError::SequenceReused => RetryDecision::Fail(Error::SequenceReused),
         RequestError::SessionExpired { unused: false, .. } if doubt && may_renew => {

@@ -1,6 +1,8 @@
 //! The client's errors, each of which says whether the request may have taken effect.
 
-use kvstore_core::types::{ClientId, NodeId, Revision, Sequence};
+use std::io;
+
+use kvstore_core::types::{ClientId, ClusterId, NodeId, Revision, Sequence};
 use kvstore_core::wire::client::StoreError;
 use thiserror::Error;
 
@@ -24,19 +26,38 @@ pub struct WriteId {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The arguments are invalid. Nothing was sent.
-    #[error("{0}")]
-    Invalid(String),
-    /// A key or value exceeds its size limit: 4 KiB for a key, 1.5 MiB for a value.
-    #[error("too large: {0}")]
-    TooLarge(String),
-    /// The request could not be delivered to any node. The text gives the reason for each address.
-    #[error("no node reachable ({0}): start a node, or correct the endpoints")]
-    Unreachable(String),
+    /// A node rejected the request, or the client did before sending it.
+    #[error("{}{message}", .reason.prefix())]
+    #[non_exhaustive]
+    Rejected {
+        /// The kind of rejection, which decides what the caller can do about it.
+        reason: Rejection,
+        /// The details, for people. The protocol carries them only as text.
+        message: String,
+    },
+    /// The request could not be delivered to any node.
+    #[error(
+        "no node reachable ({}): start a node, or correct the endpoints",
+        .failures.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    )]
+    #[non_exhaustive]
+    Unreachable {
+        /// The latest failure at each address that the client knows.
+        failures: Vec<ConnectFailure>,
+    },
     /// Authentication failed: a certificate is missing or was rejected by either side, or only one side uses
-    /// TLS. Retrying does not help. The text says how to fix it.
+    /// TLS. Retrying does not help. The cause says how to fix it.
     #[error("refused: {0}")]
-    Unauthenticated(String),
+    Unauthenticated(ConnectFailure),
+    /// This process has run out of file descriptors, threads or memory. The cluster may be healthy.
+    #[error("out of resources: {message}")]
+    #[non_exhaustive]
+    OutOfResources {
+        /// The operating system's error number, such as `EMFILE`, if it reported one.
+        os_error: Option<i32>,
+        /// The action that failed and its cause, for people.
+        message: String,
+    },
     /// Nodes responded, but none of them knew a leader before the deadline.
     #[error("no leader found: a majority of the nodes must be running with their data")]
     NoLeader,
@@ -54,40 +75,43 @@ pub enum Error {
         /// Why connecting to that address failed.
         cause: String,
     },
-    /// The nodes that responded have not bootstrapped or joined a cluster yet.
-    #[error("no cluster yet: {0}")]
-    NoCluster(String),
-    /// The endpoints belong to different clusters; the text names both. All later calls of this client fail
+    /// The endpoints belong to different clusters. All later calls of this client fail
     /// in the same way, since it cannot know which cluster is meant.
     #[error(
-        "the endpoints belong to different clusters: {0}. Correct the endpoints, or stop the node that started \
-         without its data or from an old copy"
+        "the endpoints belong to different clusters: {}. Correct the endpoints, or stop the node that started \
+         without its data or from an old copy",
+        describe_clusters(.addresses, .clusters)
     )]
-    DifferentClusters(String),
+    #[non_exhaustive]
+    DifferentClusters {
+        /// The address that responded first, and one that contradicts it.
+        addresses: [String; 2],
+        /// The cluster at each of `addresses`. The ids are equal if the first node leads a cluster by itself, as
+        /// happens when it starts from an outdated data directory.
+        clusters: [ClusterId; 2],
+    },
     /// The cluster that this client reached first no longer responds, and another one has taken over its
-    /// addresses, as happens after `kvstore restore`. The text names both.
+    /// addresses, as happens after `kvstore restore`.
     ///
     /// All watches and later calls of this client fail in the same way, because its revisions, leases and
     /// sessions do not carry over. Create a new client, and read the data again. A write that the old cluster
     /// may have applied fails with [`Error::Unknown`] instead.
     #[error(
-        "the cluster was replaced, for example by a restore: {0}. Restart this client, and read the data again"
+        "the cluster was replaced, for example by a restore: no node of cluster {old} responds, and \
+         {address} is now in cluster {new}. Restart this client, and read the data again"
     )]
-    ClusterReplaced(String),
+    #[non_exhaustive]
+    ClusterReplaced {
+        /// The cluster that this client reached first.
+        old: ClusterId,
+        /// The cluster that has taken over.
+        new: ClusterId,
+        /// A `HOST:PORT` at which the new cluster responds.
+        address: String,
+    },
     /// No response arrived before the deadline. The request had no effect, so it is safe to retry.
     #[error("no response before the deadline: retry, or increase the timeout")]
     TimedOut,
-    /// The cluster rejected the request because it had reached a resource limit, and no retry succeeded
-    /// before the deadline. The text names the limit.
-    #[error("busy: {0}")]
-    Busy(String),
-    /// A node's disk is nearly full. Free disk space or delete keys. The client does not retry, because that
-    /// would not help.
-    #[error("no space: {0}")]
-    NoSpace(String),
-    /// A node could not decode the request, or found it invalid. The text says which.
-    #[error("rejected as malformed: {0}")]
-    Malformed(String),
     /// The client id and sequence number were already used for a different write. Choose a new sequence
     /// number.
     #[error(
@@ -106,23 +130,10 @@ pub enum Error {
          higher one"
     )]
     OutcomeForgotten,
-    /// The leadership transfer was rejected or aborted. The text says why.
-    #[error("leadership transfer failed: {0}")]
-    #[doc(hidden)]
-    TransferFailed(String),
-    /// The membership change was rejected. The text says why.
-    #[error("{0}")]
-    #[doc(hidden)]
-    Members(String),
     /// Other membership changes kept conflicting with this one until the deadline. Check the members and
     /// retry.
     #[error("the members are changing")]
-    #[doc(hidden)]
     MembersMoved,
-    /// The client's certificate lacks the permission for this request. Ask the cluster's operator for one
-    /// that has it.
-    #[error("forbidden: {0}")]
-    Forbidden(String),
     /// The store rejected the request, for example because of a compacted revision or an unknown lease.
     #[error("{0}")]
     Store(StoreError),
@@ -163,6 +174,64 @@ pub enum Error {
     },
 }
 
+/// A failure to connect to one node, or to stay connected.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("{address}: {cause}")]
+#[non_exhaustive]
+pub struct ConnectFailure {
+    /// The node's `HOST:PORT`.
+    pub address: String,
+    /// Why the connection failed, for people.
+    pub cause: String,
+}
+
+/// The reason for an [`Error::Rejected`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Rejection {
+    /// The arguments are invalid.
+    Invalid,
+    /// The request or its result exceeds a size limit, such as 4 KiB for a key or 1.5 MiB for a value.
+    TooLarge,
+    /// The nodes that responded have not bootstrapped or joined a cluster yet.
+    NoCluster,
+    /// The cluster had reached a resource limit, and no retry succeeded before the deadline.
+    Busy,
+    /// A node's disk is nearly full. Free disk space or delete keys. The client does not retry, because that
+    /// would not help.
+    NoSpace,
+    /// A node could not decode the request, or found it invalid.
+    Malformed,
+    /// The client's certificate lacks the permission for this request. Ask the cluster's operator for one
+    /// that has it.
+    Forbidden,
+    /// A leadership transfer was rejected or aborted.
+    TransferFailed,
+    /// A membership change was rejected.
+    Members,
+}
+
+impl Rejection {
+    /// Returns the text that precedes the message.
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Invalid | Self::Members => "",
+            Self::TooLarge => "too large: ",
+            Self::NoCluster => "no cluster yet: ",
+            Self::Busy => "busy: ",
+            Self::NoSpace => "no space: ",
+            Self::Malformed => "rejected as malformed: ",
+            Self::Forbidden => "forbidden: ",
+            Self::TransferFailed => "leadership transfer failed: ",
+        }
+    }
+
+    /// Returns an [`Error::Rejected`] with this reason and `message`.
+    pub fn error(self, message: impl Into<String>) -> Error {
+        Error::Rejected { reason: self, message: message.into() }
+    }
+}
+
 /// The reason for an [`Error::Unknown`].
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
@@ -176,9 +245,9 @@ pub enum UnknownReason {
     /// The write's session no longer keeps the result for such an old sequence number.
     #[error("the session keeps no results that old, so read the data to see whether the write was applied")]
     OutcomeForgotten,
-    /// A retry was rejected for the given reason, but an earlier attempt may have been applied.
+    /// A retry was rejected with the given error, but an earlier attempt may have been applied.
     #[error("an earlier attempt may have been applied, and a later one was rejected ({0})")]
-    LaterRejection(String),
+    LaterRejection(Box<Error>),
     /// A node reported success, but with a result that does not match the request.
     #[error("a node sent a result that does not match the request")]
     UnexpectedResult,
@@ -189,26 +258,29 @@ impl Error {
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
-            Self::Invalid(_) => "invalid",
-            Self::TooLarge(_) => "too_large",
-            Self::Unreachable(_) => "unreachable",
+            Self::Rejected { reason, .. } => match reason {
+                Rejection::Invalid => "invalid",
+                Rejection::TooLarge => "too_large",
+                Rejection::NoCluster => "no_cluster",
+                Rejection::Busy => "busy",
+                Rejection::NoSpace => "no_space",
+                Rejection::Malformed => "malformed",
+                Rejection::Forbidden => "forbidden",
+                Rejection::TransferFailed => "transfer_failed",
+                Rejection::Members => "members",
+            },
+            // Scripts depend on these names, and version 0.1.0 had only one for both errors.
+            Self::Unreachable { .. } | Self::OutOfResources { .. } => "unreachable",
             Self::Unauthenticated(_) => "unauthenticated",
             Self::NoLeader => "no_leader",
             Self::LeaderUnreachable { .. } => "leader_unreachable",
-            Self::NoCluster(_) => "no_cluster",
-            Self::DifferentClusters(_) => "different_clusters",
-            Self::ClusterReplaced(_) => "cluster_replaced",
+            Self::DifferentClusters { .. } => "different_clusters",
+            Self::ClusterReplaced { .. } => "cluster_replaced",
             Self::TimedOut => "timed_out",
-            Self::Busy(_) => "busy",
-            Self::NoSpace(_) => "no_space",
-            Self::Malformed(_) => "malformed",
             Self::SequenceReused => "seq_reused",
             Self::SessionExpired => "session_expired",
             Self::OutcomeForgotten => "outcome_forgotten",
-            Self::TransferFailed(_) => "transfer_failed",
-            Self::Members(_) => "members",
             Self::MembersMoved => "members_moved",
-            Self::Forbidden(_) => "forbidden",
             Self::Store(error) => match error {
                 StoreError::Compacted { .. } => "compacted",
                 StoreError::FutureRevision { .. } => "future_revision",
@@ -244,27 +316,43 @@ impl Error {
         !matches!(self, Error::Unknown { .. } | Error::ResultsLost { .. })
     }
 
-    /// Returns `true` if the cluster was unavailable or overloaded, so that the same call may succeed later.
-    /// Repeat a write only if the error is also [definite](Self::is_definite), or under the same id.
+    /// Returns `true` if the cluster was unavailable, or it or this process was overloaded, so that the same call
+    /// may succeed later. Repeat a write only if the error is also [definite](Self::is_definite), or under the
+    /// same id.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         matches!(
             self,
-            Error::Unreachable(_)
+            Error::Unreachable { .. }
                 | Error::NoLeader
                 | Error::LeaderUnreachable { .. }
-                | Error::NoCluster(_)
+                | Error::OutOfResources { .. }
                 | Error::TimedOut
-                | Error::Busy(_)
+                | Error::Rejected { reason: Rejection::NoCluster | Rejection::Busy, .. }
                 | Error::Unknown { reason: UnknownReason::Deadline, .. }
         )
     }
 
+    /// Returns the [`Error::OutOfResources`] for an `action`, such as "open a socket", that failed with `cause`.
+    #[must_use]
+    pub fn out_of_resources(action: &str, cause: &io::Error) -> Self {
+        Error::OutOfResources { os_error: cause.raw_os_error(), message: format!("cannot {action}: {cause}") }
+    }
+
     /// Returns the error for a successful response whose result does not have the shape of its request.
-    #[doc(hidden)]
     #[must_use]
     pub fn unexpected_result() -> Self {
         Error::Unknown { identity: None, reason: UnknownReason::UnexpectedResult }
+    }
+}
+
+fn describe_clusters([first, second]: &[String; 2], [ours, theirs]: &[ClusterId; 2]) -> String {
+    if ours == theirs {
+        format!(
+            "{first} leads a single-node cluster, but {second} has a different leader under the same cluster id"
+        )
+    } else {
+        format!("{first} is in cluster {ours}, and {second} is in cluster {theirs}")
     }
 }
 
@@ -277,6 +365,24 @@ fn ask_again(identity: Option<&WriteId>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_rejection_has_its_code_and_text_and_only_two_are_transient() {
+        for (reason, code, text, is_transient) in [
+            (Rejection::Invalid, "invalid", "why", false),
+            (Rejection::TooLarge, "too_large", "too large: why", false),
+            (Rejection::NoCluster, "no_cluster", "no cluster yet: why", true),
+            (Rejection::Busy, "busy", "busy: why", true),
+            (Rejection::NoSpace, "no_space", "no space: why", false),
+            (Rejection::Malformed, "malformed", "rejected as malformed: why", false),
+            (Rejection::Forbidden, "forbidden", "forbidden: why", false),
+            (Rejection::TransferFailed, "transfer_failed", "leadership transfer failed: why", false),
+            (Rejection::Members, "members", "why", false),
+        ] {
+            let error = reason.error("why");
+            assert_eq!((error.code(), &*error.to_string(), error.is_transient()), (code, text, is_transient));
+        }
+    }
 
     #[test]
     fn unknown_error_includes_the_write_id_and_is_not_definite() {

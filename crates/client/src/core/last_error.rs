@@ -4,9 +4,9 @@ use std::io::{self, ErrorKind};
 
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::hello::{Reject, RejectReason};
-use kvstore_net::tls_error;
+use kvstore_net::{is_exhausted, tls_error};
 
-use super::error::Error;
+use super::error::{ConnectFailure, Error};
 
 /// The reason a node could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub struct LastError {
     pub(super) is_refused: bool,
     /// The node's cluster, if the node responded but is not in the client's cluster.
     pub(super) other_cluster: Option<ClusterId>,
+    /// The error number, if this process lacked the descriptors, threads or memory to connect.
+    exhaustion: Option<i32>,
 }
 
 impl LastError {
@@ -27,31 +29,52 @@ impl LastError {
     pub(super) fn in_other_cluster(cluster: ClusterId) -> Self {
         Self { other_cluster: Some(cluster), ..Self::from("belongs to another cluster") }
     }
+
+    /// Returns the error to report if the node at `address` may be healthy, and the client's certificate or
+    /// resources keep it from connecting.
+    pub(super) fn local_error(&self, address: &str) -> Option<Error> {
+        if self.is_unauthenticated {
+            return Some(Error::Unauthenticated(self.at(address)));
+        }
+        Some(Error::out_of_resources("open a connection", &io::Error::from_raw_os_error(self.exhaustion?)))
+    }
+
+    fn at(&self, address: &str) -> ConnectFailure {
+        ConnectFailure { address: address.to_owned(), cause: self.why.clone() }
+    }
 }
 
-/// Builds the error for a set of addresses that all failed. An authentication failure takes priority, because
-/// the user has to act on it.
-pub(crate) fn none_reachable<'a>(
-    troubles: impl Iterator<Item = (&'a String, &'a LastError)> + Clone,
-) -> Error {
-    let line = |(address, last_error): (&String, &LastError)| format!("{address}: {}", last_error.why);
-    match troubles.clone().find(|(_, last_error)| last_error.is_unauthenticated) {
-        Some(unauthenticated) => Error::Unauthenticated(line(unauthenticated)),
-        None => Error::Unreachable(troubles.map(line).collect::<Vec<_>>().join(", ")),
-    }
+/// Builds the error for a set of addresses that all failed. A [local error](LastError::local_error) takes
+/// priority, because the user has to act on it.
+pub(crate) fn none_reachable<'a>(errors: impl Iterator<Item = (&'a String, &'a LastError)> + Clone) -> Error {
+    let local = errors.clone().filter_map(|(address, error)| error.local_error(address));
+    let failures = errors.map(|(address, error)| error.at(address));
+    // Prefer a permanent error, so that the caller does not retry in vain.
+    local
+        .min_by_key(Error::is_transient)
+        .unwrap_or_else(|| Error::Unreachable { failures: failures.collect() })
 }
 
 impl From<&str> for LastError {
     fn from(why: &str) -> Self {
-        Self { why: why.to_owned(), is_unauthenticated: false, is_refused: false, other_cluster: None }
+        Self {
+            why: why.to_owned(),
+            is_unauthenticated: false,
+            is_refused: false,
+            other_cluster: None,
+            exhaustion: None,
+        }
     }
 }
 
 impl From<&io::Error> for LastError {
     fn from(error: &io::Error) -> Self {
+        // `WouldBlock` means that the thread for a name lookup could not start.
+        let is_exhausted = is_exhausted(error) || error.kind() == ErrorKind::WouldBlock;
+        let exhaustion = error.raw_os_error().filter(|_| is_exhausted);
         let why = match error.kind() {
             ErrorKind::TimedOut => "no response".to_owned(),
-            _ if error.get_ref().is_some() => error.to_string(),
+            _ if is_exhausted || error.get_ref().is_some() => error.to_string(),
             // The error kind reads better than the OS message, which includes the errno.
             kind => kind.to_string(),
         };
@@ -66,6 +89,7 @@ impl From<&io::Error> for LastError {
             is_unauthenticated: is_unauthenticated || tls_error(error).is_some(),
             is_refused,
             other_cluster: None,
+            exhaustion,
         }
     }
 }

@@ -119,7 +119,7 @@ impl Leases {
             }
             Ok(_) => unreachable!("the dispatcher accepts only responses that match the request"),
             Err(Error::Store(StoreError::LeaseNotFound(_))) => return self.stop(call),
-            Err(error @ Error::ClusterReplaced(_)) => {
+            Err(error @ Error::ClusterReplaced { .. }) => {
                 lease.status.error = Some(error);
                 return self.stop(call);
             }
@@ -143,6 +143,8 @@ fn deadline(sent: Instant, ttl: Duration) -> Instant {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::types::ClusterId;
+
     use super::*;
 
     const CALL: CallId = CallId(1);
@@ -177,7 +179,9 @@ mod tests {
         let mut leases = Leases::default();
         leases.insert(CALL, LEASE, TTL, at(0));
         leases.next_call(at(1_000)).unwrap();
-        leases.on_finished(CALL, at(1_000), Err(Error::ClusterReplaced(String::new())));
+        let replaced =
+            Error::ClusterReplaced { old: ClusterId(1), new: ClusterId(2), address: String::new() };
+        leases.on_finished(CALL, at(1_000), Err(replaced));
         assert_eq!((leases.status(CALL).is_stopped, leases.next_due()), (true, Instant::MAX));
     }
 

@@ -91,7 +91,7 @@ impl Driver {
     /// node has created it by `create_by`. After that, or without that limit, it resumes through any outage.
     ///
     /// # Errors
-    /// [`Error::TooLarge`] if an end of `keys` is too long.
+    /// [`TooLarge`](crate::Rejection::TooLarge) if an end of `keys` is too long.
     pub fn watch(
         &mut self,
         keys: KeyRange,

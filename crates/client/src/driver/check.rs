@@ -8,19 +8,19 @@ use kvstore_core::wire::client::{
 };
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 
-use crate::core::Error;
+use crate::core::{Error, Rejection};
 
 /// Checks that there is at least one endpoint and that each has the form `HOST:PORT`.
 pub(super) fn check_endpoints(endpoints: &[String]) -> Result<(), Error> {
     if endpoints.is_empty() {
-        return Err(Error::Invalid("no endpoint given: specify at least one node as HOST:PORT".into()));
+        return Err(Rejection::Invalid.error("no endpoint given: specify at least one node as HOST:PORT"));
     }
     let is_endpoint = |endpoint: &&String| {
         let port = endpoint.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
         port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port != 0))
     };
     match endpoints.iter().find(|endpoint| !is_endpoint(endpoint)) {
-        Some(wrong) => Err(Error::Invalid(format!("endpoint {wrong:?} is not HOST:PORT"))),
+        Some(wrong) => Err(Rejection::Invalid.error(format!("endpoint {wrong:?} is not HOST:PORT"))),
         None => Ok(()),
     }
 }
@@ -37,7 +37,7 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
         }
         Operation::Txn(txn) => check_txn(txn),
         Operation::Follow { step, .. } if step.is_too_large() => {
-            Err(Error::TooLarge("the step has too many pairs, leases or bytes".into()))
+            Err(Rejection::TooLarge.error("the step has too many pairs, leases or bytes"))
         }
         Operation::Follow { step, .. } => step
             .pairs()
@@ -64,18 +64,18 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         RequestBody::Read { txn, .. } => check_txn(txn),
         RequestBody::Limited { body, .. } if body.can_be_limited() => check_request(body),
         RequestBody::Limited { .. } => {
-            Err(Error::Invalid("only a read of keys or leases can be limited".into()))
+            Err(Rejection::Invalid.error("only a read of keys or leases can be limited"))
         }
         RequestBody::ChangeMembers { change, .. } => check_change(change),
-        RequestBody::Write(_) => Err(Error::Invalid("a write must be started with Driver::write".into())),
+        RequestBody::Write(_) => Err(Rejection::Invalid.error("a write must be started with Driver::write")),
         RequestBody::Forwarded { .. } => {
-            Err(Error::Invalid("a forwarded request must be started with Driver::on_behalf_of".into()))
+            Err(Rejection::Invalid.error("a forwarded request must be started with Driver::on_behalf_of"))
         }
         RequestBody::Watch { .. }
         | RequestBody::WatchCredit { .. }
         | RequestBody::CancelWatch { .. }
         | RequestBody::WatchProgress => {
-            Err(Error::Invalid("a watch must be started with Driver::watch".into()))
+            Err(Rejection::Invalid.error("a watch must be started with Driver::watch"))
         }
         RequestBody::Status
         | RequestBody::Transfer { .. }
@@ -124,10 +124,12 @@ pub(crate) fn check_change(change: &MemberChange) -> Result<(), Error> {
     match change {
         MemberChange::Remove { ids, .. } if ids.len() > MAX_MEMBERS => {
             let all = ids.len();
-            Err(Error::Invalid(format!("{all} members were given, but a cluster has at most {MAX_MEMBERS}")))
+            Err(Rejection::Invalid
+                .error(format!("{all} members were given, but a cluster has at most {MAX_MEMBERS}")))
         }
         MemberChange::Move { address, .. } if parse_reachable(address).as_ref() != Some(address) => {
-            Err(Error::Invalid(format!("{address:?} is not a HOST:PORT at which a node can be reached")))
+            Err(Rejection::Invalid
+                .error(format!("{address:?} is not a HOST:PORT at which a node can be reached")))
         }
         _ => Ok(()),
     }
@@ -150,9 +152,8 @@ fn check_size(what: &str, bytes: &[u8], limit: usize) -> Result<(), Error> {
 
 fn check_length(what: &str, size: usize, limit: usize) -> Result<(), Error> {
     if limit < size {
-        return Err(Error::TooLarge(format!(
-            "{what} of {size} bytes exceeds the limit of {limit}: split it"
-        )));
+        return Err(Rejection::TooLarge
+            .error(format!("{what} of {size} bytes exceeds the limit of {limit}: split it")));
     }
     Ok(())
 }

@@ -23,7 +23,7 @@ impl Driver {
     /// driver's certificate have. With `None`, only the certificate applies.
     ///
     /// The nodes enforce this, for every retry and every resumed watch, and also on a plain-text connection. A
-    /// missing permission is reported as [`Error::Forbidden`], or as
+    /// missing permission is reported as [`Forbidden`](crate::Rejection::Forbidden), or as
     /// [`StoreError::LeaseForbidden`](crate::StoreError::LeaseForbidden) for the keys of a lease.
     /// Authenticating the caller is the task of the driver's owner.
     pub fn on_behalf_of(&mut self, caller: Option<Arc<Identity>>) -> Forwarder<'_> {

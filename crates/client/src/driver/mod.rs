@@ -72,7 +72,7 @@ impl Driver {
     /// if `tls` is `None`. The first call or watch opens a connection.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`.
+    /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
     #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic dispatcher")]
     pub fn connect(
         endpoints: &[String],
@@ -86,7 +86,7 @@ impl Driver {
     /// its client ids, so no two drivers of a cluster may ever have the same seed.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`.
+    /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
     #[doc(hidden)]
     pub fn with_seed(
         endpoints: &[String],

@@ -17,7 +17,7 @@ use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
 use crate::core::dispatcher::{Contender, LockRequest, Standing};
-use crate::core::{Changes, Error};
+use crate::core::{Changes, Error, Rejection};
 use crate::shared::State;
 
 /// The pause before an observer repeats a read that failed. It only matters for errors that are returned
@@ -97,7 +97,7 @@ impl AsyncClient {
     /// Other keys of that lease therefore exist only until then.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if `lease` is not from this client or a clone of it. Otherwise the same as
+    /// [`Rejection::Invalid`] if `lease` is not from this client or a clone of it. Otherwise the same as
     /// [`AsyncClient::lock`].
     pub async fn campaign_with(
         &self,
@@ -131,7 +131,7 @@ impl AsyncClient {
 
 fn prefix_of(name: &[u8]) -> Result<Bytes, Error> {
     if name.is_empty() {
-        return Err(Error::Invalid("the name of the lock or election is empty".into()));
+        return Err(Rejection::Invalid.error("the name of the lock or election is empty"));
     }
     Ok([name, b"/"].concat().into())
 }
@@ -205,9 +205,8 @@ impl AsyncLock {
         value: &[u8],
     ) -> Result<Self, Error> {
         if !lease.is_renewed_by(client) {
-            return Err(Error::Invalid(
-                "the lease belongs to another client: use that client, or a clone of it".into(),
-            ));
+            return Err(Rejection::Invalid
+                .error("the lease belongs to another client: use that client, or a clone of it"));
         }
         let request = LockRequest::new(prefix, lease.id());
         let reply = client.txn(request.txn(copy(value))).await?;

@@ -12,7 +12,7 @@ use kvstore_core::wire::client::{MemberChange, MemberList, RequestBody, Response
 use kvstore_core::wire::entry::{Goal, MemberRole};
 
 use super::AsyncClient;
-use crate::core::{Error, Reply, UnknownReason};
+use crate::core::{Error, Rejection, Reply, UnknownReason};
 use crate::driver::check::check_change;
 
 /// The pause before retrying a membership change that raced with another change or had an unknown outcome.
@@ -36,7 +36,7 @@ impl AsyncClient {
     /// replacement of a lost data directory while the new node is down, the new directory is replaced too.
     ///
     /// # Errors
-    /// [`Error::Members`] if the change was rejected and had no effect. For other errors, see
+    /// [`Rejection::Members`] if the change was rejected and had no effect. For other errors, see
     /// [`Error::is_definite`].
     #[doc(hidden)]
     pub async fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
@@ -69,13 +69,11 @@ impl AsyncClient {
                     // notification when it commits, so sleep briefly and retry.
                     self.sleep_until(self.now() + PAUSE).await;
                 }
-                Error::Members(why) if is_open => {
-                    return Err(Error::Unknown {
-                        identity: None,
-                        reason: UnknownReason::LaterRejection(why),
-                    });
+                Error::Rejected { reason: Rejection::Members, .. } if is_open => {
+                    let reason = UnknownReason::LaterRejection(Box::new(error));
+                    return Err(Error::Unknown { identity: None, reason });
                 }
-                Error::Members(_) => return Err(error),
+                Error::Rejected { reason: Rejection::Members, .. } => return Err(error),
                 // Prefer the earlier error: this attempt may have failed only because time ran out.
                 _ => return Err(last.unwrap_or(error)),
             }
@@ -97,10 +95,9 @@ impl AsyncClient {
             return Ok(list.map(|_| "nothing to change".to_owned()));
         }
         if is_other {
-            return Err(Error::Members(
+            return Err(Rejection::Members.error(
                 "another node has replaced this member in the meantime: check `member list`, and \
-                 repeat the command if it should apply to the new node"
-                    .to_owned(),
+                 repeat the command if it should apply to the new node",
             ));
         }
         // With `force`, the operator accepted the risk for a specific set of remaining voters. Return an
@@ -108,7 +105,7 @@ impl AsyncClient {
         if let MemberChange::Remove { ids, force: true } = change {
             let now = staying(&list.value);
             if let Some(id) = staying(before).iter().find(|id| !ids.contains(id) && !now.contains(id)) {
-                return Err(Error::Members(format!(
+                return Err(Rejection::Members.error(format!(
                     "node {id} has started leaving or has left in the meantime: check `member list`, \
                      and repeat the command if you still want this change"
                 )));

@@ -109,7 +109,7 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// the last clone closes its sessions if that is safe.
 ///
 /// A key is 1 byte to 4 KiB long, and a value at most 1.5 MiB. An empty key fails with [`Error::Store`],
-/// and an oversized key or value with [`Error::TooLarge`]. Any write can fail with [`Error::Unknown`], which
+/// and an oversized key or value with [`TooLarge`](crate::Rejection::TooLarge). Any write can fail with [`Error::Unknown`], which
 /// means that it may have been applied.
 ///
 /// # Cancellation
@@ -136,7 +136,7 @@ impl AsyncClient {
     /// timeout.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`. [`Error::Unreachable`] if the
+    /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`. [`Error::OutOfResources`] if the
     /// process is out of file descriptors or threads.
     pub fn connect(options: Options) -> Result<Self, Error> {
         Self::new(options, Mode::Async)
@@ -265,7 +265,7 @@ impl AsyncClient {
     /// Transfers leadership to node `to`, and returns once that node is the leader.
     ///
     /// # Errors
-    /// [`Error::TransferFailed`] if the leader rejected or aborted the transfer.
+    /// [`TransferFailed`](crate::Rejection::TransferFailed) if the leader rejected or aborted the transfer.
     #[doc(hidden)]
     pub async fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error> {
         self.call(RequestBody::Transfer { to }, |body| {

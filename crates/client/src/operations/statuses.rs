@@ -1,6 +1,7 @@
 //! Calls that query the status of one node, or of all nodes in parallel.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, NodeId};
@@ -84,6 +85,9 @@ impl AsyncClient {
                 Ok(call) => {
                     let shared = call.client.shared();
                     call.result().await.map_err(|_| shared.lock().driver.dispatcher().first_error())
+                }
+                Err(Error::OutOfResources { os_error: Some(number), .. }) => {
+                    Err(LastError::from(&io::Error::from_raw_os_error(number)))
                 }
                 Err(error) => Err(LastError::from(error.to_string().as_str())),
             };

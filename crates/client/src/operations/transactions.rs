@@ -3,7 +3,7 @@
 use kvstore_core::wire::client::{Operation, Outcome, ResponseBody, Txn, TxnResult};
 
 use super::AsyncClient;
-use crate::core::{Error, Pager, Reply, WriteId};
+use crate::core::{Error, Pager, Rejection, Reply, WriteId};
 
 /// Transactions.
 impl AsyncClient {
@@ -42,10 +42,10 @@ impl AsyncClient {
     /// results may be out of date: [`Reply::revision`] says how recent they are.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if either branch has a write.
+    /// [`Rejection::Invalid`] if either branch has a write.
     pub async fn txn_stale(&self, txn: Txn) -> Result<Reply<TxnResult>, Error> {
         if !txn.is_read_only() {
-            return Err(Error::Invalid("a stale transaction cannot write: use `txn`".into()));
+            return Err(Rejection::Invalid.error("a stale transaction cannot write: use `txn`"));
         }
         self.read_all(Pager::read_only(txn), true).await?.try_map(part!(ResponseBody::Txn(result) => result))
     }

@@ -73,8 +73,8 @@ impl Handle {
     /// Fails if the endpoints are invalid, or the process is out of file descriptors or threads.
     #[expect(clippy::disallowed_methods, reason = "callers compare deadlines with the system's clock")]
     pub(super) fn new(endpoints: &[String], tls: Option<Credential>, mode: Mode) -> Result<Self, Error> {
-        let (poller, registration) = Poller::new(mode)
-            .map_err(|error| Error::Unreachable(format!("cannot open a socket: {error}")))?;
+        let (poller, registration) =
+            Poller::new(mode).map_err(|error| Error::out_of_resources("open a socket", &error))?;
         let shared = Arc::new(Shared(Mutex::new(State {
             driver: Driver::connect(endpoints, tls, registration)?,
             origin: std::time::Instant::now(),
@@ -88,7 +88,7 @@ impl Handle {
             is_closed: false,
         })));
         let started = shared.schedule_background(&mut shared.lock());
-        started.map_err(|error| Error::Unreachable(format!("cannot start a thread: {error}")))?;
+        started.map_err(|error| Error::out_of_resources("start a thread", &error))?;
         Ok(Self(shared))
     }
 

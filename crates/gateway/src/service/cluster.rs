@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{CallId, Completion, Driver, Identity, Instant, RequestBody, ResponseBody};
-use kvstore_client::{Error, NodeId, Operation, Revision, Term};
+use kvstore_client::{Error, NodeId, Operation, Rejection, Revision, Term};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::client::QuotaStatus;
 use kvstore_net::Readiness;
@@ -349,7 +349,7 @@ impl Cluster {
             }
             (false, true) => Probe::Due(now, RequestBody::Members),
             (false, false) => {
-                self.on_probe_failed(now, &Error::NoCluster("the node has not joined one".into()));
+                self.on_probe_failed(now, &Rejection::NoCluster.error("the node has not joined one"));
                 Probe::Due(now + FIRST_PROBE_PAUSE, RequestBody::Status)
             }
         };

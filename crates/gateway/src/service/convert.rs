@@ -1,7 +1,7 @@
 //! Conversions of keys, pairs and errors between etcd's API and the client's.
 
 use bytes::Bytes;
-use kvstore_client::{self as client, Error, KeyRange, RangeEnd, StoreError, UnknownReason};
+use kvstore_client::{self as client, Error, KeyRange, RangeEnd, Rejection, StoreError, UnknownReason};
 use kvstore_support::terminal::with_hint;
 
 use crate::api::{Code, KeyValue, Status};
@@ -52,15 +52,19 @@ pub(super) fn status(error: &Error) -> Status {
     let with_code = |code| with_text(code, error);
     match error {
         Error::Store(error) => store_status(*error),
-        Error::NoLeader | Error::Unreachable(_) | Error::LeaderUnreachable { .. } | Error::NoCluster(_) => {
-            Status::NO_LEADER
-        }
+        Error::NoLeader
+        | Error::Unreachable { .. }
+        | Error::OutOfResources { .. }
+        | Error::LeaderUnreachable { .. }
+        | Error::Rejected { reason: Rejection::NoCluster, .. } => Status::NO_LEADER,
         Error::TimedOut | Error::Unknown { reason: UnknownReason::Deadline, .. } => Status::TIMED_OUT,
-        Error::Busy(_) => Status::TOO_MANY_REQUESTS,
-        Error::NoSpace(_) => Status::NO_SPACE,
-        Error::Forbidden(_) => Status::PERMISSION_DENIED,
-        Error::Invalid(_) | Error::Malformed(_) => with_code(Code::INVALID_ARGUMENT),
-        Error::TooLarge(_) => Status::REQUEST_TOO_LARGE,
+        Error::Rejected { reason: Rejection::Busy, .. } => Status::TOO_MANY_REQUESTS,
+        Error::Rejected { reason: Rejection::NoSpace, .. } => Status::NO_SPACE,
+        Error::Rejected { reason: Rejection::Forbidden, .. } => Status::PERMISSION_DENIED,
+        Error::Rejected { reason: Rejection::Invalid | Rejection::Malformed, .. } => {
+            with_code(Code::INVALID_ARGUMENT)
+        }
+        Error::Rejected { reason: Rejection::TooLarge, .. } => Status::REQUEST_TOO_LARGE,
         // The client's text would suggest a retry under the write's id, which etcd's API cannot express.
         Error::Unknown { reason, .. } => {
             Status::new(Code::UNAVAILABLE, format!("kvstore: outcome unknown: {reason}"))
@@ -72,13 +76,13 @@ pub(super) fn status(error: &Error) -> Status {
                 "kvstore: the write was applied at revision {revision}, but its results could not be read"
             ),
         ),
-        Error::ClusterReplaced(_) => CLUSTER_REPLACED,
+        Error::ClusterReplaced { .. } => CLUSTER_REPLACED,
         // `Unauthenticated` is about the gateway's certificate, not the caller's.
         Error::Unauthenticated(_)
-        | Error::DifferentClusters(_)
+        | Error::DifferentClusters { .. }
         | Error::SessionExpired
         | Error::OutcomeForgotten
-        | Error::TransferFailed(_) => with_code(Code::UNAVAILABLE),
+        | Error::Rejected { reason: Rejection::TransferFailed, .. } => with_code(Code::UNAVAILABLE),
         // The gateway makes no call that can fail in any other way.
         _ => with_code(Code::INTERNAL),
     }

@@ -250,8 +250,10 @@ impl Service {
     /// Passes each of the drivers' results to the owner of its request.
     fn dispatch_results(&mut self, now: Instant, out: &mut dyn Output) {
         while let Some((id, result)) = self.cluster.next_finished() {
-            if let Err(Error::ClusterReplaced(both)) = &result {
-                self.follow_new_cluster(now, both, out);
+            if let Err(Error::ClusterReplaced { old, new, address, .. }) = &result {
+                let both =
+                    format!("no node of cluster {old} responds, and {address} is now in cluster {new}");
+                self.follow_new_cluster(now, &both, out);
             } else if self.unary.has_started(id) {
                 self.unary.on_finished(
                     now,

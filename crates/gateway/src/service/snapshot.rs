@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvstore_client::Error;
 use kvstore_client::nonblocking::{Completion, ExportId, ExportStep, Instant, RequestBody, ResponseBody};
+use kvstore_client::{Error, Rejection};
 use kvstore_core::wire::client::ETCD_CHECKSUM_BYTES;
 use kvstore_support::terminal::with_hint;
 
@@ -261,7 +261,8 @@ impl Download {
 
     /// Returns the status for a failed request. No other node can continue an export, so the caller must start again.
     fn failure(&self, error: &Error) -> Status {
-        let Some(ExportId { node, .. }) = self.export.filter(|_| !matches!(error, Error::Forbidden(_)))
+        let Some(ExportId { node, .. }) =
+            self.export.filter(|_| !matches!(error, Error::Rejected { reason: Rejection::Forbidden, .. }))
         else {
             return convert::status(error);
         };

@@ -25,10 +25,10 @@ fn hint(error: &Error) -> &'static str {
         }
         Error::LeaderUnreachable { .. } => ", or correct its --advertise",
         // Any other text comes from a node, and already says what that node is waiting for.
-        Error::NoCluster(why) if why.ends_with("has no data") => {
+        Error::Rejected { reason: Rejection::NoCluster, message, .. } if message.ends_with("has no data") => {
             "; run `kv_client status` to see what it is waiting for"
         }
-        Error::DifferentClusters(_) => " (see `kv_client status`)",
+        Error::DifferentClusters { .. } => " (see `kv_client status`)",
         Error::MembersMoved => ": check `member list`, and repeat the command if you still want this change",
         Error::Store(StoreError::TooManyLeases { .. }) => {
             " with `kv_client lease limit N` (leases may fill at most half of the quota)"

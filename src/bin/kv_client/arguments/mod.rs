@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments};
-use kvstore::client::{Error, Options, WriteId};
+use kvstore::client::{Error, Options, Rejection, WriteId};
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore_core::wire::client::Txn;
 use kvstore_net::tls::{Credential, Expiry, NOTICE_SECONDS, day};
@@ -434,7 +434,7 @@ impl Arguments {
 
     /// Returns the bytes of a key, prefix or session id, decoding hexadecimal if `--hex` is set.
     pub(crate) fn name(&self, argument: &OsString) -> Result<Vec<u8>, Error> {
-        self.decode(argument.as_bytes()).map_err(Error::Invalid)
+        self.decode(argument.as_bytes()).map_err(|why| Rejection::Invalid.error(why))
     }
 
     /// Parses the conditions and operations of `txn`.
@@ -552,7 +552,7 @@ pub(crate) fn parse_client_id(bytes: &[u8]) -> Result<ClientId, Error> {
         return Ok(ephemeral);
     }
     let name = ClientName::new(bytes).ok_or_else(|| {
-        Error::Invalid(format!(
+        Rejection::Invalid.error(format!(
             "a client id must be 1 to {} bytes long, not {}",
             ClientName::MAX_BYTES,
             bytes.len()

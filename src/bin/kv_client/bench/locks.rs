@@ -14,7 +14,7 @@ use kvstore_core::time::{Clock, Duration};
 use super::arguments::BenchArguments;
 use super::measurements::Measurements;
 use super::pace::{Pace, StopCondition};
-use super::{MAX_FAILED_TIMEOUTS, connect_blocking, no_poll, report};
+use super::{MAX_FAILED_TIMEOUTS, cannot_run, connect_blocking, report};
 use crate::Failure;
 
 const NAME: &str = "bench/lock";
@@ -44,7 +44,7 @@ pub(super) fn measure(
     let (sender, results) = mpsc::channel();
     for client in clients {
         let (turns, sender) = (Arc::clone(&turns), sender.clone());
-        thread::Builder::new().spawn(move || contend(&client, &turns, &sender)).map_err(no_poll)?;
+        thread::Builder::new().spawn(move || contend(&client, &turns, &sender)).map_err(cannot_run)?;
     }
     drop(sender);
     let (mut measurements, interval) =

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
-use kvstore::client::Error;
+use kvstore::client::{Error, Rejection};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::client::Outcome;
 
@@ -216,7 +216,7 @@ mod tests {
     fn intervals_add_up_to_the_whole() {
         let mut measurements = Measurements::new(at(0));
         measurements.on_response(at(10), Duration::from_micros(100), Outcome::NotFound, 3);
-        measurements.on_error(Error::Busy(String::new()));
+        measurements.on_error(Rejection::Busy.error(String::new()));
         let first = measurements.end_interval(at(1_000));
         assert_eq!((first.responses, first.failures), (1, 1));
         assert!((first.p50_us - 100.0).abs() < 0.1, "{first:?}");

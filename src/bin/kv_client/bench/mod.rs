@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arguments::{BenchArguments, Op};
 use clients::{Clients, Concurrency, Load};
-use kvstore::client::{Client, Error, Options};
+use kvstore::client::{Client, Error, Options, Rejection};
 use kvstore_core::time::Duration;
 use kvstore_net as net;
 use kvstore_support::terminal::{ignore_broken_pipe, pid_one, print_error, stdout};
@@ -49,7 +49,7 @@ const MAX_CONCURRENT_CONNECTS: usize = 64;
 /// Runs the benchmark, and returns whether every request succeeded.
 pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> Result<bool, Failure> {
     net::raise_descriptor_limit(); // If the limit stays too low, connecting fails later with an error.
-    let is_over = end_early_on_signal().map_err(no_poll)?;
+    let is_over = end_early_on_signal().map_err(cannot_run)?;
     let seconds = StopCondition::Elapsed(Duration::from_secs(arguments.seconds));
     let until = arguments.count.map_or(seconds, StopCondition::Count);
     if arguments.op == Op::Lock {
@@ -58,7 +58,7 @@ pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> 
         return Ok(measurements.failures() == 0);
     }
     let size = Concurrency { clients: arguments.clients as usize, pipeline: arguments.pipeline as usize };
-    let mut clients = Clients::new(options, size).map_err(no_poll)?;
+    let mut clients = Clients::new(options, size).map_err(cannot_run)?;
     let workload = Workload::new(arguments.op, &arguments.data, rand::random());
     let timeout = options.timeout * MAX_FAILED_TIMEOUTS;
     let mut bench = Bench { arguments, clients: &mut clients, workload, is_over, timeout };
@@ -74,7 +74,7 @@ pub(crate) fn run(arguments: &BenchArguments, options: &Options, json: bool) -> 
     let deliveries = watchers.map(|watchers| watchers.finish(|error| measurements.on_error(error)));
     let (deliveries, idle) = (deliveries.as_ref(), bench.clients.idle());
     print(report::Result { arguments, measurements: &measurements, deliveries, unsent, idle }, json)?;
-    clients.close_sessions().map_err(no_poll)?;
+    clients.close_sessions().map_err(cannot_run)?;
     Ok(measurements.failures() == 0)
 }
 
@@ -124,13 +124,13 @@ impl Bench<'_> {
 
     fn open_idle(&mut self) -> Result<(), Failure> {
         let count = self.arguments.idle as usize;
-        let open = self.clients.open_idle(count).map_err(no_poll)?;
+        let open = self.clients.open_idle(count).map_err(cannot_run)?;
         if open < count {
             let message = format!(
                 "only {open} of {count} idle connections were accepted: check `ulimit -n` for the \
                  nodes and for this shell"
             );
-            return Err(Error::Unreachable(message).into());
+            return Err(cannot_run(io::Error::other(message)));
         }
         Ok(())
     }
@@ -187,7 +187,7 @@ impl Bench<'_> {
             interval: Duration::from_millis(self.arguments.interval_ms),
             on_interval: &mut on_interval,
         };
-        self.clients.run(&mut load).map_err(no_poll)?;
+        self.clients.run(&mut load).map_err(cannot_run)?;
         Ok((measurements, pace.unsent()))
     }
 }
@@ -197,16 +197,16 @@ impl Bench<'_> {
 fn all_answered(measurements: Measurements) -> Result<(), Failure> {
     match measurements.first_error {
         None => Ok(()),
-        Some(Error::Forbidden(_)) => {
+        Some(Error::Rejected { reason: Rejection::Forbidden, .. }) => {
             let needed = "your certificate lacks the permission write:bench/. The benchmark needs it";
-            Err(Error::Forbidden(needed.to_owned()).into())
+            Err(Rejection::Forbidden.error(needed).into())
         }
         Some(error) => Err(error.into()),
     }
 }
 
-fn no_poll(error: io::Error) -> Failure {
-    Error::Unreachable(format!("cannot run the benchmark: {error}")).into()
+fn cannot_run(error: io::Error) -> Failure {
+    Error::out_of_resources("run the benchmark", &error).into()
 }
 
 /// Returns a flag that the first SIGINT or SIGTERM sets, so that the benchmark stops and prints its summary.

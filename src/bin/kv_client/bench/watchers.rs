@@ -13,7 +13,7 @@ use kvstore_core::types::Revision;
 use kvstore_core::wire::client::KeyRange;
 
 use super::measurements::Latencies;
-use super::{connect_blocking, no_poll};
+use super::{cannot_run, connect_blocking};
 use crate::Failure;
 
 /// The length of the timestamp at the start of each value: nanoseconds as hexadecimal digits.
@@ -75,7 +75,7 @@ impl Watchers {
         let shared = Arc::new(Shared { began: Instant::now(), deliveries, last, timeout: options.timeout });
         let start = |watcher| {
             let shared = Arc::clone(&shared);
-            thread::Builder::new().spawn(move || shared.receive(watcher)).map_err(no_poll)
+            thread::Builder::new().spawn(move || shared.receive(watcher)).map_err(cannot_run)
         };
         let threads = watchers.into_iter().map(start).collect::<Result<_, _>>()?;
         Ok(Self { client: clients[0].clone(), shared, threads })

@@ -12,7 +12,7 @@ use std::time::Instant;
 use clap::CommandFactory;
 use coordination::is_closed;
 use kvstore::client::dispatcher::ENDPOINT_CHECK_TIMEOUT;
-use kvstore::client::{Client, Comparison, Error, Options, Reply};
+use kvstore::client::{Client, Comparison, Error, Options, Rejection, Reply};
 use kvstore_core::types::{NodeId, Revision};
 use kvstore_core::wire::MAX_VALUE_BYTES;
 use kvstore_core::wire::client::{
@@ -153,7 +153,9 @@ impl Runner<'_> {
                 let cluster = ClusterStatus::of(&nodes);
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }
-            Err(error @ (Error::Invalid(_) | Error::Unauthenticated(_))) => Err(error.into()),
+            Err(error @ (Error::Rejected { reason: Rejection::Invalid, .. } | Error::Unauthenticated(_))) => {
+                Err(error.into())
+            }
             Err(error) => {
                 self.output.failure(&error.into());
                 Ok(NO)
@@ -171,7 +173,7 @@ impl Runner<'_> {
         }
         self.client.set_timeout(timeout.min(4 * ENDPOINT_CHECK_TIMEOUT));
         match self.client.status() {
-            Err(error @ Error::DifferentClusters(_)) => Err(error),
+            Err(error @ Error::DifferentClusters { .. }) => Err(error),
             _ => Ok(()),
         }
     }
@@ -311,7 +313,7 @@ impl Runner<'_> {
                     Err(error) => {
                         // These two kinds of error already include the node's address, so do not prefix it
                         // again.
-                        let names_it = matches!(error, Error::Unreachable(_) | Error::Unauthenticated(_));
+                        let names_it = matches!(error, Error::Unreachable { .. } | Error::Unauthenticated(_));
                         let failed = self.output.failure(&match names_it || options.endpoints.len() == 1 {
                             true => Failure::Client(error),
                             false => Failure::Node { endpoint: endpoint.clone(), error },
@@ -370,7 +372,7 @@ fn read_value() -> Result<Vec<u8>, Failure> {
     stdin().take(limit).read_to_end(&mut value).map_err(Failure::Input)?;
     if MAX_VALUE_BYTES < value.len() {
         let message = format!("standard input has more than {MAX_VALUE_BYTES} bytes: split the value");
-        return Err(Error::TooLarge(message).into());
+        return Err(Rejection::TooLarge.error(message).into());
     }
     Ok(value)
 }

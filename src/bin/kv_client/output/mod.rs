@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
-use kvstore::client::{Error, Reply, WriteId};
+use kvstore::client::{Error, Rejection, Reply, WriteId};
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_core::wire::client::{KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError};
 use kvstore_core::wire::entry::SnapshotId;
@@ -299,7 +299,7 @@ fn session_row(session: &SessionInfo) -> Vec<String> {
 /// certainly not applied.
 fn exit_status(error: &Error) -> u8 {
     match error {
-        Error::Invalid(_) | Error::Store(StoreError::EmptyKey) => 2,
+        Error::Rejected { reason: Rejection::Invalid, .. } | Error::Store(StoreError::EmptyKey) => 2,
         _ if error.is_definite() => 4,
         _ => 3,
     }

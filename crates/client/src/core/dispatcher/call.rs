@@ -14,7 +14,7 @@ use super::{
 };
 use crate::core::attempts::{Attempts, NamedBy};
 use crate::core::ephemeral_sessions::Slot;
-use crate::core::error::{Error, UnknownReason, WriteId};
+use crate::core::error::{Error, Rejection, UnknownReason, WriteId};
 use crate::core::known_nodes::{KnownNode, KnownNodes, Round, Route};
 
 /// Identifies one call of a client. No two calls that a caller starts have the same id.
@@ -200,7 +200,7 @@ impl Pending {
     /// intervenes.
     pub(super) fn early_error(&self, error: Error) -> Error {
         match self.is_in_doubt() {
-            true => self.unknown(UnknownReason::LaterRejection(error.to_string())),
+            true => self.unknown(UnknownReason::LaterRejection(Box::new(error))),
             false => error,
         }
     }
@@ -234,7 +234,10 @@ impl Pending {
         // A node rejects a request quickly, so an attempt that has been in flight for `GIVE_UP` is being
         // worked on. Also keep the full deadline after `Busy`, because that node may accept the request soon.
         let is_taken = self.attempts.in_flight().iter().any(|attempt| attempt.sent_at + GIVE_UP <= now);
-        if !takes_long || is_taken || matches!(self.rejection, Some(Error::Busy(_))) {
+        if !takes_long
+            || is_taken
+            || matches!(self.rejection, Some(Error::Rejected { reason: Rejection::Busy, .. }))
+        {
             self.untaken_since = None;
             return self.deadline;
         }

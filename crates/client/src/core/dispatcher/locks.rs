@@ -13,7 +13,7 @@ use kvstore_core::wire::client::{
 };
 
 use super::{CallId, Completion, Dispatcher, WatchId, WatchOptions};
-use crate::core::{Error, Reply};
+use crate::core::{Error, Rejection, Reply};
 
 /// A request to join the queue for a lock.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl LockRequest {
     /// [`Dispatcher::keep_lease`] returned for the lease, whose TTL is `ttl`.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the lease was already in the queue.
+    /// [`Rejection::Invalid`] if the lease was already in the queue.
     pub fn into_contender(
         self,
         dispatcher: &mut Dispatcher,
@@ -53,7 +53,7 @@ impl LockRequest {
     ) -> Result<Contender, Error> {
         if !reply.value.succeeded {
             let key = self.key.escape_ascii();
-            return Err(Error::Invalid(format!("the key {key} already exists: use a new lease")));
+            return Err(Rejection::Invalid.error(format!("the key {key} already exists: use a new lease")));
         }
         let [read, key_watch, predecessor_watch] = [(); 3].map(|()| dispatcher.calls.take_id());
         let mut contender = Contender {
@@ -258,7 +258,7 @@ impl Contender {
     fn check_lease(&mut self, dispatcher: &Dispatcher, now: Instant) -> Result<(), Error> {
         let lease = dispatcher.lease_status(self.renewal);
         match (&self.standing, &lease.error) {
-            (_, Some(error @ Error::ClusterReplaced(_))) => return Err(error.clone()),
+            (_, Some(error @ Error::ClusterReplaced { .. })) => return Err(error.clone()),
             _ if lease.is_stopped => return Err(Error::LockLost),
             (Standing::Holding, _) if lease.deadline <= now => return Err(Error::LockLost),
             (Standing::AwaitingRenewal, _) if now + self.ttl / 2 < lease.deadline => {

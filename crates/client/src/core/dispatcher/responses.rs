@@ -8,7 +8,7 @@ use super::call::{Call, Pending};
 use super::calls::Wake;
 use super::{Action, BUSY_FACTOR, Completion, Dispatcher};
 use crate::core::attempts::{Attempt, RetryDecision, meaning_of};
-use crate::core::error::Error;
+use crate::core::error::{Error, Rejection};
 use crate::core::known_nodes::{NO_CLUSTER, Route, WRONG_NODE};
 use crate::core::watches::StreamId;
 
@@ -172,7 +172,9 @@ impl Dispatcher {
             RetryDecision::Renew => self.renew(pending),
             RetryDecision::RenewIfAllRejected => pending.has_expired_session = true,
             // Only this node's disk is full, so try the remaining nodes before failing with `NoSpace`.
-            RetryDecision::Fail(error @ Error::NoSpace(_)) if route == Route::Any && has_untried_node => {
+            RetryDecision::Fail(error @ Error::Rejected { reason: Rejection::NoSpace, .. })
+                if route == Route::Any && has_untried_node =>
+            {
                 pending.rejection = Some(error);
             }
             RetryDecision::Fail(error) => return Some(error),
@@ -190,12 +192,15 @@ impl Dispatcher {
         rejection: &RequestError,
     ) {
         match rejection {
-            RequestError::Busy(message) => pending.rejection = Some(Error::Busy(message.clone())),
+            RequestError::Busy(message) => pending.rejection = Some(Rejection::Busy.error(message)),
             // Keep an earlier error from a node that is in a cluster, because it is more informative than
             // `NoCluster`.
             RequestError::NoCluster(message) => {
-                if matches!(pending.rejection, None | Some(Error::NoCluster(_))) {
-                    pending.rejection = Some(Error::NoCluster(message.clone()));
+                if matches!(
+                    pending.rejection,
+                    None | Some(Error::Rejected { reason: Rejection::NoCluster, .. })
+                ) {
+                    pending.rejection = Some(Rejection::NoCluster.error(message));
                 }
             }
             _ => pending.rejection = Some(Error::NoLeader),
@@ -230,7 +235,7 @@ impl Dispatcher {
                 && is_local
                 && let Some(pending) = self.calls.take(call)
             {
-                self.finish(&pending, Err(Error::NoCluster(why.clone())));
+                self.finish(&pending, Err(Rejection::NoCluster.error(why)));
             }
         }
         self.give_up(now, link, NO_CLUSTER);

@@ -277,19 +277,13 @@ impl KnownNodes {
     ) -> Option<bool> {
         let KnownNode { address, needs_check, .. } = &self.nodes[index];
         match (&self.cluster, server_hello.cluster) {
-            (Some((ours, first)), Some(theirs)) if *ours != theirs => {
+            (Some((ours, first)), Some(theirs))
+                if *ours != theirs || *needs_check && self.follows_rival(server_hello) =>
+            {
                 if *needs_check {
-                    let both = format!("{first} is in cluster {ours}, and {address} is in cluster {theirs}");
-                    self.conflict.get_or_insert(Error::DifferentClusters(both));
+                    let (addresses, clusters) = ([first.clone(), address.clone()], [*ours, theirs]);
+                    self.conflict.get_or_insert(Error::DifferentClusters { addresses, clusters });
                 }
-                return None;
-            }
-            (Some((_, first)), Some(_)) if *needs_check && self.follows_rival(server_hello) => {
-                let both = format!(
-                    "{first} leads a single-node cluster, but {address} has a different leader under \
-                     the same cluster id"
-                );
-                self.conflict.get_or_insert(Error::DifferentClusters(both));
                 return None;
             }
             (Some(_), None) => return None,
@@ -542,12 +536,9 @@ impl KnownNodes {
         let mut places = self.nodes.iter().rev().filter(|node| node.id == Some(leader));
         let (address, last_error) =
             places.find_map(|node| Some((&node.address, node.last_error.as_ref()?)))?;
-        is_followed.then(|| match last_error.is_unauthenticated {
-            true => none_reachable([(address, last_error)].into_iter()),
-            false => {
-                Error::LeaderUnreachable { leader, address: address.clone(), cause: last_error.why.clone() }
-            }
-        })
+        let unreachable =
+            || Error::LeaderUnreachable { leader, address: address.clone(), cause: last_error.why.clone() };
+        is_followed.then(|| last_error.local_error(address).unwrap_or_else(unreachable))
     }
 
     /// Records a report that `leader` leads in `term`, and returns whether that is new information.

@@ -42,11 +42,8 @@ impl KnownNodes {
         let members: BTreeSet<_> = self.nodes.iter().filter_map(|node| node.id).collect();
         let taken: BTreeSet<_> =
             self.nodes.iter().filter(|node| is_taken(node)).filter_map(|node| node.id).collect();
-        (!is_connected && (has_all_endpoints || members.len() < 2 * taken.len())).then(|| {
-            Error::ClusterReplaced(format!(
-                "no node of cluster {ours} responds, and {address} is now in cluster {theirs}"
-            ))
-        })
+        (!is_connected && (has_all_endpoints || members.len() < 2 * taken.len()))
+            .then(|| Error::ClusterReplaced { old: *ours, new: theirs, address: address.clone() })
     }
 }
 

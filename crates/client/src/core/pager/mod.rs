@@ -16,7 +16,7 @@ pub(crate) use self::range::RangePager;
 use self::range::successor;
 use self::txn::TxnPager;
 use super::dispatcher::Completion;
-use super::{Error, Reply};
+use super::{Error, Rejection, Reply};
 
 /// How often a read starts again because the revision of its first response is no longer available.
 const MAX_RESTARTS: u32 = 3;
@@ -152,7 +152,7 @@ impl Pager {
     ///
     /// # Errors
     /// After a write, only [`Error::ResultsLost`]. Otherwise the error of the request, unless other requests can
-    /// avoid it, or [`Error::Busy`] if the history dropped the revision of four attempts in a row.
+    /// avoid it, or [`Rejection::Busy`] if the history dropped the revision of four attempts in a row.
     pub fn on_result(&mut self, result: Result<Completion, Error>) -> Result<Option<Completion>, Error> {
         if let Ok(reply) = &result {
             self.first.get_or_insert(reply.header());
@@ -172,7 +172,7 @@ impl Pager {
 
     fn restart(&mut self) -> Result<(), Error> {
         if self.restarts == MAX_RESTARTS {
-            return Err(Error::Busy("the history was compacted while the result was being read".into()));
+            return Err(Rejection::Busy.error("the history was compacted while the result was being read"));
         }
         (self.first, self.restarts) = (None, self.restarts + 1);
         match &mut *self.state {

@@ -28,7 +28,7 @@ use kvstore_core::wire::client::{KeyRange, RequestBody, RequestError, ResponseBo
 pub use self::cursor::{Changes, WatchOptions};
 use self::cursor::{Cursor, EventsError};
 use self::notices::Notices;
-use super::error::Error;
+use super::error::{Error, Rejection};
 use super::known_nodes::LinkId;
 
 /// How long a connection with streams may be silent before its node counts as frozen or unreachable. A
@@ -353,7 +353,7 @@ impl Watches {
                     self.advance(id, complete);
                     return false;
                 }
-                Err(EventsError::TooLarge { revision, limit }) => Some(Error::TooLarge(format!(
+                Err(EventsError::TooLarge { revision, limit }) => Some(Rejection::TooLarge.error(format!(
                     "the events of revision {revision} exceed the limit of {limit} bytes: watch fewer keys"
                 ))),
                 Err(EventsError::OutOfOrder) => None,

@@ -4,6 +4,11 @@
 use kvstore_core::wire::client::ExportStep;
 
 use super::*;
+use crate::core::{ConnectFailure, Rejection};
+
+fn failure(address: &str, cause: &str) -> ConnectFailure {
+    ConnectFailure { address: address.into(), cause: cause.into() }
+}
 
 #[test]
 fn read_goes_to_the_first_endpoint_even_if_it_is_a_follower() {
@@ -41,7 +46,7 @@ fn authentication_error_is_reported_once_no_other_node_is_left() {
     assert_eq!(script.pull(), "wait 1000", "b may still respond, and a would reject the client again");
     script.advance(900);
     assert_eq!(script.pull(), "close b, failed");
-    assert_eq!(script.error(), Error::Unauthenticated("a:1: revoked: ask for another".into()));
+    assert_eq!(script.error(), Error::Unauthenticated(failure("a:1", "revoked: ask for another")));
     script.put();
     script.pull();
     script.server_hello(A);
@@ -66,7 +71,7 @@ fn authentication_error_is_fatal_from_the_leader_but_not_a_follower() {
     assert!(script.pull().starts_with("dial c, "), "c may be the leader by now");
     script.lost(C);
     assert_eq!(script.pull(), "failed");
-    assert_eq!(script.error(), Error::Unauthenticated("b:1: revoked: ask for another".into()));
+    assert_eq!(script.error(), Error::Unauthenticated(failure("b:1", "revoked: ask for another")));
 }
 
 #[test]
@@ -81,7 +86,7 @@ fn revocation_during_a_write_makes_its_outcome_unknown() {
     let Error::Unknown { reason: UnknownReason::LaterRejection(why), .. } = script.error() else {
         panic!("the write may have been applied, so its outcome must be unknown")
     };
-    assert!(why.contains("revoked"), "{why}");
+    assert!(matches!(&*why, Error::Unauthenticated(failure) if failure.cause.contains("revoked")), "{why}");
 }
 
 #[test]
@@ -103,7 +108,7 @@ fn backup_tries_other_nodes_when_one_disk_is_full() {
     script.pull();
     script.rejected(C, no_space());
     assert_eq!(script.pull(), "failed", "every node has been tried");
-    assert!(matches!(script.error(), Error::NoSpace(_)));
+    assert!(matches!(script.error(), Error::Rejected { reason: Rejection::NoSpace, .. }));
 }
 
 #[test]
@@ -140,7 +145,7 @@ fn snapshot_that_no_node_accepts_fails_before_its_deadline() {
     script.pull();
     script.advance(5_000);
     assert_eq!(script.pull(), "failed");
-    assert_eq!(script.error(), Error::Unreachable("a:1: connection refused".into()));
+    assert_eq!(script.error(), Error::Unreachable { failures: vec![failure("a:1", "connection refused")] });
 }
 
 #[test]
@@ -201,7 +206,7 @@ fn slow_dial_keeps_the_previous_dial_error() {
     assert_eq!(script.pull(), "dial a, wait 4950");
     script.advance(150);
     assert_eq!(script.pull(), "failed");
-    assert_eq!(script.error(), Error::Unreachable("a:1: connection refused".into()));
+    assert_eq!(script.error(), Error::Unreachable { failures: vec![failure("a:1", "connection refused")] });
 }
 
 #[test]
@@ -247,7 +252,7 @@ fn refused_dials_are_retried_with_short_pauses_until_the_deadline() {
     }
     assert!((5_000 / 22..5_000 / 2).contains(&dials), "{dials} dials in 5 seconds");
     assert_eq!(script.now.as_millis(), 5_001, "the loop advances once more after the deadline");
-    assert!(matches!(script.error(), Error::Unreachable(_)));
+    assert!(matches!(script.error(), Error::Unreachable { .. }));
 }
 
 #[test]
@@ -377,7 +382,7 @@ fn stale_read_from_a_wiped_node_fails_immediately() {
     script.cluster = None;
     script.server_hello(A);
     assert_eq!(script.pull(), "close a, failed");
-    assert!(matches!(script.error(), Error::NoCluster(_)));
+    assert!(matches!(script.error(), Error::Rejected { reason: Rejection::NoCluster, .. }));
 }
 
 #[test]

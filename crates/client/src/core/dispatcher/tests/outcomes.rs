@@ -1,6 +1,7 @@
 //! Tests of when a failed write was certainly not applied, and when its outcome is unknown.
 
 use super::*;
+use crate::core::Rejection;
 
 #[test]
 fn partly_sent_write_fails_definitely() {
@@ -12,7 +13,7 @@ fn partly_sent_write_fails_definitely() {
     script.lost(B);
     script.lost(C);
     let error = script.error_at_deadline();
-    assert!(matches!(error, Error::Unreachable(_)), "{error}");
+    assert!(matches!(error, Error::Unreachable { .. }), "{error}");
     assert!(error.to_string().contains("b:1: connection refused"), "{error}");
 }
 
@@ -57,7 +58,10 @@ fn no_space_fails_a_write_immediately_and_definitely() {
     script.rejected(A, RequestError::NoSpace("node 2 has 1 MiB of disk left".into()));
     assert!(script.pull().ends_with("failed"), "a retry would not free any space");
     let error = script.error();
-    assert!(matches!(error, Error::NoSpace(_)) && error.is_definite(), "{error}");
+    assert!(
+        matches!(error, Error::Rejected { reason: Rejection::NoSpace, .. }) && error.is_definite(),
+        "{error}"
+    );
 }
 
 #[test]
@@ -123,7 +127,7 @@ fn node_in_no_cluster_is_demoted_and_fails_stale_reads() {
     alone.pull();
     alone.rejected(A, outside());
     assert_eq!(alone.pull(), "failed");
-    assert_eq!(alone.error(), Error::NoCluster("no link yet to c".into()));
+    assert_eq!(alone.error(), Rejection::NoCluster.error("no link yet to c"));
 }
 
 #[test]
@@ -161,7 +165,7 @@ fn busy_leader_is_retried_after_a_longer_pause_without_fan_out() {
     script.advance(100);
     assert_eq!(script.pull(), "put a seq 1 ack 1, wait 200");
     script.rejected(A, RequestError::Busy("4 MiB wait to be committed".into()));
-    assert_eq!(script.error_at_deadline(), Error::Busy("4 MiB wait to be committed".into()));
+    assert_eq!(script.error_at_deadline(), Rejection::Busy.error("4 MiB wait to be committed"));
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn watch_ends_only_if_another_cluster_has_all_endpoints_or_a_majority() {
         assert!(run(&mut script, foreign, DELAY_MS - 1).is_empty());
         run(&mut script, foreign, 4 * DELAY_MS);
         match script.dispatcher.take_changes(watch) {
-            Err(Error::ClusterReplaced(_)) if is_replaced => {}
+            Err(Error::ClusterReplaced { .. }) if is_replaced => {}
             Ok(None) if !is_replaced => {}
             other => panic!("{endpoints:?}, {foreign:?}: {other:?}"),
         }
@@ -67,7 +67,7 @@ fn only_a_write_that_was_never_sent_fails_definitely() {
     let mut script = after_losing_a(&[A]);
     script.dispatcher.begin_write(script.now, Instant::MAX, Script::operation(), None);
     let errors = run(&mut script, &[A], 2 * DELAY_MS);
-    assert!(matches!(errors[..], [Error::Unknown { .. }, Error::ClusterReplaced(_)]), "{errors:?}");
+    assert!(matches!(errors[..], [Error::Unknown { .. }, Error::ClusterReplaced { .. }]), "{errors:?}");
     assert!(errors.iter().all(|error| !error.is_transient()));
     script.get(false);
     assert_eq!((script.pull().as_str(), &script.error()), ("failed", &errors[1]));
