@@ -398,7 +398,7 @@ fn holder_learns_that_its_key_was_deleted_or_that_it_cannot_renew() -> Result<()
     client.delete(lock.key())?;
     ensure!(lock.wait_lost(TIMEOUT), "the holder did not notice the delete");
     ensure!(
-        !client.txn(Txn::default().when(lock.is_held()))?.value.succeeded,
+        !client.txn(Txn::default().when(lock.held_condition()))?.value.succeeded,
         "the fence let a write through"
     );
 

@@ -105,10 +105,10 @@ impl Lock {
         self.0.lease()
     }
 
-    /// Returns a condition that is true only while this lock is held. See [`AsyncLock::is_held`].
+    /// Returns a condition that is true only while this lock is held. See [`AsyncLock::held_condition`].
     #[must_use]
-    pub fn is_held(&self) -> Compare {
-        self.0.is_held()
+    pub fn held_condition(&self) -> Compare {
+        self.0.held_condition()
     }
 
     /// Returns when the lock counts as lost unless it is renewed. See [`AsyncLock::deadline`].

@@ -36,7 +36,7 @@ impl AsyncClient {
     /// # let client = AsyncClient::connect(Options::new(["127.0.0.1:9001"]))?;
     /// let lock = client.lock("report", Duration::from_secs(10), &Deadline::never()).await?;
     /// println!("holding the lock with fencing token {}", lock.token());
-    /// let publish = Txn::default().when(lock.is_held()).then(Put::new("latest-report", "done"));
+    /// let publish = Txn::default().when(lock.held_condition()).then(Put::new("latest-report", "done"));
     /// assert!(client.txn(publish).await?.value.succeeded, "the lock was lost");
     /// lock.release().await?;
     /// # Ok(()) }
@@ -186,7 +186,7 @@ impl Drop for Queued {
 /// The lock is lost if its key is deleted or its lease cannot be renewed in time. Checking
 /// [`is_lost`](AsyncLock::is_lost) before an action cannot make that action safe, because the process may be
 /// paused between the two for longer than the TTL. So pass [`token`](AsyncLock::token) to the protected resource,
-/// or guard writes to this store with [`is_held`](AsyncLock::is_held).
+/// or guard writes to this store with [`held_condition`](AsyncLock::held_condition).
 #[derive(Debug)]
 #[must_use = "dropping a lock releases it"]
 pub struct AsyncLock {
@@ -248,7 +248,7 @@ impl AsyncLock {
 
     /// Returns a transaction condition that is true only while this lock is held.
     #[must_use]
-    pub fn is_held(&self) -> Compare {
+    pub fn held_condition(&self) -> Compare {
         self.queued.contender().exists()
     }
 

@@ -28,8 +28,8 @@ pub(super) fn survive_leader_kill(cluster: &mut Cluster, leader: usize) -> Resul
         if step == WRITES / 2 {
             cluster.signal(leader, Signal::KILL)?;
         }
-        let reply =
-            holder.txn(Txn::default().when(lock.is_held()).then(Put::new("progress", step.to_string())))?;
+        let reply = holder
+            .txn(Txn::default().when(lock.held_condition()).then(Put::new("progress", step.to_string())))?;
         ensure!(reply.value.succeeded, "the lock was lost before write {step}");
         written.push(reply.revision);
     }
