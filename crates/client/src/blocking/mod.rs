@@ -67,8 +67,8 @@ impl Client {
     }
 
     /// Sets a callback that reports why a call is slow. See [`AsyncClient::on_retryable_error`].
-    pub fn on_retryable_error(&mut self, error_callback: fn(&Error)) {
-        self.0.on_retryable_error(error_callback);
+    pub fn on_retryable_error(&mut self, callback: impl Fn(&Error) + Send + Sync + 'static) {
+        self.0.on_retryable_error(callback);
     }
 
     blocking_calls! {

@@ -22,7 +22,9 @@ mod steps;
 mod transactions;
 mod watches;
 
+use std::fmt;
 use std::ops::ControlFlow;
+use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -127,7 +129,19 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 pub struct AsyncClient {
     handle: Arc<Handle>,
     timeout: Duration,
-    error_callback: Option<fn(&Error)>,
+    error_callback: Option<Arc<ErrorCallback>>,
+}
+
+/// The callback of [`AsyncClient::on_retryable_error`].
+struct ErrorCallback(Box<dyn Fn(&Error) + Send + Sync>);
+
+// The callback runs outside the client's lock, so its panic leaves the client usable.
+impl RefUnwindSafe for ErrorCallback {}
+
+impl fmt::Debug for ErrorCallback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ErrorCallback")
+    }
 }
 
 /// Configuration, reads and writes.
@@ -181,9 +195,9 @@ impl AsyncClient {
     }
 
     /// Sets a callback that reports why a call is slow, so that a user can act before the timeout expires. It
-    /// runs at most once per call, after one second, and only if the cause is known.
-    pub fn on_retryable_error(&mut self, error_callback: fn(&Error)) {
-        self.error_callback = Some(error_callback);
+    /// runs at most once per call, after one second, and only if the cause is known. Later clones share it.
+    pub fn on_retryable_error(&mut self, callback: impl Fn(&Error) + Send + Sync + 'static) {
+        self.error_callback = Some(Arc::new(ErrorCallback(Box::new(callback))));
     }
 
     /// Sets `key` (1 byte to 4 KiB) to `value` (at most 1.5 MiB). The write is applied at most once, even if
@@ -361,13 +375,13 @@ struct RunningCall<'a> {
 
 impl RunningCall<'_> {
     async fn result(mut self) -> Result<Completion, Error> {
-        if let Some(error_callback) = self.client.error_callback {
+        if let Some(ErrorCallback(callback)) = self.client.error_callback.as_deref() {
             if let Some(result) = self.wait(self.began + LONG_WAIT).await {
                 return result;
             }
             // Release the lock before the callback runs, because it may block or use the client.
             let error = self.client.shared().lock().driver.blocking_error(self.id);
-            error.iter().for_each(error_callback);
+            error.iter().for_each(callback);
         }
         self.wait(Instant::MAX).await.expect("the wait has no time limit")
     }
