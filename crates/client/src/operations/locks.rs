@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_core::Stream;
+use kvstore_core::time;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::client::{Compare, EventKind, KeyRange, KeyValue, Range, StoreError};
 
@@ -23,6 +24,8 @@ use crate::shared::State;
 /// The pause before an observer repeats a read that failed. It only matters for errors that are returned
 /// immediately, since a call retries by itself until its timeout.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The time limit of a wait that only its [`Deadline`] ends.
+const NEVER: time::Instant = time::Instant::MAX;
 
 /// Locks and elections.
 impl AsyncClient {
@@ -60,12 +63,19 @@ impl AsyncClient {
     }
 
     /// Takes the lock `name` if it is free, and returns `None` if it is held.
+    ///
+    /// The attempt ends within the client's timeout, even during an outage. Leaving the queue after an
+    /// unsuccessful attempt is a separate write, which can take one more timeout.
+    ///
+    /// # Errors
+    /// Any error of a write. [`Error::TimedOut`] if joining the queue took about half of `ttl` or more, and the
+    /// lease could not be renewed in time.
     pub async fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<AsyncLock>, Error> {
-        let prefix = prefix_of(name.as_ref())?;
+        let (prefix, until) = (prefix_of(name.as_ref())?, self.now() + self.timeout);
         let lease = self.lease(ttl).await?;
         let id = lease.id();
         // Both cases wait for the revocation, so that the next attempt does not find this one in the queue.
-        match AsyncLock::join(self, lease, prefix, b"").await {
+        match AsyncLock::join(&self.until(until), lease, prefix, b"").await {
             Ok(lock) if *lock.queued.contender().standing() == Standing::Queued => {
                 _ = lock.release().await;
                 Ok(None)
@@ -74,7 +84,7 @@ impl AsyncClient {
                 _ = self.revoke_lease(id).await;
                 Err(error)
             }
-            joined => joined?.wait().await.map(Some),
+            joined => joined?.wait(until).await.map(Some),
         }
     }
 
@@ -89,7 +99,7 @@ impl AsyncClient {
     ) -> Result<AsyncLock, Error> {
         let (prefix, value) = (prefix_of(name.as_ref())?, value.as_ref());
         let acquire =
-            async { AsyncLock::join(self, self.lease(ttl).await?, prefix, value).await?.wait().await };
+            async { AsyncLock::join(self, self.lease(ttl).await?, prefix, value).await?.wait(NEVER).await };
         deadline.limit(self, acquire).await
     }
 
@@ -107,7 +117,9 @@ impl AsyncClient {
         deadline: &Deadline,
     ) -> Result<AsyncLock, Error> {
         let (prefix, value) = (prefix_of(name.as_ref())?, value.as_ref());
-        deadline.limit(self, async { AsyncLock::join(self, lease, prefix, value).await?.wait().await }).await
+        deadline
+            .limit(self, async { AsyncLock::join(self, lease, prefix, value).await?.wait(NEVER).await })
+            .await
     }
 
     /// Returns a stream of the leaders of the election `name`, starting with the current one.
@@ -160,11 +172,7 @@ impl Queued {
     }
 
     /// Advances the contender until its standing satisfies `is_wanted`, or returns `None` at `until`.
-    async fn wait(
-        &self,
-        until: kvstore_core::time::Instant,
-        is_wanted: fn(&Standing) -> bool,
-    ) -> Option<Standing> {
+    async fn wait(&self, until: time::Instant, is_wanted: fn(&Standing) -> bool) -> Option<Standing> {
         let ids = self.contender().ids();
         self.client.shared().wait(&ids, until, |state| Some(self.advance(state)).filter(is_wanted)).await
     }
@@ -217,13 +225,13 @@ impl AsyncLock {
         Ok(Self { queued: Queued { client: client.clone(), contender: Mutex::new(contender) }, lease, key })
     }
 
-    /// Waits until the lock is held.
-    async fn wait(self) -> Result<Self, Error> {
+    /// Waits until the lock is held, or fails with [`Error::TimedOut`] at `until`.
+    async fn wait(self, until: time::Instant) -> Result<Self, Error> {
         let has_ended = |standing: &Standing| matches!(standing, Standing::Holding | Standing::Lost(_));
-        match self.queued.wait(kvstore_core::time::Instant::MAX, has_ended).await {
+        match self.queued.wait(until, has_ended).await {
             Some(Standing::Lost(error)) => Err(error),
             Some(_) => Ok(self),
-            None => unreachable!("the wait has no time limit"),
+            None => Err(Error::TimedOut),
         }
     }
 

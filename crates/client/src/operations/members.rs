@@ -86,8 +86,7 @@ impl AsyncClient {
         first: &mut Option<MemberList>,
         deadline: Instant,
     ) -> Result<Reply<String>, Error> {
-        let until_deadline = || self.with_timeout(deadline.since(self.now()));
-        let list = until_deadline().members().await?;
+        let list = self.until(deadline).members().await?;
         let before = &*first.get_or_insert_with(|| list.value.clone());
         let meant = leaving(before, change);
         let is_other = leaving(&list.value, change).iter().any(|found| !meant.contains(found));
@@ -113,7 +112,7 @@ impl AsyncClient {
         }
         let seen = list.value.seen;
         let body = RequestBody::ChangeMembers { seen, change: change.clone() };
-        until_deadline().call(body, part!(ResponseBody::MembersChanged(message) => message)).await
+        self.until(deadline).call(body, part!(ResponseBody::MembersChanged(message) => message)).await
     }
 }
 

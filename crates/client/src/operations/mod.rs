@@ -351,6 +351,11 @@ impl AsyncClient {
         Ok(RunningCall { client: self, id, began, outlives_future: false, is_finished: false })
     }
 
+    /// Returns a clone whose timeout is the time that is left before `deadline`.
+    fn until(&self, deadline: Instant) -> Self {
+        self.with_timeout(deadline.since(self.now()))
+    }
+
     async fn sleep_until(&self, until: Instant) {
         self.shared().wait(&[], until, |_| None::<()>).await;
     }
