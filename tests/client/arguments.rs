@@ -1,5 +1,6 @@
 //! The library never sends a request that a node cannot decode.
 
+use kvstore::client::unstable::Admin;
 use kvstore::client::{
     Client, Error, KeyRange, Options, Put, Range, Rejection, StoreError, Txn, WatchOptions,
 };

@@ -173,5 +173,5 @@ fn dial_that_outlasts_its_call_is_completed_in_the_background() {
     connection.set_read_timeout(Some(PATIENT)).unwrap();
     let mut received = Vec::new();
     connection.read_to_end(&mut received).unwrap();
-    assert_eq!(received, kvstore::client::connection::hello().as_slice());
+    assert_eq!(received, kvstore::client::unstable::connection::hello().as_slice());
 }

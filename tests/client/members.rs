@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Error, Options, Rejection, UnknownReason};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::client::{

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Error, Options, Rejection};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;

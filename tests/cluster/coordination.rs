@@ -5,6 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::client::unstable::Admin;
 use kvstore::client::{
     Changes, Client, ClientId, ClientName, Compare, Deadline, Error, EventKind, KeyRange, KeyValue, NodeId,
     Put, Range, Relation, Revision, Sequence, SortTarget, StoreError, Txn, WatchOptions, Watcher, WriteId,
@@ -165,16 +166,16 @@ fn transaction_retried_at_a_new_leader_returns_its_original_results_until_they_a
         .then(Range::new(KeyRange::key("stock")))
         .then(Put::new("stock", "9"))
         .otherwise(Put::new("failed", ""));
-    let first = client.txn_as(id.clone(), sell.clone())?;
+    let first = client.with_write_id(id.clone()).txn(sell.clone())?;
     ensure!(first.value.succeeded && number(&first.value.results[0].pairs()[0]) == 10, "{first:?}");
     client.put("stock", "500")?;
 
     kill(&mut cluster, 0)?;
-    let retry = client.txn_as(id.clone(), sell.clone())?;
+    let retry = client.with_write_id(id.clone()).txn(sell.clone())?;
     assert_eq!((retry.cached, retry.revision, retry.value), (true, first.revision, first.value));
     client.compact(client.put("later", "")?.revision)?;
     wait_until_compacted_changes_are_freed(&cluster, &[1, 2])?;
-    let lost = client.txn_as(id, sell);
+    let lost = client.with_write_id(id).txn(sell);
     assert!(
         matches!(lost, Err(Error::ResultsLost { succeeded: true, revision, .. }) if revision == first.revision)
     );

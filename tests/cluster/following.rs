@@ -1,8 +1,9 @@
 //! Tests that every view of a cluster shows that it follows another store.
 
 use anyhow::{Result, ensure};
-use kvstore::client::{Error, Operation, Revision, StoreError};
-use kvstore_core::wire::client::{FollowStage, FollowStep};
+use kvstore::client::unstable::Admin;
+use kvstore::client::{Error, Revision, StoreError};
+use kvstore_core::wire::client::{FollowStage, FollowStep, Operation};
 use kvstore_support::local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use testkit::setup::{bootstrapped, client_of, kv};

@@ -10,7 +10,8 @@ use std::{env, panic, thread};
 
 use anyhow::{Result, ensure};
 use kvstore::client::{
-    AsyncClient, Client, Deadline, Error, KeyRange, Options, Put, Range, Rejection, Stream, Txn, WatchOptions,
+    AsyncClient, Client, Consistency, Deadline, Error, KeyRange, Options, Put, Range, Stream, Txn,
+    WatchOptions,
 };
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
@@ -237,11 +238,10 @@ fn stream_continues_after_a_failover_and_stale_reads_need_no_majority() -> Resul
     let (survivor, range) = (cluster.client_of((leader + 1) % 3)?, Range::new(KeyRange::key("k")));
     survivor.get("k")?;
     stop(&cluster, (leader + 2) % 3)?;
-    assert_eq!(survivor.range_stale(range.clone())?.value.pairs[0].value, "v");
-    assert_eq!(survivor.txn_stale(Txn::default().then(range))?.value.results[0].pairs()[0].value, "v");
-    assert!(matches!(
-        survivor.txn_stale(Txn::default().then(Put::new("k", ""))),
-        Err(Error::Rejected { reason: Rejection::Invalid, .. })
-    ));
+    let stale = survivor.with_consistency(Consistency::Stale);
+    assert_eq!(stale.range(range.clone())?.value.pairs[0].value, "v");
+    assert_eq!(stale.txn(Txn::default().then(range))?.value.results[0].pairs()[0].value, "v");
+    let write = stale.with_timeout(Duration::from_millis(200)).txn(Txn::default().then(Put::new("k", "")));
+    assert!(write.is_err_and(|error| error.is_transient()), "a write still needs a majority");
     Ok(())
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use kvstore::client::unstable::Admin;
 use kvstore::client::{KeyRange, WatchOptions};
 use kvstore_core::wire::client::RoleName;
 use kvstore_support::local_cluster::{Cluster, free_ports, list_of_others};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use kvstore::client::nonblocking::mio::{Events, Poll, Token};
-use kvstore::client::nonblocking::{Clock, Driver, Registration, RequestBody};
-use kvstore::client::{Error, KeyRange, MAX_VALUE_BYTES, Operation, Rejection, WatchOptions};
+use kvstore::client::nonblocking::{Clock, Driver, Operation, Registration, RequestBody};
+use kvstore::client::{Error, KeyRange, MAX_VALUE_BYTES, Rejection, WatchOptions};
 use kvstore_support::local_cluster::TIMEOUT;
 use testkit::setup::bootstrapped;
 

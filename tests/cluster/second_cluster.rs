@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use kvstore::client::Consistency;
 use kvstore_support::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use testkit::setup::{CALM, ProcessOutput, kv, program, run, stop, with_options};
@@ -65,7 +66,9 @@ fn first_node_of_a_grown_cluster_does_not_bootstrap_while_its_disk_is_missing() 
     fs::rename(cluster.data(0).with_extension("aside"), cluster.data(0))?;
     cluster.start(0)?;
     cluster.wait_until_whole()?;
-    ensure!(cluster.client_of(0)?.get_stale("key")?.value == Some("new".into()));
+    ensure!(
+        cluster.client_of(0)?.with_consistency(Consistency::Stale).get("key")?.value == Some("new".into())
+    );
     Ok(())
 }
 

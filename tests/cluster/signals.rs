@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvstore::client::Consistency;
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
@@ -220,7 +221,10 @@ fn stands_still(cluster: &Cluster) -> Result<()> {
     ensure!(client.put("minority", "").is_err(), "a minority took a write");
     ensure!(client.get("five-0-000000").is_err(), "a minority answered a read");
     client.set_timeout(TIMEOUT);
-    ensure!(client.get_stale("five-0-000000")?.value.as_deref() == Some(&b"value 0"[..]));
+    ensure!(
+        client.with_consistency(Consistency::Stale).get("five-0-000000")?.value.as_deref()
+            == Some(&b"value 0"[..])
+    );
     eventually("no leader in status", || {
         let ended = kv(cluster, 2, "status").ok()?;
         (ended.status == 1 && ended.stderr.contains("no leader")).then_some(())

@@ -3,11 +3,11 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use kvstore::client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
+use kvstore::client::nonblocking::{Completion, Operation, Outcome, Pager, RequestBody, ResponseBody};
 use kvstore::client::{
     ClientId, ClientName, ClusterTime, Compare, DeleteRange, Error, KeyRange, KeyValue, LogIndex, NodeId, Op,
-    OpResult, Operation, Outcome, Put, Range, RangeResult, Rejection, Relation, Reply, Revision,
-    RevisionBounds, Sequence, SortTarget, StoreError, Term, Txn, TxnResult,
+    OpResult, Put, Range, RangeResult, Rejection, Relation, Reply, Revision, RevisionBounds, Sequence,
+    SortTarget, StoreError, Term, Txn, TxnResult,
 };
 use kvstore::kv::{Applied, StateBuilder, StateMachine};
 use kvstore_core::wire::client::{Command, Write};

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Error, Options, Reply, WriteId};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_core::wire::client::{Operation, Outcome};
@@ -205,7 +206,7 @@ impl Caller {
                 let name =
                     ClientName::new(format!("client-{}", self.number).as_bytes()).expect("a short name");
                 let identity = WriteId { client: ClientId::Named(name), sequence: Sequence(sequence) };
-                self.client.write_as(identity, operation)
+                self.client.with_write_id(identity).write(operation)
             }
             None => self.client.write(operation),
         };

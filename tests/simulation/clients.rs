@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvstore::client::WriteId;
-use kvstore::client::dispatcher::{Dispatcher, LinkId};
+use kvstore::client::unstable::dispatcher::{Dispatcher, LinkId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_core::wire::client::Operation;

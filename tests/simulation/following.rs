@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore::client::Error;
-use kvstore::client::dispatcher::Completion;
+use kvstore::client::unstable::dispatcher::Completion;
 use kvstore::kv::StateMachine;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::client::FollowStage::{self, Copying, Ended, Following, Sealed, Switching};

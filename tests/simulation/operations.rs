@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvstore::client::dispatcher::Completion;
+use kvstore::client::unstable::dispatcher::Completion;
 use kvstore::client::{Error, WriteId};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{ClientId, NodeId, Revision, Sequence};

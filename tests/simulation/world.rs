@@ -28,7 +28,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use bytes::Bytes;
-use kvstore::client::dispatcher::LinkId;
+use kvstore::client::unstable::dispatcher::LinkId;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::client::{Request, Response};
 use kvstore_core::wire::hello::ServerHello;

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use kvstore::client::{Client, connection};
+use kvstore::client::Client;
+use kvstore::client::unstable::connection;
 use kvstore_core::wire::client::{Request, RequestBody};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};

@@ -7,6 +7,7 @@ use std::{fs, thread};
 use anyhow::{Context, Result, bail, ensure};
 use kv_gateway::api::{Code, PutRequest, Rpc, Status, StatusRequest};
 use kv_gateway::grpc_client::GrpcClient;
+use kvstore::client::unstable::Admin;
 use kvstore_support::local_cluster::{TIMEOUT, has_ended};
 use rustix::process::{Pid, Signal, kill_process};
 

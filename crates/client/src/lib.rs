@@ -19,14 +19,13 @@
 //!
 //! Every request ends within its timeout, and [`Error::is_definite`] says whether a failed request certainly
 //! had no effect. After [`Error::Unknown`], any process can retry the write by passing the id in the error to
-//! [`Client::write_as`]:
+//! [`Client::with_write_id`], and repeating the call:
 //!
 //! ```no_run
-//! # use kvstore_client::{Client, Error, Operation, Options};
+//! # use kvstore_client::{Client, Error, Options};
 //! # let client = Client::connect(Options::new(["127.0.0.1:9001"]))?;
-//! let put = Operation::Put { key: "colour".into(), value: "red".into() };
-//! let reply = match client.write(put.clone()) {
-//!     Err(Error::Unknown { identity: Some(identity), .. }) => client.write_as(identity, put)?,
+//! let reply = match client.put("colour", "red") {
+//!     Err(Error::Unknown { identity: Some(id), .. }) => client.with_write_id(id).put("colour", "red")?,
 //!     result => result?,
 //! };
 //! # Ok::<(), Error>(())
@@ -37,7 +36,7 @@
 //! | to | use |
 //! |---|---|
 //! | read many keys, or the past | [`Client::range`], [`Client::scan`] |
-//! | read without a leader, possibly out of date | [`Client::range_stale`], [`Client::txn_stale`] |
+//! | read without a leader, possibly out of date | [`Client::with_consistency`] |
 //! | change several keys atomically | [`Client::txn`] |
 //! | have keys deleted when a process dies | [`Client::lease`] |
 //! | follow changes | [`Client::watch`] |
@@ -58,9 +57,14 @@
 //!
 //! # Stability
 //!
-//! The stable API is what this module documents. Its types can gain fields and variants, so build them with
-//! their constructors and `with_` methods, and give each `match` a wildcard arm. Hidden items serve this
-//! project's own programs, and can change in any release. To administer a cluster, run `kv_client --json`.
+//! The stable API is the items at the root of this crate. Its two modules, [`nonblocking`] and [`unstable`], serve
+//! this project's programs, and can change in any release. So can the methods with which a node encodes,
+//! measures and checks the protocol's types, and those of a [`Credential`] other than its constructors.
+//!
+//! The types that are marked `#[non_exhaustive]`, such as [`Error`], [`Options`] and [`Reply`], can gain fields and
+//! variants in any release. The protocol's types, such as [`Txn`], [`Range`] and [`StoreError`], are exhaustive,
+//! because a node must handle every case. They grow only in a breaking release. Code that builds them with their
+//! constructors and `with_` methods, and matches them with wildcards, still compiles then.
 
 // The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
@@ -75,6 +79,7 @@ mod driver;
 pub mod nonblocking;
 mod operations;
 mod shared;
+pub mod unstable;
 
 // Re-export every type that appears in the client's signatures, so that users need not import internal
 // modules.
@@ -86,12 +91,12 @@ pub use futures_core::Stream;
 pub use kvstore_core::{
     types::{
         ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError, Revision,
-        Sequence, Term,
+        Sequence, Term, identity::IdentityError,
     },
     wire::client::{
         Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue, LeaseInfo,
-        MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Operation, Outcome,
-        Put, Range, RangeEnd, RangeResult, Relation, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
+        MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Put, Range, RangeEnd,
+        RangeResult, Relation, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
     },
     wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES},
 };
@@ -103,12 +108,6 @@ pub use self::core::{
     Changes, ConnectFailure, Error, Rejection, Reply, UnknownReason, WatchOptions, WriteId,
 };
 pub use self::operations::{
-    AsyncClient, AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher, Comparison, Deadline, Options,
-};
-// These hidden exports are for `kv_client` and the simulator.
-#[doc(hidden)]
-pub use self::{
-    core::dispatcher::{self, Dispatcher},
-    driver::connection,
-    operations::{BackupChunk, NodeView},
+    AsyncClient, AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher, Comparison, Consistency,
+    Deadline, Options,
 };

@@ -1,4 +1,4 @@
-//! The client for the gateway and the benchmarks, which have their own [`mio`] event loops.
+//! **Not stable.** The client for the gateway and the benchmarks, which have their own [`mio`] event loops.
 //!
 //! A [`Driver`] is the client that runs inside every blocking [`Client`](super::Client), so it retries, fails
 //! over and resumes watches in the same way. It never blocks, and carries any number of calls and watches on
@@ -10,8 +10,8 @@
 //! use std::time::Duration;
 //!
 //! use kvstore_client::nonblocking::mio::{Events, Poll, Token};
-//! use kvstore_client::nonblocking::{Clock, Driver, Registration};
-//! use kvstore_client::{KeyRange, Operation, WatchOptions};
+//! use kvstore_client::nonblocking::{Clock, Driver, Operation, Registration};
+//! use kvstore_client::{KeyRange, WatchOptions};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let (mut poll, mut events, clock) = (Poll::new()?, Events::with_capacity(64), Clock::start());
@@ -53,13 +53,13 @@
 pub use kvstore_core::{
     time::{Clock, Instant},
     types::identity::{Identity, IdentityError, Permission, Principal},
-    wire::client::{ExportId, ExportStep, RequestBody, RequestError, ResponseBody},
+    wire::client::{ExportId, ExportStep, Operation, Outcome, RequestBody, RequestError, ResponseBody},
 };
 #[doc(no_inline)]
 pub use mio;
 
 pub use super::core::Pager;
 pub use super::core::dispatcher::{CallId, Completion, WatchId, WatchStatus};
-#[doc(hidden)]
-pub use super::driver::ClientSocket;
-pub use super::driver::{Driver, Forwarder, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER};
+pub use super::driver::{
+    ClientSocket, Driver, Forwarder, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER,
+};

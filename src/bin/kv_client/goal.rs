@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 use std::{slice, thread};
 
+use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Reply};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::client::{MemberChange, MemberList};

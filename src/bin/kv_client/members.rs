@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use kvstore::client::{Client, Error, NodeView, Reply};
+use kvstore::client::unstable::{Admin, NodeView};
+use kvstore::client::{Client, Error, Reply};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::address;
 use kvstore_core::wire::client::{MemberChange, MemberInfo, MemberList};

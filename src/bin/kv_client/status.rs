@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 
-use kvstore::client::NodeView;
+use kvstore::client::unstable::NodeView;
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term, in_words};
 use kvstore_core::wire::client::{NodeStatus, RoleName};
 use kvstore_net::tls::{NOTICE_SECONDS, day};

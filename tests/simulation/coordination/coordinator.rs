@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kvstore::client::Error;
-use kvstore::client::dispatcher::{CallId, Completion, LinkId};
+use kvstore::client::unstable::dispatcher::{CallId, Completion, LinkId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
 use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody, StoreError};

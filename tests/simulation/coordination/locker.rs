@@ -1,6 +1,8 @@
 //! One client's use of the library's lock, and of the lease that the library renews for it.
 
-use kvstore::client::dispatcher::{CallId, Completion, Contender, Dispatcher, LockRequest, Standing};
+use kvstore::client::unstable::dispatcher::{
+    CallId, Completion, Contender, Dispatcher, LockRequest, Standing,
+};
 use kvstore::client::{Bytes, Error};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;

@@ -1,6 +1,6 @@
 //! Compares what a watch delivers with the model's list of changes.
 
-use kvstore::client::dispatcher::{Dispatcher, WatchId};
+use kvstore::client::unstable::dispatcher::{Dispatcher, WatchId};
 use kvstore::client::{Changes, Error, WatchOptions};
 use kvstore_core::types::Revision;
 use kvstore_core::wire::client::{Event, KeyRange, RequestBody, StoreError};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use kvstore::client::connection::{NodeConnection as Talk, ServerFrame};
-use kvstore::client::dispatcher::LinkId;
+use kvstore::client::unstable::connection::{NodeConnection as Talk, ServerFrame};
+use kvstore::client::unstable::dispatcher::LinkId;
 use kvstore_core::time::Duration;
 use kvstore_core::wire::client::{Request, Response, ResponseBody};
 use kvstore_net::{Readiness, Stream};

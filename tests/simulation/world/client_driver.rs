@@ -1,6 +1,6 @@
 //! Drives the clients' dispatchers over simulated connections.
 
-use kvstore::client::dispatcher::{Action, Completion, LinkId};
+use kvstore::client::unstable::dispatcher::{Action, Completion, LinkId};
 use kvstore::client::{Error, Rejection, WriteId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClientId;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvstore::client::Error;
-use kvstore::client::dispatcher::{CallId, Completion, LinkId};
+use kvstore::client::unstable::dispatcher::{CallId, Completion, LinkId};
 use kvstore_core::time::Duration;
 use kvstore_core::types::Revision;
 use kvstore_core::wire::client::{Operation, Request, RequestBody, Response, ResponseBody};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kvstore::client::dispatcher::Completion;
+use kvstore::client::unstable::dispatcher::Completion;
 use kvstore::client::{Error, Rejection};
 use kvstore::replica::{ClientConnection, Replica};
 use kvstore_core::raft::Raft;

@@ -1,22 +1,21 @@
 //! The blocking [`Client`]. Each call runs a future of [`AsyncClient`] on the calling thread.
 
+mod admin;
 mod handles;
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvstore_core::types::{ClientId, LeaseId, NodeId, Revision};
+use kvstore_core::types::{ClientId, LeaseId, Revision};
 use kvstore_core::wire::client::{
-    Following, HistoryInfo, KeyRange, KeyValue, LeaseInfo, MemberChange, MemberList, NodeStatus, Operation,
-    Outcome, Range, RangeResult, SessionInfo, Txn, TxnResult,
+    HistoryInfo, KeyRange, KeyValue, LeaseInfo, Range, RangeResult, Txn, TxnResult,
 };
-use kvstore_core::wire::entry::SnapshotId;
-use kvstore_core::wire::hello::MemberAddress;
 use kvstore_net::tls::Credential;
 
+pub use self::admin::{Admin, BackupChunk};
 pub use self::handles::{Lease, Lock, Observer, Scan, Watcher};
 use super::core::{Error, Reply, WatchOptions, WriteId};
-use super::operations::{AsyncClient, BackupChunk, Comparison, Deadline, NodeView, Options};
+use super::operations::{AsyncClient, Comparison, Consistency, Deadline, Options};
 use super::shared::Mode;
 
 /// Defines methods that block on the [`AsyncClient`] method of the same name. `-> T` stands for
@@ -51,6 +50,18 @@ impl Client {
         Self(self.0.with_timeout(timeout))
     }
 
+    /// Returns a clone that reads keys with this consistency. See [`AsyncClient::with_consistency`].
+    #[must_use]
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
+        Self(self.0.with_consistency(consistency))
+    }
+
+    /// Returns a clone for one write, which it sends under `id`. See [`AsyncClient::with_write_id`].
+    #[must_use]
+    pub fn with_write_id(&self, id: WriteId) -> Self {
+        Self(self.0.with_write_id(id))
+    }
+
     /// Sets the time limit for each later call. See [`AsyncClient::set_timeout`].
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.0.set_timeout(timeout);
@@ -80,30 +91,16 @@ impl Client {
         fn compare_and_set(key: impl AsRef<[u8]>, expected: Option<&[u8]>, new: impl AsRef<[u8]>) -> Comparison;
         /// Closes the session of `client`, and returns whether it existed.
         fn close_session(client: ClientId) -> bool;
-        /// Applies `operation`, and returns its outcome.
-        fn write(operation: Operation) -> Outcome;
-        /// Applies `operation` under an id that the caller chooses.
-        fn write_as(identity: WriteId, operation: Operation) -> Outcome;
         /// Returns the value of `key`.
         fn get(key: impl AsRef<[u8]>) -> Option<Bytes>;
-        /// Returns a value of `key` that may be out of date.
-        fn get_stale(key: impl AsRef<[u8]>) -> Option<Bytes>;
         /// Returns the value of `key` with its revisions, version and lease.
         fn get_pair(key: impl AsRef<[u8]>) -> Option<KeyValue>;
-        /// Returns a pair that may be out of date.
-        fn get_pair_stale(key: impl AsRef<[u8]>) -> Option<KeyValue>;
         /// Returns all pairs that `range` selects.
         fn range(range: Range) -> RangeResult;
-        /// Returns pairs that may be out of date.
-        fn range_stale(range: Range) -> RangeResult;
         /// Deletes `keys`, and returns how many there were.
         fn delete_range(keys: KeyRange) -> u64;
         /// Runs `txn` atomically.
         fn txn(txn: Txn) -> TxnResult;
-        /// Runs the read-only `txn` on a state that may be out of date.
-        fn txn_stale(txn: Txn) -> TxnResult;
-        /// Runs `txn` under an id that the caller chooses.
-        fn txn_as(identity: WriteId, txn: Txn) -> TxnResult;
         /// Drops the history below `revision`.
         fn compact(revision: Revision) -> ();
         /// Returns the oldest revision, and the size and age of the history.
@@ -124,24 +121,6 @@ impl Client {
         fn lease_info(id: LeaseId, keys: bool) -> Option<LeaseInfo>;
         /// Lists the ids of all leases.
         fn leases() -> Vec<LeaseId>;
-        #[doc(hidden)]
-        fn transfer(to: NodeId) -> ();
-        #[doc(hidden)]
-        fn sessions() -> Vec<SessionInfo>;
-        #[doc(hidden)]
-        fn following() -> Option<Following>;
-        #[doc(hidden)]
-        fn status() -> NodeStatus;
-        #[doc(hidden)]
-        fn members() -> MemberList;
-        #[doc(hidden)]
-        fn change_members(change: &MemberChange) -> String;
-        #[doc(hidden)]
-        fn take_snapshot() -> SnapshotId;
-        #[doc(hidden)]
-        fn backup(snapshot: Option<SnapshotId>, offset: u64) -> BackupChunk;
-        #[doc(hidden)]
-        fn record_backup() -> ();
     }
 
     /// Reads a range one page at a time. See [`AsyncClient::scan`].
@@ -195,17 +174,6 @@ impl Client {
     /// Returns an iterator over the leaders of the election `name`. See [`AsyncClient::observe`].
     pub fn observe(&self, name: impl AsRef<[u8]>) -> Result<Observer, Error> {
         Ok(Observer { client: self.clone(), leaders: self.block_on(self.0.observe(name))? })
-    }
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn known_nodes(&self) -> Vec<MemberAddress> {
-        self.0.known_nodes()
-    }
-
-    #[doc(hidden)]
-    pub fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
-        self.block_on(self.0.cluster_status())
     }
 
     fn block_on<T>(&self, future: impl Future<Output = T>) -> T {

@@ -17,7 +17,7 @@ use crate::core::{Changes, Error, WatchOptions, WriteId};
 /// Calls. They may take effect in any order, and each finishes by its deadline.
 impl Driver {
     /// Starts a write, which is applied at most once however often it is retried. It uses `identity` if given,
-    /// like [`Client::write_as`](crate::Client::write_as), and otherwise an ephemeral session. Its
+    /// like [`Client::with_write_id`](crate::Client::with_write_id), and otherwise an ephemeral session. Its
     /// response is [`ResponseBody::Written`].
     ///
     /// # Errors

@@ -87,7 +87,6 @@ impl Driver {
     ///
     /// # Errors
     /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
-    #[doc(hidden)]
     pub fn with_seed(
         endpoints: &[String],
         tls: Option<Credential>,
@@ -108,7 +107,6 @@ impl Driver {
     }
 
     /// Creates a driver for `dispatcher`. It uses plain TCP if `tls` is `None`.
-    #[doc(hidden)]
     #[must_use]
     pub fn new(dispatcher: Dispatcher, tls: Option<Credential>, registration: Registration) -> Self {
         let dialler = Dialler::new(registration, tls);
@@ -122,14 +120,12 @@ impl Driver {
     }
 
     /// Returns the dispatcher that this driver runs.
-    #[doc(hidden)]
     #[must_use]
     pub fn dispatcher(&self) -> &Dispatcher {
         &self.dispatcher
     }
 
     /// Returns the dispatcher, to start or cancel calls. Nothing is sent until the next turn.
-    #[doc(hidden)]
     pub fn dispatcher_mut(&mut self) -> &mut Dispatcher {
         &mut self.dispatcher
     }
@@ -159,7 +155,6 @@ impl Driver {
     }
 
     /// Records the contents of a poll event, like [`on_event`](Self::on_event).
-    #[doc(hidden)]
     pub fn on_readiness(&mut self, token: Token, readiness: Readiness) {
         if let Some(link) = self.links.values_mut().find(|link| link.token() == token) {
             link.on_event(readiness);

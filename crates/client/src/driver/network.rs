@@ -9,20 +9,18 @@ use mio::net::UnixStream;
 use mio::{Interest, Registry, Token};
 
 /// Opens the sockets of a [`Driver`](super::Driver), and arranges for their events. A mio [`Registry`] does so
-/// with TCP. The simulator has the only other implementation, so the methods are not a stable API.
+/// with TCP. The simulator has the only other implementation.
 pub trait Network: Debug + Send + Sync {
     /// Starts to connect to `address`. The socket's events have `token`.
     ///
     /// # Errors
     /// The attempt can fail immediately, for example if the process has no file descriptor left.
-    #[doc(hidden)]
     fn connect(&self, token: Token, address: SocketAddr) -> io::Result<Box<dyn ClientSocket>>;
 
     /// Arranges for an event with `token` once `signal` is readable, which is when a name lookup has finished.
     ///
     /// # Errors
     /// Fails if `signal` cannot be registered.
-    #[doc(hidden)]
     fn register_lookup(&self, token: Token, signal: &mut UnixStream) -> io::Result<()>;
 }
 

@@ -87,10 +87,10 @@ impl AsyncClient {
     /// # Errors
     /// The same as [`AsyncClient::grant_lease`].
     pub async fn lease(&self, ttl: Duration) -> Result<AsyncLease, Error> {
-        let sent = self.now();
-        let id = self.grant_lease(ttl).await?.value;
+        let (client, sent) = (self.for_coordination(), self.now());
+        let id = client.grant_lease(ttl).await?.value;
         let renewal = self.shared().update(|state| state.driver.dispatcher_mut().keep_lease(id, ttl, sent));
-        Ok(AsyncLease { client: self.clone(), id, ttl, renewal, is_ended: false })
+        Ok(AsyncLease { client, id, ttl, renewal, is_ended: false })
     }
 }
 

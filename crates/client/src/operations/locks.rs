@@ -81,7 +81,7 @@ impl AsyncClient {
                 Ok(None)
             }
             Err(error) if !error.is_definite() => {
-                _ = self.revoke_lease(id).await;
+                _ = self.for_coordination().revoke_lease(id).await;
                 Err(error)
             }
             joined => joined?.wait(until).await.map(Some),
@@ -137,7 +137,7 @@ impl AsyncClient {
     /// ```
     pub async fn observe(&self, name: impl AsRef<[u8]>) -> Result<AsyncObserver, Error> {
         let queue = KeyRange::prefix(prefix_of(name.as_ref())?);
-        Ok(AsyncObserver { steps: Election::start(self, queue).await?.steps() })
+        Ok(AsyncObserver { steps: Election::start(&self.for_coordination(), queue).await?.steps() })
     }
 }
 
@@ -217,7 +217,7 @@ impl AsyncLock {
                 .error("the lease belongs to another client: use that client, or a clone of it"));
         }
         let request = LockRequest::new(prefix, lease.id());
-        let reply = client.txn(request.txn(copy(value))).await?;
+        let reply = client.for_coordination().txn(request.txn(copy(value))).await?;
         let contender = client
             .shared()
             .update(|state| request.into_contender(state.driver.dispatcher_mut(), lease.renewal(), &reply))?;

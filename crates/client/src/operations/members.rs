@@ -20,40 +20,18 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 impl AsyncClient {
     /// Returns the leader's view of the cluster's members.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    #[doc(hidden)]
-    pub async fn members(&self) -> Result<Reply<MemberList>, Error> {
+    pub(crate) async fn members(&self) -> Result<Reply<MemberList>, Error> {
         self.call(RequestBody::Members, part!(ResponseBody::Members(list) => list)).await
     }
 
-    /// Requests a membership change, and returns a message for the operator about its effect or the next
-    /// step.
-    ///
-    /// The call returns once the request is committed to the log. The leader then carries out the change in
-    /// the background. Requesting a state that the cluster is already in is not an error. If you repeat the
-    /// replacement of a lost data directory while the new node is down, the new directory is replaced too.
-    ///
-    /// # Errors
-    /// [`Rejection::Members`] if the change was rejected and had no effect. For other errors, see
-    /// [`Error::is_definite`].
-    #[doc(hidden)]
-    pub async fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
-        check_change(change)?;
-        self.look_and_change(change, self.now() + self.timeout).await
-    }
-
-    /// Retries `change` until it succeeds, is rejected, or `deadline` passes.
+    /// Retries `change` until it succeeds, is rejected, or the timeout expires.
     ///
     /// An earlier attempt may have been applied and its response lost. After such an attempt, a rejection is
     /// reported as an unknown outcome. A retry never affects a node that has replaced the original member in
     /// the meantime.
-    async fn look_and_change(
-        &self,
-        change: &MemberChange,
-        deadline: Instant,
-    ) -> Result<Reply<String>, Error> {
+    pub(crate) async fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
+        check_change(change)?;
+        let deadline = self.now() + self.timeout;
         let mut first = None;
         let mut last: Option<Error> = None;
         loop {

@@ -10,8 +10,8 @@ macro_rules! part {
         }
     };
 }
+pub(crate) use part;
 
-mod backups;
 mod deadline;
 mod leases;
 mod locks;
@@ -29,12 +29,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{ClientId, LeaseId, NodeId};
-use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody, SessionInfo};
-use kvstore_core::wire::hello::MemberAddress;
+use kvstore_core::types::{ClientId, LeaseId};
+use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody};
 use kvstore_net::tls::Credential;
 
-pub use self::backups::BackupChunk;
 pub use self::deadline::Deadline;
 pub use self::leases::AsyncLease;
 pub use self::locks::{AsyncLock, AsyncObserver};
@@ -80,6 +78,18 @@ impl Options {
     }
 }
 
+/// How recent the result of a read must be. See [`AsyncClient::with_consistency`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Consistency {
+    /// The read reflects every write that was acknowledged before the call. It needs a majority of the nodes.
+    #[default]
+    Linearizable,
+    /// The read uses the local state of the first reachable endpoint, which needs no leader. The result may be
+    /// out of date: [`Reply::revision`] says how recent it is.
+    Stale,
+}
+
 /// The result of [`AsyncClient::compare_and_set`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Comparison {
@@ -120,7 +130,7 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 ///
 /// - A dropped write is no longer retried, and does not delay later writes. Its outcome is unknown: it is applied
 ///   once or not at all, possibly after writes that start later. To be able to learn the outcome, use
-///   [`write_as`](Self::write_as), and repeat the call with the same id.
+///   [`with_write_id`](Self::with_write_id), and repeat the call with the same id.
 /// - A dropped [`lease`](Self::lease), [`grant_lease`](Self::grant_lease) or [`lock`](Self::lock) revokes its
 ///   lease in the background, which also leaves the queue or releases the lock. A revocation that has started
 ///   continues. If the cluster does not respond within the timeout, the lease expires instead.
@@ -129,6 +139,8 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 pub struct AsyncClient {
     handle: Arc<Handle>,
     timeout: Duration,
+    consistency: Consistency,
+    write_id: Option<WriteId>,
     error_callback: Option<Arc<ErrorCallback>>,
 }
 
@@ -158,13 +170,36 @@ impl AsyncClient {
 
     pub(super) fn new(options: Options, mode: Mode) -> Result<Self, Error> {
         let handle = Arc::new(Handle::new(&options.endpoints, options.tls, mode)?);
-        Ok(Self { handle, timeout: options.timeout, error_callback: None })
+        let consistency = Consistency::default();
+        Ok(Self { handle, timeout: options.timeout, consistency, write_id: None, error_callback: None })
     }
 
     /// Returns a clone that has this time limit for each call, including retries and failover.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// Returns a clone that reads keys with this consistency, in [`get`](Self::get), [`get_pair`](Self::get_pair),
+    /// [`range`](Self::range), [`scan`](Self::scan) and a read-only [`txn`](Self::txn). It does not affect
+    /// writes, leases, locks, elections or watches.
+    #[must_use]
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
+        Self { consistency, ..self.clone() }
+    }
+
+    /// Returns a clone for one write, which it sends under `id`. The id comes from [`Error::Unknown`], or the
+    /// caller chooses it. See the [example](crate).
+    ///
+    /// If the same call with the same arguments was already applied under `id`, even by another process, it
+    /// returns its original result and is not applied again. A different write fails with
+    /// [`Error::SequenceReused`].
+    ///
+    /// [`lease`](Self::lease), locks and elections ignore `id`. They take several writes, and are safe to repeat
+    /// without it, because the lease of a failed call is not renewed.
+    #[must_use]
+    pub fn with_write_id(&self, id: WriteId) -> Self {
+        Self { write_id: Some(id), ..self.clone() }
     }
 
     /// Sets the time limit for each later call, including retries and failover. Existing clones keep theirs.
@@ -184,14 +219,6 @@ impl AsyncClient {
     /// and the minimum 10 ms. `Duration::MAX` turns this off.
     pub fn set_member_refresh(&self, interval: Duration) {
         self.shared().update(|state| state.driver.set_member_refresh(interval));
-    }
-
-    /// Returns the id and address of each node that the client knows of, without sending a request. The list
-    /// can include former members.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn known_nodes(&self) -> Vec<MemberAddress> {
-        self.shared().lock().driver.dispatcher().members()
     }
 
     /// Sets a callback that reports why a call is slow, so that a user can act before the timeout expires. It
@@ -233,7 +260,11 @@ impl AsyncClient {
     ) -> Result<Reply<Comparison>, Error> {
         let expected = expected.map(Bytes::copy_from_slice);
         let reply = self.write(Operation::CompareAndSet { key: copy(key), expected, new: copy(new) }).await?;
-        Ok(reply.map(Comparison::of))
+        reply.try_map(|outcome| match outcome {
+            Outcome::Done => Some(Comparison::Set),
+            Outcome::Mismatch { current, truncated } => Some(Comparison::Mismatch { current, truncated }),
+            _ => None,
+        })
     }
 
     /// Closes the session of `client`, which discards its cached write results. Returns whether the session
@@ -243,73 +274,23 @@ impl AsyncClient {
         Ok(reply.map(|outcome| outcome == Outcome::Done))
     }
 
-    /// Applies `operation` under one of this client's sessions, and returns its outcome.
-    ///
-    /// # Errors
-    /// After [`Error::Unknown`] the write may have been applied; retry it with [`AsyncClient::write_as`]. After
-    /// [`Error::ResultsLost`] it was applied, and after any other error it was not.
-    pub async fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
-        self.write_under(None, operation).await
-    }
-
-    /// Applies `operation` under a client id and sequence number that the caller chooses. If this write was
-    /// already applied, even by another process, returns the original outcome without applying it again.
-    ///
-    /// # Errors
-    /// [`Error::SequenceReused`] if the id was used for a different write. [`Error::Unknown`] if the write
-    /// may have been applied.
-    pub async fn write_as(&self, identity: WriteId, operation: Operation) -> Result<Reply<Outcome>, Error> {
-        self.write_under(Some(identity), operation).await
-    }
-
     /// Returns the value of `key`, or `None` if the key does not exist.
     ///
-    /// The read is linearizable: it reflects every write acknowledged before the call. Any node can serve it,
-    /// and the endpoints are tried in order.
+    /// By [default](Self::with_consistency), the read reflects every write acknowledged before the call. Any node
+    /// can serve it, and the endpoints are tried in order.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>, Error> {
-        self.get_from(key, false).await
+        let body = RequestBody::Get { key: copy(key), stale: self.is_stale() };
+        self.call(body, part!(ResponseBody::Value(value) => value)).await
     }
 
-    /// Returns the value of `key` in the local state of the first reachable endpoint, or `None` if the key is
-    /// not there. The value may be out of date: [`Reply::revision`] says how recent it is.
-    pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>, Error> {
-        self.get_from(key, true).await
-    }
-
-    /// Transfers leadership to node `to`, and returns once that node is the leader.
-    ///
-    /// # Errors
-    /// [`TransferFailed`](crate::Rejection::TransferFailed) if the leader rejected or aborted the transfer.
-    #[doc(hidden)]
-    pub async fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error> {
-        self.call(RequestBody::Transfer { to }, |body| {
-            matches!(body, ResponseBody::Transferred).then_some(())
-        })
-        .await
-    }
-
-    /// Lists the named sessions, which are those opened by writes under a caller-chosen client name.
-    #[doc(hidden)]
-    pub async fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error> {
-        self.call(RequestBody::ListSessions, part!(ResponseBody::Sessions(sessions) => sessions)).await
-    }
-
-    async fn get_from(&self, key: impl AsRef<[u8]>, stale: bool) -> Result<Reply<Option<Bytes>>, Error> {
-        self.call(RequestBody::Get { key: copy(key), stale }, part!(ResponseBody::Value(value) => value))
-            .await
-    }
-
-    async fn write_under(
-        &self,
-        identity: Option<WriteId>,
-        operation: Operation,
-    ) -> Result<Reply<Outcome>, Error> {
+    /// Applies `operation` under the caller's write id, or else under one of this client's sessions.
+    pub(crate) async fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
         let mut call = self.begin(|driver, now, deadline| {
-            driver.write(now, deadline, operation.clone(), identity.clone())
+            driver.write(now, deadline, operation.clone(), self.write_id.clone())
         })?;
         // A grant under the caller's write id or lease id is not lost with its future.
         call.outlives_future = match operation {
-            Operation::GrantLease { id, .. } => id == LeaseId::NONE && identity.is_none(),
+            Operation::GrantLease { id, .. } => id == LeaseId::NONE && self.write_id.is_none(),
             _ => matches!(operation, Operation::RevokeLease { .. }),
         };
         let response = call.result().await?;
@@ -320,7 +301,7 @@ impl AsyncClient {
         Ok(reply(response, part!(ResponseBody::Written { outcome, .. } => outcome)))
     }
 
-    async fn call<T>(
+    pub(crate) async fn call<T>(
         &self,
         body: RequestBody,
         take: impl FnOnce(ResponseBody) -> Option<T>,
@@ -349,6 +330,16 @@ impl AsyncClient {
         })?;
         // This is built outside the lock, because its destructor takes the lock.
         Ok(RunningCall { client: self, id, began, outlives_future: false, is_finished: false })
+    }
+
+    /// Returns a clone for the requests of a lease, lock or election. Those need current data, and a new id for
+    /// each write.
+    fn for_coordination(&self) -> Self {
+        Self { consistency: Consistency::Linearizable, write_id: None, ..self.clone() }
+    }
+
+    fn is_stale(&self) -> bool {
+        self.consistency == Consistency::Stale
     }
 
     /// Returns a clone whose timeout is the time that is left before `deadline`.
@@ -412,20 +403,6 @@ impl Drop for RunningCall<'_> {
                 state.take_result(self.id);
             }
         });
-    }
-}
-
-impl Comparison {
-    /// Converts the outcome of an [`Operation::CompareAndSet`]. Any other outcome becomes a mismatch with no
-    /// current value.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn of(outcome: Outcome) -> Self {
-        match outcome {
-            Outcome::Done => Comparison::Set,
-            Outcome::Mismatch { current, truncated } => Comparison::Mismatch { current, truncated },
-            _ => Comparison::Mismatch { current: None, truncated: false },
-        }
     }
 }
 

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 use kvstore_core::types::Revision;
 use kvstore_core::wire::client::{
-    DeleteRange, Following, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult,
-    RequestBody, ResponseBody, Txn,
+    DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult, RequestBody,
+    ResponseBody, Txn,
 };
 
 use super::steps::Steps;
@@ -19,18 +19,14 @@ use crate::driver::check::check_key;
 /// Ranges and history.
 impl AsyncClient {
     /// Returns the value of `key` with its revisions, version and lease, or `None` if the key does not exist.
-    /// The read is linearizable.
+    /// The read is linearizable by [default](Self::with_consistency).
     pub async fn get_pair(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>, Error> {
-        self.get_pair_from(key, false).await
+        check_key(key.as_ref())?;
+        let body = RequestBody::Range { range: Range::new(KeyRange::key(copy(key))), stale: self.is_stale() };
+        self.call(body, part!(ResponseBody::Range(mut result) => result.pairs.pop())).await
     }
 
-    /// Does the same as [`AsyncClient::get_pair`] on the local state of the first reachable endpoint, which may be
-    /// out of date.
-    pub async fn get_pair_stale(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>, Error> {
-        self.get_pair_from(key, true).await
-    }
-
-    /// Returns all pairs that `range` selects. The read is linearizable, and all pairs come from one
+    /// Returns all pairs that `range` selects. The read is linearizable by default, and all pairs come from one
     /// revision: `range.revision`, or [`Reply::revision`] if that is 0.
     ///
     /// A large result takes several requests, and the timeout applies to each. So does sorting or filtering a
@@ -51,19 +47,17 @@ impl AsyncClient {
     /// # Errors
     /// [`Error::Store`] if the revision has been compacted or is in the future.
     pub async fn range(&self, range: Range) -> Result<Reply<RangeResult>, Error> {
-        self.read_all(Pager::range(range), false).await?.try_map(part!(ResponseBody::Range(result) => result))
-    }
-
-    /// Does the same as [`AsyncClient::range`] on the local state of the first reachable endpoint, which needs no
-    /// leader. The pairs may be out of date: [`Reply::revision`] says how recent they are.
-    pub async fn range_stale(&self, range: Range) -> Result<Reply<RangeResult>, Error> {
-        self.read_all(Pager::range(range), true).await?.try_map(part!(ResponseBody::Range(result) => result))
+        let reply = self.read_all(Pager::range(range), self.is_stale()).await?;
+        reply.try_map(part!(ResponseBody::Range(result) => result))
     }
 
     /// Reads the same pairs as [`AsyncClient::range`], one page at a time. Every page has the [`Reply::revision`]
     /// and the `count` of the first. There is always a first page, which may be empty.
     ///
     /// Only a range that is sorted by key can be read in pages. Any other is returned as a single page.
+    ///
+    /// A [stale](crate::Consistency::Stale) scan fails with [`FutureRevision`](crate::StoreError::FutureRevision) if
+    /// it has to continue on a node that lags behind its first page.
     pub fn scan(&self, range: Range) -> AsyncScan {
         AsyncScan {
             steps: Pages { client: self.clone(), pager: RangePager::new(range), revision: None }.steps(),
@@ -95,17 +89,6 @@ impl AsyncClient {
         self.call(RequestBody::History, part!(ResponseBody::History(history, ..) => history)).await
     }
 
-    /// Returns the state of the move from another store, or `None` if the cluster has never followed one. The read is
-    /// linearizable.
-    #[doc(hidden)]
-    pub async fn following(&self) -> Result<Reply<Option<Following>>, Error> {
-        self.call(
-            RequestBody::History,
-            part!(ResponseBody::History(.., following) => following.map(|boxed| *boxed)),
-        )
-        .await
-    }
-
     /// Sets how long a revision stays in the history after the next one. The default is ten minutes.
     pub async fn set_history_age(&self, max_age: std::time::Duration) -> Result<Reply<()>, Error> {
         let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
@@ -115,16 +98,6 @@ impl AsyncClient {
     /// Limits the history to `max_bytes`, even where the quota allows more. The oldest revisions are dropped to stay within it.
     pub async fn set_history_limit(&self, max_bytes: u64) -> Result<Reply<()>, Error> {
         Ok(self.write(Operation::SetHistoryLimit { max_bytes }).await?.map(|_| ()))
-    }
-
-    async fn get_pair_from(
-        &self,
-        key: impl AsRef<[u8]>,
-        stale: bool,
-    ) -> Result<Reply<Option<KeyValue>>, Error> {
-        check_key(key.as_ref())?;
-        let body = RequestBody::Range { range: Range::new(KeyRange::key(copy(key))), stale };
-        self.call(body, part!(ResponseBody::Range(mut result) => result.pairs.pop())).await
     }
 }
 
@@ -170,7 +143,7 @@ impl Pages {
     async fn read(&mut self) -> Result<Reply<RangeResult>, Error> {
         let pager = &mut self.pager;
         loop {
-            let result = self.client.call(pager.request(false), Some).await;
+            let result = self.client.call(pager.request(self.client.is_stale()), Some).await;
             let header = result.as_ref().ok().map(|reply| Reply {
                 revision: *self.revision.get_or_insert(reply.revision),
                 ..reply.header()

@@ -8,12 +8,12 @@ use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_core::wire::client::{NodeStatus, RequestBody, ResponseBody};
 
 use super::{AsyncClient, Options, reply};
-use crate::core::{Error, LastError, Reply, none_reachable};
+use crate::core::{Error, LastError, none_reachable};
 
 /// How long [`AsyncClient::cluster_status`] waits for one node.
 const STATUS_LIMIT: Duration = Duration::from_secs(1);
 
-/// One node's entry in the result of [`AsyncClient::cluster_status`].
+/// One node's entry in the result of [`cluster_status`](crate::unstable::Admin::cluster_status).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
     /// The node's id, or `None` if the node is unreachable and its address is in no other node's member list.
@@ -32,21 +32,8 @@ pub struct NodeView {
 type StatusResults = BTreeMap<String, Result<NodeStatus, LastError>>;
 
 impl AsyncClient {
-    /// Returns the status of the first endpoint that responds.
-    #[doc(hidden)]
-    pub async fn status(&self) -> Result<Reply<NodeStatus>, Error> {
-        self.call(RequestBody::Status, part!(ResponseBody::Status(status) => *status)).await
-    }
-
-    /// Returns the status of every endpoint and of every member that they know of, sorted by node id.
-    ///
-    /// Each node gets half the timeout to respond, but at most one second. Unreachable nodes are included,
-    /// with the reason.
-    ///
-    /// # Errors
-    /// Fails if no node responds.
-    #[doc(hidden)]
-    pub async fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
+    /// Queries the endpoints, and then the members that their responses list.
+    pub(crate) async fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
         let deadline = self.now() + self.timeout;
         let mut responses = StatusResults::new();
         let mut unasked = self.shared().lock().driver.dispatcher().endpoints();

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
+use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, KeyRange, RangeEnd};
 use kvstore_core::types::mebibytes;
 use kvstore_core::wire::client::quota;

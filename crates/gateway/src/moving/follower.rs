@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
-use kvstore_client::{Client, Error, KeyRange, KeyValue, LeaseId, Operation, Range, Revision, StoreError};
+use kvstore_client::unstable::Admin;
+use kvstore_client::{Client, Error, KeyRange, KeyValue, LeaseId, Range, Revision, StoreError};
 use kvstore_core::wire::client::{
-    FollowStage, FollowStep, Following, MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_SOURCE_ADDRESSES,
+    FollowStage, FollowStep, Following, MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_SOURCE_ADDRESSES, Operation,
 };
 use kvstore_support::terminal::{chain_with_hint, print_error, with_hint};
 

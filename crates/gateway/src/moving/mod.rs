@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
+use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, Options};
 use kvstore_core::wire::client::FollowStage;
 use kvstore_support::terminal::{ProgressReporter, chain_with_hint, stdout};

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
 
+use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, Options};
 use kvstore_net::Port;
 use kvstore_support::terminal::{announce_ready, with_hint};

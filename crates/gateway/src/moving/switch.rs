@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Args, value_parser};
+use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, Error, Revision, StoreError};
 use kvstore_core::wire::client::{FollowStage, FollowStep};
 use kvstore_support::terminal::{chain_with_hint, print_error};

@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{CallId, Completion, Driver, Identity, Instant, RequestBody, ResponseBody};
-use kvstore_client::{Error, NodeId, Operation, Rejection, Revision, Term};
+use kvstore_client::nonblocking::{
+    CallId, Completion, Driver, Identity, Instant, Operation, RequestBody, ResponseBody,
+};
+use kvstore_client::{Error, NodeId, Rejection, Revision, Term};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::client::QuotaStatus;
 use kvstore_net::Readiness;

@@ -2,8 +2,8 @@
 
 use std::ops::ControlFlow;
 
-use kvstore_client::nonblocking::{Completion, Pager, RequestBody, ResponseBody};
-use kvstore_client::{Error, LeaseId, NodeId, Op, OpResult, Operation, Outcome, Revision, Txn, TxnResult};
+use kvstore_client::nonblocking::{Completion, Operation, Outcome, Pager, RequestBody, ResponseBody};
+use kvstore_client::{Error, LeaseId, NodeId, Op, OpResult, Revision, Txn, TxnResult};
 use kvstore_core::types::account::Caller;
 
 use super::cluster::{Cluster, NodeRequest};

@@ -3,9 +3,10 @@
 //! The checks run in etcd's order, so that a request with several faults gets the same error. The nodes check
 //! for duplicate keys, which etcd also does last.
 
+use kvstore_client::nonblocking::Operation;
 use kvstore_client::{
-    Compare, CompareTarget, DeleteRange, KeyRange, LeaseId, Op, OpResult, Operation, Put, Range, RangeResult,
-    Relation, Revision, RevisionBounds, SortTarget, Txn, TxnResult,
+    Compare, CompareTarget, DeleteRange, KeyRange, LeaseId, Op, OpResult, Put, Range, RangeResult, Relation,
+    Revision, RevisionBounds, SortTarget, Txn, TxnResult,
 };
 
 use super::convert::{self, detached, key_value, signed, unsigned};

@@ -1,6 +1,7 @@
 //! Translates the requests and results of the Lease service. etcd counts seconds, and the nodes milliseconds.
 
-use kvstore_client::{LeaseId, LeaseInfo, Operation};
+use kvstore_client::nonblocking::Operation;
+use kvstore_client::{LeaseId, LeaseInfo};
 use kvstore_core::types::account::Caller;
 
 use super::convert::{signed, unsigned};

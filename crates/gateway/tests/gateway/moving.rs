@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kv_gateway::api::*;
 use kv_gateway::grpc_client::{ClientLimits, GrpcClient};
+use kvstore_client::unstable::Admin;
 use kvstore_client::{Error, StoreError};
 use kvstore_core::wire::client::FollowStage;
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};

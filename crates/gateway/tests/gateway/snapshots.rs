@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kv_gateway::api::*;
 use kv_gateway::grpc_client::GrpcClient;
+use kvstore_client::unstable::Admin;
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;

@@ -56,7 +56,6 @@ pub enum CertificateError {
     Signer,
     /// The `kvstore://` name cannot be parsed.
     #[error("the certificate has an invalid identity: {0}")]
-    #[doc(hidden)]
     Name(#[from] IdentityError),
 }
 

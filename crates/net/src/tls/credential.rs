@@ -43,6 +43,9 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 const NODE_VERSIONS: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
 /// A private key with its certificate and trusted CAs, ready for TLS connections. Clones share the same data.
+///
+/// Only [`read`](Self::read) and [`from_pem`](Self::from_pem) are part of the client's stable API. The other methods
+/// serve this project's programs.
 #[derive(Clone, Debug)]
 pub struct Credential {
     certificate: Arc<Certificate>,

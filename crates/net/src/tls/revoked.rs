@@ -75,14 +75,12 @@ impl Revoked {
     /// Returns the revocation list line for `serial`, followed by `name`. If `name` looks like a serial
     /// number, it is written after `#`, because the line would otherwise be rejected.
     #[must_use]
-    #[doc(hidden)]
     pub fn line(serial: &str, name: &str) -> String {
         if hides_serial(name) { format!("{serial} # {name}") } else { format!("{serial} {name}") }
     }
 
     /// Returns whether the certificate with this hexadecimal serial number is revoked.
     #[must_use]
-    #[doc(hidden)]
     pub fn has(&self, serial: &str) -> bool {
         !self.0.is_empty() && self.0.contains(&plain(serial))
     }

@@ -18,6 +18,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, Options};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::{NodeStatus, RoleName};

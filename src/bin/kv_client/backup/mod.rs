@@ -10,7 +10,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use kvstore::client::{BackupChunk, Bytes, Client, Reply};
+use kvstore::client::unstable::{Admin, BackupChunk};
+use kvstore::client::{Bytes, Client, Reply};
 use kvstore_core::types::{NodeId, Revision};
 use kvstore_core::wire::entry::{Snapshot, SnapshotId, revision_of_state};
 use kvstore_storage::{BackupError, BackupWriter, FileDisk, SnapshotCheck};

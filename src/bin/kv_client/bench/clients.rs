@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvstore::client::nonblocking::{CallId, Completion, Driver, Registration, TOKENS_PER_DRIVER};
-use kvstore::client::{Dispatcher, Error, Options};
+use kvstore::client::unstable::dispatcher::Dispatcher;
+use kvstore::client::{Error, Options};
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::types::NodeId;
 use mio::{Registry, Token};

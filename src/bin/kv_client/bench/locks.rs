@@ -8,8 +8,9 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use kvstore::client::{Client, Deadline, Error, Lock, Options, Outcome};
+use kvstore::client::{Client, Deadline, Error, Lock, Options};
 use kvstore_core::time::{Clock, Duration};
+use kvstore_core::wire::client::Outcome;
 
 use super::arguments::BenchArguments;
 use super::measurements::Measurements;

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kvstore::client::unstable::Admin;
 use kvstore::client::{Error, Reply, WatchOptions, WriteId};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::client::{KeyRange, Operation, Put, StoreError, Txn, TxnResult};
@@ -37,7 +38,7 @@ impl Runner<'_> {
     /// session.
     pub(super) fn transact(&self, txn: Txn) -> Result<Reply<TxnResult>, Error> {
         match self.arguments.identity()? {
-            Some(identity) => self.client.txn_as(identity, txn),
+            Some(identity) => self.client.with_write_id(identity).txn(txn),
             None => self.client.txn(txn),
         }
     }

@@ -11,8 +11,9 @@ use std::time::Instant;
 
 use clap::CommandFactory;
 use coordination::is_closed;
-use kvstore::client::dispatcher::ENDPOINT_CHECK_TIMEOUT;
-use kvstore::client::{Client, Comparison, Error, Options, Rejection, Reply};
+use kvstore::client::unstable::Admin;
+use kvstore::client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
+use kvstore::client::{Client, Consistency, Error, Options, Rejection, Reply};
 use kvstore_core::types::{NodeId, Revision};
 use kvstore_core::wire::MAX_VALUE_BYTES;
 use kvstore_core::wire::client::{
@@ -241,7 +242,7 @@ impl Runner<'_> {
     fn get(&mut self, key: &OsString, stale: bool, raw: bool, revision: Option<u64>) -> Result<u8, Failure> {
         let key = self.arguments.name(key)?;
         let reply = match revision {
-            None if stale => self.client.get_pair_stale(key)?,
+            None if stale => self.client.with_consistency(Consistency::Stale).get_pair(key)?,
             None => self.client.get_pair(key)?,
             Some(revision) => {
                 let range = Range::new(KeyRange::key(key)).with_revision(Revision(revision));
@@ -279,11 +280,12 @@ impl Runner<'_> {
             expected: expected.map(|expected| bytes(expected).into()),
             new: self.value(new)?.into(),
         })?;
-        match Comparison::of(reply.value.clone()) {
-            Comparison::Set => done(self.output.done(&reply)),
-            Comparison::Mismatch { current, truncated, .. } => {
-                no(self.output.mismatch(current.as_deref(), truncated, &reply))
+        match &reply.value {
+            Outcome::Done => done(self.output.done(&reply)),
+            Outcome::Mismatch { current, truncated } => {
+                no(self.output.mismatch(current.as_deref(), *truncated, &reply))
             }
+            _ => Err(Error::unexpected_result().into()),
         }
     }
 
@@ -348,7 +350,7 @@ impl Runner<'_> {
     /// session.
     fn write(&mut self, operation: Operation) -> Result<Reply<Outcome>, Failure> {
         Ok(match self.arguments.identity()? {
-            Some(identity) => self.client.write_as(identity, operation)?,
+            Some(identity) => self.client.with_write_id(identity).write(operation)?,
             None => self.client.write(operation)?,
         })
     }

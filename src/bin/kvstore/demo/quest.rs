@@ -5,10 +5,8 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
 use kvstore::client::{Client, WriteId};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
-use kvstore_core::wire::client::Operation;
 use kvstore_support::local_cluster::cleanup::prepare;
 use kvstore_support::local_cluster::stall_detector::StallDetector;
 use kvstore_support::local_cluster::{Cluster, list_of_others, place_of};
@@ -191,12 +189,10 @@ impl Quest {
     fn write_twice(&mut self) -> Result<()> {
         let name = ClientName::new(b"demo").context("invalid client name")?;
         let identity = WriteId { client: ClientId::Named(name), sequence: Sequence(1) };
-        let operation =
-            Operation::Put { key: Bytes::from_static(b"once"), value: Bytes::from_static(b"first") };
         let client: Client = self.cluster.client()?;
-        let first = client.write_as(identity.clone(), operation.clone())?;
+        let first = client.with_write_id(identity.clone()).put("once", "first")?;
         client.put("once", "second")?;
-        let again = self.cluster.client()?.write_as(identity, operation)?;
+        let again = self.cluster.client()?.with_write_id(identity).put("once", "first")?;
         ensure!(!first.cached && again.cached, "cached: first {}, again {}", first.cached, again.cached);
         ensure!(first.revision == again.revision, "revisions {} and {}", first.revision, again.revision);
         ensure!(client.get("once")?.value.as_deref() == Some(b"second"), "the duplicate was applied again");

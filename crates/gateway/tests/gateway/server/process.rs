@@ -9,7 +9,8 @@ use kv_gateway::api::{
     Code, LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Status,
 };
 use kv_gateway::server::limits::{CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, READING_BYTES, READING_TIME};
-use kvstore_client::Operation;
+use kvstore_client::unstable::Admin;
+use kvstore_core::wire::client::Operation;
 use rustix::process::{Signal, kill_process};
 use testkit::setup;
 

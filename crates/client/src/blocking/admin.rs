@@ -1,0 +1,150 @@
+//! The calls with which this project's programs administer a cluster.
+
+use bytes::Bytes;
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::client::{
+    Following, MemberChange, MemberList, NodeStatus, Operation, Outcome, RequestBody, ResponseBody,
+    SessionInfo,
+};
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_core::wire::hello::MemberAddress;
+
+use super::Client;
+use crate::core::{Error, Reply};
+use crate::operations::{NodeView, part};
+
+/// One chunk of a backup, as returned by [`Admin::backup`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupChunk {
+    /// The snapshot that the chunk belongs to.
+    pub snapshot: SnapshotId,
+    /// The position of the chunk in the snapshot file, in bytes.
+    pub offset: u64,
+    /// The contents of the snapshot file, starting at `offset`.
+    pub chunk: Bytes,
+}
+
+/// The calls of a [`Client`] that administer a cluster. They take and return the wire format, so they are
+/// **not stable**.
+pub trait Admin {
+    /// Applies `operation`, which is in the format of the log, and returns its outcome. Like any write, it can be
+    /// retried with [`Client::with_write_id`].
+    fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error>;
+
+    /// Returns the status of the first endpoint that responds.
+    fn status(&self) -> Result<Reply<NodeStatus>, Error>;
+
+    /// Returns the status of every endpoint and of every member that they know of, sorted by node id.
+    ///
+    /// Each node gets half the timeout to respond, but at most one second. Unreachable nodes are included,
+    /// with the reason.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    fn cluster_status(&self) -> Result<Vec<NodeView>, Error>;
+
+    /// Returns the id and address of each node that the client knows of, without sending a request. The list
+    /// can include former members.
+    fn known_nodes(&self) -> Vec<MemberAddress>;
+
+    /// Returns the leader's view of the cluster's members.
+    fn members(&self) -> Result<Reply<MemberList>, Error>;
+
+    /// Requests a membership change, and returns a message for the operator about its effect or the next
+    /// step.
+    ///
+    /// The call returns once the request is committed to the log. The leader then carries out the change in
+    /// the background. Requesting a state that the cluster is already in is not an error. If you repeat the
+    /// replacement of a lost data directory while the new node is down, the new directory is replaced too.
+    ///
+    /// # Errors
+    /// [`Members`](crate::Rejection::Members) if the change was rejected and had no effect. For other errors, see
+    /// [`Error::is_definite`].
+    fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error>;
+
+    /// Transfers leadership to node `to`, and returns once that node is the leader.
+    ///
+    /// # Errors
+    /// [`TransferFailed`](crate::Rejection::TransferFailed) if the leader rejected or aborted the transfer.
+    fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error>;
+
+    /// Lists the named sessions, which are those opened by writes under a caller-chosen client name.
+    fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error>;
+
+    /// Returns the state of the move from another store, or `None` if the cluster has never followed one. The read is
+    /// linearizable.
+    fn following(&self) -> Result<Reply<Option<Following>>, Error>;
+
+    /// Makes the first reachable endpoint take a snapshot, and returns the snapshot's id once it is durable.
+    ///
+    /// Use a long timeout, because a snapshot of a large store takes a while. If the call times out, the node
+    /// continues, and the next call waits for the same snapshot.
+    fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error>;
+
+    /// Fetches the next chunk of a backup.
+    ///
+    /// Pass `None` and 0 in the first call. After that, pass the snapshot of the previous chunk and the
+    /// number of bytes received so far. The backup is complete when all bytes of the snapshot have arrived.
+    ///
+    /// Only the node that sent the previous chunk can continue a backup. The call fails with [`Malformed`](crate::Rejection::Malformed) if
+    /// that node has cancelled it, and after about five seconds if the node is unreachable. Start again with `None` then.
+    fn backup(&self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error>;
+
+    /// Reports that a whole backup has been stored safely. The node that responds exports the time as
+    /// `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup as failed.
+    fn record_backup(&self) -> Result<Reply<()>, Error>;
+}
+
+impl Admin for Client {
+    fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
+        self.block_on(self.0.write(operation))
+    }
+
+    fn status(&self) -> Result<Reply<NodeStatus>, Error> {
+        self.block_on(self.0.call(RequestBody::Status, part!(ResponseBody::Status(status) => *status)))
+    }
+
+    fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
+        self.block_on(self.0.cluster_status())
+    }
+
+    fn known_nodes(&self) -> Vec<MemberAddress> {
+        self.0.shared().lock().driver.dispatcher().members()
+    }
+
+    fn members(&self) -> Result<Reply<MemberList>, Error> {
+        self.block_on(self.0.members())
+    }
+
+    fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
+        self.block_on(self.0.change_members(change))
+    }
+
+    fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error> {
+        let take = |body| matches!(body, ResponseBody::Transferred).then_some(());
+        self.block_on(self.0.call(RequestBody::Transfer { to }, take))
+    }
+
+    fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error> {
+        self.block_on(self.0.call(RequestBody::ListSessions, part!(ResponseBody::Sessions(all) => all)))
+    }
+
+    fn following(&self) -> Result<Reply<Option<Following>>, Error> {
+        let take = part!(ResponseBody::History(.., following) => following.map(|boxed| *boxed));
+        self.block_on(self.0.call(RequestBody::History, take))
+    }
+
+    fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error> {
+        self.block_on(self.0.call(RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(id) => id)))
+    }
+
+    fn backup(&self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error> {
+        let take = part!(ResponseBody::BackupChunk { snapshot, offset, chunk } => BackupChunk { snapshot, offset, chunk });
+        self.block_on(self.0.call(RequestBody::Backup { snapshot, offset }, take))
+    }
+
+    fn record_backup(&self) -> Result<Reply<()>, Error> {
+        let take = |body| matches!(body, ResponseBody::BackupRecorded).then_some(());
+        self.block_on(self.0.call(RequestBody::RecordBackup, take))
+    }
+}

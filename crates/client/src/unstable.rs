@@ -1,0 +1,8 @@
+//! **Not stable.** The parts of the client that serve this project's programs and its simulator.
+//!
+//! Any release may change them. To administer a cluster through a stable interface, run `kv_client --json`.
+
+pub use crate::blocking::{Admin, BackupChunk};
+pub use crate::core::dispatcher;
+pub use crate::driver::connection;
+pub use crate::operations::NodeView;
