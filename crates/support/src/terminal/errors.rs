@@ -2,7 +2,7 @@
 //!
 //! This is in the library so that the compiler checks the matches, which it cannot do in another crate.
 
-use kvstore_client::{Error, StoreError};
+use kvstore_client::{Error, Rejection, StoreError};
 
 /// Returns the message of `error`, followed by the flags or commands that can fix it.
 #[must_use]

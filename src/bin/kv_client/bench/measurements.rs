@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
-use kvstore::client::{Error, Rejection};
+use kvstore::client::Error;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::client::Outcome;
 
@@ -189,6 +189,8 @@ impl Interval {
 
 #[cfg(test)]
 mod tests {
+    use kvstore::client::Rejection;
+
     use super::*;
 
     fn at(millis: u64) -> Instant {

@@ -235,7 +235,7 @@ impl Dispatcher {
                 && is_local
                 && let Some(pending) = self.calls.take(call)
             {
-                self.finish(&pending, Err(Rejection::NoCluster.error(why)));
+                self.finish(&pending, Err(Rejection::NoCluster.error(&why)));
             }
         }
         self.give_up(now, link, NO_CLUSTER);
