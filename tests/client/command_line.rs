@@ -442,3 +442,21 @@ fn bench_ignores_unsolicited_responses() {
         );
     }
 }
+
+#[test]
+fn lack_of_descriptors_is_not_blamed_on_the_nodes() {
+    let node = Store::node();
+    for words in ["put k v", "status"] {
+        let run_with_limit = |limit| {
+            let script = format!("ulimit -n {limit}; exec \"$0\" --endpoints $1 --timeout-ms 1000 {words}");
+            let program = env!("CARGO_BIN_EXE_kv_client");
+            Command::new("sh").args(["-c", &script, program, &node.address]).output().unwrap()
+        };
+        // Each limit lets the client open one more descriptor before it fails.
+        let failures = (4..32).map(run_with_limit).take_while(|output| !output.status.success());
+        let errors: String = failures.map(|output| String::from_utf8(output.stderr).unwrap()).collect();
+        assert!(errors.contains("out of resources: cannot open a socket"), "{errors}");
+        assert!(errors.contains("out of resources: cannot open a connection"), "{errors}");
+        assert!(!errors.contains("no node reachable"), "{errors}");
+    }
+}

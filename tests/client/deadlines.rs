@@ -2,16 +2,18 @@
 
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvstore::client::{Client, Error, Options};
-use kvstore_core::wire::client::ResponseBody;
+use kvstore_core::wire::client::{Operation, RequestBody, ResponseBody, Write};
 use socket2::{Domain, Socket, Type};
 use testkit::stalls::StallWatch;
 
 use crate::fake_node::{FakeNode, Reaction, address, address_of, bound, listener};
+use crate::options::free_lock;
 
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
@@ -129,4 +131,19 @@ fn unsolicited_responses_neither_fill_memory_nor_delay_calls() {
     let began = Instant::now();
     assert_eq!(client.get("k"), Err(Error::TimedOut));
     assert!(began.elapsed() <= TIMEOUT.mul_f64(1.1), "it took {:?}", began.elapsed());
+}
+
+#[test]
+fn try_lock_times_out_and_leaves_the_queue_if_its_lease_cannot_be_renewed() {
+    let node = FakeNode::alone(Box::new(free_lock));
+    let client = Client::connect(Options::new([node.address]).with_timeout(TIMEOUT)).unwrap();
+    // Joining the queue takes longer than this, so the lock cannot be returned without a renewal.
+    let ttl = Duration::from_nanos(1);
+    let (finished, result) = mpsc::channel();
+    thread::spawn(move || finished.send(client.try_lock("job", ttl).err()).unwrap());
+    assert_eq!(in_time(TIMEOUT, || result.recv_timeout(10 * TIMEOUT)), Ok(Some(Error::TimedOut)));
+    let mut requests = std::iter::from_fn(|| node.requests.recv_timeout(10 * TIMEOUT).ok());
+    assert!(requests.any(|request| {
+        matches!(request.body, RequestBody::Write(Write { operation: Operation::RevokeLease { .. }, .. }))
+    }));
 }

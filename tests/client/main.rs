@@ -10,4 +10,5 @@ mod failover;
 mod fake_node;
 mod lost_output;
 mod members;
+mod options;
 mod status;

@@ -1,4 +1,6 @@
-//! Checks that the types which `kvstore::client` documents can grow, and that they expose no internal type.
+//! Checks that the types of the client's stable API can grow, and that they expose no internal type.
+//!
+//! The protocol's types need not be able to grow, because the node must match them exhaustively.
 //!
 //! The check reads the text of the sources, and relies on rustfmt's layout.
 
@@ -9,16 +11,8 @@ use crate::layers::sources;
 
 /// The types and variants that callers may build and match exhaustively, each with the reason.
 const COMPLETE: &[(&str, &str)] = &[
-    ("LeaseId", "it is a number"),
     ("WriteId", "the protocol identifies a write by these two fields"),
-    ("KeyRange RangeEnd RevisionBounds", "an interval has two ends"),
     ("Comparison", "a value matches or it does not"),
-    ("EventKind", "a caller that mirrors keys cannot ignore any kind of change"),
-    ("ParseLeaseIdError", "it has no fields"),
-    (
-        "ClientId:: OpResult:: Operation:: Outcome:: StoreError::",
-        "a tag in the protocol fixes the fields of its variant, so these enums grow by new variants",
-    ),
 ];
 
 /// A declaration with its attributes, and without comments.
@@ -28,7 +22,7 @@ struct Item<'a> {
     body: Vec<&'a str>,
 }
 
-/// Returns the documented items that start in the first column of `lines`.
+/// Returns the items that start in the first column of `lines`.
 fn items<'a>(lines: impl IntoIterator<Item = &'a str>) -> Vec<Item<'a>> {
     let (mut items, mut attributes) = (Vec::<Item<'a>>::new(), String::new());
     for line in lines.into_iter().filter(|line| !line.is_empty() && !line.trim().starts_with("//")) {
@@ -40,7 +34,6 @@ fn items<'a>(lines: impl IntoIterator<Item = &'a str>) -> Vec<Item<'a>> {
             item.body.push(line.strip_prefix("    ").unwrap_or(line));
         }
     }
-    items.retain(|item| !item.attributes.contains("doc(hidden)"));
     items
 }
 
@@ -63,16 +56,17 @@ impl Item<'_> {
     }
 }
 
-/// Returns what is wrong with the types that `exports` re-exports from `code`.
-fn violations(exports: &str, code: &str) -> Vec<String> {
-    let (exports, all) = (items(exports.lines()), items(code.lines()));
+/// Returns what is wrong with the types that `exports` re-exports from `code` and `protocol`.
+fn violations(exports: &str, code: &str, protocol: &str) -> Vec<String> {
+    let (exports, all) = (items(exports.lines()), items(code.lines().chain(protocol.lines())));
+    let protocol = items(protocol.lines());
     let exports: String =
         exports.iter().filter(|item| item.head.starts_with("pub use")).map(Item::text).collect();
     let public: BTreeSet<&str> = names(&exports).collect();
     let is_internal =
         |name: &&str| !public.contains(name) && all.iter().any(|item| item.is_type() && item.name() == *name);
-    let is_complete =
-        |name: &str| COMPLETE.iter().any(|(names, _)| names.split(' ').any(|each| each == name));
+    let is_complete = |name: &str| COMPLETE.iter().any(|(each, _)| *each == name);
+    let is_protocol = |name: &str| protocol.iter().any(|item| item.is_type() && item.name() == name);
     let mut found = Vec::new();
     for item in all.iter().filter(|item| public.contains(item.name())) {
         let (name, members) = (item.name(), items(item.body.iter().copied()));
@@ -81,13 +75,13 @@ fn violations(exports: &str, code: &str) -> Vec<String> {
         let has_private_field =
             is_newtype_private || !is_enum && members.iter().any(|field| !field.head.starts_with("pub "));
         let can_grow = has_private_field || item.attributes.contains("non_exhaustive");
-        if item.is_type() && !can_grow && !is_complete(name) {
+        if item.is_type() && !can_grow && !is_complete(name) && !is_protocol(name) {
             found.push(format!("{name} cannot grow"));
         }
         for member in members.iter().filter(|member| is_enum || member.head.starts_with("pub ")) {
             let is_fixed =
                 is_enum && member.head.ends_with('{') && !member.attributes.contains("non_exhaustive");
-            if is_fixed && !is_complete(&format!("{name}::")) {
+            if is_fixed && !is_protocol(name) {
                 found.push(format!("{name}::{} cannot grow", member.name()));
             }
             let text = member.text();
@@ -99,15 +93,31 @@ fn violations(exports: &str, code: &str) -> Vec<String> {
     found
 }
 
+/// The root of the client's crate, whose re-exports are the stable API.
+const EXPORTS: &str = include_str!("../../crates/client/src/lib.rs");
+
+fn code_in(folders: &[&str]) -> String {
+    folders.iter().flat_map(|folder| sources(Path::new(folder))).map(|(_, text)| text).collect()
+}
+
 #[test]
 fn documented_types_can_grow_and_expose_no_internal_type() {
-    let files = ["client", "tls", "types", "wire"].map(|folder| sources(Path::new(folder))).concat();
-    let (_, exports) = files.iter().find(|(file, _)| file == "client/mod.rs").expect("the client's module");
-    let code: String = files.iter().map(|(_, text)| text.as_str()).collect();
-    assert_eq!(violations(exports, &code), [""; 0], "add #[non_exhaustive] or #[doc(hidden)]");
-    assert!(
-        violations(exports, &code.replace("#[non_exhaustive]", "")).contains(&"Error cannot grow".into())
-    );
+    let code = code_in(&["crates/client/src", "crates/net/src/tls"]);
+    let protocol = code_in(&["crates/core/src/types", "crates/core/src/wire"]);
+    let mut found = violations(EXPORTS, &code, &protocol);
+    // The documentation of `Credential` says that the methods with these types are not stable.
+    let unstable =
+        ["Certificate", "Expiry", "Identity", "Tls"].map(|name| format!("Credential exposes {name}"));
+    found.retain(|violation| !unstable.contains(violation));
+    assert_eq!(found, [""; 0], "add #[non_exhaustive], or move the item to the module `unstable`");
+    let exhaustive = code.replace("#[non_exhaustive]", "");
+    assert!(violations(EXPORTS, &exhaustive, &protocol).contains(&"Error cannot grow".into()));
+}
+
+#[test]
+fn stable_api_omits_the_format_of_the_log_and_hides_nothing() {
+    assert_eq!(names(EXPORTS).find(|name| ["Operation", "Outcome"].contains(name)), None);
+    assert!(!code_in(&["crates/client/src", "crates/net/src"]).contains("doc(hidden)"));
 }
 
 #[test]
@@ -124,11 +134,10 @@ pub enum Choice {
 }
 impl Choice {
     pub fn shown() -> Wire {}
-    #[doc(hidden)]
-    pub fn hidden() -> Wire {}
+    pub(crate) fn hidden() -> Wire {}
 }";
     assert_eq!(
-        violations("pub use a::{Choice, Open};\n#[doc(hidden)]\npub use a::Wire;", code),
+        violations("pub use a::{Choice, Open, Tag};\nuse a::Wire;", code, "pub struct Tag(pub u8);"),
         ["Open cannot grow", "Open exposes Wire", "Choice::One cannot grow", "Choice exposes Wire"]
     );
 }
