@@ -86,8 +86,9 @@ pub trait Admin {
     /// Pass `None` and 0 in the first call. After that, pass the snapshot of the previous chunk and the
     /// number of bytes received so far. The backup is complete when all bytes of the snapshot have arrived.
     ///
-    /// Only the node that sent the previous chunk can continue a backup. The call fails with [`Malformed`](crate::Rejection::Malformed) if
-    /// that node has cancelled it, and after about five seconds if the node is unreachable. Start again with `None` then.
+    /// Only the node that sent the previous chunk can continue a backup. The call fails with
+    /// [`Malformed`](crate::Rejection::Malformed) if that node has cancelled it, and after about five seconds if
+    /// the node is unreachable. Start again with `None` then.
     fn backup(&self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error>;
 
     /// Reports that a whole backup has been stored safely. The node that responds exports the time as

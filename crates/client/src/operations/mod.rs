@@ -121,8 +121,8 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// the last clone closes its sessions if that is safe.
 ///
 /// A key is 1 byte to 4 KiB long, and a value at most 1.5 MiB. An empty key fails with [`Error::Store`],
-/// and an oversized key or value with [`TooLarge`](crate::Rejection::TooLarge). Any write can fail with [`Error::Unknown`], which
-/// means that it may have been applied.
+/// and an oversized key or value with [`TooLarge`](crate::Rejection::TooLarge). Any write can fail with
+/// [`Error::Unknown`], which means that it may have been applied.
 ///
 /// # Cancellation
 ///
@@ -162,8 +162,8 @@ impl AsyncClient {
     /// timeout.
     ///
     /// # Errors
-    /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`. [`Error::OutOfResources`] if the
-    /// process is out of file descriptors or threads.
+    /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
+    /// [`Error::OutOfResources`] if the process is out of file descriptors or threads.
     pub fn connect(options: Options) -> Result<Self, Error> {
         Self::new(options, Mode::Async)
     }
