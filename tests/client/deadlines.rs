@@ -2,16 +2,18 @@
 
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvstore::client::{Client, Error, Options};
-use kvstore_core::wire::client::ResponseBody;
+use kvstore_core::wire::client::{Operation, RequestBody, ResponseBody, Write};
 use socket2::{Domain, Socket, Type};
 use testkit::stalls::StallWatch;
 
 use crate::fake_node::{FakeNode, Reaction, address, address_of, bound, listener};
+use crate::options::free_lock;
 
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
@@ -68,14 +70,16 @@ fn stopped() -> (TcpListener, String) {
 fn write_to_dead_nodes_fails_definitely_at_its_deadline() {
     let dead = [(); 3].map(|()| bound());
     let error = error_in_time(&dead.each_ref().map(address_of));
-    assert!(matches!(&error, Error::Unreachable(why) if why.contains("connection refused")), "{error}");
+    let Error::Unreachable { failures, .. } = &error else { panic!("{error}") };
+    assert!(failures.iter().any(|failure| failure.cause == "connection refused"), "{error}");
 }
 
 #[test]
 fn write_to_stopped_or_unreachable_nodes_fails_definitely_at_its_deadline() {
     let (stopped, hole) = (stopped(), black_hole());
     let error = error_in_time(&[stopped.1, hole.2]);
-    assert!(matches!(&error, Error::Unreachable(why) if why.contains("no response")), "{error}");
+    let Error::Unreachable { failures, .. } = &error else { panic!("{error}") };
+    assert!(failures.iter().any(|failure| failure.cause == "no response"), "{error}");
 }
 
 #[test]
@@ -127,4 +131,19 @@ fn unsolicited_responses_neither_fill_memory_nor_delay_calls() {
     let began = Instant::now();
     assert_eq!(client.get("k"), Err(Error::TimedOut));
     assert!(began.elapsed() <= TIMEOUT.mul_f64(1.1), "it took {:?}", began.elapsed());
+}
+
+#[test]
+fn try_lock_times_out_and_leaves_the_queue_if_its_lease_cannot_be_renewed() {
+    let node = FakeNode::alone(Box::new(free_lock));
+    let client = Client::connect(Options::new([node.address]).with_timeout(TIMEOUT)).unwrap();
+    // Joining the queue takes longer than this, so the lock cannot be returned without a renewal.
+    let ttl = Duration::from_nanos(1);
+    let (finished, result) = mpsc::channel();
+    thread::spawn(move || finished.send(client.try_lock("job", ttl).err()).unwrap());
+    assert_eq!(in_time(TIMEOUT, || result.recv_timeout(10 * TIMEOUT)), Ok(Some(Error::TimedOut)));
+    let mut requests = std::iter::from_fn(|| node.requests.recv_timeout(10 * TIMEOUT).ok());
+    assert!(requests.any(|request| {
+        matches!(request.body, RequestBody::Write(Write { operation: Operation::RevokeLease { .. }, .. }))
+    }));
 }

@@ -1,6 +1,6 @@
 //! Compares what a watch delivers with the model's list of changes.
 
-use kvstore::client::dispatcher::{Dispatcher, WatchId};
+use kvstore::client::unstable::dispatcher::{Dispatcher, WatchId};
 use kvstore::client::{Changes, Error, WatchOptions};
 use kvstore_core::types::Revision;
 use kvstore_core::wire::client::{Event, KeyRange, RequestBody, StoreError};
@@ -132,7 +132,7 @@ impl Watcher {
             // No watch can begin or resume in an incomplete copy.
             Error::Store(StoreError::Following) if may_be_copying => {}
             // Nodes with empty directories may bootstrap a second cluster.
-            Error::DifferentClusters(_) | Error::ClusterReplaced(_) => {}
+            Error::DifferentClusters { .. } | Error::ClusterReplaced { .. } => {}
             _ => violated!("only compaction ends a watch", "{self:?} ended with {error:?}"),
         }
     }

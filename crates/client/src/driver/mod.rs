@@ -72,7 +72,7 @@ impl Driver {
     /// if `tls` is `None`. The first call or watch opens a connection.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`.
+    /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
     #[expect(clippy::disallowed_methods, reason = "draws the seed for the deterministic dispatcher")]
     pub fn connect(
         endpoints: &[String],
@@ -86,8 +86,7 @@ impl Driver {
     /// its client ids, so no two drivers of a cluster may ever have the same seed.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if there is no endpoint or one is not `HOST:PORT`.
-    #[doc(hidden)]
+    /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
     pub fn with_seed(
         endpoints: &[String],
         tls: Option<Credential>,
@@ -108,7 +107,6 @@ impl Driver {
     }
 
     /// Creates a driver for `dispatcher`. It uses plain TCP if `tls` is `None`.
-    #[doc(hidden)]
     #[must_use]
     pub fn new(dispatcher: Dispatcher, tls: Option<Credential>, registration: Registration) -> Self {
         let dialler = Dialler::new(registration, tls);
@@ -122,14 +120,12 @@ impl Driver {
     }
 
     /// Returns the dispatcher that this driver runs.
-    #[doc(hidden)]
     #[must_use]
     pub fn dispatcher(&self) -> &Dispatcher {
         &self.dispatcher
     }
 
     /// Returns the dispatcher, to start or cancel calls. Nothing is sent until the next turn.
-    #[doc(hidden)]
     pub fn dispatcher_mut(&mut self) -> &mut Dispatcher {
         &mut self.dispatcher
     }
@@ -159,7 +155,6 @@ impl Driver {
     }
 
     /// Records the contents of a poll event, like [`on_event`](Self::on_event).
-    #[doc(hidden)]
     pub fn on_readiness(&mut self, token: Token, readiness: Readiness) {
         if let Some(link) = self.links.values_mut().find(|link| link.token() == token) {
             link.on_event(readiness);

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_core::Stream;
+use kvstore_core::time;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::client::{Compare, EventKind, KeyRange, KeyValue, Range, StoreError};
 
@@ -17,12 +18,14 @@ use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
 use crate::core::dispatcher::{Contender, LockRequest, Standing};
-use crate::core::{Changes, Error};
+use crate::core::{Changes, Error, Rejection};
 use crate::shared::State;
 
 /// The pause before an observer repeats a read that failed. It only matters for errors that are returned
 /// immediately, since a call retries by itself until its timeout.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The time limit of a wait that only its [`Deadline`] ends.
+const NEVER: time::Instant = time::Instant::MAX;
 
 /// Locks and elections.
 impl AsyncClient {
@@ -36,7 +39,7 @@ impl AsyncClient {
     /// # let client = AsyncClient::connect(Options::new(["127.0.0.1:9001"]))?;
     /// let lock = client.lock("report", Duration::from_secs(10), &Deadline::never()).await?;
     /// println!("holding the lock with fencing token {}", lock.token());
-    /// let publish = Txn::default().when(lock.is_held()).then(Put::new("latest-report", "done"));
+    /// let publish = Txn::default().when(lock.held_condition()).then(Put::new("latest-report", "done"));
     /// assert!(client.txn(publish).await?.value.succeeded, "the lock was lost");
     /// lock.release().await?;
     /// # Ok(()) }
@@ -60,21 +63,28 @@ impl AsyncClient {
     }
 
     /// Takes the lock `name` if it is free, and returns `None` if it is held.
+    ///
+    /// The attempt ends within the client's timeout, even during an outage. Leaving the queue after an
+    /// unsuccessful attempt is a separate write, which can take one more timeout.
+    ///
+    /// # Errors
+    /// Any error of a write. [`Error::TimedOut`] if joining the queue took about half of `ttl` or more, and the
+    /// lease could not be renewed in time.
     pub async fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<AsyncLock>, Error> {
-        let prefix = prefix_of(name.as_ref())?;
+        let (prefix, until) = (prefix_of(name.as_ref())?, self.now() + self.timeout);
         let lease = self.lease(ttl).await?;
         let id = lease.id();
         // Both cases wait for the revocation, so that the next attempt does not find this one in the queue.
-        match AsyncLock::join(self, lease, prefix, b"").await {
+        match AsyncLock::join(&self.until(until), lease, prefix, b"").await {
             Ok(lock) if *lock.queued.contender().standing() == Standing::Queued => {
                 _ = lock.release().await;
                 Ok(None)
             }
             Err(error) if !error.is_definite() => {
-                _ = self.revoke_lease(id).await;
+                _ = self.for_coordination().revoke_lease(id).await;
                 Err(error)
             }
-            joined => joined?.wait().await.map(Some),
+            joined => joined?.wait(until).await.map(Some),
         }
     }
 
@@ -89,7 +99,7 @@ impl AsyncClient {
     ) -> Result<AsyncLock, Error> {
         let (prefix, value) = (prefix_of(name.as_ref())?, value.as_ref());
         let acquire =
-            async { AsyncLock::join(self, self.lease(ttl).await?, prefix, value).await?.wait().await };
+            async { AsyncLock::join(self, self.lease(ttl).await?, prefix, value).await?.wait(NEVER).await };
         deadline.limit(self, acquire).await
     }
 
@@ -97,7 +107,7 @@ impl AsyncClient {
     /// Other keys of that lease therefore exist only until then.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if `lease` is not from this client or a clone of it. Otherwise the same as
+    /// [`Rejection::Invalid`] if `lease` is not from this client or a clone of it. Otherwise the same as
     /// [`AsyncClient::lock`].
     pub async fn campaign_with(
         &self,
@@ -107,7 +117,9 @@ impl AsyncClient {
         deadline: &Deadline,
     ) -> Result<AsyncLock, Error> {
         let (prefix, value) = (prefix_of(name.as_ref())?, value.as_ref());
-        deadline.limit(self, async { AsyncLock::join(self, lease, prefix, value).await?.wait().await }).await
+        deadline
+            .limit(self, async { AsyncLock::join(self, lease, prefix, value).await?.wait(NEVER).await })
+            .await
     }
 
     /// Returns a stream of the leaders of the election `name`, starting with the current one.
@@ -125,13 +137,13 @@ impl AsyncClient {
     /// ```
     pub async fn observe(&self, name: impl AsRef<[u8]>) -> Result<AsyncObserver, Error> {
         let queue = KeyRange::prefix(prefix_of(name.as_ref())?);
-        Ok(AsyncObserver { steps: Election::start(self, queue).await?.steps() })
+        Ok(AsyncObserver { steps: Election::start(&self.for_coordination(), queue).await?.steps() })
     }
 }
 
 fn prefix_of(name: &[u8]) -> Result<Bytes, Error> {
     if name.is_empty() {
-        return Err(Error::Invalid("the name of the lock or election is empty".into()));
+        return Err(Rejection::Invalid.error("the name of the lock or election is empty"));
     }
     Ok([name, b"/"].concat().into())
 }
@@ -160,11 +172,7 @@ impl Queued {
     }
 
     /// Advances the contender until its standing satisfies `is_wanted`, or returns `None` at `until`.
-    async fn wait(
-        &self,
-        until: kvstore_core::time::Instant,
-        is_wanted: fn(&Standing) -> bool,
-    ) -> Option<Standing> {
+    async fn wait(&self, until: time::Instant, is_wanted: fn(&Standing) -> bool) -> Option<Standing> {
         let ids = self.contender().ids();
         self.client.shared().wait(&ids, until, |state| Some(self.advance(state)).filter(is_wanted)).await
     }
@@ -186,7 +194,7 @@ impl Drop for Queued {
 /// The lock is lost if its key is deleted or its lease cannot be renewed in time. Checking
 /// [`is_lost`](AsyncLock::is_lost) before an action cannot make that action safe, because the process may be
 /// paused between the two for longer than the TTL. So pass [`token`](AsyncLock::token) to the protected resource,
-/// or guard writes to this store with [`is_held`](AsyncLock::is_held).
+/// or guard writes to this store with [`held_condition`](AsyncLock::held_condition).
 #[derive(Debug)]
 #[must_use = "dropping a lock releases it"]
 pub struct AsyncLock {
@@ -205,12 +213,11 @@ impl AsyncLock {
         value: &[u8],
     ) -> Result<Self, Error> {
         if !lease.is_renewed_by(client) {
-            return Err(Error::Invalid(
-                "the lease belongs to another client: use that client, or a clone of it".into(),
-            ));
+            return Err(Rejection::Invalid
+                .error("the lease belongs to another client: use that client, or a clone of it"));
         }
         let request = LockRequest::new(prefix, lease.id());
-        let reply = client.txn(request.txn(copy(value))).await?;
+        let reply = client.for_coordination().txn(request.txn(copy(value))).await?;
         let contender = client
             .shared()
             .update(|state| request.into_contender(state.driver.dispatcher_mut(), lease.renewal(), &reply))?;
@@ -218,13 +225,13 @@ impl AsyncLock {
         Ok(Self { queued: Queued { client: client.clone(), contender: Mutex::new(contender) }, lease, key })
     }
 
-    /// Waits until the lock is held.
-    async fn wait(self) -> Result<Self, Error> {
+    /// Waits until the lock is held, or fails with [`Error::TimedOut`] at `until`.
+    async fn wait(self, until: time::Instant) -> Result<Self, Error> {
         let has_ended = |standing: &Standing| matches!(standing, Standing::Holding | Standing::Lost(_));
-        match self.queued.wait(kvstore_core::time::Instant::MAX, has_ended).await {
+        match self.queued.wait(until, has_ended).await {
             Some(Standing::Lost(error)) => Err(error),
             Some(_) => Ok(self),
-            None => unreachable!("the wait has no time limit"),
+            None => Err(Error::TimedOut),
         }
     }
 
@@ -249,7 +256,7 @@ impl AsyncLock {
 
     /// Returns a transaction condition that is true only while this lock is held.
     #[must_use]
-    pub fn is_held(&self) -> Compare {
+    pub fn held_condition(&self) -> Compare {
         self.queued.contender().exists()
     }
 

@@ -12,7 +12,7 @@ use kvstore_core::wire::client::{MemberChange, MemberList, RequestBody, Response
 use kvstore_core::wire::entry::{Goal, MemberRole};
 
 use super::AsyncClient;
-use crate::core::{Error, Reply, UnknownReason};
+use crate::core::{Error, Rejection, Reply, UnknownReason};
 use crate::driver::check::check_change;
 
 /// The pause before retrying a membership change that raced with another change or had an unknown outcome.
@@ -20,40 +20,18 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 impl AsyncClient {
     /// Returns the leader's view of the cluster's members.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    #[doc(hidden)]
-    pub async fn members(&self) -> Result<Reply<MemberList>, Error> {
+    pub(crate) async fn members(&self) -> Result<Reply<MemberList>, Error> {
         self.call(RequestBody::Members, part!(ResponseBody::Members(list) => list)).await
     }
 
-    /// Requests a membership change, and returns a message for the operator about its effect or the next
-    /// step.
-    ///
-    /// The call returns once the request is committed to the log. The leader then carries out the change in
-    /// the background. Requesting a state that the cluster is already in is not an error. If you repeat the
-    /// replacement of a lost data directory while the new node is down, the new directory is replaced too.
-    ///
-    /// # Errors
-    /// [`Error::Members`] if the change was rejected and had no effect. For other errors, see
-    /// [`Error::is_definite`].
-    #[doc(hidden)]
-    pub async fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
-        check_change(change)?;
-        self.look_and_change(change, self.now() + self.timeout).await
-    }
-
-    /// Retries `change` until it succeeds, is rejected, or `deadline` passes.
+    /// Retries `change` until it succeeds, is rejected, or the timeout expires.
     ///
     /// An earlier attempt may have been applied and its response lost. After such an attempt, a rejection is
     /// reported as an unknown outcome. A retry never affects a node that has replaced the original member in
     /// the meantime.
-    async fn look_and_change(
-        &self,
-        change: &MemberChange,
-        deadline: Instant,
-    ) -> Result<Reply<String>, Error> {
+    pub(crate) async fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
+        check_change(change)?;
+        let deadline = self.now() + self.timeout;
         let mut first = None;
         let mut last: Option<Error> = None;
         loop {
@@ -69,13 +47,11 @@ impl AsyncClient {
                     // notification when it commits, so sleep briefly and retry.
                     self.sleep_until(self.now() + PAUSE).await;
                 }
-                Error::Members(why) if is_open => {
-                    return Err(Error::Unknown {
-                        identity: None,
-                        reason: UnknownReason::LaterRejection(why),
-                    });
+                Error::Rejected { reason: Rejection::Members, .. } if is_open => {
+                    let reason = UnknownReason::LaterRejection(Box::new(error));
+                    return Err(Error::Unknown { identity: None, reason });
                 }
-                Error::Members(_) => return Err(error),
+                Error::Rejected { reason: Rejection::Members, .. } => return Err(error),
                 // Prefer the earlier error: this attempt may have failed only because time ran out.
                 _ => return Err(last.unwrap_or(error)),
             }
@@ -88,8 +64,7 @@ impl AsyncClient {
         first: &mut Option<MemberList>,
         deadline: Instant,
     ) -> Result<Reply<String>, Error> {
-        let until_deadline = || self.with_timeout(deadline.since(self.now()));
-        let list = until_deadline().members().await?;
+        let list = self.until(deadline).members().await?;
         let before = &*first.get_or_insert_with(|| list.value.clone());
         let meant = leaving(before, change);
         let is_other = leaving(&list.value, change).iter().any(|found| !meant.contains(found));
@@ -97,10 +72,9 @@ impl AsyncClient {
             return Ok(list.map(|_| "nothing to change".to_owned()));
         }
         if is_other {
-            return Err(Error::Members(
+            return Err(Rejection::Members.error(
                 "another node has replaced this member in the meantime: check `member list`, and \
-                 repeat the command if it should apply to the new node"
-                    .to_owned(),
+                 repeat the command if it should apply to the new node",
             ));
         }
         // With `force`, the operator accepted the risk for a specific set of remaining voters. Return an
@@ -108,7 +82,7 @@ impl AsyncClient {
         if let MemberChange::Remove { ids, force: true } = change {
             let now = staying(&list.value);
             if let Some(id) = staying(before).iter().find(|id| !ids.contains(id) && !now.contains(id)) {
-                return Err(Error::Members(format!(
+                return Err(Rejection::Members.error(format!(
                     "node {id} has started leaving or has left in the meantime: check `member list`, \
                      and repeat the command if you still want this change"
                 )));
@@ -116,7 +90,7 @@ impl AsyncClient {
         }
         let seen = list.value.seen;
         let body = RequestBody::ChangeMembers { seen, change: change.clone() };
-        until_deadline().call(body, part!(ResponseBody::MembersChanged(message) => message)).await
+        self.until(deadline).call(body, part!(ResponseBody::MembersChanged(message) => message)).await
     }
 }
 

@@ -189,6 +189,8 @@ impl Interval {
 
 #[cfg(test)]
 mod tests {
+    use kvstore::client::Rejection;
+
     use super::*;
 
     fn at(millis: u64) -> Instant {
@@ -216,7 +218,7 @@ mod tests {
     fn intervals_add_up_to_the_whole() {
         let mut measurements = Measurements::new(at(0));
         measurements.on_response(at(10), Duration::from_micros(100), Outcome::NotFound, 3);
-        measurements.on_error(Error::Busy(String::new()));
+        measurements.on_error(Rejection::Busy.error(String::new()));
         let first = measurements.end_interval(at(1_000));
         assert_eq!((first.responses, first.failures), (1, 1));
         assert!((first.p50_us - 100.0).abs() < 0.1, "{first:?}");

@@ -11,8 +11,9 @@ use std::time::Instant;
 
 use clap::CommandFactory;
 use coordination::is_closed;
-use kvstore::client::dispatcher::ENDPOINT_CHECK_TIMEOUT;
-use kvstore::client::{Client, Comparison, Error, Options, Reply};
+use kvstore::client::unstable::Admin;
+use kvstore::client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
+use kvstore::client::{Client, Consistency, Error, Options, Rejection, Reply};
 use kvstore_core::types::{NodeId, Revision};
 use kvstore_core::wire::MAX_VALUE_BYTES;
 use kvstore_core::wire::client::{
@@ -153,7 +154,9 @@ impl Runner<'_> {
                 let cluster = ClusterStatus::of(&nodes);
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }
-            Err(error @ (Error::Invalid(_) | Error::Unauthenticated(_))) => Err(error.into()),
+            Err(error @ (Error::Rejected { reason: Rejection::Invalid, .. } | Error::Unauthenticated(_))) => {
+                Err(error.into())
+            }
             Err(error) => {
                 self.output.failure(&error.into());
                 Ok(NO)
@@ -171,7 +174,7 @@ impl Runner<'_> {
         }
         self.client.set_timeout(timeout.min(4 * ENDPOINT_CHECK_TIMEOUT));
         match self.client.status() {
-            Err(error @ Error::DifferentClusters(_)) => Err(error),
+            Err(error @ Error::DifferentClusters { .. }) => Err(error),
             _ => Ok(()),
         }
     }
@@ -239,7 +242,7 @@ impl Runner<'_> {
     fn get(&mut self, key: &OsString, stale: bool, raw: bool, revision: Option<u64>) -> Result<u8, Failure> {
         let key = self.arguments.name(key)?;
         let reply = match revision {
-            None if stale => self.client.get_pair_stale(key)?,
+            None if stale => self.client.with_consistency(Consistency::Stale).get_pair(key)?,
             None => self.client.get_pair(key)?,
             Some(revision) => {
                 let range = Range::new(KeyRange::key(key)).with_revision(Revision(revision));
@@ -277,11 +280,12 @@ impl Runner<'_> {
             expected: expected.map(|expected| bytes(expected).into()),
             new: self.value(new)?.into(),
         })?;
-        match Comparison::of(reply.value.clone()) {
-            Comparison::Set => done(self.output.done(&reply)),
-            Comparison::Mismatch { current, truncated, .. } => {
-                no(self.output.mismatch(current.as_deref(), truncated, &reply))
+        match &reply.value {
+            Outcome::Done => done(self.output.done(&reply)),
+            Outcome::Mismatch { current, truncated } => {
+                no(self.output.mismatch(current.as_deref(), *truncated, &reply))
             }
+            _ => Err(Error::unexpected_result().into()),
         }
     }
 
@@ -311,7 +315,7 @@ impl Runner<'_> {
                     Err(error) => {
                         // These two kinds of error already include the node's address, so do not prefix it
                         // again.
-                        let names_it = matches!(error, Error::Unreachable(_) | Error::Unauthenticated(_));
+                        let names_it = matches!(error, Error::Unreachable { .. } | Error::Unauthenticated(_));
                         let failed = self.output.failure(&match names_it || options.endpoints.len() == 1 {
                             true => Failure::Client(error),
                             false => Failure::Node { endpoint: endpoint.clone(), error },
@@ -346,7 +350,7 @@ impl Runner<'_> {
     /// session.
     fn write(&mut self, operation: Operation) -> Result<Reply<Outcome>, Failure> {
         Ok(match self.arguments.identity()? {
-            Some(identity) => self.client.write_as(identity, operation)?,
+            Some(identity) => self.client.with_write_id(identity).write(operation)?,
             None => self.client.write(operation)?,
         })
     }
@@ -370,7 +374,7 @@ fn read_value() -> Result<Vec<u8>, Failure> {
     stdin().take(limit).read_to_end(&mut value).map_err(Failure::Input)?;
     if MAX_VALUE_BYTES < value.len() {
         let message = format!("standard input has more than {MAX_VALUE_BYTES} bytes: split the value");
-        return Err(Error::TooLarge(message).into());
+        return Err(Rejection::TooLarge.error(message).into());
     }
     Ok(value)
 }
