@@ -468,7 +468,8 @@ fn etcd_with_certificates_and_passwords_is_fenced_only_on_a_private_port() -> Re
 #[test]
 fn commands_of_the_guide_move_to_kvstore_and_back() -> Result<()> {
     require_etcd();
-    let guide = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operating/moving.md"))?;
+    let guide =
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operating/moving.md"))?;
     let blocks: Vec<_> = guide.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     let (etcd, cluster, directory, ports) =
         (Etcd::start(1)?, bootstrapped(1)?, TempDir::new()?, free_ports(2)?);
