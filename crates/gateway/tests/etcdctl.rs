@@ -36,10 +36,10 @@ fn grpc_client_does_not_notice_a_leader_kill() -> Result<()> {
         value: value.into(),
         ..PutRequest::default()
     };
-    client.call(put("blue"))?;
+    client.call(&put("blue"))?;
     kill_leader(&mut cluster)?;
-    client.call(put("red"))?;
-    let pairs = client.call(RangeRequest { key: "colour".into(), ..RangeRequest::default() })?.kvs;
+    client.call(&put("red"))?;
+    let pairs = client.call(&RangeRequest { key: "colour".into(), ..RangeRequest::default() })?.kvs;
     assert_eq!((&pairs[0].value[..], pairs[0].version), (&b"red"[..], 2));
     Ok(())
 }
