@@ -28,9 +28,9 @@ use std::iter;
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
-use kvstore_core::wire::entry::{Snapshot, SnapshotId};
-use kvstore_core::wire::layout::{layout, take_whole, to_bytes};
-use kvstore_core::wire::{DecodeError, Writer};
+use kvstore_core::wire::entry::{Configuration, Snapshot, SnapshotId};
+use kvstore_core::wire::layout::layout;
+use kvstore_core::wire::{DecodeError, Reader, Writer};
 use thiserror::Error;
 
 use super::segment::{HeaderError, PAGE_BYTES, header_checksum, header_page, read_header};
@@ -76,10 +76,11 @@ pub fn encode<S: Iterator<Item = Bytes>>(
     let Snapshot { index, term, timestamp, .. } = *snapshot;
     let page = header_page(MAGIC, VERSION, &Header { index, term, timestamp });
     let mut checksum = header_checksum(&page);
-
+    let mut configuration = Writer::new();
+    snapshot.configuration.encode(&mut configuration);
     let state = state.filter(|slice| !slice.is_empty());
     // An empty chunk marks the end of the file.
-    let payloads = iter::once(to_bytes(&snapshot.configuration)).chain(state).chain([Bytes::new()]);
+    let payloads = iter::once(configuration.into_bytes()).chain(state).chain([Bytes::new()]);
     let chunks = payloads.map(move |payload| {
         let mut out = Writer::with_capacity(CHUNK_HEADER_BYTES + payload.len());
         checksum = put_chunk(&mut out, checksum, &payload);
@@ -268,7 +269,9 @@ layout! { struct Header { index, term, timestamp } }
 impl Header {
     /// Builds the snapshot's metadata from this header and the configuration in the file's first chunk.
     fn with(self, first_chunk: Bytes) -> Result<Snapshot, SnapshotFileError> {
-        let configuration = take_whole(first_chunk).map_err(SnapshotFileError::NotUnderstood)?;
+        let mut bytes = Reader::new(first_chunk);
+        let configuration = Configuration::decode(&mut bytes).and_then(|read| bytes.finish().map(|()| read));
+        let configuration = configuration.map_err(SnapshotFileError::NotUnderstood)?;
         let Self { index, term, timestamp } = self;
         Ok(Snapshot { index, term, timestamp, configuration })
     }
