@@ -70,7 +70,7 @@ capacity:
 # `make conformance BINARIES=target/debug` uses binaries that are already built. See docs/internals/testing.md.
 conformance: $(if $(BINARIES),,all)
 	tests/conformance/run $(NAME)
-	$(if $(NAME),,SNAPSHOT_KEYS=100000 cargo test --test gateway move_from_etcd_and_back)
+	$(if $(NAME),,SNAPSHOT_KEYS=100000 tests/run move_from_etcd_and_back)
 
 # Moves Kubernetes, Patroni and a lock from a running etcd and back, follows 64 writers, and copies 1 GiB.
 # `make moves NAME=patroni` runs one part, and `make moves OPTIONS=--help` lists the others. BINARIES is as above.
