@@ -1,7 +1,7 @@
 //! Tests of the files in `deploy/`, and of the features of the programs that those files rely on.
 //!
-//! These tests also run `kv_gateway`, which is in another package. A plain `cargo test` builds it. To run only
-//! this suite, use `cargo build --bins --examples && cargo test --test deploy`.
+//! These tests also run `kv_gateway`, which is in another package. `make test-all` builds it. To run only
+//! this suite, use `cargo build && cargo test --test deploy`.
 
 mod compose;
 mod debian;

@@ -121,7 +121,6 @@ pub struct Peers {
     discovery: Discovery,
     /// The verified connections, and the link to each member.
     links: LinkTable,
-    /// Incoming connections that are not verified yet.
     /// The unverified incoming connections. Each waits for a dial-back: this node connects to the claimed sender
     /// and asks whether that sender opened the connection.
     claims: BTreeMap<ConnectionId, Claim>,

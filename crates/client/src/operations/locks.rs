@@ -74,18 +74,20 @@ impl AsyncClient {
         let (prefix, until) = (prefix_of(name.as_ref())?, self.now() + self.timeout);
         let lease = self.lease(ttl).await?;
         let id = lease.id();
-        // Both cases wait for the revocation, so that the next attempt does not find this one in the queue.
-        match AsyncLock::join(&self.until(until), lease, prefix, b"").await {
+        let result = match AsyncLock::join(&self.until(until), lease, prefix, b"").await {
             Ok(lock) if *lock.queued.contender().standing() == Standing::Queued => {
                 _ = lock.release().await;
-                Ok(None)
+                return Ok(None);
             }
-            Err(error) if !error.is_definite() => {
-                _ = self.for_coordination().revoke_lease(id).await;
-                Err(error)
-            }
-            joined => joined?.wait(until).await.map(Some),
+            Ok(lock) => lock.wait(until).await,
+            Err(error) if error.is_definite() => return Err(error),
+            Err(error) => Err(error),
+        };
+        // Like the release above, this is awaited so that the next attempt does not find this one in the queue.
+        if result.is_err() {
+            _ = self.for_coordination().revoke_lease(id).await;
         }
+        result.map(Some)
     }
 
     /// Waits to be elected leader of `name`. This is [`AsyncClient::lock`], except that it also publishes `value`,

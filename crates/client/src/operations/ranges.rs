@@ -8,7 +8,7 @@ use futures_core::Stream;
 use kvstore_core::types::Revision;
 use kvstore_core::wire::client::{
     DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult, RequestBody,
-    ResponseBody, Txn,
+    ResponseBody, StoreError, Txn,
 };
 
 use super::steps::Steps;
@@ -56,7 +56,7 @@ impl AsyncClient {
     ///
     /// Only a range that is sorted by key can be read in pages. Any other is returned as a single page.
     ///
-    /// A [stale](crate::Consistency::Stale) scan fails with [`FutureRevision`](crate::StoreError::FutureRevision) if
+    /// A [stale](crate::Consistency::Stale) scan fails with [`Error::NoLeader`] if
     /// it has to continue on a node that lags behind its first page.
     pub fn scan(&self, range: Range) -> AsyncScan {
         AsyncScan {
@@ -148,7 +148,13 @@ impl Pages {
                 revision: *self.revision.get_or_insert(reply.revision),
                 ..reply.header()
             });
-            pager.on_result(result)?;
+            match pager.on_result(result) {
+                // Only a lagging node, in a stale scan, lacks the revision of an earlier page.
+                Err(Error::Store(StoreError::FutureRevision { .. })) if self.revision.is_some() => {
+                    Err(Error::NoLeader)
+                }
+                result => result,
+            }?;
             if let Some(header) = header.filter(|_| pager.has_output()) {
                 return Ok(header.map(|()| pager.take()));
             }

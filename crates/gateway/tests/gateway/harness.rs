@@ -322,7 +322,7 @@ fn the_node_binary_has_been_built() {
     assert!(
         path.is_file(),
         "{} is missing, because cargo builds it only for the root package's tests. Run `cargo build` first, or run \
-         `cargo test` without `-p`.",
+         `make test-all`.",
         path.display()
     );
 }

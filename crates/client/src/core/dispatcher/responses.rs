@@ -245,7 +245,8 @@ impl Dispatcher {
     /// The endpoint may be a load balancer that picks the leader next time.
     fn try_again_for_leader(&mut self, pending: &mut Pending, index: usize) {
         if self.known.has_other_address(index)
-            && let Some(error @ Error::LeaderUnreachable { .. }) = self.known.unreachable_leader()
+            && let Some(error @ (Error::LeaderUnreachable { .. } | Error::OutOfResources { .. })) =
+                self.known.unreachable_leader()
         {
             pending.rejection = Some(error);
             self.known.drain(index, "the node is not the leader");

@@ -6,7 +6,7 @@
 //! missing, but is never false. Finally all temporary faults stop, and the cluster must converge, serve
 //! requests and become idle.
 //!
-//! A failure prints its seed. `RAFT_SEED=7 cargo test --lib raft::tests::random -- --nocapture` replays seed
+//! A failure prints its seed. `RAFT_SEED=7 cargo test -p kvstore-core --lib raft::tests::random -- --nocapture` replays seed
 //! 7 and prints a trace.
 
 use rand::RngExt;
@@ -25,7 +25,7 @@ impl Drop for Replay {
         if std::thread::panicking() {
             let seed = self.0;
             eprintln!(
-                "seed {seed} failed; replay it with RAFT_SEED={seed} cargo test --lib \
+                "seed {seed} failed; replay it with RAFT_SEED={seed} cargo test -p kvstore-core --lib \
                  raft::tests::random -- --nocapture"
             );
         }
