@@ -10,7 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore::replica::Replica;
-use kvstore_core::raft::invariants::{self, InvariantState};
+use kvstore_core::raft::invariants;
+use kvstore_core::raft::test_util::{self, InvariantState};
 use kvstore_core::raft::{AppendResult, InstallResult, Message, Raft};
 use kvstore_core::types::{BootNumber, LogIndex, Term};
 use kvstore_core::wire::client::{Command, ResponseBody, RoleName};
@@ -162,7 +163,7 @@ impl Checker {
         let view = InvariantState::of(raft);
         let before = self.books(node).view.replace(view.clone());
         if let Some(before) = &before {
-            invariants::check_step(before, &view);
+            test_util::check_step(before, &view);
             self.check_counting(node, before, &view);
         }
         let is_installed = self.update_log(node, raft);
@@ -393,7 +394,7 @@ impl Checker {
     fn check_counted(&self, node: Member, raft: &Raft) {
         let local = &self.nodes[&node].mirror;
         for (peer, books) in self.nodes.iter().filter(|(peer, _)| **peer != node) {
-            let Some((matched, round)) = invariants::counted_of(raft, *peer) else { continue };
+            let Some((matched, round)) = test_util::counted_of(raft, *peer) else { continue };
             let is_of_term = books.mirror.hard_state.term <= raft.term();
             if matched.0 > 0 && is_of_term && books.mirror.durable_hash(matched.0) != local.hash(matched.0) {
                 violated!(

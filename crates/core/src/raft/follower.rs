@@ -29,7 +29,7 @@ pub(super) struct Follower {
     /// When to start a pre-vote.
     election_deadline: Instant,
     /// The reason to log for the election that starts if `election_deadline` is reached.
-    cause: Cause,
+    pub(super) cause: Cause,
     /// The time until which responses to pre-votes are delayed. Set while this node is reconnecting to the
     /// leader and does not know yet whether the leader is dead.
     undecided_until: Option<Instant>,
@@ -78,10 +78,6 @@ impl Follower {
 
     pub(super) fn leader(&self) -> Option<Member> {
         self.leader
-    }
-
-    pub(super) fn cause(&self) -> Cause {
-        self.cause
     }
 
     pub(super) fn heard_at(&self) -> Instant {

@@ -488,10 +488,6 @@ impl Leader {
         self.progress.values().map(|progress| progress.window.in_flight_bytes()).max().unwrap_or(0)
     }
 
-    pub(super) fn counted_of(&self, peer: Member) -> Option<(LogIndex, u64)> {
-        self.progress.get(&peer).map(|progress| (progress.match_index(), progress.acked_round))
-    }
-
     /// Steps down and fails all pending reads, so that they are retried with the next leader.
     pub(super) fn step_down(self, core: &mut Core) {
         let term = core.term();

@@ -30,7 +30,8 @@
 //! | `transfer.rs` | leadership transfer |
 //! | `snapshots.rs` | log compaction, and which followers need a snapshot |
 //! | `ready.rs` | outputs, and when the caller may act on them |
-//! | `invariants.rs` | assertions on every state and every step |
+//! | `invariants.rs` | assertions on every state |
+//! | `test_util/` | assertions on every step, for tests |
 //!
 //! # Differences from Figure 2
 //!
@@ -84,6 +85,8 @@ mod transfer;
 mod window;
 
 pub mod invariants;
+#[cfg(any(test, feature = "test-util"))]
+pub mod test_util;
 
 pub use core::{ProposeError, TransferError};
 

@@ -8,7 +8,6 @@
 
 use super::log::Position;
 use super::node::{Raft, Role};
-use super::ready::Cause;
 use crate::time::Instant;
 use crate::wire::entry::Member;
 use crate::wire::raft::{Message, PreVote, PreVoteResponse};
@@ -78,16 +77,6 @@ impl Raft {
             Role::Follower(follower) => follower.on_stalled(now.since(began)),
             Role::Candidate(_) => {}
             Role::Leader(leader) => leader.on_stalled(began, now, &self.core.config),
-        }
-    }
-
-    /// Returns the reason for this candidate's election or, on a follower, for the election that it would
-    /// start next. Returns `None` on a leader.
-    pub fn election_cause(&self) -> Option<Cause> {
-        match &self.role {
-            Role::Follower(follower) => Some(follower.cause()),
-            Role::Candidate(candidate) => Some(candidate.campaign().cause),
-            Role::Leader(_) => None,
         }
     }
 

@@ -2,7 +2,8 @@
 //! invariants must hold, and monotonic values must never decrease.
 
 use bytes::Bytes;
-use kvstore_core::raft::invariants::{InvariantState, check, check_step};
+use kvstore_core::raft::invariants::check;
+use kvstore_core::raft::test_util::{InvariantState, check_step};
 use kvstore_core::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Config, Heartbeat, HeartbeatResponse, InstallResult,
     InstallSnapshot, InstallSnapshotResponse, Message, PreVote, PreVoteResponse, Raft, ReadIndex,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::cluster::{Disk, Node, node_of};
-use crate::raft::invariants::InvariantState;
+use crate::raft::test_util::InvariantState;
 use crate::raft::{Raft, ReadState, Voters};
 use crate::types::{LogIndex, NodeId, Term};
 use crate::wire::entry::{Entry, HardState, Member};

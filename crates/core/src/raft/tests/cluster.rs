@@ -8,7 +8,9 @@ use bytes::Bytes;
 use super::checks::Checks;
 use super::report::{self, Snapshot};
 use crate::raft::Envelope;
-use crate::raft::{ChangeError, Config, ProposeError, Raft, RaftEvent, Ready, TransferError, invariants};
+use crate::raft::{
+    ChangeError, Config, ProposeError, Raft, RaftEvent, Ready, TransferError, invariants, test_util,
+};
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use crate::wire::codec::Writer;
@@ -276,10 +278,10 @@ impl Cluster {
         let node = self.node_mut(id);
         let snapshot = reports.then(|| Snapshot::of(node));
         let raft = node.raft.as_mut().unwrap_or_else(|| panic!("node {id} is not running"));
-        let before = invariants::InvariantState::of(raft);
+        let before = test_util::InvariantState::of(raft);
         let result = f(raft, now);
         invariants::check(raft);
-        invariants::check_step(&before, &invariants::InvariantState::of(raft));
+        test_util::check_step(&before, &test_util::InvariantState::of(raft));
         let (events, reads) = (raft.take_events(), raft.take_reads());
         let changes = snapshot.and_then(|snapshot| report::changes(&snapshot, &Snapshot::of(node)));
         if let Some(changes) = changes {

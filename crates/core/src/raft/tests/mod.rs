@@ -3,7 +3,7 @@
 //! Each file in `testscripts/` is one test: a list of commands, each followed by a report of what the
 //! cluster did. `script.rs` lists the commands. After an intended change, run
 //! `UPDATE_GOLDEN=1 cargo test --lib raft::tests` to rewrite the reports, and commit only differences that
-//! you understand. Every call into a node is checked by `invariants::check_step` and by the cluster-wide
+//! you understand. Every call into a node is checked by `test_util::check_step` and by the cluster-wide
 //! properties in `checks.rs`. `random.rs` explains how to replay a failed seed.
 //!
 //! # Where each rule is tested

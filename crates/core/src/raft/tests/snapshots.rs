@@ -242,7 +242,7 @@ fn acknowledged_index_is_limited_to_the_commit_index() {
     cluster.run();
     let raft = cluster.raft(LEADER);
     let committed = raft.log().committed();
-    assert_eq!(crate::raft::invariants::counted_of(raft, member(NodeId(2))).unwrap().0, committed.next());
+    assert_eq!(crate::raft::test_util::counted_of(raft, member(NodeId(2))).unwrap().0, committed.next());
     let known = raft.acknowledged().find(|(id, _)| *id == member(NodeId(2))).unwrap().1;
     assert_eq!(
         known, committed,
