@@ -9,7 +9,7 @@ use kvstore_net::{is_exhausted, tls_error};
 use super::error::{ConnectFailure, Error};
 
 /// The reason a node could not be reached.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LastError {
     /// A short description for error messages.
     pub(crate) why: String,
@@ -57,13 +57,7 @@ pub(crate) fn none_reachable<'a>(errors: impl Iterator<Item = (&'a String, &'a L
 
 impl From<&str> for LastError {
     fn from(why: &str) -> Self {
-        Self {
-            why: why.to_owned(),
-            is_unauthenticated: false,
-            is_refused: false,
-            other_cluster: None,
-            exhaustion: None,
-        }
+        Self { why: why.to_owned(), ..Self::default() }
     }
 }
 

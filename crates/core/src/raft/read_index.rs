@@ -36,7 +36,7 @@ pub(super) enum ReadOrigin {
 ///
 /// Invariants: `confirmed` ≤ `current`; `open` holds the rounds above `confirmed`, in order; each in-flight
 /// read waits for a round above `confirmed`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Rounds {
     current: u64,
     confirmed: u64,
@@ -52,14 +52,7 @@ pub(super) struct Rounds {
 impl Rounds {
     /// Creates the heartbeat round state of a newly elected leader, with no rounds started.
     pub(super) fn new(now: Instant) -> Self {
-        Self {
-            current: 0,
-            confirmed: 0,
-            confirmed_at: now,
-            open: VecDeque::new(),
-            waiting: Vec::new(),
-            in_flight: VecDeque::new(),
-        }
+        Self { confirmed_at: now, ..Self::default() }
     }
 
     /// Returns the number of the most recently started heartbeat round.

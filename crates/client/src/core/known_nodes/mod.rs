@@ -42,11 +42,17 @@ pub(super) const NO_CLUSTER: &str = "in no cluster";
 pub struct LinkId(pub u64);
 
 /// The state of the client's single connection to a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum LinkState {
+    #[default]
     Down,
-    Dialling { link: LinkId, since: Instant },
-    Up { link: LinkId },
+    Dialling {
+        link: LinkId,
+        since: Instant,
+    },
+    Up {
+        link: LinkId,
+    },
 }
 
 /// Why an open connection takes no more attempts.
@@ -59,7 +65,7 @@ enum Closing {
     Draining(&'static str),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct KnownNode {
     /// Identifies the node in a [`Round`]. Its index cannot, because that changes when a node is removed.
     key: u64,
@@ -103,7 +109,7 @@ pub(super) struct KnownNode {
 ///
 /// Invariants: addresses are unique and not empty. The caller's endpoints come first and are never removed. A
 /// link id belongs to at most one node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct KnownNodes {
     nodes: Vec<KnownNode>,
     /// The newest known leader, if any. `leader_term` is its term, or zero if no leader has been reported
@@ -134,20 +140,7 @@ pub(super) struct KnownNodes {
 
 impl KnownNodes {
     pub(super) fn new(endpoints: &[String]) -> Self {
-        let mut known = Self {
-            nodes: Vec::new(),
-            leader: None,
-            leader_term: Term::ZERO,
-            term_is_least: false,
-            detour: None,
-            cluster: None,
-            lone_leader: None,
-            conflict: None,
-            displaced_since: None,
-            next_link: 1,
-            next_key: 0,
-            failed_dials: 0,
-        };
+        let mut known = Self { next_link: 1, ..Self::default() };
         endpoints.iter().for_each(|address| known.add(address, true));
         known
     }
@@ -619,26 +612,8 @@ impl KnownNodes {
         let is_known = self.nodes.iter().any(|node| node.address == address);
         if !address.is_empty() && !is_known {
             self.next_key += 1;
-            self.nodes.push(KnownNode {
-                key: self.next_key,
-                address: address.to_owned(),
-                given,
-                id: None,
-                link: LinkState::Down,
-                named_cluster: false,
-                needs_check: false,
-                demoted_until: Instant::ZERO,
-                holds_reads: false,
-                recheck_at: Instant::ZERO,
-                closing: None,
-                failed_dial: None,
-                awaited: 0,
-                last_response: (0, Instant::ZERO),
-                progress_at: Instant::ZERO,
-                last_error: None,
-                follows: None,
-                hides: None,
-            });
+            let address = address.to_owned();
+            self.nodes.push(KnownNode { key: self.next_key, address, given, ..KnownNode::default() });
         }
     }
 }

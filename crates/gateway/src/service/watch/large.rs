@@ -52,6 +52,7 @@ struct Fetched {
 /// - `holdings` has the bytes of `fetched`, by caller.
 /// - A fetch starts only while its caller is below its share of `max_bytes`, so that is exceeded by at most one revision.
 /// - A stream is in at most one of `ready` and `blocked`, and there once.
+#[derive(Default)]
 pub(super) struct LargeRevisions {
     max_bytes: usize,
     fetched: Vec<Fetched>,
@@ -65,14 +66,7 @@ pub(super) struct LargeRevisions {
 
 impl LargeRevisions {
     pub(super) fn new(max_bytes: usize) -> Self {
-        Self {
-            max_bytes,
-            fetched: Vec::new(),
-            holdings: Holdings::default(),
-            fetch: None,
-            ready: VecDeque::new(),
-            blocked: Vec::new(),
-        }
+        Self { max_bytes, ..Self::default() }
     }
 
     /// Returns the driver's watches that are receiving a large revision, other than the fetch, with that revision.
