@@ -281,12 +281,8 @@ impl AsyncLock {
         let until = client.now() + timeout;
         loop {
             let deadline = client.shared().lock().driver.dispatcher().lease_status(renewal).deadline;
-            if self
-                .queued
-                .wait(until.min(deadline), |standing| *standing != Standing::Holding)
-                .await
-                .is_some()
-            {
+            let is_lost = |standing: &Standing| *standing != Standing::Holding;
+            if self.queued.wait(until.min(deadline), is_lost).await.is_some() {
                 return true;
             }
             if until < deadline {

@@ -243,7 +243,7 @@ impl InnerRevisions {
             OpResult::Txn(nested) => {
                 response.response_txn =
                     Some(self.txn_response(Some(ResponseHeader::default()), nested).into());
-            } // The gateway sends no other operation, and etcd's API has no form for its result.
+            }
         }
         response
     }

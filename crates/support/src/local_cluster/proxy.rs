@@ -214,11 +214,11 @@ impl Mesh {
 
     /// Starts the proxies. `endpoint` returns the address that a node really listens on.
     pub fn connect(&self, endpoint: impl Fn(usize) -> String) -> Result<()> {
-        for (node, listener_kind) in self.listeners.iter().enumerate() {
+        for (node, control) in self.listeners.iter().enumerate() {
             let listener = TcpListener::bind(self.listener(node)).context("cannot listen on a free port")?;
-            listener_kind.lock().listener = Some(listener.try_clone()?);
+            control.lock().listener = Some(listener.try_clone()?);
             let to_here = self.links.iter().map(|links| Arc::clone(&links[node])).collect();
-            relay(listener, endpoint(node), Arc::clone(listener_kind), to_here);
+            relay(listener, endpoint(node), Arc::clone(control), to_here);
         }
         Ok(())
     }
@@ -256,16 +256,11 @@ impl Mesh {
 
 /// Spawns a thread that relays each connection on `listener` to `target`, with the faults that are configured
 /// for the node that opened the connection.
-fn relay(
-    listener: TcpListener,
-    target: String,
-    listener_kind: Arc<ProxyListener>,
-    links: Vec<Arc<ProxyLink>>,
-) {
+fn relay(listener: TcpListener, target: String, control: Arc<ProxyListener>, links: Vec<Arc<ProxyLink>>) {
     thread::spawn(move || {
         for inbound in listener.incoming() {
             let Ok(inbound) = inbound else {
-                listener_kind.wait_until_open();
+                control.wait_until_open();
                 continue;
             };
             let (target, links) = (target.clone(), links.clone());

@@ -327,11 +327,7 @@ impl KnownNodes {
     /// Returns the start time of the newest pending dial that checks which cluster an endpoint is in, or
     /// `None` if there is no such dial.
     pub(super) fn checking_since(&self) -> Option<Instant> {
-        let since = |node: &KnownNode| match node.link {
-            LinkState::Dialling { since, .. } if node.needs_check => Some(since),
-            _ => None,
-        };
-        self.nodes.iter().filter_map(since).max()
+        self.nodes.iter().filter(|node| node.needs_check).filter_map(|node| node.link.dialling_since()).max()
     }
 
     /// Returns [`Error::DifferentClusters`] or [`Error::ClusterReplaced`] if the client has become unusable.
@@ -432,23 +428,14 @@ impl KnownNodes {
 
     /// Returns the earliest time at which a pending dial times out.
     pub(super) fn next_dial_timeout(&self) -> Instant {
-        let timeout = |node: &KnownNode| match node.link {
-            LinkState::Dialling { since, .. } => Some(since + DIAL_LIMIT),
-            LinkState::Down | LinkState::Up { .. } => None,
-        };
-        self.nodes.iter().filter_map(timeout).min().unwrap_or(Instant::MAX)
+        let oldest = self.nodes.iter().filter_map(|node| node.link.dialling_since()).min();
+        oldest.map_or(Instant::MAX, |since| since + DIAL_LIMIT)
     }
 
     /// Returns the earliest time at which a pending dial reaches `DIAL_HEDGE_DELAY` or times out.
     pub(super) fn next_dial_due(&self, now: Instant) -> Instant {
-        let due = |node: &KnownNode| match node.link {
-            LinkState::Dialling { since, .. } if now < since + DIAL_HEDGE_DELAY => {
-                Some(since + DIAL_HEDGE_DELAY)
-            }
-            LinkState::Dialling { since, .. } => Some(since + DIAL_LIMIT),
-            LinkState::Down | LinkState::Up { .. } => None,
-        };
-        self.nodes.iter().filter_map(due).min().unwrap_or(Instant::MAX)
+        let due = |since| since + if now < since + DIAL_HEDGE_DELAY { DIAL_HEDGE_DELAY } else { DIAL_LIMIT };
+        self.nodes.iter().filter_map(|node| node.link.dialling_since()).map(due).min().unwrap_or(Instant::MAX)
     }
 
     /// Returns the connection to the leader, if one is open.
@@ -635,10 +622,7 @@ impl KnownNode {
 
     /// Returns when the pending dial began, if it has taken at least `DIAL_HEDGE_DELAY`.
     fn slow_dial(&self, now: Instant) -> Option<Instant> {
-        match self.link {
-            LinkState::Dialling { since, .. } if since + DIAL_HEDGE_DELAY <= now => Some(since),
-            _ => None,
-        }
+        self.link.dialling_since().filter(|since| *since + DIAL_HEDGE_DELAY <= now)
     }
 
     /// Returns whether dialling `member`'s address reached this node instead of that member, which a stale
@@ -662,6 +646,11 @@ impl KnownNode {
 }
 
 impl LinkState {
+    /// Returns when the dial began, if one is in progress.
+    fn dialling_since(self) -> Option<Instant> {
+        if let LinkState::Dialling { since, .. } = self { Some(since) } else { None }
+    }
+
     pub(super) fn id(self) -> Option<LinkId> {
         match self {
             LinkState::Down => None,

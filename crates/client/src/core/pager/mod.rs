@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use kvstore_core::types::LeaseId;
 use kvstore_core::wire::client::{
-    KeyValue, LeaseInfo, Operation, Outcome, Range, RequestBody, ResponseBody, StoreError, Txn,
+    KeyValue, Operation, Outcome, Range, RequestBody, ResponseBody, StoreError, Txn,
 };
 
 pub(crate) use self::range::RangePager;
@@ -204,10 +204,8 @@ impl State {
                     let next = page.keys.last().map(|last| successor(last));
                     keys.append(&mut page.keys);
                     if !page.more {
-                        return Ok(Some(ResponseBody::Lease(Some(LeaseInfo {
-                            keys: std::mem::take(keys),
-                            ..page
-                        }))));
+                        page.keys = std::mem::take(keys);
+                        return Ok(Some(ResponseBody::Lease(Some(page))));
                     }
                     *keys_from = Some(next.ok_or_else(Error::unexpected_result)?);
                 }

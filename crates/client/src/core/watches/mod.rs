@@ -119,20 +119,18 @@ impl Watches {
         create_by: Option<Instant>,
     ) {
         let (cursor, source, next_call) = (Cursor::new(keys, options), Source::Pending, Instant::ZERO);
-        self.all.insert(
-            id,
-            Watch {
-                cursor,
-                source,
-                caller: None,
-                create_by,
-                oldest: None,
-                is_reopened: false,
-                notices_before: 0,
-                next_call,
-                awaits_progress: false,
-            },
-        );
+        let watch = Watch {
+            cursor,
+            source,
+            caller: None,
+            create_by,
+            oldest: None,
+            is_reopened: false,
+            notices_before: 0,
+            next_call,
+            awaits_progress: false,
+        };
+        self.all.insert(id, watch);
         self.due.insert((next_call, id));
     }
 
@@ -173,11 +171,9 @@ impl Watches {
 
     pub(super) fn status(&self, id: WatchId) -> WatchStatus {
         let watch = &self.all[&id];
+        let noticed = self.noticed(id).filter(|_| watch.cursor.peek().is_none());
         WatchStatus {
-            revision: watch
-                .cursor
-                .taken_up_to()
-                .max(self.noticed(id).filter(|_| watch.cursor.peek().is_none())),
+            revision: watch.cursor.taken_up_to().max(noticed),
             unread_bytes: watch.cursor.peek().map_or(0, |_| watch.cursor.buffered_bytes()),
             has_credit: watch.cursor.has_credit(),
             is_created: watch.oldest.is_some(),

@@ -31,12 +31,8 @@ pub(super) enum Progress {
 impl Stream {
     pub(super) fn start_probe(&mut self, context: &mut Context) {
         // Even an empty range must be within the caller's permissions, as the start of any of its watches is.
-        let key = self
-            .watches
-            .values()
-            .next()
-            .map(|watch| watch.selection.filter.keys.start.clone())
-            .unwrap_or_default();
+        let first = self.watches.values().next();
+        let key = first.map(|watch| watch.selection.filter.keys.start.clone()).unwrap_or_default();
         let probe =
             self.open_source(None, KeyRange::between(key.clone(), key), WatchOptions::default(), context);
         self.progress = Progress::Probing(probe);

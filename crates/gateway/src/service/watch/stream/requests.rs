@@ -135,13 +135,8 @@ impl Stream {
             (None, Some(current), _) if (Revision(1)..=current).contains(&selection.start) => {
                 close_source(source, context);
                 let source = self.open_watch(id, &selection, selection.start, context);
-                self.requests.creating.push_front(Create {
-                    id,
-                    selection,
-                    permits,
-                    source,
-                    current: Some(current),
-                });
+                let reopened = Create { id, selection, permits, source, current: Some(current) };
+                self.requests.creating.push_front(reopened);
                 return false;
             }
             (None, Some(current), _) => current,
