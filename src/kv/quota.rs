@@ -11,8 +11,7 @@ use std::collections::BTreeSet;
 
 use kvstore_core::types::LeaseId;
 use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
-use kvstore_core::wire::client::quota;
-use kvstore_core::wire::client::{FollowStep, StorageLimits, StoreError};
+use kvstore_core::wire::client::{FollowStep, StorageLimits, StoreError, quota};
 
 use super::StateMachine;
 use super::store::Pair;

@@ -5,10 +5,9 @@
 //! state. The result comes back as an event. A worker runs its jobs one at a time, in order. Each kind of
 //! work has a separate worker, so that one kind cannot delay another.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender, TryRecvError, TrySendError};
-use std::thread;
+use std::{io, thread};
 
 /// A callback that wakes the event loop, so that it checks for results.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;

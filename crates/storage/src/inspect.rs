@@ -13,8 +13,7 @@ use super::segment::{RecordKind, torn_tail};
 use super::snapshot_file::is_snapshot_name;
 use super::spares::{SPARE, is_recycled_name};
 use super::state::StoredBatch;
-use super::wal;
-use super::{OpenError, Recovered, StorageOptions, recovered};
+use super::{OpenError, Recovered, StorageOptions, recovered, wal};
 
 /// The report that [`inspect`] returns.
 #[derive(Debug)]

@@ -10,12 +10,11 @@ mod inspect;
 mod probe;
 mod restore;
 
-use std::env;
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{env, thread};
 
 use anyhow::Context;
 use clap::error::ErrorKind;

@@ -21,9 +21,8 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::ops::Bound;
-use std::slice;
 use std::sync::Arc;
-use std::vec;
+use std::{slice, vec};
 
 use smallvec::SmallVec;
 

@@ -7,8 +7,7 @@ use bytes::Bytes;
 use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, KeyRange, RangeEnd};
 use kvstore_core::types::mebibytes;
-use kvstore_core::wire::client::quota;
-use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, FollowStage};
+use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, FollowStage, quota};
 use kvstore_support::terminal::{chain_with_hint, ignore_broken_pipe, stdout, write_table};
 
 use super::follower::check_destination;

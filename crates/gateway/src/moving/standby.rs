@@ -1,9 +1,8 @@
 //! `--standby`: a gateway that is started before the switch, and takes over an address of etcd after it.
 
-use std::io;
 use std::net::SocketAddr;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, Options};

@@ -1,8 +1,7 @@
 //! The `generate` subcommand of every program, which writes its man pages and shell completions.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use anyhow::anyhow;
 use clap::{Args, Command, ValueHint};

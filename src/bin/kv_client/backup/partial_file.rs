@@ -1,10 +1,8 @@
 //! Removes an unfinished file if a signal kills the process.
 
-use std::fs;
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread;
+use std::{fs, io, thread};
 
 use kvstore_support::process::ignores_signal;
 use kvstore_support::terminal::pid_one;

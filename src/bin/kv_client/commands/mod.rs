@@ -22,18 +22,14 @@ use kvstore_core::wire::client::{
 use kvstore_storage::BackupError;
 use kvstore_support::terminal::{ProgressReporter, ignore_broken_pipe, print_error, stdin, with_hint};
 
-use crate::Failure;
 use crate::arguments::coordination::PutLease;
 use crate::arguments::{
     Arguments, Cas, ClientCommand, MemberCommand, Scan, SessionCommand, bytes, parse_client_id,
 };
 use crate::backup::{self, Target, retention};
-use crate::bench;
-use crate::goal;
-use crate::members;
 use crate::output::Output;
 use crate::status::ClusterStatus;
-use crate::view;
+use crate::{Failure, bench, goal, members, view};
 
 /// The exit status for a negative result, such as a missing key or a mismatch.
 const NO: u8 = 1;

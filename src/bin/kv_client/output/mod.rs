@@ -18,11 +18,10 @@ use kvstore_core::wire::entry::SnapshotId;
 use kvstore_support::terminal::{print_error, shell_word, stderr, stdout, write_table};
 use serde_json::{Map, Value, json};
 
-use crate::Failure;
 use crate::backup::Summary;
 use crate::backup::retention::Rotation;
-use crate::members;
 use crate::status::ClusterStatus;
+use crate::{Failure, members};
 
 pub(crate) type Object = Map<String, Value>;
 

@@ -15,11 +15,10 @@ use prost::encoding::message;
 
 use crate::api::{Code, Method, Request, Response, Status};
 use crate::call::{CallHead, Encoding, SharedResponse};
-use crate::server::Certified;
 use crate::server::limits::{MAX_MESSAGE_BYTES, MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS};
 use crate::server::pieces::Pieces;
 use crate::server::protocol::Shared;
-use crate::server::{access, routes};
+use crate::server::{Certified, access, routes};
 
 /// The length of a message's prefix: one byte that says whether it is compressed, and four for its length.
 pub(super) const PREFIX_BYTES: usize = 5;
