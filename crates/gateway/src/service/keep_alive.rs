@@ -10,7 +10,7 @@ use kvstore_client::{Error, LeaseId, StoreError};
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::lane::Lane;
-use super::{DEFAULT_TIMEOUT, convert, lease, timeout_status};
+use super::{DEFAULT_TIMEOUT, Turn, convert, lease, timeout_status};
 use crate::api::{LeaseKeepAliveResponse, Request, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
 use crate::shares::{Limit, Limits, Permit, Quota};
@@ -77,29 +77,22 @@ impl KeepAlives {
     }
 
     /// Handles an input of a keep-alive stream.
-    pub(super) fn on_input(
-        &mut self,
-        now: Instant,
-        key: CallKey,
-        input: Input,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-    ) {
+    pub(super) fn on_input(&mut self, key: CallKey, input: Input, turn: &mut Turn) {
         match (input, self.streams.get_mut(&key)) {
-            (Input::Opened(head), _) if head.requires_leader && cluster.is_leaderless(now) => {
-                return out.finish(key, Err(Status::NO_LEADER));
+            (Input::Opened(head), _) if head.requires_leader && turn.cluster.is_leaderless(turn.now) => {
+                return turn.out.finish(key, Err(Status::NO_LEADER));
             }
-            (Input::Opened(head), _) => return self.open(key, head, out),
+            (Input::Opened(head), _) => return self.open(key, head, turn.out),
             (Input::Request(Request::LeaseKeepAlive(request)), Some(stream)) => {
-                stream.waiting.push_back((LeaseId(request.id), now + DEFAULT_TIMEOUT));
+                stream.waiting.push_back((LeaseId(request.id), turn.now + DEFAULT_TIMEOUT));
                 self.enqueue(key);
             }
             (Input::RequestsEnded, Some(stream)) => stream.has_more_requests = false,
             (Input::Writable, Some(stream)) => stream.unread = 0,
-            (Input::Cancelled, Some(_)) => return self.remove(key, cluster),
+            (Input::Cancelled, Some(_)) => return self.remove(key, turn.cluster),
             (Input::Request(_), _) | (_, None) => return,
         }
-        self.respond(key, out);
+        self.respond(key, turn.out);
     }
 
     fn open(&mut self, key: CallKey, head: CallHead, out: &mut dyn Output) {
@@ -155,14 +148,7 @@ impl KeepAlives {
     }
 
     /// Handles the result of the driver's call `id`. Does nothing if that is not a running renewal.
-    pub(super) fn on_finished(
-        &mut self,
-        now: Instant,
-        id: RequestId,
-        result: Result<Completion, Error>,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-    ) {
+    pub(super) fn on_finished(&mut self, id: RequestId, result: Result<Completion, Error>, turn: &mut Turn) {
         let Some(key) = self.running.remove(&id) else { return };
         let stream = self.streams.get_mut(&key).expect("a stream with a running renewal is open");
         self.lane.remove_started(stream.head.caller, 0);
@@ -172,18 +158,19 @@ impl KeepAlives {
                 _ => None,
             })
             .expect("`running` lists only running renewals");
-        let (revision, ttl) = match result.inspect(|reply| cluster.on_success(now, started, reply)) {
+        let (revision, ttl) = match result.inspect(|reply| turn.cluster.on_success(turn.now, started, reply))
+        {
             Ok(Completion { value: ResponseBody::LeaseRenewed { ttl_ms }, revision, .. }) => {
                 (revision, lease::ttl_seconds(ttl_ms))
             }
             // An unknown lease is not an error, which would end the renewals of the stream's other leases.
-            Err(Error::Store(StoreError::LeaseNotFound(_))) => (cluster.revision(), 0),
-            Ok(_) => return self.end(key, convert::unexpected_response(), cluster, out),
-            Err(error) => return self.end(key, convert::status(&error), cluster, out),
+            Err(Error::Store(StoreError::LeaseNotFound(_))) => (turn.cluster.revision(), 0),
+            Ok(_) => return self.end(key, convert::unexpected_response(), turn),
+            Err(error) => return self.end(key, convert::status(&error), turn),
         };
         *renewal =
-            Renewal::Done(LeaseKeepAliveResponse { header: cluster.header(revision), id: lease.0, ttl });
-        self.respond(key, out);
+            Renewal::Done(LeaseKeepAliveResponse { header: turn.cluster.header(revision), id: lease.0, ttl });
+        self.respond(key, turn.out);
     }
 
     /// Sends the responses that are next in order. Then pauses, resumes or finishes the stream, as needed.
@@ -207,29 +194,29 @@ impl KeepAlives {
     }
 
     /// Ends the streams with a deadline that has passed, and those that require a leader if there is none.
-    pub(super) fn expire(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
-        let is_leaderless = cluster.is_leaderless(now);
+    pub(super) fn expire(&mut self, turn: &mut Turn) {
+        let is_leaderless = turn.cluster.is_leaderless(turn.now);
         let has_failed = |stream: &Stream| {
             let oldest_waiting = stream.waiting.front().map(|(_, deadline)| *deadline);
             stream.head.requires_leader && is_leaderless
-                || stream.head.deadline.into_iter().chain(oldest_waiting).any(|deadline| deadline <= now)
+                || stream.head.deadline.into_iter().chain(oldest_waiting).any(|deadline| deadline <= turn.now)
         };
         let failed = self.streams.iter().filter(|(_, stream)| has_failed(stream)).map(|(key, _)| *key);
         for key in failed.collect::<Vec<_>>() {
-            self.end(key, timeout_status(is_leaderless), cluster, out);
+            self.end(key, timeout_status(is_leaderless), turn);
         }
     }
 
     /// Ends every stream with `status`.
-    pub(super) fn end_all(&mut self, status: &Status, cluster: &mut Cluster, out: &mut dyn Output) {
+    pub(super) fn end_all(&mut self, status: &Status, turn: &mut Turn) {
         while let Some((&key, _)) = self.streams.first_key_value() {
-            self.end(key, status.clone(), cluster, out);
+            self.end(key, status.clone(), turn);
         }
     }
 
-    fn end(&mut self, key: CallKey, status: Status, cluster: &mut Cluster, out: &mut dyn Output) {
-        self.remove(key, cluster);
-        out.finish(key, Err(status));
+    fn end(&mut self, key: CallKey, status: Status, turn: &mut Turn) {
+        self.remove(key, turn.cluster);
+        turn.out.finish(key, Err(status));
     }
 
     /// Forgets a stream, and stops retrying its renewals.

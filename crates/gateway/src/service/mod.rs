@@ -183,11 +183,12 @@ impl Service {
             _ if self.snapshots.contains(call) => Part::Snapshots,
             _ => Part::Watches,
         };
+        let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         match part {
             Part::Health => self.health.on_input(call, input, out),
-            Part::Unary => self.unary.on_input(now, call, input, &mut self.cluster, out),
-            Part::KeepAlives => self.keep_alives.on_input(now, call, input, &mut self.cluster, out),
-            Part::Snapshots => self.snapshots.on_input(now, call, input, &mut self.cluster, out),
+            Part::Unary => self.unary.on_input(call, input, turn),
+            Part::KeepAlives => self.keep_alives.on_input(call, input, turn),
+            Part::Snapshots => self.snapshots.on_input(call, input, turn),
             Part::Watches => self.watches.on_input(call, input, &mut self.cluster, out),
             Part::Locks => {
                 _ = self
@@ -213,10 +214,11 @@ impl Service {
     /// without an event or input.
     pub fn turn(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
         if self.next_expiry <= now {
-            self.unary.expire(now, &mut self.cluster, &mut self.locks.intercept(now, out));
+            let intercept = &mut self.locks.intercept(now, out);
+            self.unary.expire(&mut Turn { now, cluster: &mut self.cluster, out: intercept });
             self.with_locks(now, out, |locks, steps, out| locks.expire(now, steps, out));
-            self.keep_alives.expire(now, &mut self.cluster, out);
-            self.snapshots.expire(now, &mut self.cluster, out);
+            self.keep_alives.expire(&mut Turn { now, cluster: &mut self.cluster, out });
+            self.snapshots.expire(&mut Turn { now, cluster: &mut self.cluster, out });
             self.next_expiry = now + EXPIRY_INTERVAL;
         }
         self.cluster.start_probe(now);
@@ -255,19 +257,14 @@ impl Service {
                     format!("no node of cluster {old} responds, and {address} is now in cluster {new}");
                 self.follow_new_cluster(now, &both, out);
             } else if self.unary.has_started(id) {
-                self.unary.on_finished(
-                    now,
-                    id,
-                    result,
-                    &mut self.cluster,
-                    &mut self.locks.intercept(now, out),
-                );
+                let out = &mut self.locks.intercept(now, out);
+                self.unary.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
             } else if let Some(call) = self.snapshots.owner(id) {
-                self.snapshots.on_finished(now, call, result, &mut self.cluster, out);
+                self.snapshots.on_finished(call, result, &mut Turn { now, cluster: &mut self.cluster, out });
             } else if let Some(probe) = self.cluster.probe(id) {
                 self.cluster.on_probed(now, probe, &result);
             } else {
-                self.keep_alives.on_finished(now, id, result, &mut self.cluster, out);
+                self.keep_alives.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
             }
         }
     }
@@ -277,17 +274,17 @@ impl Service {
     fn follow_new_cluster(&mut self, now: Instant, both: &str, out: &mut dyn Output) {
         log::warn!("the cluster was replaced ({both}); ending all calls and connecting to the new one");
         self.with_locks(now, out, |locks, _, out| locks.end_all(now, &convert::CLUSTER_REPLACED, out));
-        self.unary.end_all(&convert::CLUSTER_REPLACED, &mut self.cluster, out);
-        self.end_streams(convert::CLUSTER_REPLACED, out);
+        self.unary.end_all(&convert::CLUSTER_REPLACED, &mut Turn { now, cluster: &mut self.cluster, out });
+        self.end_streams(now, convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
         let drivers = connect(&self.config, &self.registration, self.generation, &mut self.rng);
         self.cluster = Cluster::new(drivers.expect("the first drivers accepted these endpoints"), now);
         self.watches = Watches::new(now, &self.config);
     }
 
-    fn end_streams(&mut self, status: Status, out: &mut dyn Output) {
-        self.keep_alives.end_all(&status, &mut self.cluster, out);
-        self.snapshots.end_all(&status, &mut self.cluster, out);
+    fn end_streams(&mut self, now: Instant, status: Status, out: &mut dyn Output) {
+        self.keep_alives.end_all(&status, &mut Turn { now, cluster: &mut self.cluster, out });
+        self.snapshots.end_all(&status, &mut Turn { now, cluster: &mut self.cluster, out });
         self.watches.end_all(status, &mut self.cluster, out);
     }
 
@@ -297,7 +294,7 @@ impl Service {
         self.is_shutting_down = true;
         self.with_locks(now, out, |locks, steps, out| locks.shut_down(now, steps, out));
         self.health.shut_down(out);
-        self.end_streams(Status::STOPPED, out);
+        self.end_streams(now, Status::STOPPED, out);
     }
 
     /// Returns whether no call is open, and no waiter is still leaving its queue.
@@ -340,6 +337,13 @@ impl Service {
             quota_bytes: self.cluster.quota().quota_bytes,
         }
     }
+}
+
+/// The current time and the two sides of the service, which a part needs to advance its calls.
+struct Turn<'a> {
+    now: Instant,
+    cluster: &'a mut Cluster,
+    out: &'a mut dyn Output,
 }
 
 /// The part of the [`Service`] that owns a call.

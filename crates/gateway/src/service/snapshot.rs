@@ -12,9 +12,9 @@ use kvstore_core::wire::client::ETCD_CHECKSUM_BYTES;
 use kvstore_support::terminal::with_hint;
 
 use super::cluster::{Cluster, NodeRequest, RequestId};
-use super::{DEFAULT_TIMEOUT, convert, timeout_status};
+use super::{DEFAULT_TIMEOUT, Turn, convert, timeout_status};
 use crate::api::{Code, SnapshotResponse, Status};
-use crate::call::{CallHead, CallKey, Input, Output};
+use crate::call::{CallHead, CallKey, Input};
 use crate::shares::{Limit, Limits, Permit, Quota};
 
 /// How long a node may take for one chunk. Before the first, it reads all pairs.
@@ -69,17 +69,10 @@ impl Snapshots {
     }
 
     /// Handles an input of a download.
-    pub(super) fn on_input(
-        &mut self,
-        now: Instant,
-        key: CallKey,
-        input: Input,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-    ) {
+    pub(super) fn on_input(&mut self, key: CallKey, input: Input, turn: &mut Turn) {
         match (input, self.downloads.get_mut(&key)) {
             (Input::Opened(head), _) => {
-                let waiting = Waiting::Caller(now);
+                let waiting = Waiting::Caller(turn.now);
                 let download = Download {
                     head,
                     permit: None,
@@ -93,17 +86,19 @@ impl Snapshots {
             // The request has no fields, so a JSON call may omit it.
             (Input::Request(_) | Input::RequestsEnded, Some(download @ Download { permit: None, .. })) => {
                 match self.quota.take(download.head.caller, 1) {
-                    Ok(permit) => (download.permit, download.waiting) = (Some(permit), Waiting::Turn(now)),
-                    Err(status) => self.end(now, key, Err(status), cluster, out),
+                    Ok(permit) => {
+                        (download.permit, download.waiting) = (Some(permit), Waiting::Turn(turn.now))
+                    }
+                    Err(status) => self.end(key, Err(status), turn),
                 }
             }
             (
                 Input::Writable,
                 Some(download @ Download { export: Some(_), waiting: Waiting::Caller(_), .. }),
             ) => {
-                download.waiting = Waiting::Turn(now);
+                download.waiting = Waiting::Turn(turn.now);
             }
-            (Input::Cancelled, Some(_)) => self.release(now, key, cluster),
+            (Input::Cancelled, Some(_)) => self.release(turn.now, key, turn.cluster),
             _ => {}
         }
     }
@@ -132,41 +127,34 @@ impl Snapshots {
     }
 
     /// Handles the result of the request that `key` waits for.
-    pub(super) fn on_finished(
-        &mut self,
-        now: Instant,
-        key: CallKey,
-        result: Result<Completion, Error>,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-    ) {
+    pub(super) fn on_finished(&mut self, key: CallKey, result: Result<Completion, Error>, turn: &mut Turn) {
         let download = self.downloads.get_mut(&key).expect("the call is waiting");
-        download.waiting = Waiting::Caller(now);
+        download.waiting = Waiting::Caller(turn.now);
         let (remaining_bytes, blob) = match result.map(|reply| reply.value) {
             Ok(ResponseBody::ExportChunk { export, remaining_bytes, chunk }) => {
                 download.export = Some(export);
                 (remaining_bytes, chunk)
             }
-            Ok(_) => return self.end(now, key, Err(convert::unexpected_response()), cluster, out),
+            Ok(_) => return self.end(key, Err(convert::unexpected_response()), turn),
             Err(error) => {
                 let status = download.failure(&error);
-                return self.end(now, key, Err(status), cluster, out);
+                return self.end(key, Err(status), turn);
             }
         };
         if download.is_abandoned {
-            return self.release(now, key, cluster);
+            return self.release(turn.now, key, turn.cluster);
         }
         download.sent_bytes += blob.len() as u64;
         // As in etcd, the count omits the checksum, which is the last response.
         let response =
             SnapshotResponse { remaining_bytes: remaining_bytes.saturating_sub(ETCD_CHECKSUM_BYTES), blob };
-        out.send(key, response.into());
+        turn.out.send(key, response.into());
         if remaining_bytes == 0 {
             // Nothing waits for the response. If the request is lost, the last backup only appears older than it is.
-            download.request(now, DEFAULT_TIMEOUT, RequestBody::RecordBackup, cluster);
-            self.end(now, key, Ok(()), cluster, out);
-        } else if out.has_capacity(key) {
-            download.waiting = Waiting::Turn(now);
+            download.request(turn.now, DEFAULT_TIMEOUT, RequestBody::RecordBackup, turn.cluster);
+            self.end(key, Ok(()), turn);
+        } else if turn.out.has_capacity(key) {
+            download.waiting = Waiting::Turn(turn.now);
         }
     }
 
@@ -188,48 +176,41 @@ impl Snapshots {
     }
 
     /// Ends the calls whose deadline has passed, whose caller has stalled, or that cannot begin without a leader.
-    pub(super) fn expire(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
-        let is_leaderless = cluster.is_leaderless(now);
+    pub(super) fn expire(&mut self, turn: &mut Turn) {
+        let is_leaderless = turn.cluster.is_leaderless(turn.now);
         let failure = |download: &Download| match download.waiting {
             _ if download.is_abandoned => None,
-            _ if download.head.deadline.is_some_and(|deadline| deadline <= now) => {
+            _ if download.head.deadline.is_some_and(|deadline| deadline <= turn.now) => {
                 Some(timeout_status(is_leaderless))
             }
-            Waiting::Caller(since) if since + MAX_STALL <= now => {
+            Waiting::Caller(since) if since + MAX_STALL <= turn.now => {
                 let message = format!("kv_gateway: the snapshot was not read for {} s", MAX_STALL.as_secs());
                 Some(Status::new(Code::DEADLINE_EXCEEDED, message))
             }
-            Waiting::Turn(since) if !cluster.is_identified() && since + DEFAULT_TIMEOUT <= now => {
+            Waiting::Turn(since) if !turn.cluster.is_identified() && since + DEFAULT_TIMEOUT <= turn.now => {
                 Some(Status::NO_LEADER)
             }
             _ => None,
         };
         let failed = self.downloads.iter().filter_map(|(key, download)| Some((*key, failure(download)?)));
         for (key, status) in failed.collect::<Vec<_>>() {
-            self.end(now, key, Err(status), cluster, out);
+            self.end(key, Err(status), turn);
         }
     }
 
     /// Ends every call with `status`, without waiting for the nodes.
-    pub(super) fn end_all(&mut self, status: &Status, cluster: &mut Cluster, out: &mut dyn Output) {
+    pub(super) fn end_all(&mut self, status: &Status, turn: &mut Turn) {
         for (key, download) in std::mem::take(&mut self.downloads) {
             if let Waiting::Node(id) = download.waiting {
-                cluster.cancel(id);
+                turn.cluster.cancel(id);
             }
-            out.finish(key, Err(status.clone()));
+            turn.out.finish(key, Err(status.clone()));
         }
     }
 
-    fn end(
-        &mut self,
-        now: Instant,
-        key: CallKey,
-        result: Result<(), Status>,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-    ) {
-        self.release(now, key, cluster);
-        out.finish(key, result);
+    fn end(&mut self, key: CallKey, result: Result<(), Status>, turn: &mut Turn) {
+        self.release(turn.now, key, turn.cluster);
+        turn.out.finish(key, result);
     }
 
     /// Forgets a download and releases its export, or does so once the node has responded.

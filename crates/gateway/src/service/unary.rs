@@ -42,7 +42,7 @@ use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::cost::Cost;
 use super::handler::Handler;
 use super::lane::Lane;
-use super::{DEFAULT_TIMEOUT, ServiceConfig, convert, timeout_status};
+use super::{DEFAULT_TIMEOUT, ServiceConfig, Turn, convert, timeout_status};
 use crate::api::Status;
 use crate::call::{CallHead, CallKey, Input, Output};
 use crate::shares::{Limit, Permit, Quota};
@@ -211,40 +211,33 @@ impl UnaryCalls {
     }
 
     /// Handles an input of a unary call.
-    pub(super) fn on_input(
-        &mut self,
-        now: Instant,
-        key: CallKey,
-        input: Input,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-    ) {
+    pub(super) fn on_input(&mut self, key: CallKey, input: Input, turn: &mut Turn) {
         match input {
             // Calls without a request are limited by the transport. If they counted here, a caller could fill
             // the limit without sending anything.
             Input::Opened(head) => {
-                let deadline = deadline(&head, now);
+                let deadline = deadline(&head, turn.now);
                 self.opened.insert(key, (head, deadline));
             }
             Input::Request(request) => {
                 let Some((head, _)) = self.opened.remove(&key) else { return };
-                let is_leaderless = cluster.is_leaderless(now);
+                let is_leaderless = turn.cluster.is_leaderless(turn.now);
                 let cost = Cost::of(&request);
                 if let Err(status) = Handler::new(request, head.caller, self.max_txn_ops)
-                    .and_then(|handler| self.accept(now, key, head, handler, cost, is_leaderless))
+                    .and_then(|handler| self.accept(turn.now, key, head, handler, cost, is_leaderless))
                 {
-                    out.finish(key, Err(status));
+                    turn.out.finish(key, Err(status));
                 }
             }
             Input::Writable => {
                 if self.calls.get(&key).is_some_and(|call| matches!(call.stage, Stage::Blocked(_))) {
                     let mut call = self.take(key);
-                    call.deadline = deadline(&call.head, now);
+                    call.deadline = deadline(&call.head, turn.now);
                     self.enqueue(key, call);
                 }
             }
             Input::RequestsEnded => {}
-            Input::Cancelled => self.remove(key, cluster),
+            Input::Cancelled => self.remove(key, turn.cluster),
         }
     }
 
@@ -332,14 +325,7 @@ impl UnaryCalls {
     }
 
     /// Handles the result of the request `id`, for which [`has_started`](Self::has_started) must hold.
-    pub(super) fn on_finished(
-        &mut self,
-        now: Instant,
-        id: RequestId,
-        result: Result<Completion, Error>,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-    ) {
+    pub(super) fn on_finished(&mut self, id: RequestId, result: Result<Completion, Error>, turn: &mut Turn) {
         let key = self.started[&id];
         let mut call = self.take(key);
         let Stage::Started(started) = call.stage else { unreachable!("`started` lists only started calls") };
@@ -349,7 +335,7 @@ impl UnaryCalls {
         call.class = call.own_class.take().unwrap_or(call.class);
         match &result {
             Ok(reply) => {
-                cluster.on_success(now, started, reply);
+                turn.cluster.on_success(turn.now, started, reply);
                 let result_bytes = reply.value.payload_bytes();
                 let is_large_read = call.handler.assembled_bytes() + result_bytes
                     > SMALL_RESULT_BYTES as usize
@@ -358,46 +344,41 @@ impl UnaryCalls {
                     call.class = Class::LargeRead;
                 }
                 self.lanes[call.class as usize].on_result(result_bytes);
-                if is_large_read && !out.has_capacity(key) {
-                    return self.block(now, key, call);
+                if is_large_read && !turn.out.has_capacity(key) {
+                    return self.block(turn.now, key, call);
                 }
             }
             Err(Error::Store(StoreError::ResultTooLarge)) if call.class.is_small_read() => {
                 call.class = Class::LargeRead;
                 return self.enqueue(key, call);
             }
-            Err(error) if error.is_transient() && call.may_fall_back() && now < call.deadline => {
+            Err(error) if error.is_transient() && call.may_fall_back() && turn.now < call.deadline => {
                 call.is_stale = !call.is_stale;
                 return self.enqueue(key, call);
             }
             Err(_) => {}
         }
-        match call.handler.on_result(result, cluster, &self.advertise) {
-            Ok(Some(response)) => out.respond(key, response, call.result_permit),
+        match call.handler.on_result(result, turn.cluster, &self.advertise) {
+            Ok(Some(response)) => turn.out.respond(key, response, call.result_permit),
             Ok(None) => {
                 if let Some(part) = call.handler.take_part() {
-                    out.send(key, part);
+                    turn.out.send(key, part);
                     // However small this page was, the next one must wait for capacity.
                     call.class = Class::LargeRead;
                 }
-                if let Err(status) = self.reserve_result(&mut call, cluster, out) {
-                    return out.finish(key, Err(call.handler.failure(status)));
+                if let Err(status) = self.reserve_result(&mut call, turn) {
+                    return turn.out.finish(key, Err(call.handler.failure(status)));
                 }
-                call.deadline = deadline(&call.head, now);
+                call.deadline = deadline(&call.head, turn.now);
                 self.enqueue(key, call);
             }
-            Err(status) => out.finish(key, Err(status)),
+            Err(status) => turn.out.finish(key, Err(status)),
         }
     }
 
     /// Counts the pages that `call` holds towards its caller's share. A write that has been applied cannot be repeated,
     /// so the reads that hold the most fail before it does.
-    fn reserve_result(
-        &mut self,
-        call: &mut Call,
-        cluster: &mut Cluster,
-        out: &mut dyn Output,
-    ) -> Result<(), Status> {
+    fn reserve_result(&mut self, call: &mut Call, turn: &mut Turn) -> Result<(), Status> {
         while let Err(status) =
             self.result_quota.resize(&mut call.result_permit, call.handler.assembled_bytes())
         {
@@ -406,7 +387,7 @@ impl UnaryCalls {
             }
             let reads = self.calls.iter().filter(|(_, other)| !other.handler.is_applied());
             match reads.map(|(key, read)| (read.handler.assembled_bytes(), *key)).max() {
-                Some((1.., key)) => self.fail(key, status, cluster, out),
+                Some((1.., key)) => self.fail(key, status, turn),
                 _ => return Err(status),
             }
         }
@@ -414,52 +395,52 @@ impl UnaryCalls {
     }
 
     /// Fails the calls whose deadline has passed, and those that require a leader if there is none.
-    pub(super) fn expire(&mut self, now: Instant, cluster: &mut Cluster, out: &mut dyn Output) {
-        for (key, _) in self.opened.extract_if(.., |_, (_, deadline)| *deadline <= now) {
-            out.finish(key, Err(Status::TIMED_OUT));
+    pub(super) fn expire(&mut self, turn: &mut Turn) {
+        for (key, _) in self.opened.extract_if(.., |_, (_, deadline)| *deadline <= turn.now) {
+            turn.out.finish(key, Err(Status::TIMED_OUT));
         }
         for (key, call) in &mut self.calls {
             if matches!(call.stage, Stage::Blocked(_))
-                && (out.is_reading(*key) || call.handler.is_streamed() && out.is_full(*key))
+                && (turn.out.is_reading(*key) || call.handler.is_streamed() && turn.out.is_full(*key))
             {
-                (call.stage, call.deadline) = (Stage::Blocked(now), deadline(&call.head, now));
+                (call.stage, call.deadline) = (Stage::Blocked(turn.now), deadline(&call.head, turn.now));
             }
         }
-        let is_leaderless = cluster.is_leaderless(now);
+        let is_leaderless = turn.cluster.is_leaderless(turn.now);
         let failure = |call: &Call| match (call.stage, call.head.requires_leader && is_leaderless) {
             // A caller may take "no leader" to mean that its write was not applied.
             (Stage::Started(_), true) if call.handler.has_effect() => Some(Status::TIMED_OUT),
             (_, true) => Some(Status::NO_LEADER),
             // The driver ends a started request by its deadline, and knows what delayed it.
             (Stage::Started(_), false) => None,
-            (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= now => Some(Status::TIMED_OUT),
+            (Stage::Blocked(since), false) if since + BLOCKED_TIMEOUT <= turn.now => Some(Status::TIMED_OUT),
             (Stage::Blocked(_), false) if call.handler.is_streamed() => {
-                call.head.deadline.is_some_and(|deadline| deadline <= now).then_some(Status::TIMED_OUT)
+                call.head.deadline.is_some_and(|deadline| deadline <= turn.now).then_some(Status::TIMED_OUT)
             }
-            (_, false) => (call.deadline <= now).then(|| timeout_status(is_leaderless)),
+            (_, false) => (call.deadline <= turn.now).then(|| timeout_status(is_leaderless)),
         };
         let failed: Vec<_> =
             self.calls.iter().filter_map(|(key, call)| Some((*key, failure(call)?))).collect();
         for (key, status) in failed {
-            self.fail(key, status, cluster, out);
+            self.fail(key, status, turn);
         }
     }
 
     /// Ends every call with `status`.
-    pub(super) fn end_all(&mut self, status: &Status, cluster: &mut Cluster, out: &mut dyn Output) {
+    pub(super) fn end_all(&mut self, status: &Status, turn: &mut Turn) {
         for key in self.opened.keys().chain(self.calls.keys()).copied().collect::<Vec<_>>() {
-            self.fail(key, status.clone(), cluster, out);
+            self.fail(key, status.clone(), turn);
         }
     }
 
     /// Ends an open call with the [failure](Handler::failure) for `status`.
-    fn fail(&mut self, key: CallKey, status: Status, cluster: &mut Cluster, out: &mut dyn Output) {
+    fn fail(&mut self, key: CallKey, status: Status, turn: &mut Turn) {
         let status = match self.calls.get(&key) {
             Some(call) => call.handler.failure(status),
             None => status,
         };
-        self.remove(key, cluster);
-        out.finish(key, Err(status));
+        self.remove(key, turn.cluster);
+        turn.out.finish(key, Err(status));
     }
 
     /// Forgets a call, and stops retrying its request.

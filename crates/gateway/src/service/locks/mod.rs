@@ -16,6 +16,7 @@ use bytes::Bytes;
 use kvstore_client::nonblocking::Instant;
 
 use self::recipe::{Next, Recipe};
+use super::Turn;
 use super::cluster::Cluster;
 use super::unary::UnaryCalls;
 use super::watch::Watches;
@@ -243,7 +244,7 @@ impl Steps<'_> {
     fn pass(&mut self, now: Instant, key: CallKey, is_watch: bool, input: Input, out: &mut dyn Output) {
         match is_watch {
             true => self.watches.on_input(key, input, self.cluster, out),
-            false => self.unary.on_input(now, key, input, self.cluster, out),
+            false => self.unary.on_input(key, input, &mut Turn { now, cluster: self.cluster, out }),
         }
     }
 
