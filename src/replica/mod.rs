@@ -185,15 +185,9 @@ impl<D: Disk> Replica<D> {
         let budget = Budget::for_memory(options.memory_bytes);
         let space =
             Space::new(options.fsync, storage.segment_bytes(), options.memory_bytes, options.max_data_bytes);
+        let Recovered { hard_state, entries, join_record, peers, .. } = recovered;
         Ok(Self {
-            raft: Raft::recover(
-                config,
-                recovered.hard_state,
-                snapshot,
-                storage.term_starts(),
-                recovered.entries,
-                now,
-            ),
+            raft: Raft::recover(config, hard_state, snapshot, storage.term_starts(), entries, now),
             state,
             storage,
             requests: Requests::new(&budget),
@@ -203,13 +197,7 @@ impl<D: Disk> Replica<D> {
             retention: Retention::default(),
             defragmentation: Defragmentation::default(),
             watches: Watches::new(options.max_watches),
-            membership: Membership::new(
-                now,
-                local,
-                recovered.join_record,
-                recovered.peers,
-                options.upgrade_after,
-            ),
+            membership: Membership::new(now, local, join_record, peers, options.upgrade_after),
             leadership_transfer: LeadershipTransfers::default(),
             snapshots,
             space,

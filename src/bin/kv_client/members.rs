@@ -102,13 +102,8 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
 /// Prints the members as a table, followed by the leader's summary and the upgrade status.
 pub(crate) fn print(list: &MemberList, out: &mut impl Write) -> io::Result<()> {
     let record = |member: &MemberInfo| {
-        vec![
-            member.record.id.to_string(),
-            member.record.address.clone(),
-            role(member).to_owned(),
-            member.state.clone(),
-            member.version.clone(),
-        ]
+        let MemberInfo { record, state, version, .. } = member.clone();
+        vec![record.id.to_string(), record.address, role(member).to_owned(), state, version]
     };
     write_table(out, &["ID", "ADDRESS", "ROLE", "STATE", "VERSION"], list.members.iter().map(record))?;
     writeln!(out, "{}", list.summary)?;

@@ -69,11 +69,8 @@ impl<'a> ClusterStatus<'a> {
         }
         for NodeStatus { id, disk, security, .. } in self.statuses() {
             if !disk.fsync {
-                writeln!(
-                    out,
-                    "WARNING: node {id} runs with --unsafe-no-fsync: a power failure can lose its \
-                     writes"
-                )?;
+                let risk = "a power failure can lose its writes";
+                writeln!(out, "WARNING: node {id} runs with --unsafe-no-fsync: {risk}")?;
             }
             if security.insecure {
                 let risk = "any client that can reach it may read and write everything";

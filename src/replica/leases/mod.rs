@@ -138,11 +138,8 @@ impl LeaseKeeper {
             return None;
         }
         let interval = log.last_timestamp().since(started) / TENURE_DIVISOR;
-        Some(
-            expiry.min(
-                log.last_timestamp().plus(interval.clamp(MIN_TIMESTAMP_INTERVAL, MAX_TIMESTAMP_INTERVAL)),
-            ),
-        )
+        let interval = interval.clamp(MIN_TIMESTAMP_INTERVAL, MAX_TIMESTAMP_INTERVAL);
+        Some(expiry.min(log.last_timestamp().plus(interval)))
     }
 
     /// Returns the responses to the renewals in the entry that was just applied, if this node proposed it.

@@ -13,7 +13,7 @@ use kvstore_core::wire::peer::PeerStatus;
 
 /// What this node has learned about the members over its peer connections. This does not determine who is a
 /// member; only the configuration does.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Members {
     /// The addresses of this node and of connected members. A member's address is empty unless this node has
     /// reached the member at the address that it advertises.
@@ -53,9 +53,7 @@ impl Members {
         let seen = high_water_mark.into_iter().map(|(id, high_water_mark)| {
             (id, MemberSighting { high_water_mark, ..MemberSighting::default() })
         });
-        let seen = seen.collect();
-        let (reported, linked) = (BTreeMap::new(), BTreeMap::new());
-        Self { addresses, seen, notices: reported, linked, links_version: 0, progress_version: 0 }
+        Self { addresses, seen: seen.collect(), ..Self::default() }
     }
 
     /// Records a new link to `peer`, and notes in the peer's high-water mark that it has reached boot number

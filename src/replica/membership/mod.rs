@@ -227,11 +227,8 @@ impl Membership {
     /// Returns the high-water mark of `member`: the highest boot number and log index that it is known to
     /// have reached.
     pub(super) fn seen(&self, member: Member) -> HighWaterMark {
-        self.members
-            .high_water_mark()
-            .find(|(id, _)| *id == member)
-            .map(|(_, high_water_mark)| high_water_mark)
-            .unwrap_or_default()
+        let found = self.members.high_water_mark().find(|(id, _)| *id == member);
+        found.map(|(_, high_water_mark)| high_water_mark).unwrap_or_default()
     }
 
     /// Returns the members' high-water marks (furthest known progress) that have risen since the last call,

@@ -175,10 +175,8 @@ impl<F> Sender<F> {
         transfer.ask_at = now + raft.config().election_max;
         raft.on_chunks(to, transfer.in_flight());
         let (term, snapshot) = (raft.term(), transfer.snapshot.id());
-        transport.send(
-            to,
-            &PeerMessage::Raft(Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk })),
-        );
+        let message = Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk });
+        transport.send(to, &PeerMessage::Raft(message));
         Ok(())
     }
 

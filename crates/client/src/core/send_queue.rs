@@ -211,14 +211,8 @@ impl SendQueue {
         self.written += bytes;
         let Self { written, confirmed, confirmed_at, .. } = *self;
         let class = &mut self.classes[class];
-        class.unconfirmed.push_back(Unconfirmed {
-            request: request.id,
-            bytes,
-            at,
-            written,
-            confirmed,
-            confirmed_at,
-        });
+        let sent = Unconfirmed { request: request.id, bytes, at, written, confirmed, confirmed_at };
+        class.unconfirmed.push_back(sent);
         class.unconfirmed_bytes += bytes;
         request
     }

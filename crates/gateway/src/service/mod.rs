@@ -243,7 +243,7 @@ impl Service {
         if self.cluster.is_identified() && can_start || self.cluster.driver.has_watch_requests() {
             return now;
         }
-        if self.unary.len() + self.keep_alives.len() + self.locks.len() + self.snapshots.len() > 0 {
+        if self.has_calls_that_expire() {
             due = due.min(self.next_expiry);
         }
         due.min(self.cluster.next_probe())
@@ -299,12 +299,11 @@ impl Service {
 
     /// Returns whether no call is open, and no waiter is still leaving its queue.
     pub fn is_idle(&self) -> bool {
-        self.unary.len()
-            + self.keep_alives.len()
-            + self.watches.stream_count()
-            + self.locks.len()
-            + self.snapshots.len()
-            == 0
+        !self.has_calls_that_expire() && self.watches.stream_count() == 0
+    }
+
+    fn has_calls_that_expire(&self) -> bool {
+        self.unary.len() + self.keep_alives.len() + self.locks.len() + self.snapshots.len() > 0
     }
 
     /// Closes the client's sessions, which the cluster would otherwise keep for ten minutes. Call it last.
@@ -381,12 +380,8 @@ fn connect(
 ) -> Result<[Driver; 2], Error> {
     let mut driver = |number: usize| {
         let first_token = Token(registration.first_token.0 + number * TOKENS_PER_DRIVER);
-        Driver::with_seed(
-            &config.endpoints,
-            config.tls.clone(),
-            Registration { first_token, ..registration.clone() },
-            rng.next_u64(),
-        )
+        let registration = Registration { first_token, ..registration.clone() };
+        Driver::with_seed(&config.endpoints, config.tls.clone(), registration, rng.next_u64())
     };
     Ok([driver(2 * generation)?, driver(2 * generation + 1)?])
 }

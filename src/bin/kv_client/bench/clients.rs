@@ -121,12 +121,8 @@ impl Clients {
         let registration = Registration { registry: self.registry.clone(), first_token };
         let driver =
             Driver::new(Dispatcher::new(endpoints, rand::random()), self.options.tls.clone(), registration);
-        self.clients.push(BenchClient {
-            driver,
-            requests: BTreeMap::new(),
-            due: Instant::MAX,
-            is_ready: false,
-        });
+        let client = BenchClient { driver, requests: BTreeMap::new(), due: Instant::MAX, is_ready: false };
+        self.clients.push(client);
         index
     }
 

@@ -99,9 +99,8 @@ impl Runner<'_> {
         let keys = if arguments.prefix { KeyRange::prefix(key) } else { KeyRange::key(key) };
         let from = Revision(arguments.from.unwrap_or(0));
         let mut remaining = arguments.count.unwrap_or(u64::MAX);
-        let mut watcher = self
-            .client
-            .watch(keys, WatchOptions::default().with_from(from).with_previous(self.arguments.json))?;
+        let options = WatchOptions::default().with_from(from).with_previous(self.arguments.json);
+        let mut watcher = self.client.watch(keys, options)?;
         let mut contact = Contact::default();
         loop {
             let changes = watcher.next_timeout(CONTACT_CHECK_INTERVAL)?;
@@ -139,8 +138,7 @@ impl Runner<'_> {
                 done(self.output.lease_info(info, &reply))
             }
             LeaseCommand::Revoke { id } => {
-                let reply = self.write(Operation::RevokeLease { id })?;
-                done(self.output.done(&reply))
+                done(self.output.done(&self.write(Operation::RevokeLease { id })?))
             }
             LeaseCommand::Limit { max_leases } => {
                 let reply = self.write(Operation::SetLeaseLimit { max_leases })?;
@@ -207,9 +205,8 @@ impl Runner<'_> {
         max_bytes: Option<u64>,
     ) -> Result<u8, Failure> {
         if let Some(max_age) = max_age {
-            self.write(Operation::SetHistoryAge {
-                max_age_ms: max_age.as_millis().try_into().unwrap_or(u64::MAX),
-            })?;
+            let max_age_ms = max_age.as_millis().try_into().unwrap_or(u64::MAX);
+            self.write(Operation::SetHistoryAge { max_age_ms })?;
         }
         if let Some(max_bytes) = max_bytes {
             self.write(Operation::SetHistoryLimit { max_bytes })?;

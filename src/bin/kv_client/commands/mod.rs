@@ -39,10 +39,8 @@ const NOT_DONE: u8 = 4;
 /// Runs the command in `arguments`, and returns its exit status.
 pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
     if let ClientCommand::Generate(flags) = &arguments.command {
-        return flags
-            .run(Arguments::command())
-            .map(|()| DONE)
-            .map_err(|error| Failure::Place(error.to_string()));
+        flags.run(Arguments::command()).map_err(|error| Failure::Place(error.to_string()))?;
+        return Ok(DONE);
     }
     if matches!(arguments.command, ClientCommand::View) {
         let Options { endpoints, tls, .. } = arguments.options();
@@ -119,13 +117,9 @@ impl Runner<'_> {
                     }
                 }
             }
-            ClientCommand::Transfer { id } => {
-                let reply = self.client.transfer(NodeId(*id))?;
-                done(self.output.done(&reply))
-            }
+            ClientCommand::Transfer { id } => done(self.output.done(&self.client.transfer(NodeId(*id))?)),
             ClientCommand::Session(SessionCommand::List) => {
-                let reply = self.client.sessions()?;
-                done(self.output.sessions(&reply))
+                done(self.output.sessions(&self.client.sessions()?))
             }
             ClientCommand::Session(SessionCommand::Close { id }) => {
                 let client = parse_client_id(&self.arguments.name(id)?)?;
@@ -344,7 +338,7 @@ impl Runner<'_> {
 
     /// Performs a write under `--client-id` and `--seq` if they were given, and otherwise in an ephemeral
     /// session.
-    fn write(&mut self, operation: Operation) -> Result<Reply<Outcome>, Failure> {
+    fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Failure> {
         Ok(match self.arguments.identity()? {
             Some(identity) => self.client.with_write_id(identity).write(operation)?,
             None => self.client.write(operation)?,

@@ -65,11 +65,8 @@ impl ClusterCa {
         let part =
             parts.iter().find(|part| part.label == "CERTIFICATE").context("it contains no certificate")?;
         let certificate = part.parse_x509()?;
-        let cluster = certificate
-            .subject()
-            .iter_organization()
-            .next()
-            .context("its certificate has no cluster name")?;
+        let organization = certificate.subject().iter_organization().next();
+        let cluster = organization.context("its certificate has no cluster name")?;
         Ok(Self {
             cluster: cluster.as_str()?.to_owned(),
             serial: certificate.raw_serial_as_string().replace(':', ""),

@@ -68,10 +68,8 @@ pub(super) fn read(pem: &str) -> anyhow::Result<Vec<IssuedCertificate>> {
                 GeneralName::IPAddress(bytes) => address(bytes),
                 _ => None,
             });
-            found.push(IssuedCertificate {
-                certificate: Certificate::read(&part.contents)?,
-                hosts: hosts.collect(),
-            });
+            let certificate = Certificate::read(&part.contents)?;
+            found.push(IssuedCertificate { certificate, hosts: hosts.collect() });
         }
     }
     Ok(found)

@@ -240,10 +240,10 @@ impl CertsFlags {
         };
         let list = self.dir.join(Revoked::FILE);
         if list.exists() {
+            let list = list.display();
             writeln!(
                 out,
-                "Copy {} into the same directory, or the {server} will accept revoked certificates.",
-                list.display()
+                "Copy {list} into the same directory, or the {server} will accept revoked certificates."
             )?;
         }
         warn_of_end(&ca, out)
@@ -301,13 +301,8 @@ impl CertsFlags {
     ) -> anyhow::Result<()> {
         let made = issued::read(made)?.remove(0);
         let file = self.dir.join(format!("{}.pem", made.name()));
-        writeln!(
-            out,
-            "{} is {done}, valid until {} ({})",
-            file.display(),
-            day(made.certificate.expires),
-            made.permissions()
-        )?;
+        let (expires, permissions) = (day(made.certificate.expires), made.permissions());
+        writeln!(out, "{} is {done}, valid until {expires} ({permissions})", file.display())?;
         for old in before {
             let (permissions, Certificate { expires, serial, .. }) = (old.permissions(), &old.certificate);
             let expires = day(*expires);
@@ -328,13 +323,8 @@ impl CertsFlags {
             () if expires < unix_now() => format!("{}, expired", day(expires)),
             () => day(expires),
         };
-        let own = (ca.expires(), ca.serial());
-        let mut rows = vec![vec![
-            "authority".to_owned(),
-            "signs certificates".to_owned(),
-            state(own.0, own.1),
-            own.1.to_owned(),
-        ]];
+        let (expires, serial) = (state(ca.expires(), ca.serial()), ca.serial().to_owned());
+        let mut rows = vec![vec!["authority".to_owned(), "signs certificates".to_owned(), expires, serial]];
         for issued in folder.issued()? {
             let Certificate { expires, serial, .. } = &issued.certificate;
             rows.push(vec![issued.name(), issued.permissions(), state(*expires, serial), serial.clone()]);

@@ -81,11 +81,8 @@ impl Quest {
             );
             self.blame_the_machine(start, &instead)?;
         }
-        seen(
-            1,
-            "one leader, two followers, connected and replicating",
-            format_args!("node {} leads, after {took} ms", leader + 1),
-        )?;
+        let what = "one leader, two followers, connected and replicating";
+        seen(1, what, format_args!("node {} leads, after {took} ms", leader + 1))?;
         Ok(leader)
     }
 
@@ -154,11 +151,8 @@ impl Quest {
     fn read_all_from_the_follower(&mut self, follower: usize) -> Result<()> {
         self.check_all_keys(follower)?;
         let port = self.cluster.port(follower);
-        seen(
-            6,
-            "all five keys read from the remaining follower",
-            format_args!("node {} answers on its own port {port}", follower + 1),
-        )?;
+        let what = "all five keys read from the remaining follower";
+        seen(6, what, format_args!("node {} answers on its own port {port}", follower + 1))?;
         Ok(())
     }
 
@@ -196,11 +190,8 @@ impl Quest {
         ensure!(!first.cached && again.cached, "cached: first {}, again {}", first.cached, again.cached);
         ensure!(first.revision == again.revision, "revisions {} and {}", first.revision, again.revision);
         ensure!(client.get("once")?.value.as_deref() == Some(b"second"), "the duplicate was applied again");
-        seen(
-            7,
-            "a duplicate write gets the cached result, applied once",
-            format_args!("revision {} both times", first.revision),
-        )?;
+        let what = "a duplicate write gets the cached result, applied once";
+        seen(7, what, format_args!("revision {} both times", first.revision))?;
         Ok(())
     }
 
@@ -214,11 +205,8 @@ impl Quest {
             self.blame_the_machine(since, &moved)?;
         }
         self.check_all_keys(old)?;
-        seen(
-            8,
-            "the old leader returns and steps down to follower",
-            format_args!("node {} restarted, has all keys", old + 1),
-        )?;
+        let what = "the old leader returns and steps down to follower";
+        seen(8, what, format_args!("node {} restarted, has all keys", old + 1))?;
         Ok(())
     }
 
@@ -231,11 +219,8 @@ impl Quest {
         let now = self.cluster.wait_until_whole()?;
         ensure!(now != leader, "the stopped leader became the leader again");
         self.check_all_keys(leader)?;
-        seen(
-            8,
-            "so does one that was stopped and continued",
-            format_args!("node {} after SIGSTOP and SIGCONT", leader + 1),
-        )?;
+        let what = "so does one that was stopped and continued";
+        seen(8, what, format_args!("node {} after SIGSTOP and SIGCONT", leader + 1))?;
         Ok(())
     }
 
@@ -246,11 +231,8 @@ impl Quest {
         let status = self.cluster.wait_for_exit(leader)?;
         ensure!(status.success(), "node {} exited with {status}", leader + 1);
         self.check_all_keys(next)?;
-        seen(
-            3,
-            "on SIGTERM the leader transfers leadership first",
-            format_args!("node {} exit 0, node {} leads", leader + 1, next + 1),
-        )?;
+        let what = "on SIGTERM the leader transfers leadership first";
+        seen(3, what, format_args!("node {} exit 0, node {} leads", leader + 1, next + 1))?;
         Ok(leader)
     }
 
@@ -258,11 +240,8 @@ impl Quest {
         self.cluster.start(terminated)?;
         let leader = self.cluster.wait_until_whole()?;
         let (first, second) = survive_leader_kill(&mut self.cluster, leader)?;
-        seen(
-            9,
-            "a lock is held and a watch runs while the leader is killed",
-            format_args!("all {WRITES} events; token {first}, then {second}"),
-        )?;
+        let what = "a lock is held and a watch runs while the leader is killed";
+        seen(9, what, format_args!("all {WRITES} events; token {first}, then {second}"))?;
         Ok(())
     }
 

@@ -35,19 +35,14 @@ impl Batch {
     /// Returns one response without a header, or several fragments if the batch is too large and `may_fragment`.
     pub(super) fn into_responses(self, watch_id: i64, may_fragment: bool) -> Vec<WatchResponse> {
         let (mut responses, mut events, mut size) = (Vec::new(), Vec::new(), FragmentSize::default());
+        let response = |events, fragment| WatchResponse { watch_id, events, fragment, ..Default::default() };
         for event in self.events.into_iter().map(to_api) {
             if may_fragment && size.begins_next(&event) {
-                let events = std::mem::take(&mut events);
-                responses.push(WatchResponse {
-                    watch_id,
-                    events,
-                    fragment: true,
-                    ..WatchResponse::default()
-                });
+                responses.push(response(std::mem::take(&mut events), true));
             }
             events.push(event);
         }
-        responses.push(WatchResponse { watch_id, events, ..WatchResponse::default() });
+        responses.push(response(events, false));
         responses
     }
 }
