@@ -248,7 +248,7 @@ impl<D: Disk> Snapshots<D> {
         if storage.can_receive()
             && let Some((from, chunk)) = self.waiting.pop_front()
         {
-            self.on_chunk(now, from, chunk, raft, storage, responder);
+            self.on_chunk(from, chunk, &mut receiving::Turn { now, raft, storage, responder });
         }
         Ok(())
     }

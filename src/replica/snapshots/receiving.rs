@@ -41,6 +41,14 @@ pub(crate) struct ReceivedSnapshot {
     pub(super) from: Member,
 }
 
+/// The current time and the parts of the replica that handling a chunk needs.
+pub(super) struct Turn<'a, 'r, D: Disk> {
+    pub(super) now: Instant,
+    pub(super) raft: &'a mut Raft,
+    pub(super) storage: &'a mut Storage<D>,
+    pub(super) responder: &'a mut Responder<'r>,
+}
+
 impl<D: Disk> Snapshots<D> {
     /// Returns the size in bytes of a snapshot that the leader recently offered and that did not fit on disk,
     /// or 0 if there is none.
@@ -57,17 +65,9 @@ impl<D: Disk> Snapshots<D> {
 
     /// Handles a snapshot chunk from the leader. If it is not the next expected chunk, responds with the
     /// expected offset.
-    pub(super) fn on_chunk(
-        &mut self,
-        now: Instant,
-        from: Member,
-        message: InstallSnapshot,
-        raft: &mut Raft,
-        storage: &mut Storage<D>,
-        responder: &mut Responder<'_>,
-    ) {
+    pub(super) fn on_chunk(&mut self, from: Member, message: InstallSnapshot, turn: &mut Turn<D>) {
         let InstallSnapshot { snapshot: id, offset, chunk, .. } = message;
-        if !raft.needs_snapshot(&id) {
+        if !turn.raft.needs_snapshot(&id) {
             return; // The leader's next probe shows that the snapshot is no longer needed.
         }
         if let SnapshotWork::Received(received) | SnapshotWork::Loading(Loading { received, .. }) = &self.work
@@ -75,13 +75,12 @@ impl<D: Disk> Snapshots<D> {
         {
             // The snapshot has arrived but is still being written or loaded, so acknowledge only the bytes.
             let received = InstallResult::Received { chunk: offset, offset: id.bytes };
-            return raft.respond_to_chunk(from, id, received);
+            return turn.raft.respond_to_chunk(from, id, received);
         }
-        if !self.is_receiving(&id) && self.would_reject(now, &id) {
+        if !self.is_receiving(&id) && self.would_reject(turn.now, &id) {
             return; // Do not respond, or the leader would retain log entries for this node.
         }
-        if offset == 0 && !self.is_receiving(&id) && !self.begin_receiving(now, id, raft, storage, responder)
-        {
+        if offset == 0 && !self.is_receiving(&id) && !self.begin_receiving(id, turn) {
             return;
         }
         let expected = match &self.work {
@@ -89,9 +88,9 @@ impl<D: Disk> Snapshots<D> {
             _ => 0,
         };
         if offset == expected && self.is_receiving(&id) && !chunk.is_empty() {
-            self.receive(now, from, id, chunk, raft, storage);
+            self.receive(from, id, chunk, turn);
         } else {
-            raft.respond_to_chunk(from, id, InstallResult::Received { chunk: offset, offset: expected });
+            turn.raft.respond_to_chunk(from, id, InstallResult::Received { chunk: offset, offset: expected });
         }
     }
 
@@ -110,16 +109,9 @@ impl<D: Disk> Snapshots<D> {
     ///
     /// Any other incoming snapshot is cancelled. A local snapshot is cancelled only if the new one fits,
     /// because finishing the local one may free space.
-    fn begin_receiving(
-        &mut self,
-        now: Instant,
-        id: SnapshotId,
-        raft: &Raft,
-        storage: &mut Storage<D>,
-        responder: &mut Responder<'_>,
-    ) -> bool {
+    fn begin_receiving(&mut self, id: SnapshotId, turn: &mut Turn<D>) -> bool {
         if let SnapshotWork::Receiving { .. } | SnapshotWork::Received(_) = self.work {
-            self.stop(storage);
+            self.stop(turn.storage);
         }
         if id.bytes > self.memory_bytes / 100 * MAX_MEMORY_PERCENT {
             log::error!(
@@ -128,55 +120,47 @@ impl<D: Disk> Snapshots<D> {
                 id.bytes,
                 self.memory_bytes
             );
-            self.rejected = Some((id, now + PAUSE));
+            self.rejected = Some((id, turn.now + PAUSE));
             return false;
         }
-        if !storage.has_space_for(id.bytes) {
-            self.offered = Some((id.bytes, now + OFFER_TTL));
-            self.on_no_space(now, "the leader's snapshot", raft, responder);
+        if !turn.storage.has_space_for(id.bytes) {
+            self.offered = Some((id.bytes, turn.now + OFFER_TTL));
+            self.on_no_space(turn.now, "the leader's snapshot", turn.raft, turn.responder);
             return false;
         }
         self.offered = None;
-        self.stop(storage);
-        storage.begin_receive(id);
+        self.stop(turn.storage);
+        turn.storage.begin_receive(id);
         self.work = SnapshotWork::Receiving { id, offset: 0, is_format_checked: false };
         log::info!("receiving a snapshot index={} bytes={}", id.index, id.bytes);
         true
     }
 
-    fn receive(
-        &mut self,
-        now: Instant,
-        from: Member,
-        id: SnapshotId,
-        chunk: Bytes,
-        raft: &mut Raft,
-        storage: &mut Storage<D>,
-    ) {
+    fn receive(&mut self, from: Member, id: SnapshotId, chunk: Bytes, turn: &mut Turn<D>) {
         let SnapshotWork::Receiving { offset, is_format_checked, .. } = &mut self.work else { return };
         let start = *offset;
         *offset += chunk.len() as u64;
         let offset = *offset;
-        let payloads = match storage.write_received(chunk) {
+        let payloads = match turn.storage.write_received(chunk) {
             Ok(payloads) => payloads,
             // The bytes are damaged, so allow an immediate retry. If the damage is in the leader's file, the
             // leader detects it when it resends the file from the start.
             Err(error @ (SnapshotFileError::Damaged { .. } | SnapshotFileError::NotASnapshot)) => {
-                return self.abandon_received(from, &error, storage);
+                return self.abandon_received(from, &error, turn.storage);
             }
-            Err(error) => return self.reject_snapshot(now, from, id, &error, storage),
+            Err(error) => return self.reject_snapshot(turn.now, from, id, &error, turn.storage),
         };
         // The first slice reveals a format that this program does not support, before the node gives up its state.
         if let Some(first) = payloads.first()
             && !std::mem::replace(is_format_checked, true)
             && let Err(error) = SnapshotReader::new(self.limits).feed(first)
         {
-            return self.reject_snapshot(now, from, id, &error, storage);
+            return self.reject_snapshot(turn.now, from, id, &error, turn.storage);
         }
         if offset >= id.bytes {
             self.work = SnapshotWork::Received(ReceivedSnapshot { id, from });
         }
-        raft.respond_to_chunk(from, id, InstallResult::Received { chunk: start, offset });
+        turn.raft.respond_to_chunk(from, id, InstallResult::Received { chunk: start, offset });
     }
 
     /// Logs why the incoming snapshot is unusable, and cancels it.
