@@ -42,11 +42,17 @@ pub(super) const NO_CLUSTER: &str = "in no cluster";
 pub struct LinkId(pub u64);
 
 /// The state of the client's single connection to a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum LinkState {
+    #[default]
     Down,
-    Dialling { link: LinkId, since: Instant },
-    Up { link: LinkId },
+    Dialling {
+        link: LinkId,
+        since: Instant,
+    },
+    Up {
+        link: LinkId,
+    },
 }
 
 /// Why an open connection takes no more attempts.
@@ -59,7 +65,7 @@ enum Closing {
     Draining(&'static str),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct KnownNode {
     /// Identifies the node in a [`Round`]. Its index cannot, because that changes when a node is removed.
     key: u64,
@@ -103,7 +109,7 @@ pub(super) struct KnownNode {
 ///
 /// Invariants: addresses are unique and not empty. The caller's endpoints come first and are never removed. A
 /// link id belongs to at most one node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct KnownNodes {
     nodes: Vec<KnownNode>,
     /// The newest known leader, if any. `leader_term` is its term, or zero if no leader has been reported
@@ -134,20 +140,7 @@ pub(super) struct KnownNodes {
 
 impl KnownNodes {
     pub(super) fn new(endpoints: &[String]) -> Self {
-        let mut known = Self {
-            nodes: Vec::new(),
-            leader: None,
-            leader_term: Term::ZERO,
-            term_is_least: false,
-            detour: None,
-            cluster: None,
-            lone_leader: None,
-            conflict: None,
-            displaced_since: None,
-            next_link: 1,
-            next_key: 0,
-            failed_dials: 0,
-        };
+        let mut known = Self { next_link: 1, ..Self::default() };
         endpoints.iter().for_each(|address| known.add(address, true));
         known
     }
@@ -334,11 +327,7 @@ impl KnownNodes {
     /// Returns the start time of the newest pending dial that checks which cluster an endpoint is in, or
     /// `None` if there is no such dial.
     pub(super) fn checking_since(&self) -> Option<Instant> {
-        let since = |node: &KnownNode| match node.link {
-            LinkState::Dialling { since, .. } if node.needs_check => Some(since),
-            _ => None,
-        };
-        self.nodes.iter().filter_map(since).max()
+        self.nodes.iter().filter(|node| node.needs_check).filter_map(|node| node.link.dialling_since()).max()
     }
 
     /// Returns [`Error::DifferentClusters`] or [`Error::ClusterReplaced`] if the client has become unusable.
@@ -439,23 +428,14 @@ impl KnownNodes {
 
     /// Returns the earliest time at which a pending dial times out.
     pub(super) fn next_dial_timeout(&self) -> Instant {
-        let timeout = |node: &KnownNode| match node.link {
-            LinkState::Dialling { since, .. } => Some(since + DIAL_LIMIT),
-            LinkState::Down | LinkState::Up { .. } => None,
-        };
-        self.nodes.iter().filter_map(timeout).min().unwrap_or(Instant::MAX)
+        let oldest = self.nodes.iter().filter_map(|node| node.link.dialling_since()).min();
+        oldest.map_or(Instant::MAX, |since| since + DIAL_LIMIT)
     }
 
     /// Returns the earliest time at which a pending dial reaches `DIAL_HEDGE_DELAY` or times out.
     pub(super) fn next_dial_due(&self, now: Instant) -> Instant {
-        let due = |node: &KnownNode| match node.link {
-            LinkState::Dialling { since, .. } if now < since + DIAL_HEDGE_DELAY => {
-                Some(since + DIAL_HEDGE_DELAY)
-            }
-            LinkState::Dialling { since, .. } => Some(since + DIAL_LIMIT),
-            LinkState::Down | LinkState::Up { .. } => None,
-        };
-        self.nodes.iter().filter_map(due).min().unwrap_or(Instant::MAX)
+        let due = |since| since + if now < since + DIAL_HEDGE_DELAY { DIAL_HEDGE_DELAY } else { DIAL_LIMIT };
+        self.nodes.iter().filter_map(|node| node.link.dialling_since()).map(due).min().unwrap_or(Instant::MAX)
     }
 
     /// Returns the connection to the leader, if one is open.
@@ -619,26 +599,8 @@ impl KnownNodes {
         let is_known = self.nodes.iter().any(|node| node.address == address);
         if !address.is_empty() && !is_known {
             self.next_key += 1;
-            self.nodes.push(KnownNode {
-                key: self.next_key,
-                address: address.to_owned(),
-                given,
-                id: None,
-                link: LinkState::Down,
-                named_cluster: false,
-                needs_check: false,
-                demoted_until: Instant::ZERO,
-                holds_reads: false,
-                recheck_at: Instant::ZERO,
-                closing: None,
-                failed_dial: None,
-                awaited: 0,
-                last_response: (0, Instant::ZERO),
-                progress_at: Instant::ZERO,
-                last_error: None,
-                follows: None,
-                hides: None,
-            });
+            let address = address.to_owned();
+            self.nodes.push(KnownNode { key: self.next_key, address, given, ..KnownNode::default() });
         }
     }
 }
@@ -660,10 +622,7 @@ impl KnownNode {
 
     /// Returns when the pending dial began, if it has taken at least `DIAL_HEDGE_DELAY`.
     fn slow_dial(&self, now: Instant) -> Option<Instant> {
-        match self.link {
-            LinkState::Dialling { since, .. } if since + DIAL_HEDGE_DELAY <= now => Some(since),
-            _ => None,
-        }
+        self.link.dialling_since().filter(|since| *since + DIAL_HEDGE_DELAY <= now)
     }
 
     /// Returns whether dialling `member`'s address reached this node instead of that member, which a stale
@@ -687,6 +646,11 @@ impl KnownNode {
 }
 
 impl LinkState {
+    /// Returns when the dial began, if one is in progress.
+    fn dialling_since(self) -> Option<Instant> {
+        if let LinkState::Dialling { since, .. } = self { Some(since) } else { None }
+    }
+
     pub(super) fn id(self) -> Option<LinkId> {
         match self {
             LinkState::Down => None,
