@@ -31,7 +31,7 @@ pub(super) struct Slot {
     assigned_at: ClusterTime,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct EphemeralSession {
     born: ClusterTime,
     nonce: u64,
@@ -101,8 +101,18 @@ impl EphemeralSessions {
     fn create(&mut self, born: ClusterTime, rng: &mut StdRng) -> SessionKey {
         let key = self.next_key;
         self.next_key.0 += 1;
-        let nonce = rng.next_u64();
-        let session = EphemeralSession { born, nonce, alive: born, next: Sequence(1), ..Default::default() };
+        let session = EphemeralSession {
+            born,
+            nonce: rng.next_u64(),
+            alive: born,
+            next: Sequence(1),
+            unacknowledged: BTreeSet::new(),
+            writes: 0,
+            attempts: 0,
+            is_open: false,
+            is_retired: false,
+            never_close: false,
+        };
         self.sessions.insert(key, session);
         key
     }

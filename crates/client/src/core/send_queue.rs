@@ -75,7 +75,7 @@ struct ClassQueue {
 }
 
 /// The attempts on one connection that its node is not known to have received.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct SendQueue {
     classes: [ClassQueue; 3],
     /// The total bytes that have been written, and that have been confirmed.
@@ -98,7 +98,17 @@ pub(super) struct SendQueue {
 
 impl SendQueue {
     pub(super) fn new() -> Self {
-        Self { rate: FIRST_RATE, abandoned_timeout: Instant::MAX, ..Self::default() }
+        Self {
+            classes: Default::default(),
+            written: 0,
+            confirmed: 0,
+            confirmed_at: Instant::ZERO,
+            rate: FIRST_RATE,
+            written_at_slowdown: 0,
+            round_trip: Duration::ZERO,
+            abandoned: BTreeSet::new(),
+            abandoned_timeout: Instant::MAX,
+        }
     }
 
     /// Returns `request` if it may be written now, and otherwise keeps it for [`pop`](Self::pop).
