@@ -10,13 +10,13 @@ use crate::layers::sources;
 
 /// The source folder of each crate except the testkit, and its maximum number of lines.
 const LIMITS: &[(&str, usize)] = &[
-    ("src", 28_000),
-    ("crates/client/src", 7_000),
-    ("crates/core/src", 7_300),
-    ("crates/gateway/src", 12_400),
-    ("crates/net/src", 2_500),
-    ("crates/storage/src", 3_800),
-    ("crates/support/src", 2_000),
+    ("src", 28_020),
+    ("crates/client/src", 7_060),
+    ("crates/core/src", 7_280),
+    ("crates/gateway/src", 12_410),
+    ("crates/net/src", 2_430),
+    ("crates/storage/src", 3_760),
+    ("crates/support/src", 2_040),
 ];
 /// The sum of [`LIMITS`].
 const TOTAL_LIMIT: usize = 63_000;

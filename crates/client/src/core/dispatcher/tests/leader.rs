@@ -344,6 +344,21 @@ fn load_balancer_is_redialled_if_the_leader_is_unreachable() {
 }
 
 #[test]
+fn connection_to_a_load_balancer_is_closed_if_no_descriptor_is_left_for_the_leader() {
+    const EMFILE: i32 = 24;
+    let mut script = Script::new(&[C]);
+    script.put();
+    script.pull();
+    script.server_hello_from(id(B), C, &[A, B]);
+    script.pull();
+    script.dispatcher.on_lost(script.now, script.links[A], &std::io::Error::from_raw_os_error(EMFILE));
+    assert!(script.pull().starts_with("put c"));
+    script.lost(B);
+    script.redirect(C, 5, Some(A));
+    assert!(script.pull().starts_with("close c"));
+}
+
+#[test]
 fn load_balancer_that_never_picks_the_leader_gives_leader_unreachable() {
     let error = with_put_behind_a_balancer().error_at_deadline();
     assert!(matches!(&error, Error::LeaderUnreachable { address, .. } if address == "a:1"), "{error}");
