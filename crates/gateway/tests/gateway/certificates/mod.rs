@@ -4,7 +4,6 @@ mod handshakes;
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
