@@ -35,7 +35,6 @@ const SHORTEST_SECONDS: u64 = 20;
 fn cluster_under_long_load_fails_no_request_and_holds_no_needless_election() -> Result<()> {
     let Ok(seconds) = env::var("SOAK_SECONDS") else {
         skip("SOAK_SECONDS is not set; run `make soak`");
-        return Ok(());
     };
     let seconds = seconds.parse().with_context(|| format!("SOAK_SECONDS={seconds} is not a number"))?;
     ensure!(

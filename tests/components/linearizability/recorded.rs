@@ -1,4 +1,4 @@
-//! Checks histories with known verdicts that other projects recorded. `histories/README.md` gives their source.
+//! Checks histories with known verdicts that other projects recorded. `recorded/README.md` gives their source.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use super::{STEP_LIMIT, jepsen, kv_log, one_key};
 
 /// Returns the directory of a set of histories.
 fn folder(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/components/linearizability/histories").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/components/linearizability/recorded").join(name)
 }
 
 fn read(path: &Path) -> String {

@@ -210,9 +210,9 @@ pub(super) fn read_segment<D: Disk>(
     if size_bytes < PAGE_BYTES as u64 {
         return Err(damaged(disk, &name, size_bytes as usize, "the file is truncated".to_owned()));
     }
-    let mut bytes = vec![0; PAGE_BYTES];
-    read(disk, &name, |disk| disk::read_exact(disk, &file, 0, &mut bytes))?;
-    let header = SegmentHeader::decode(&bytes).map_err(|error| match error {
+    let mut header_page = vec![0; PAGE_BYTES];
+    read(disk, &name, |disk| disk::read_exact(disk, &file, 0, &mut header_page))?;
+    let header = SegmentHeader::decode(&header_page).map_err(|error| match error {
         HeaderError::Damaged => damaged(disk, &name, 0, "its header page is invalid".to_owned()),
         HeaderError::Version(version) => {
             OpenError::UnknownVersion { path: disk.path_of(&name), version, read: segment::VERSION }
@@ -229,8 +229,10 @@ pub(super) fn read_segment<D: Disk>(
     if let Some(asked) = node.filter(|node| *node != header.node) {
         return Err(OpenError::OtherNode { path: disk.path_of(&name), found: header.node, asked });
     }
-    bytes.resize(size_bytes as usize, 0);
-    let rest = &mut bytes[PAGE_BYTES..];
+    // Zeroed memory from the allocator is much cheaper than `resize`, above all in the tests' builds.
+    let mut bytes = vec![0; size_bytes as usize];
+    let (start, rest) = bytes.split_at_mut(PAGE_BYTES);
+    start.copy_from_slice(&header_page);
     read(disk, &name, |disk| disk::read_exact(disk, &file, PAGE_BYTES as u64, rest))?;
     let scan = scan(&bytes, &header);
     Ok(Segment { name, file, header, bytes, scan })

@@ -254,7 +254,8 @@ impl Run<'_> {
     fn draw_put(&mut self, is_large: bool) -> PutRequest {
         let mut value = self.rules.take_number().to_be_bytes().to_vec();
         if is_large {
-            value.resize(self.rng.between(64 << 10, MAX_VALUE_BYTES as u64) as usize, 0);
+            let length = self.rng.between(64 << 10, MAX_VALUE_BYTES as u64) as usize;
+            value.append(&mut vec![0; length - value.len()]);
         }
         let (key, prev_kv) = (self.draw_key(is_large), self.rng.chance(200_000));
         PutRequest { key, value: value.into(), prev_kv, ..PutRequest::default() }
