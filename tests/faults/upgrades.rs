@@ -31,7 +31,8 @@ fn release(name: &str) -> PathBuf {
 fn command_of(cluster: &Cluster, node: usize, program: &Path) -> Command {
     let local = cluster.command(node);
     let mut command = Command::new(program);
-    command.args(local.get_args()).env("RUST_LOG", "info");
+    // An unoptimised release takes long to search a large environment for misspelled variables.
+    command.args(local.get_args()).env_clear().env("RUST_LOG", "info");
     command
 }
 
