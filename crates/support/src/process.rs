@@ -18,7 +18,8 @@ pub(super) fn resident_bytes() -> Option<u64> {
     status_bytes("VmRSS:")
 }
 
-/// Returns the part of [`resident_bytes`] that is not backed by files, and that the system therefore cannot reclaim.
+/// Returns the part of the resident memory, in bytes, that is not backed by files, and that
+/// the system therefore cannot reclaim.
 pub fn anonymous_bytes() -> Option<u64> {
     status_bytes("RssAnon:")
 }

@@ -34,7 +34,7 @@ pub struct ChainCertificate {
     pub(super) begins: i64,
     /// The end of the validity period, in seconds since 1970.
     pub expires: i64,
-    /// For a CA, the result of [`max_cas_below`].
+    /// For a CA, how many further CAs may follow it in a chain, or `None` if it may not sign certificates.
     pub max_cas_below: Option<usize>,
 }
 

@@ -34,7 +34,7 @@ pub(super) fn take_reason(error: &CertificateError) -> String {
     REJECTION.take().unwrap_or_else(|| format!("the peer's certificate was rejected: {error}"))
 }
 
-/// Records the explanation for [`take_reason`] if `result` rejects a certificate.
+/// Records the explanation for `take_reason` if `result` rejects a certificate.
 pub fn record<T>(
     result: Result<T, Error>,
     explain: impl FnOnce(&CertificateError) -> String,
