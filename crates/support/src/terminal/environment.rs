@@ -165,11 +165,17 @@ impl Variables {
         let (name, option) = (squeeze(name), squeeze(&known[self.prefix.len()..]));
         let (full_prefix, program) = (squeeze(self.prefix), squeeze(program));
         let is_prefix = |text: &str| {
-            text == PROJECT_PREFIX || text == program || damerau_levenshtein(text, &full_prefix) <= MAX_TYPOS
+            text == PROJECT_PREFIX || text == program || is_within_edits(text, &full_prefix, MAX_TYPOS)
         };
         let mut splits = (0..name.len()).map(|middle| name.split_at(middle));
-        splits.any(|(prefix, rest)| is_prefix(prefix) && damerau_levenshtein(rest, &option) <= 1)
+        splits.any(|(prefix, rest)| is_prefix(prefix) && is_within_edits(rest, &option, 1))
     }
+}
+
+/// Returns whether at most `edits` edits turn one ASCII text into the other.
+fn is_within_edits(one: &str, other: &str, edits: usize) -> bool {
+    // This runs for every prefix of every variable at each start, and the lengths rule out most of them cheaply.
+    one.len().abs_diff(other.len()) <= edits && damerau_levenshtein(one, other) <= edits
 }
 
 impl Invocation {
