@@ -166,6 +166,7 @@ fn kept_seed(line: &str) -> (Mode, u64) {
 
 /// Prints the wide-area table of `docs/performance.md`. `WIDE_SEEDS=n` takes medians over n failovers.
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn wide_links_cost_little_more_than_their_round_trips() {
     let seeds = number("WIDE_SEEDS").unwrap_or(1);
     println!(
@@ -209,6 +210,7 @@ fn wide_links_cost_little_more_than_their_round_trips() {
 /// A follower keeps waiting while a large entry arrives over a slow link, even beyond the shortest election
 /// timeout. With TLS, a record cannot be read until it is complete.
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn entries_that_take_longer_to_arrive_than_a_timeout_cause_no_election() {
     for (seed, is_secured) in [(1, false), (1, true), (2, false), (2, true)] {
         let Outcome { terms: [before, after], puts } = narrow::run(seed, is_secured);
@@ -220,6 +222,7 @@ fn entries_that_take_longer_to_arrive_than_a_timeout_cause_no_election() {
 /// With one chunk per 30 ms round trip, clients would write more during the transfer than the log retains,
 /// and the follower would need one snapshot after another.
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn follower_that_is_sent_a_snapshot_under_load_catches_up_soon() {
     for mode in [Mode::Messages, Mode::Bytes] {
         for slow_disk in [Duration::ZERO, Duration::from_millis(5)] {

@@ -162,6 +162,7 @@ impl Shrinking<'_> {
 
 /// Shrinking replays recorded faults, so replaying all of them must reproduce the original run.
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn replaying_all_faults_reproduces_the_original_run() {
     use super::pipe_plan::Mode;
     use super::runner::run;
@@ -181,6 +182,7 @@ fn replaying_all_faults_reproduces_the_original_run() {
 
 /// The test's fake rule fails any run that contains the second and the fourth fault.
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn shrinking_leaves_the_faults_that_a_failure_needs_and_no_other() {
     use super::pipe_plan::Mode;
     let run = |case: &Case, faults: &[DueFault]| {
