@@ -444,6 +444,15 @@ fn bench_ignores_unsolicited_responses() {
 }
 
 #[test]
+fn bench_does_not_blame_refused_idle_connections_on_its_resources() {
+    let (node, closed) = (FakeNode::alone(Box::new(|_| written(11))), bound());
+    let endpoints = format!("{},{}", node.address, address_of(&closed));
+    let (status, stdout, stderr) = line(&endpoints, "bench --count 1 --clients 1 --idle 2 --json");
+    assert!(stderr.contains("kv_client: only 1 of 2 idle connections were accepted"), "{stderr}");
+    assert!(status == 4 && stdout.contains(r#""unreachable""#), "{status} {stdout}");
+}
+
+#[test]
 fn lack_of_descriptors_is_not_blamed_on_the_nodes() {
     let node = Store::node();
     for words in ["put k v", "status"] {

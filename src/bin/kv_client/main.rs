@@ -105,6 +105,12 @@ enum Failure {
          back. Current state: {0}"
     )]
     GoalGivenUp(String),
+    /// `bench --idle` could not open all its connections. The cause may be on either side.
+    #[error(
+        "only {open} of {count} idle connections were accepted: check that the nodes are running, and \
+         `ulimit -n` for them and for this shell"
+    )]
+    IdleConnections { open: usize, count: usize },
     /// Writing to standard output failed, so the user cannot see whether the command succeeded.
     #[error("cannot write to standard output: {0}")]
     Output(#[from] io::Error),

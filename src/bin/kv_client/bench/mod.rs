@@ -126,11 +126,7 @@ impl Bench<'_> {
         let count = self.arguments.idle as usize;
         let open = self.clients.open_idle(count).map_err(cannot_run)?;
         if open < count {
-            let message = format!(
-                "only {open} of {count} idle connections were accepted: check `ulimit -n` for the \
-                 nodes and for this shell"
-            );
-            return Err(cannot_run(io::Error::other(message)));
+            return Err(Failure::IdleConnections { open, count });
         }
         Ok(())
     }

@@ -230,6 +230,7 @@ impl Output {
             Failure::NoMajority { .. } => (4, "no_leader"),
             Failure::GoalNotReached(_) => (1, "timed_out"),
             Failure::GoalGivenUp(_) => (1, "given_up"),
+            Failure::IdleConnections { .. } => (4, "unreachable"),
             Failure::Usage(_) => (2, "usage"),
             Failure::Output(_) => (3, "output"),
             Failure::Input(_) => (2, "input"),
