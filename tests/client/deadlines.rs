@@ -140,10 +140,14 @@ fn try_lock_times_out_and_leaves_the_queue_if_its_lease_cannot_be_renewed() {
     // Joining the queue takes longer than this, so the lock cannot be returned without a renewal.
     let ttl = Duration::from_nanos(1);
     let (finished, result) = mpsc::channel();
-    thread::spawn(move || finished.send(client.try_lock("job", ttl).err()).unwrap());
-    assert_eq!(in_time(TIMEOUT, || result.recv_timeout(10 * TIMEOUT)), Ok(Some(Error::TimedOut)));
-    let mut requests = std::iter::from_fn(|| node.requests.recv_timeout(10 * TIMEOUT).ok());
-    assert!(requests.any(|request| {
+    thread::spawn(move || {
+        let error = client.try_lock("job", ttl).err();
+        // A revocation that arrives later could leave the key in the way of the caller's next attempt.
+        finished.send((error, Vec::from_iter(node.requests.try_iter()))).unwrap();
+    });
+    let (error, requests) = in_time(TIMEOUT, || result.recv_timeout(10 * TIMEOUT)).unwrap();
+    assert_eq!(error, Some(Error::TimedOut));
+    assert!(requests.iter().any(|request| {
         matches!(request.body, RequestBody::Write(Write { operation: Operation::RevokeLease { .. }, .. }))
     }));
 }

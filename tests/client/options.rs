@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use kvstore::client::{
     Client, ClientId, ClientName, Consistency, Error, KeyRange, LeaseId, OpResult, Options, Put, Range,
-    RangeResult, Revision, Sequence, Txn, TxnResult, WriteId,
+    RangeResult, Revision, Sequence, StoreError, Txn, TxnResult, WriteId,
 };
 use kvstore_core::wire::client::{
-    Operation, Outcome, Request, RequestBody, RequestError, ResponseBody, Write,
+    KeyValue, Operation, Outcome, Request, RequestBody, RequestError, ResponseBody, Write,
 };
 
 use crate::fake_node::{FakeNode, Reaction, Store, reject};
@@ -129,6 +129,23 @@ fn consistency_applies_to_every_read_of_keys_but_not_to_elections() {
         assert!(is_stale(request_of(|client| read(&client.with_consistency(Consistency::Stale)))));
     }
     assert!(!is_stale(request_of(|client| client.with_consistency(Consistency::Stale).observe("job").err())));
+}
+
+#[test]
+fn stale_scan_reports_a_future_revision_only_if_the_caller_chose_it() {
+    const FUTURE: StoreError = StoreError::FutureRevision { current: Revision(10) };
+    // The first page is at revision 20. All other responses are those of a lagging node, as after a failover.
+    let node = FakeNode::alone(Box::new(|request| match &request.body {
+        RequestBody::Range { range, .. } if range.revision == Revision(0) => {
+            let pairs = vec![KeyValue::new("k1".into(), "v".into())];
+            Reaction::Respond(20, ResponseBody::Range(RangeResult::new(pairs, true, 2)))
+        }
+        _ => reject(RequestError::Store(FUTURE)),
+    }));
+    let client = client_of(&node).with_consistency(Consistency::Stale);
+    let errors = |range| Vec::from_iter(client.scan(range).map(Result::err));
+    assert_eq!(errors(range()), [None, Some(Error::NoLeader)]);
+    assert_eq!(errors(range().with_revision(Revision(30))), [Some(Error::Store(FUTURE))]);
 }
 
 #[test]
