@@ -20,6 +20,8 @@ use std::env;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{self, Command};
+use std::sync::LazyLock;
+use std::time::SystemTime;
 
 use anyhow::Result;
 
@@ -53,7 +55,9 @@ pub fn require_program(name: &str) {
 /// # Errors
 /// Returns the error of `fill` or of the file system. The next caller then tries again.
 pub fn fill_once_per_run(directory: &Path, fill: impl FnOnce() -> Result<()>) -> Result<()> {
-    let run = env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| process::id().to_string());
+    // In a container, each run can have the same process id.
+    static PROCESS: LazyLock<String> = LazyLock::new(|| format!("{} {:?}", process::id(), SystemTime::now()));
+    let run = env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| PROCESS.clone());
     let last_run = directory.with_extension("run");
     fs::create_dir_all(directory.parent().expect("the directory is not the root"))?;
     let lock = File::create(directory.with_extension("lock"))?;
