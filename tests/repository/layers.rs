@@ -49,6 +49,10 @@ const LAYERS: &[(&str, &str)] = &[
     ),
 ];
 
+/// The crates and programs that must not use Raft, although they depend on its crate.
+const WITHOUT_RAFT: &[&str] =
+    &["kvstore_net", "kvstore_client", "kvstore_support", "kvstore::bin::kv_client"];
+
 /// Each source of I/O or real time, and parts of the paths that may use it. The binaries may use all of them.
 const IO: &[(&str, &str)] = &[
     (
@@ -160,7 +164,7 @@ fn imports(files: &[(String, String)]) -> Vec<Import> {
     imports
 }
 
-/// Returns the imports that break [`LAYERS`] or [`IO`].
+/// Returns the imports that break [`LAYERS`], [`WITHOUT_RAFT`] or [`IO`].
 fn forbidden(imports: &[Import]) -> BTreeSet<String> {
     let is_forbidden = |Import { file, target }: &&Import| {
         let module = module_of(file);
@@ -170,6 +174,8 @@ fn forbidden(imports: &[Import]) -> BTreeSet<String> {
         };
         let is_in = |homes: &str| homes.split(' ').chain(["src/bin/"]).any(|home| file.contains(home));
         target.starts_with("kvstore") && LAYERS.iter().any(breaks_layer)
+            || is_within(target, "kvstore_core::raft")
+                && WITHOUT_RAFT.iter().any(|part| is_within(&module, part))
             || IO.iter().any(|(io, homes)| is_within(target, io) && !is_in(homes))
     };
     imports
