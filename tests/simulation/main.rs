@@ -36,6 +36,7 @@ mod world;
 use std::time::Duration;
 
 use case::Case;
+use kvstore_support::terminal::allocator::Allocator;
 use pipe_plan::Mode;
 use plan::{Fault, Plan};
 use settings::{modes, number};
@@ -43,6 +44,10 @@ use stats::Stats;
 use world::behind;
 use world::narrow::{self, Outcome};
 use world::wide::{Measurements, Wide};
+
+/// The simulator makes many small allocations, for which the node's allocator is faster than the system's.
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
 
 /// The maximum number of runs spent on shrinking one failure.
 const SHRINKING_RUNS: u32 = 1_000;
