@@ -182,7 +182,7 @@ impl AsyncClient {
 
     /// Returns a clone that reads keys with this consistency, in [`get`](Self::get), [`get_pair`](Self::get_pair),
     /// [`range`](Self::range), [`scan`](Self::scan) and a read-only [`txn`](Self::txn). It does not affect
-    /// writes, leases, locks, elections or watches.
+    /// writes, leases, locks, elections or watches, nor a transaction that has a [write id](Self::with_write_id).
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
         Self { consistency, ..self.clone() }
