@@ -1,6 +1,6 @@
 //! Criterion benchmarks of single operations.
 //!
-//! `cargo bench --features criterion --bench micro` runs all of them. Add a filter such as `-- wire/` to run
+//! `cargo bench --bench micro` runs all of them. Add a filter such as `-- wire/` to run
 //! some.
 
 mod kv;
