@@ -10,13 +10,13 @@ use crate::layers::sources;
 
 /// The source folder of each crate except the testkit, and its maximum number of lines.
 const LIMITS: &[(&str, usize)] = &[
-    ("src", 28_020),
-    ("crates/client/src", 7_060),
+    ("src", 28_015),
+    ("crates/client/src", 7_070),
     ("crates/core/src", 7_280),
     ("crates/gateway/src", 12_410),
     ("crates/net/src", 2_430),
     ("crates/storage/src", 3_760),
-    ("crates/support/src", 2_040),
+    ("crates/support/src", 2_035),
 ];
 /// The sum of [`LIMITS`].
 const TOTAL_LIMIT: usize = 63_000;

@@ -129,7 +129,7 @@ impl World {
         if let Owner::Client(client, link) = *owner {
             let dispatcher = &mut self.clients.all[client].dispatcher;
             match result {
-                Ok(true) => dispatcher.on_progress(self.now, link),
+                Ok(true) => dispatcher.on_progress(self.now, link, None),
                 Ok(false) => {}
                 Err(not_sent) => {
                     not_sent.into_iter().for_each(|request| dispatcher.on_not_sent(self.now, link, request));
@@ -178,7 +178,8 @@ impl World {
                 if let Owner::Client(client, link) = *owner
                     && line.talk.stream.arriving() > 0
                 {
-                    self.clients.all[client].dispatcher.on_progress(self.now, link);
+                    let arriving = Some(line.talk.arriving_id());
+                    self.clients.all[client].dispatcher.on_progress(self.now, link, arriving);
                 }
                 return result;
             };

@@ -96,6 +96,13 @@ impl<S: SocketIo> NodeConnection<S> {
             _ => Err(unexpected(frame)),
         }
     }
+
+    /// Returns the request id with which the partly received response begins. Returns 0, which no request has, if
+    /// too few bytes have arrived.
+    pub fn arriving_id(&self) -> u64 {
+        let payload = self.stream.input.get(frame::HEADER_BYTES..).unwrap_or_default();
+        payload.first_chunk().map_or(0, |id| u64::from_le_bytes(*id))
+    }
 }
 
 /// Converts an unexpected frame to an error. For a rejection, the error carries the node's reason.
@@ -117,7 +124,9 @@ fn protocol_error(error: impl std::fmt::Display) -> io::Error {
 mod tests {
     use std::io::ErrorKind;
 
-    use kvstore_core::wire::client::RequestBody;
+    use kvstore_core::types::{LogIndex, Revision, Term};
+    use kvstore_core::wire::client::{RequestBody, ResponseBody};
+    use kvstore_core::wire::codec::Writer;
     use kvstore_net::test_util::ScriptedSocket;
 
     use super::*;
@@ -145,6 +154,18 @@ mod tests {
             (1..=3).for_each(|id| connection.queue(&request(id)));
             assert_eq!(connection.flush(), Err(unsent.to_vec()), "{taken} bytes");
             assert_eq!(connection.stream.unsent(), 0);
+        }
+    }
+
+    #[test]
+    fn id_of_a_response_is_known_before_the_rest_arrives() {
+        let (body, mut out) = (ResponseBody::Value(None), Writer::with_capacity(64));
+        let response = Response { id: 300, revision: Revision(1), index: LogIndex(2), term: Term(3), body };
+        frame::encode(FrameKind::Response, &mut out, |out| response.encode(out));
+        let mut connection = connection([], []);
+        for (arrived, byte) in out.into_bytes().into_iter().enumerate() {
+            assert_eq!(connection.arriving_id(), if arrived < frame::HEADER_BYTES + 8 { 0 } else { 300 });
+            connection.stream.input.extend_from_slice(&[byte]);
         }
     }
 

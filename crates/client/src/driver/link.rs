@@ -41,8 +41,9 @@ thread_local! {
 pub(super) enum LinkEvent {
     /// A complete message arrived from the node.
     Frame(ServerFrame),
-    /// Part of a message arrived, or output was written after the connection had been full.
-    Progress,
+    /// Part of a message with this request id arrived. `None` means that output was written after the connection had
+    /// been full.
+    Progress(Option<u64>),
     /// The request with this id was not completely written, and never will be.
     NotSent(u64),
 }
@@ -248,7 +249,7 @@ impl Open {
             tls.map_or(Ok(()), |tls| stream.secure(tls.dial()))?;
         }
         match self.connection.flush() {
-            Ok(true) => report(LinkEvent::Progress),
+            Ok(true) => report(LinkEvent::Progress(None)),
             Ok(false) => {}
             Err(requests) => requests.into_iter().map(LinkEvent::NotSent).for_each(&mut *report),
         }
@@ -264,7 +265,7 @@ impl Open {
             report(LinkEvent::Frame(frame));
         }
         if read? > 0 && self.connection.stream.arriving() > 0 {
-            report(LinkEvent::Progress);
+            report(LinkEvent::Progress(Some(self.connection.arriving_id())));
         }
         Ok(())
     }

@@ -217,7 +217,7 @@ impl Driver {
                 LinkEvent::Frame(ServerFrame::Response(response)) => {
                     dispatcher.on_response(now, id, response)
                 }
-                LinkEvent::Progress => dispatcher.on_progress(now, id),
+                LinkEvent::Progress(arriving) => dispatcher.on_progress(now, id, arriving),
                 LinkEvent::NotSent(request) => dispatcher.on_not_sent(now, id, request),
             });
             result.inspect_err(|error| dispatcher.on_lost(now, id, error)).is_ok()

@@ -487,10 +487,12 @@ impl Dispatcher {
     }
 
     /// Reports that part of a message arrived on `link`, or that output was written after the connection had
-    /// been full. This postpones the connection's timeout.
-    pub fn on_progress(&mut self, now: Instant, link: LinkId) {
+    /// been full. This postpones the connection's timeout. `arriving` is the request id in that message, or
+    /// `None` for output.
+    pub fn on_progress(&mut self, now: Instant, link: LinkId, arriving: Option<u64>) {
         if let Some(index) = self.known.by_link(link) {
-            self.known.on_progress(index, now);
+            let is_of_call = arriving.is_none_or(|request| self.in_flight.contains_key(&(link, request)));
+            self.known.on_progress(index, now, is_of_call);
             self.watches.on_heard(now, link);
         }
     }

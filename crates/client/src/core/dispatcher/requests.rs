@@ -343,13 +343,13 @@ impl Dispatcher {
         let mut stalled = None;
         for attempt in pending.attempts.in_flight_mut().iter_mut().filter(|attempt| attempt.hedge_at <= now) {
             let index = self.known.by_link(attempt.link).expect("a lost link has no attempts in flight");
-            let KnownNode { last_response: (request, answered_at), progress_at, .. } =
+            let KnownNode { last_response: (request, answered_at), progress_at, call_progress_at, .. } =
                 *self.known.node(index);
             let delivery = self.queues[&attempt.link].delivery_time(attempt.request);
             // A node that is still receiving or working through earlier requests is busy, not unresponsive.
             let is_behind = request < attempt.request || delivery.is_some();
             let delivery = delivery.unwrap_or_default();
-            let plain_until = attempt.sent_at.max(progress_at) + attempt.hedge_delay;
+            let plain_until = attempt.sent_at.max(call_progress_at) + attempt.hedge_delay;
             // The estimate may be far too high, so leave the call enough time to use another node.
             let busy_until =
                 plain_until + delivery.min(GIVE_UP.max(pending.deadline.since(attempt.sent_at) / 2));

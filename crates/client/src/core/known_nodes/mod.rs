@@ -96,6 +96,9 @@ pub(super) struct KnownNode {
     pub(super) last_response: (u64, Instant),
     /// When a response or part of a message last arrived from the node, or blocked output was last written.
     pub(super) progress_at: Instant,
+    /// When bytes of a request or of its response last moved. The frames of a watch do not count, because a node
+    /// sends them even if no request reaches it.
+    pub(super) call_progress_at: Instant,
     /// Why the last dial or request to this node failed. Cleared when a message from the node arrives.
     pub(super) last_error: Option<LastError>,
     /// The leader that this node reported most recently.
@@ -458,13 +461,16 @@ impl KnownNodes {
     /// Records that the node has responded to `request`.
     pub(super) fn on_response(&mut self, index: usize, request: u64, now: Instant) {
         self.nodes[index].last_response = (request, now);
-        self.on_progress(index, now);
+        self.on_progress(index, now, true);
         self.on_heard(index);
     }
 
-    /// Records that bytes have moved on the connection to the node.
-    pub(super) fn on_progress(&mut self, index: usize, now: Instant) {
+    /// Records that bytes have moved on the connection to the node, and whether they belong to a call.
+    pub(super) fn on_progress(&mut self, index: usize, now: Instant, is_of_call: bool) {
         self.nodes[index].progress_at = now;
+        if is_of_call {
+            self.nodes[index].call_progress_at = now;
+        }
     }
 
     /// Handles a `NotLeader` redirect from node `from`, and returns whether it names a leader of a newer

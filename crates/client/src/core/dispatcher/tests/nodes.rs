@@ -266,7 +266,7 @@ fn stalled_connection_is_closed_and_redialled() {
     script.advance(250);
     assert_eq!(script.pull(), "wait 1250");
     script.advance(750);
-    script.dispatcher.on_progress(script.now, script.links[A]);
+    script.dispatcher.on_progress(script.now, script.links[A], None);
     script.advance(250);
     assert_eq!(script.pull(), "wait 2000", "slow progress postpones the timeout");
     script.advance(750);

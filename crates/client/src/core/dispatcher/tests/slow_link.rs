@@ -248,6 +248,35 @@ fn renewal_is_relayed_while_a_large_write_still_hides_the_cut() {
 }
 
 #[test]
+fn watch_frames_that_arrive_in_parts_do_not_hide_that_requests_are_cut_off() {
+    let mut link = SlowLink::frozen(A);
+    link.put(3 * MIB / 2, 2_500);
+    link.put(100, 2_500);
+    link.script.get(false);
+    for _ in 0..50 {
+        // Like every frame of a watch, this one belongs to no request in flight.
+        link.script.dispatcher.on_progress(link.script.now, link.script.links[A], Some(u64::MAX));
+        link.run(50);
+    }
+    assert_eq!(link.successes(), 3);
+}
+
+#[test]
+fn read_is_not_hedged_while_its_response_arrives() {
+    let mut link = SlowLink::frozen(A);
+    link.script.get(false);
+    link.perform_actions();
+    let request = link.buffer[0].1.id;
+    for _ in 0..20 {
+        link.script.dispatcher.on_progress(link.script.now, link.script.links[A], Some(request));
+        link.run(50);
+    }
+    assert!(link.results.is_empty());
+    link.run(300);
+    assert_eq!(link.successes(), 1);
+}
+
+#[test]
 fn one_stall_of_the_leader_does_not_make_the_link_seem_slow() {
     let mut link = SlowLink::new(1_000);
     link.put(MIB, 5_000);
