@@ -105,7 +105,8 @@ enum Failure {
          back. Current state: {0}"
     )]
     GoalGivenUp(String),
-    /// `bench --idle` could not open all its connections. The cause may be on either side.
+    /// `bench --idle` could not open all its connections, because a node is down, or because a node or this
+    /// process has reached its limit on open files.
     #[error(
         "only {open} of {count} idle connections were accepted: check that the nodes are running, and \
          `ulimit -n` for them and for this shell"
