@@ -48,7 +48,13 @@ struct Proposed {
 
 impl Default for Counters {
     fn default() -> Self {
-        let causes = [Cause::Timeout, Cause::LostConnection, Cause::LeadershipTransfer, Cause::Bootstrap];
+        let causes = [
+            Cause::Timeout,
+            Cause::LostConnection,
+            Cause::LeadershipTransfer,
+            Cause::Bootstrap,
+            Cause::OnlyVoter,
+        ];
         Self {
             elections: causes.map(|cause| (cause.as_str(), 0)).into(),
             leader_changes: 0,

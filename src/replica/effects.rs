@@ -1,15 +1,24 @@
 //! The effects of one turn of the event loop, in the order that makes them safe and fast.
 
-use kvstore_core::raft::Ready;
+use kvstore_core::raft::{Envelope, Mark, Ready};
 use kvstore_core::time::Instant;
 use kvstore_storage::{Batch, Disk, WriteError};
 
 use super::{LONG_TURN_BYTES, MAX_APPLY_ENTRIES, Replica, Transport, send};
 
+/// A batch of Raft's state that has been passed to the storage, and that Raft does not yet know to be durable.
+pub(super) struct BatchInFlight {
+    mark: Mark,
+    /// When the write began, or `None` if the batch was empty.
+    began: Option<Instant>,
+}
+
 /// The values that the steps of one turn share.
 struct Turn {
-    /// The messages that Raft has to send, and the state that it has to store.
-    ready: Ready,
+    /// The messages that need not wait for the disk.
+    messages: Vec<Envelope>,
+    /// The state that Raft has to store, or `None` if that must wait for an earlier write.
+    ready: Option<Ready>,
     began: Instant,
     /// The current time. It advances after the sync, so that the timeouts of later messages count from then.
     now: Instant,
@@ -35,8 +44,8 @@ impl<D: Disk> Replica<D> {
         let mut turn = self.begin_turn(now, &mut clock);
         self.send_entries_and_heartbeats(&mut turn, transport);
         self.apply_already_committed(&mut turn, transport);
-        self.write_and_sync_log(&mut turn, &mut clock, transport)?;
-        self.send_votes_and_acknowledgements(&turn, transport);
+        self.write_and_sync_log(&turn, &mut clock)?;
+        self.send_votes_and_acknowledgements(&mut turn, &mut clock, transport);
         self.apply_newly_committed(&mut turn, &mut clock, transport);
         self.do_background_work(turn.now, clock, transport)
     }
@@ -49,14 +58,18 @@ impl<D: Disk> Replica<D> {
         self.serve_paced_writes(now);
         self.requests.request_read_index(&mut self.raft);
         self.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
-        let ready = self.raft.ready(now);
-        Turn { ready, began: now, now, work_before: self.state.work_bytes(), work_bytes: 0 }
+        let mut ready = (!self.is_writing()).then(|| self.raft.ready(now));
+        let messages = match &mut ready {
+            Some(ready) => std::mem::take(&mut ready.messages),
+            None => self.raft.take_messages(now),
+        };
+        Turn { messages, ready, began: now, now, work_before: self.state.work_bytes(), work_bytes: 0 }
     }
 
     /// Step 1: sends the messages that promise nothing about the disk, which also include pre-votes and read
     /// confirmations. Followers can then write their logs while this node writes its log.
     fn send_entries_and_heartbeats(&self, turn: &mut Turn, transport: &mut impl Transport) {
-        send(transport, std::mem::take(&mut turn.ready.messages));
+        send(transport, std::mem::take(&mut turn.messages));
         transport.flush();
     }
 
@@ -74,38 +87,39 @@ impl<D: Disk> Replica<D> {
         self.send_to_clients(transport);
     }
 
-    /// Step 3: stores any new term, vote and entries, with one write and one sync.
-    fn write_and_sync_log(
-        &mut self,
-        turn: &mut Turn,
-        mut clock: impl FnMut() -> Instant,
-        transport: &mut impl Transport,
-    ) -> Result<(), WriteError> {
-        let (hard_state, entries) = (turn.ready.hard_state, &turn.ready.entries);
-        if hard_state.is_none() && entries.is_empty() {
+    /// Step 3: stores any new term, vote and entries, with one write and one sync. On a slow disk, the write is still
+    /// in flight when this step ends, and the following turns skip this step until it has completed.
+    fn write_and_sync_log(&mut self, turn: &Turn, clock: impl FnOnce() -> Instant) -> Result<(), WriteError> {
+        let Some(Ready { hard_state, ref entries, mark, .. }) = turn.ready else { return Ok(()) };
+        let is_empty = hard_state.is_none() && entries.is_empty();
+        self.batch = Some(BatchInFlight { mark, began: (!is_empty).then(clock) });
+        if is_empty {
             return Ok(());
         }
         let peers = self.membership.take_unstored_progress();
         let join_record = self.membership.unstored_join_record().filter(|_| !entries.is_empty());
-        let began = clock();
-        self.storage.persist(&Batch { hard_state, join_record, entries, peers: &peers })?;
+        self.storage.begin_persist(&Batch { hard_state, join_record, entries, peers: &peers })?;
         if !entries.is_empty() {
             self.membership.on_join_record_stored();
         }
-        // Append a marker that records the completed sync, before sending any acknowledgement. Without it,
-        // recovery could mistake damage to acknowledged entries for a torn write and discard them.
-        self.storage.mark_synced()?;
-        turn.now = turn.now.max(clock());
-        self.counters.syncs.record(turn.now.since(began), 1);
-        self.raft.on_synced(began, turn.now);
-        transport.on_synced(turn.now);
         Ok(())
     }
 
-    /// Step 4: sends the messages that a crash must not make false, which also include vote requests. Raft releases
-    /// them only when it is notified of the sync.
-    fn send_votes_and_acknowledgements(&mut self, turn: &Turn, transport: &mut impl Transport) {
-        let promised = self.raft.advance(turn.now, turn.ready.mark);
+    /// Step 4: once the write has completed, sends the messages that a crash must not make false, which also include
+    /// vote requests. Raft releases them only when it is notified of the sync.
+    fn send_votes_and_acknowledgements(
+        &mut self,
+        turn: &mut Turn,
+        clock: impl FnOnce() -> Instant,
+        transport: &mut impl Transport,
+    ) {
+        let Some(batch) = self.batch.take_if(|_| !self.storage.is_writing()) else { return };
+        if let Some(began) = batch.began {
+            turn.now = turn.now.max(clock());
+            self.counters.syncs.record(turn.now.since(began), 1);
+            transport.on_synced(turn.now);
+        }
+        let promised = self.raft.advance(turn.now, batch.mark);
         send(transport, promised);
         transport.flush();
     }
@@ -119,7 +133,7 @@ impl<D: Disk> Replica<D> {
     ) {
         self.check_leader_change(turn.now);
         if turn.work_bytes < LONG_TURN_BYTES {
-            let most = MAX_APPLY_ENTRIES.max(2 * turn.ready.entries.len());
+            let most = MAX_APPLY_ENTRIES.max(2 * turn.ready.as_ref().map_or(0, |ready| ready.entries.len()));
             self.apply_committed(turn.now, most, &mut turn.work_bytes);
         }
         self.send_to_clients(transport);

@@ -60,7 +60,7 @@ impl EventLog {
                     let port = membership.port(leader, raft);
                     log::info!("new leader id={leader} port={port} term={term}");
                 }
-                RaftEvent::SteppingDown { from, to } => {
+                RaftEvent::SteppingDown { from, to, .. } => {
                     let port = membership.port(id, raft);
                     log::info!("stepping down id={id} port={port} term={from} new_term={to}");
                 }

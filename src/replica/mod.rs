@@ -116,6 +116,7 @@ pub struct Replica<D: Disk> {
     raft: Raft,
     state: StateMachine,
     storage: Storage<D>,
+    batch: Option<effects::BatchInFlight>,
 
     requests: Requests,
     pacer: Pacer,
@@ -190,6 +191,7 @@ impl<D: Disk> Replica<D> {
             raft: Raft::recover(config, hard_state, snapshot, storage.term_starts(), entries, now),
             state,
             storage,
+            batch: None,
             requests: Requests::new(&budget),
             pacer: Pacer::new(budget.paced),
             responses: Responses::default(),
@@ -255,6 +257,12 @@ impl<D: Disk> Replica<D> {
     /// read yet. This delays an election, because the data may contain a heartbeat.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         self.raft.on_unread(now, from);
+    }
+
+    /// Reports that this process was paused or blocked from `began` until `now`. Call it before passing in the messages
+    /// that arrived meanwhile.
+    pub fn on_stalled(&mut self, began: Instant, now: Instant) {
+        self.raft.on_stalled(began, now);
     }
 
     /// Records the identity of a new connection, which is `None` for a plain-text client.
@@ -332,6 +340,9 @@ impl<D: Disk> Replica<D> {
     ///
     /// # Errors
     /// If writing the removal to disk fails.
+    ///
+    /// # Panics
+    /// If a log write is in flight. Wait until [`Replica::has_unsynced`] returns `false`.
     pub fn on_removed(&mut self, index: LogIndex) -> Result<Option<LogIndex>, WriteError> {
         match self.membership.on_removed(index, &mut self.storage)? {
             Removal::Ignored => Ok(None),
@@ -603,28 +614,33 @@ impl<D: Disk> Replica<D> {
         }
         while let Some(event) = self.storage.next_event()? {
             self.snapshots.mark_busy(&mut clock);
-            self.on_storage_event(now, event)?;
+            self.on_storage_event(now, event);
+        }
+        if !self.is_writing() {
+            self.snapshots.save(&mut self.raft, &mut self.storage)?;
         }
         self.snapshots.downloads.limit_memory(now, &self.state, self.space.capacity().is_low_on_memory);
         let responder = &mut self.responses.at(self.header());
         self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
-        self.snapshots.continue_loading(
-            now,
-            &mut self.raft,
-            &mut self.storage,
-            &mut self.state,
-            |storage| self.membership.store_join_record(storage),
-        )?;
+        if !self.has_unsynced() {
+            self.snapshots.continue_loading(
+                now,
+                &mut self.raft,
+                &mut self.storage,
+                &mut self.state,
+                |storage| self.membership.store_join_record(storage),
+            )?;
+        }
         if self.snapshots.is_due(now, &self.raft, &self.storage, &self.state, &self.space) {
             self.snapshots.begin(&self.raft, &mut self.storage, &self.state);
         }
         Ok(())
     }
 
-    fn on_storage_event(&mut self, now: Instant, event: storage::StorageEvent) -> Result<(), WriteError> {
+    fn on_storage_event(&mut self, now: Instant, event: storage::StorageEvent) {
         match event {
             storage::StorageEvent::SnapshotWritten if self.snapshots.being_written().is_some() => {
-                self.snapshots.save(&mut self.raft, &mut self.storage)?;
+                self.snapshots.on_written();
             }
             storage::StorageEvent::SnapshotWritten => {
                 if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
@@ -640,7 +656,6 @@ impl<D: Disk> Replica<D> {
                 self.snapshots.on_disk_full(now, &self.raft, &mut self.storage, responder);
             }
         }
-        Ok(())
     }
 
     fn arm_timers(&mut self, now: Instant) {

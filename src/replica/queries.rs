@@ -56,7 +56,20 @@ impl<D: Disk> Replica<D> {
             || !self.responses.is_empty()
             || self.relay.has_work()
             || self.has_snapshot_work(now)
-            || self.raft.has_ready(now)
+            || match self.storage.is_writing() {
+                true => self.raft.has_messages(now),
+                false => self.batch.is_some() || self.raft.has_ready(now),
+            }
+    }
+
+    /// Returns whether a log write has begun whose completion has not been handled yet.
+    pub(super) fn is_writing(&self) -> bool {
+        self.batch.is_some() || self.storage.is_writing()
+    }
+
+    /// Returns whether the log on disk is behind the state in memory.
+    pub fn has_unsynced(&self) -> bool {
+        self.is_writing() || self.raft.has_unsynced()
     }
 
     /// Returns whether the server should read requests from its clients.

@@ -4,14 +4,14 @@
 //! input that has arrived, fires timers, and then carries out the replica's effects in a fixed order, with
 //! one write and one sync for all of them. Every turn follows three rules:
 //!
-//! * **Read sockets before firing timers.** After a local stall, such as a slow disk or a stopped process,
+//! * **Read sockets before firing timers.** After a local stall, such as a stopped process,
 //!   the leader's heartbeats are waiting in a socket. An election timer that fired first would depose a
 //!   healthy leader. After a stall, the sockets are also polled a second time.
 //! * **Limit the work per turn.** Each connection has a read budget, and all clients share another. If work
 //!   is left over, the next poll does not block. Turns that take longer than the heartbeat interval are
 //!   counted and logged.
-//! * **Block only in the poll and in the log sync.** Other disk work and DNS lookups run on threads that wake
-//!   the poll when they finish.
+//! * **Block only in the poll, and briefly for the log sync.** Disk work and DNS lookups run on threads that
+//!   wake the poll when they finish.
 //!
 //! # Map
 //!

@@ -72,8 +72,10 @@ impl<D: Disk, S: Socket> Node<D, S> {
     /// Ends the current turn and returns the deadline for the next one: `now` if work is pending, otherwise
     /// the next timer, or `None` if there is no timer.
     pub fn end_turn(&mut self, now: Instant) -> Option<Instant> {
-        let wake = if self.has_work(now) { Some(now) } else { self.next_wake() };
-        self.turns.end(now, wake);
+        let wake = if self.has_work(now) { Some(now) } else { self.next_wake(now) };
+        if let Some(began) = self.turns.end(now, wake) {
+            self.replica.on_stalled(began, now);
+        }
         self.replica.on_turn_end(now);
         wake
     }
@@ -93,6 +95,9 @@ impl<D: Disk, S: Socket> Node<D, S> {
         poll_again: impl FnOnce(&mut Self) -> Result<(), E>,
         mut clock: impl FnMut() -> Instant,
     ) -> Result<(), E> {
+        if let Some(began) = self.turns.paused_since(now) {
+            self.replica.on_stalled(began, now);
+        }
         self.read_sockets(now);
         if self.turns.is_late(now) {
             poll_again(self)?;
@@ -109,9 +114,12 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.bus.has_work() || self.may_read_clients(now) || self.replica.has_work(now)
     }
 
-    fn next_wake(&self) -> Option<Instant> {
+    fn next_wake(&self, now: Instant) -> Option<Instant> {
         let look = self.bus.has_viewers().then(|| self.pages.next_look());
-        let wakes = [self.bus.next_wake(), self.replica.next_wake(), self.replica.exit_at(), look];
+        // A process notices a pause only if it wakes up late. On a healthy cluster, a heartbeat always precedes this time.
+        let pause_check = self.replica.leader().map(|_| now + self.replica.raft().config().heartbeat * 2);
+        let wakes =
+            [self.bus.next_wake(), self.replica.next_wake(), self.replica.exit_at(), look, pause_check];
         wakes.into_iter().flatten().min()
     }
 
@@ -207,7 +215,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
     /// # Errors
     /// Fails if the removal cannot be written to disk.
     pub fn take_removal(&mut self) -> Result<Option<LogIndex>, WriteError> {
-        let Some(index) = self.removed_at.take() else { return Ok(None) };
+        let Some(index) = self.removed_at.take_if(|_| !self.replica.has_unsynced()) else { return Ok(None) };
         let removal = self.replica.on_removed(index)?;
         if removal.is_some() {
             self.replica.dismiss_clients(&mut self.bus);

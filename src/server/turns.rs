@@ -47,16 +47,22 @@ impl Turns {
     /// arrived than the poll reported.
     pub(super) fn is_late(&mut self, now: Instant) -> bool {
         self.began = now;
-        std::mem::take(&mut self.is_stalled) || now.since(self.wake) > self.heartbeat
+        std::mem::take(&mut self.is_stalled) || self.paused_since(now).is_some()
+    }
+
+    /// Returns the deadline of the last poll if a turn that starts at `now` misses it by more than a heartbeat interval.
+    pub(super) fn paused_since(&self, now: Instant) -> Option<Instant> {
+        (now.since(self.wake) > self.heartbeat).then_some(self.wake)
     }
 
     /// Ends the current turn, and counts and logs it if it was long. `wake` is the deadline of the next poll.
-    pub(super) fn end(&mut self, now: Instant, wake: Option<Instant>) {
+    /// Returns when the turn began, if it was long.
+    pub(super) fn end(&mut self, now: Instant, wake: Option<Instant>) -> Option<Instant> {
         self.wake = wake.map_or(Instant::MAX, |wake| wake.max(now));
         let took = now.since(self.began);
         self.durations.record(took, 1);
         if took <= self.heartbeat {
-            return;
+            return None;
         }
         self.is_stalled = true;
         self.long += 1;
@@ -64,12 +70,13 @@ impl Turns {
             self.last_line = Some(now);
             warn!(
                 "an event loop turn took {} ms, longer than the heartbeat interval of {} ms ({} long \
-                 turns so far); check for a slow disk or an overloaded machine",
+                 turns so far); check for a paused or overloaded machine",
                 took.as_millis(),
                 self.heartbeat.as_millis(),
                 self.long
             );
         }
+        Some(self.began)
     }
 }
 

@@ -5,8 +5,9 @@
 //! state. The result comes back as an event. A worker runs its jobs one at a time, in order. Each kind of
 //! work has a separate worker, so that one kind cannot delay another.
 
-use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender, TryRecvError, TrySendError};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use std::{io, thread};
 
 /// A callback that wakes the event loop, so that it checks for results.
@@ -19,6 +20,8 @@ pub type Wake = Arc<dyn Fn() + Send + Sync>;
 pub struct Worker<Job, FinishedJob> {
     jobs: SyncSender<Job>,
     done: Receiver<FinishedJob>,
+    /// Whether the event loop waits for the result itself, so that waking it would only cause an empty turn.
+    is_awaited: Arc<Mutex<bool>>,
 }
 
 impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> {
@@ -35,15 +38,19 @@ impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> 
     ) -> io::Result<Self> {
         let (jobs, waiting) = mpsc::sync_channel(capacity);
         let (results, done) = mpsc::channel();
+        let is_awaited = Arc::new(Mutex::new(false));
+        let worker = Self { jobs, done, is_awaited: Arc::clone(&is_awaited) };
         thread::Builder::new().name(name.to_owned()).spawn(move || {
             for job in waiting {
                 if results.send(work(job)).is_err() {
                     return;
                 }
-                wake();
+                if !*is_awaited.lock().expect("no thread panics with this lock") {
+                    wake();
+                }
             }
         })?;
-        Ok(Self { jobs, done })
+        Ok(worker)
     }
 
     /// Queues a job without blocking.
@@ -59,6 +66,23 @@ impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> 
             Err(TrySendError::Full(job)) => Err(job),
             Err(TrySendError::Disconnected(_)) => panic!("a worker thread has panicked"),
         }
+    }
+
+    /// Runs a job on an idle worker, and returns its result if that takes at most `timeout`. Otherwise the result is
+    /// delivered like that of [`Worker::submit`]. Do not use both methods on one worker.
+    ///
+    /// # Panics
+    /// If the queue is full, or the worker thread has panicked.
+    pub fn run_within(&self, job: Job, timeout: Duration) -> Option<FinishedJob> {
+        let set_awaited =
+            |is_awaited| *self.is_awaited.lock().expect("no thread panics with this lock") = is_awaited;
+        set_awaited(true);
+        assert!(self.submit(job).is_ok(), "the worker must be idle");
+        self.done.recv_timeout(timeout).ok().or_else(|| {
+            set_awaited(false);
+            // A result that arrived just before this point has not woken the event loop.
+            self.next_done()
+        })
     }
 
     /// Returns the next result, or `None` if none is ready. Results arrive in the order of their jobs.

@@ -53,27 +53,35 @@ pub(super) struct EntryIndex {
 }
 
 impl EntryIndex {
-    /// Records that `entries` are in the record at the offsets `bytes` of `segment`, and replace the log from their
+    /// Records that the entries with these `indexes` are in the record at the offsets `bytes` of `segment`, and replace the log from their
     /// first index on.
-    pub(super) fn add(&mut self, entries: &[Entry], segment: &SegmentHeader, bytes: Range<usize>) {
+    pub(super) fn add(&mut self, indexes: Range<LogIndex>, segment: &SegmentHeader, bytes: Range<usize>) {
         let salt = segment.salt();
-        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
-        let follows = std::mem::replace(&mut self.next, last.index.next()) == first.index;
+        if indexes.is_empty() {
+            return;
+        }
+        let follows = std::mem::replace(&mut self.next, indexes.end) == indexes.start;
         if let Some(span) = self.spans.back_mut().filter(|span| follows && span.salt == salt)
             && (bytes.end - span.bytes.start) as u64 <= segment.size_bytes / 16
         {
             span.bytes.end = bytes.end;
             return;
         }
-        self.spans.truncate(self.spans.partition_point(|span| span.first < first.index));
+        self.spans.truncate(self.spans.partition_point(|span| span.first < indexes.start));
         let bytes_before = self.spans.back().map_or(0, Span::bytes_through);
-        self.spans.push_back(Span { first: first.index, salt, bytes, bytes_before });
+        self.spans.push_back(Span { first: indexes.start, salt, bytes, bytes_before });
     }
 
     /// Forgets the entries in the segments before number `segment`.
     pub(super) fn release_before(&mut self, segment: u64) {
         while self.spans.pop_front_if(|span| span.salt.segment < segment).is_some() {}
     }
+}
+
+/// Returns the indexes of consecutive `entries`.
+pub(super) fn indexes_of(entries: &[Entry]) -> Range<LogIndex> {
+    let first = entries.first().map_or(LogIndex::ZERO, |first| first.index);
+    first..first.plus(entries.len() as u64)
 }
 
 /// A request to read consecutive entries. Each span comes with the indexes to take from it, and there is at least one.
@@ -153,7 +161,7 @@ impl<D: Disk> Storage<D> {
         if span.salt.segment < self.wal.oldest_segment() {
             return Ok(None);
         }
-        self.write(|_, _, _| entries).map(|entries| Some(StorageEvent::EntriesRead(entries)))
+        self.write(|_, _| entries).map(|entries| Some(StorageEvent::EntriesRead(entries)))
     }
 
     /// Returns an index after which the log's entries take up at most `max_bytes` on disk. It is the lowest such

@@ -1,7 +1,8 @@
 //! Disk work that runs in the background, so that the event loop does not block on it.
 //!
-//! A [`Job`] owns all the data that it needs, and only modifies files that the log does not depend on yet, or
-//! no longer depends on. If a crash interrupts a job, the next start removes or finishes its work. Worker
+//! A [`Job`] owns all the data that it needs. Except for a write of the log itself, it only modifies files that
+//! the log does not depend on yet, or no longer depends on.
+//! If a crash interrupts a job, the next start removes or finishes its work. Worker
 //! threads and the simulator run the same job code.
 
 use std::fmt;
@@ -15,7 +16,7 @@ use super::draft::Draft;
 use super::entry_index::EntryRead;
 use super::loading::{self, Decode, Rebuild};
 use super::reading::SnapshotRead;
-use super::wal::{self, Obsolete};
+use super::wal::{self, LogWrite, Obsolete};
 use super::{Disk, StorageOptions, WriteError, spares};
 
 /// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for each freed
@@ -33,6 +34,8 @@ pub struct Job<F> {
 /// The queue that a job runs in. Jobs of one kind run in order; different kinds run independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobKind {
+    /// Appends a record to the log and syncs it. At most one such job is in flight.
+    Log,
     /// Writes, loads and frees snapshot files.
     Snapshots,
     /// Preallocates files for future log segments, and removes obsolete files.
@@ -50,6 +53,8 @@ pub enum JobKind {
 pub struct FinishedJob<F>(pub(super) Result<JobOutcome<F>, WriteError>);
 
 pub(super) enum JobWork<F> {
+    /// Makes one log record durable.
+    Log(LogWrite<F>),
     /// Creates a spare (a preallocated file for a future log segment), syncing after every `part_bytes`.
     MakeSpare { part_bytes: u64 },
     /// Removes obsolete files, or renames old log segments for reuse.
@@ -78,6 +83,8 @@ pub(super) enum JobWork<F> {
 
 #[derive(Debug)]
 pub(super) enum JobOutcome<F> {
+    /// A log record is durable in this file.
+    Logged(F),
     /// The job prepared the spare (preallocated) segment files named in `made`. If there are fewer than
     /// `expected`, the disk is full.
     Spares { expected: usize, made: Vec<String> },
@@ -97,6 +104,7 @@ impl<F> Job<F> {
     /// Returns the queue that this job runs in.
     pub fn kind(&self) -> JobKind {
         match self.work {
+            JobWork::Log(_) => JobKind::Log,
             JobWork::Write { .. }
             | JobWork::Discard(_)
             | JobWork::Close(_)
@@ -113,6 +121,7 @@ impl<F> Job<F> {
     pub fn run<D: Disk<File = F>>(self, disk: &mut D) -> FinishedJob<F> {
         let options = self.options;
         FinishedJob(match self.work {
+            JobWork::Log(write) => write.run(disk, options).map(JobOutcome::Logged),
             JobWork::MakeSpare { part_bytes } => spares::make(disk, options, part_bytes)
                 .map(|made| JobOutcome::Spares { expected: 1, made: made.into_iter().collect() }),
             JobWork::Clear(obsolete) => wal::clear(disk, options, obsolete)
@@ -156,6 +165,7 @@ pub(super) fn free<D: Disk>(disk: &mut D, options: StorageOptions, file: &D::Fil
 impl<F> fmt::Debug for JobWork<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Self::Log(_) => "Log",
             Self::MakeSpare { .. } => "MakeSpare",
             Self::Clear(_) => "Clear",
             Self::Read(_) => "Read",

@@ -57,19 +57,20 @@ mod wal;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 pub use backup::{BackupError, BackupWriter, read_backup};
 use bytes::Bytes;
 pub use disk::{Disk, FileDisk};
-use entry_index::EntryIndex;
+use entry_index::{EntryIndex, indexes_of};
 pub use error::{OpenError, WriteError};
 pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, Start, TornTail, has_joined, inspect};
 pub use jobs::{FinishedJob, Job, JobKind};
 use jobs::{JobOutcome, JobWork};
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot};
+use kvstore_core::wire::entry::{Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot, SnapshotId};
 use kvstore_core::worker::Wake;
 pub use reading::OpenSnapshot;
 use recovery::ClassifiedFiles;
@@ -80,7 +81,7 @@ use snapshot_file::is_snapshot_name;
 pub use snapshot_file::{SnapshotCheck, SnapshotFileError, encode as encode_backup};
 use snapshots::SnapshotInProgress;
 use state::{DurableState, LogSummary};
-use wal::{Obsolete, Wal};
+use wal::{LogWrite, Obsolete, Wal};
 
 /// The default size of a log segment. `StorageOptions::for_log` chooses a smaller size for a small log.
 const MAX_SEGMENT_BYTES: u64 = 16 << 20;
@@ -205,6 +206,15 @@ fn is_node_file_name(name: &str) -> bool {
         || name == restore::UNFINISHED_RESTORE
 }
 
+/// The work that must wait until the log write in flight has completed.
+#[derive(Debug)]
+enum AfterWrite {
+    /// Make the entries with these indexes readable. Their record has this many bytes.
+    Index(Range<LogIndex>, usize),
+    /// Make this snapshot the current one, and release the previous one.
+    Snapshot { id: SnapshotId, resets_log: bool },
+}
+
 /// The open write-ahead log and snapshots of one node.
 ///
 /// Invariant: after one write has failed, nothing more is written and all later writes fail.
@@ -212,7 +222,9 @@ fn is_node_file_name(name: &str) -> bool {
 pub struct Storage<D: Disk> {
     disk: D,
     wal: Wal<D::File>,
+    /// What the log contains, including a batch that is being written.
     summary: LogSummary,
+    after_write: Option<AfterWrite>,
     index: EntryIndex,
     /// The first index of each read of entries in flight.
     entry_reads: BTreeSet<LogIndex>,
@@ -289,6 +301,7 @@ impl<D: Disk> Storage<D> {
             disk,
             wal,
             summary,
+            after_write: None,
             index,
             entry_reads: BTreeSet::new(),
             writing: None,
@@ -312,19 +325,68 @@ impl<D: Disk> Storage<D> {
     /// # Panics
     /// Panics if the batch contradicts the stored state: a gap in the entries, a decreasing term, an entry
     /// with a term above the hard state's, a second vote in one term, or an entry 1 that is not a
-    /// configuration.
+    /// configuration. Also panics if a write is [in flight](Storage::is_writing).
     pub fn persist(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
         if batch.is_empty() {
             return self.usable();
         }
+        let write = self.append_batch(batch)?;
+        self.write_log(write)
+    }
+
+    /// Starts to store a batch like [`Storage::persist`] followed by [`Storage::mark_synced`], but does not wait for
+    /// a slow disk. The batch is durable once [`Storage::is_writing`] returns `false`.
+    ///
+    /// # Errors
+    /// The same as for [`Storage::persist`]. [`Storage::next_event`] returns an error that occurs later.
+    ///
+    /// # Panics
+    /// The same as for [`Storage::persist`].
+    pub fn begin_persist(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
+        let mut write = self.append_batch(batch)?;
+        write.marker = self.wal.next_marker();
+        self.begin_log_write(write)
+    }
+
+    /// Returns whether a log write is in flight. [`Storage::next_event`] notices its completion.
+    pub fn is_writing(&self) -> bool {
+        self.wal.is_writing()
+    }
+
+    fn append_batch(&mut self, batch: &Batch<'_>) -> Result<LogWrite<D::File>, WriteError> {
+        self.usable()?;
         let contradiction = self.summary.contradiction(batch);
         assert!(contradiction.is_none(), "this must never be stored: {}", contradiction.unwrap_or_default());
         let payload = state::encode_batch(batch);
-        self.write(|wal, disk, summary| wal.append(disk, summary, (RecordKind::Batch, &payload)))?;
+        let write = self.wal.begin_append(&self.summary, (RecordKind::Batch, &payload));
         self.summary.apply(batch);
-        let (segment, end) = self.wal.end();
-        self.index.add(batch.entries, segment, end - record_bytes(payload.len())..end);
+        self.after_write = Some(AfterWrite::Index(indexes_of(batch.entries), record_bytes(payload.len())));
+        Ok(write)
+    }
+
+    /// Carries out a log write on this thread.
+    fn write_log(&mut self, write: LogWrite<D::File>) -> Result<(), WriteError> {
+        self.write(|wal, disk| write.run(disk, wal.options())).map(|file| self.on_logged(file))
+    }
+
+    /// Starts a log write as a job, which a healthy disk completes before this call returns.
+    fn begin_log_write(&mut self, write: LogWrite<D::File>) -> Result<(), WriteError> {
+        let job = Job { options: self.wal.options(), work: JobWork::Log(write) };
+        let outcome = self.write(|_, disk| disk.begin(job).map(|finished| finished.0).transpose())?;
+        if let Some(JobOutcome::Logged(file)) = outcome {
+            self.on_logged(file);
+        }
         Ok(())
+    }
+
+    fn on_logged(&mut self, file: D::File) {
+        self.wal.on_written(file);
+        let (segment, end) = self.wal.end();
+        match self.after_write.take() {
+            Some(AfterWrite::Index(indexes, bytes)) => self.index.add(indexes, segment, end - bytes..end),
+            Some(AfterWrite::Snapshot { id, resets_log }) => self.on_snapshot_recorded(id, resets_log),
+            None => {}
+        }
     }
 
     /// Returns the index and term after which all entries are on disk, followed by those of the first entry of each
@@ -346,7 +408,7 @@ impl<D: Disk> Storage<D> {
     /// # Errors
     /// The same as for [`Storage::persist`].
     pub fn mark_synced(&mut self) -> Result<(), WriteError> {
-        self.write(|wal, disk, _| wal.mark_synced(disk))
+        self.write(|wal, disk| wal.mark_synced(disk))
     }
 
     /// Starts to preallocate the file for the next log segment, unless one is ready or in progress, or the
@@ -393,6 +455,10 @@ impl<D: Disk> Storage<D> {
         while let Some(FinishedJob(outcome)) = self.done.pop_front().or_else(|| self.disk.next_done()) {
             self.failed = outcome.as_ref().err().cloned();
             let event = match outcome? {
+                JobOutcome::Logged(file) => {
+                    self.on_logged(file);
+                    None
+                }
                 JobOutcome::Written(draft) => self.on_part_written(Some(draft)),
                 JobOutcome::NoSpaceForSnapshot => self.on_part_written(None),
                 JobOutcome::Spares { expected, made } => {
@@ -437,10 +503,10 @@ impl<D: Disk> Storage<D> {
 
     fn write<T>(
         &mut self,
-        act: impl FnOnce(&mut Wal<D::File>, &mut D, &LogSummary) -> Result<T, WriteError>,
+        act: impl FnOnce(&mut Wal<D::File>, &mut D) -> Result<T, WriteError>,
     ) -> Result<T, WriteError> {
         self.usable()?;
-        let result = act(&mut self.wal, &mut self.disk, &self.summary);
+        let result = act(&mut self.wal, &mut self.disk);
         self.failed = result.as_ref().err().cloned();
         result
     }

@@ -85,7 +85,7 @@ impl<D: Disk> Storage<D> {
     pub fn open_snapshot(&mut self) -> Result<Option<OpenSnapshot<D::File>>, WriteError> {
         let Some(id) = self.summary.state.snapshot else { return Ok(None) };
         let file = self.snapshot_file(id.index);
-        let file = self.write(|_, disk, _| {
+        let file = self.write(|_, disk| {
             file.map_err(|cause| wal::failed(disk, "open", &snapshot_name(id.index), &cause))
         })?;
         Ok(Some(OpenSnapshot { file, id, awaited: None, checked: SnapshotCheck::default() }))
@@ -140,7 +140,7 @@ impl<D: Disk> Storage<D> {
             }
         };
         let checked = snapshot.check(offset, &bytes);
-        self.write(|_, disk, _| {
+        self.write(|_, disk| {
             checked.map_err(|damage| {
                 let hint = "restart the node: it checks whether the file on disk is damaged, and reports what \
                      to do";

@@ -11,7 +11,7 @@
 //! A crash between two steps leaves either an unreferenced file or obsolete segments, and the next process
 //! cleans up both.
 //!
-//! The event loop blocks only for step 3. Steps 1 and 2 are background jobs ([`super::jobs`]) whose
+//! The event loop blocks only for step 3 of a received snapshot. Steps 1 and 2 are background jobs ([`super::jobs`]) whose
 //! completion is reported by [`StorageEvent::SnapshotWritten`].
 
 use std::sync::mpsc::{self, Receiver};
@@ -28,8 +28,8 @@ use super::entry_index::EntryIndex;
 use super::jobs::JobWork;
 use super::segment::RecordKind;
 use super::snapshot_file::{self, SnapshotCheck, SnapshotFileError, snapshot_name};
-use super::wal::Obsolete;
-use super::{Storage, StorageEvent, WriteError};
+use super::wal::{LogWrite, Obsolete};
+use super::{AfterWrite, Storage, StorageEvent, WriteError};
 
 /// A node stops accepting snapshot chunks once this many received bytes are waiting to be written to disk.
 /// The last accepted chunk may exceed the limit.
@@ -101,8 +101,8 @@ impl<D: Disk> Storage<D> {
         self.summary.state.snapshot
     }
 
-    /// Starts to write a snapshot of the local state, abandoning any pending snapshot. All entries that the
-    /// snapshot covers must be durable. `state` yields about `expected_bytes` in chunks, and is iterated and
+    /// Starts to write a snapshot of the local state, abandoning any pending snapshot.
+    /// `state` yields about `expected_bytes` in chunks, and is iterated and
     /// dropped by the disk worker. A [`StorageEvent`] reports the result.
     pub fn write_snapshot(
         &mut self,
@@ -165,18 +165,19 @@ impl<D: Disk> Storage<D> {
         if let Content::Whole(id, _) = self.writing.as_ref()?.content { Some(id) } else { None }
     }
 
-    /// Records the completed local snapshot in the log. The entries that it covers stay readable until
-    /// [`Storage::release_log`] releases them.
+    /// Starts to record the completed local snapshot in the log. The record is durable once [`Storage::is_writing`]
+    /// returns `false`. The entries that it covers stay readable until [`Storage::release_log`] releases them.
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
     ///
     /// # Panics
-    /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, or if the snapshot does not match
-    /// this log.
+    /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, if the snapshot does not match
+    /// this log, or if a log write is in flight.
     pub fn save_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
         let (id, snapshot) = self.take_written();
-        self.record_snapshot(id, false)?;
+        let write = self.record_snapshot(id, false)?;
+        self.begin_log_write(write)?;
         Ok((id, snapshot))
     }
 
@@ -188,10 +189,11 @@ impl<D: Disk> Storage<D> {
     ///
     /// # Panics
     /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, if the snapshot is not newer than
-    /// the current one, or if its term is above the hard state's.
+    /// the current one, if its term is above the hard state's, or if a log write is in flight.
     pub fn install_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
         let (id, snapshot) = self.take_written();
-        self.record_snapshot(id, true)?;
+        let write = self.record_snapshot(id, true)?;
+        self.write_log(write)?;
         self.index = EntryIndex::default();
         self.release_log(id.index);
         Ok((id, snapshot))
@@ -320,8 +322,9 @@ impl<D: Disk> Storage<D> {
         snapshot_bytes.saturating_sub(taken_bytes).saturating_add(missing_bytes)
     }
 
-    /// Appends the record for a snapshot whose file is durable, and releases the previous snapshot.
-    fn record_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> Result<(), WriteError> {
+    /// Returns the write that appends the record for a snapshot whose file is durable.
+    fn record_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> Result<LogWrite<D::File>, WriteError> {
+        self.usable()?;
         let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
         assert!(
             contradiction.is_none(),
@@ -329,33 +332,38 @@ impl<D: Disk> Storage<D> {
             contradiction.unwrap_or_default()
         );
         let payload = to_bytes(&(id, resets_log));
-        self.write(|wal, disk, summary| wal.append(disk, summary, (RecordKind::Snapshot, &payload)))?;
-        if let Some(before) = self.summary.apply_snapshot(id, resets_log) {
-            let name = snapshot_name(before.index);
-            let work = match self.snapshot_file(before.index) {
-                Ok(file) => {
-                    // `file` and `self.opened` hold one reference each. Any others belong to readers.
-                    let has_readers = Arc::strong_count(&file) > 2;
-                    if !has_readers {
-                        self.note_freeing(&file);
-                    }
-                    JobWork::Unlink(name, file)
+        let write = self.wal.begin_append(&self.summary, (RecordKind::Snapshot, &payload));
+        self.after_write = Some(AfterWrite::Snapshot { id, resets_log });
+        Ok(write)
+    }
+
+    /// Makes the snapshot `id` the current one now that its record is durable, and releases the previous snapshot.
+    pub(super) fn on_snapshot_recorded(&mut self, id: SnapshotId, resets_log: bool) {
+        let Some(before) = self.summary.apply_snapshot(id, resets_log) else { return };
+        let name = snapshot_name(before.index);
+        let work = match self.snapshot_file(before.index) {
+            Ok(file) => {
+                // `file` and `self.opened` hold one reference each. Any others belong to readers.
+                let has_readers = Arc::strong_count(&file) > 2;
+                if !has_readers {
+                    self.note_freeing(&file);
                 }
-                // The old snapshot cannot be opened to free it gradually, so remove it in one step.
-                Err(_) => JobWork::Clear(vec![Obsolete::File(name)]),
-            };
-            self.begin(work);
-        }
-        Ok(())
+                JobWork::Unlink(name, file)
+            }
+            // The old snapshot cannot be opened to free it gradually, so remove it in one step.
+            Err(_) => JobWork::Clear(vec![Obsolete::File(name)]),
+        };
+        self.begin(work);
     }
 
     /// Releases the log segments whose entries are all at or below `upto` and covered by the current snapshot. Some
     /// files are kept for reuse as future segments, and the rest are removed.
     ///
-    /// Does nothing while the disk is far behind with earlier releases, so repeat the call in every turn.
+    /// Does nothing while the disk is far behind with earlier releases, or while a log write is in flight, which may be
+    /// creating the segment that follows them. Repeat the call in every turn.
     pub fn release_log(&mut self, upto: LogIndex) {
         const MAX_JOBS: usize = 16;
-        if self.segment_jobs >= MAX_JOBS {
+        if self.segment_jobs >= MAX_JOBS || self.is_writing() {
             return;
         }
         let Some(SnapshotId { index, .. }) = self.summary.state.snapshot else { return };

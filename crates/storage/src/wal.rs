@@ -1,4 +1,6 @@
-//! Appends to the write-ahead log, with one write and one sync per turn of the event loop.
+//! Appends to the write-ahead log, with one write and one sync per record.
+//!
+//! [`Wal`] decides which bytes go where, and returns them as a [`LogWrite`], which any thread can carry out.
 //!
 //! Segment files are preallocated, because a sync is cheap only if no size, block allocation or name changes.
 //! A new segment starts as a **spare** (see `spares`). Its header page, a state record and the record that
@@ -7,8 +9,8 @@
 //! segment that a snapshot covers is recycled as a spare.
 //!
 //! The next spare is requested as soon as the last one is used. If it is still not ready in time, the disk is
-//! very slow, and allocating a full segment would stall the event loop. The log then continues in a small
-//! segment that is created synchronously, which gives the spare time to finish.
+//! very slow, and allocating a full segment would stall the log. It then continues in a small
+//! segment that is created on demand, which gives the spare time to finish.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,10 +28,10 @@ use super::spares::{SPARE, Spares, ZEROES, recycled_name};
 use super::state::LogSummary;
 use super::{StorageOptions, WriteError};
 
-/// The temporary name of a segment that is created synchronously, because no preallocated file is ready or a
+/// The temporary name of a segment that is created on demand, because no preallocated file is ready or a
 /// batch is too large for one.
 pub(super) const UNFINISHED_SEGMENT: &str = "large.tmp";
-/// The size of a segment that is created synchronously because no preallocated file is ready.
+/// The size of a segment that is created on demand because no preallocated file is ready.
 const SMALL_BYTES: u64 = 1 << 20;
 /// After startup, preallocating the next segment is delayed until the log has grown by this many bytes, or
 /// the active segment has only this many left. Startup often coincides with elections and membership changes,
@@ -63,7 +65,8 @@ pub(super) struct RecordChain {
 /// Whole-page writes also erase stale data after the last record.
 #[derive(Debug)]
 pub(super) struct Active<F> {
-    pub(super) file: F,
+    /// The open file, or `None` while a [`LogWrite`] has it.
+    pub(super) file: Option<F>,
     /// The file name, cached because every write needs it for a possible error message.
     pub(super) name: String,
     pub(super) header: SegmentHeader,
@@ -125,10 +128,59 @@ pub(super) fn clear<D: Disk>(
     Ok(spares)
 }
 
+/// The disk operations that make one record durable.
+#[derive(Debug)]
+pub(super) struct LogWrite<F> {
+    target: Target<F>,
+    /// The name that the segment has after the write.
+    name: String,
+    offset: usize,
+    bytes: Vec<u8>,
+    /// The offset and the page of a marker to write after the sync.
+    pub(super) marker: Option<(usize, Vec<u8>)>,
+}
+
+/// The file that a [`LogWrite`] goes to.
+#[derive(Debug)]
+enum Target<F> {
+    Active(F),
+    /// The spare with this name, which becomes the next segment.
+    Spare(String),
+    /// A new file, which becomes the next segment.
+    New,
+}
+
+impl<F> LogWrite<F> {
+    /// Writes and syncs the record, and returns the segment's file for [`Wal::on_written`].
+    pub(super) fn run<D: Disk<File = F>>(
+        self,
+        disk: &mut D,
+        options: StorageOptions,
+    ) -> Result<F, WriteError> {
+        let (file, name) = match self.target {
+            Target::Active(file) => (file, self.name.as_str()),
+            Target::Spare(ref name) => {
+                (disk.open(name).map_err(|cause| failed(disk, "open", name, &cause))?, name.as_str())
+            }
+            Target::New => (create(disk, UNFINISHED_SEGMENT)?, UNFINISHED_SEGMENT),
+        };
+        write(disk, name, &file, self.offset, &self.bytes)?;
+        sync(disk, options, name, &file)?;
+        if name != self.name {
+            rename(disk, options, name, &self.name)?;
+        }
+        if let Some((offset, page)) = self.marker {
+            write(disk, &self.name, &file, offset, &page)?;
+        }
+        Ok(file)
+    }
+}
+
 /// The write-ahead log, open for appending.
 ///
 /// Invariants:
-/// - With syncing enabled, at most one record is unsynced, and only while `append` runs.
+/// - At most one [`LogWrite`] is in flight. The fields describe the log as it will be after that write, and nothing
+///   else may change the log's files until then.
 /// - `marked <= synced <= chain.last`, and the log never claims that an unsynced record is durable.
 /// - Every segment keeps its last page free for a marker, which records how far the log is synced.
 #[derive(Debug)]
@@ -141,9 +193,6 @@ pub(super) struct Wal<F> {
     /// The highest record number that the log on disk itself reports as synced, in a record header or a sync
     /// marker.
     marked: u64,
-    /// A reusable one-page buffer for writing sync markers. All markers have the same length, so the rest of
-    /// the page stays zero.
-    marker_page: Vec<u8>,
     spares: Spares,
     /// The offset in the active segment at which preallocation of the next segment file starts.
     spare_wanted_from: usize,
@@ -160,7 +209,8 @@ impl<F> Wal<F> {
         mut spares: Spares,
     ) -> Result<Self, WriteError> {
         let opening = Opening { options, segment: 1, chain: RecordChain { checksum: 0, last: 0 }, synced: 0 };
-        let (active, chain) = opening.begin(disk, &mut spares, summary, None)?;
+        let (mut active, chain, write) = opening.begin(&mut spares, summary, None);
+        active.file = Some(write.run(disk, options)?);
         let synced = if options.sync { chain.last } else { 0 };
         let held = VecDeque::from([RetainedSegment::of(&active.header)]);
         Ok(Self::resume(options, active, chain, synced, (spares, held)))
@@ -176,10 +226,9 @@ impl<F> Wal<F> {
         (spares, held): (Spares, VecDeque<RetainedSegment>),
     ) -> Self {
         assert!(synced <= chain.last, "record {synced} is durable, but the last is {}", chain.last);
-        let marker_page = vec![0; PAGE_BYTES];
         let nearly_full = (active.header.size_bytes as usize).saturating_sub(GROWTH_BYTES);
         let spare_wanted_from = nearly_full.min(active.offset + GROWTH_BYTES);
-        Self { options, active, chain, synced, marked: synced, marker_page, spares, spare_wanted_from, held }
+        Self { options, active, chain, synced, marked: synced, spares, spare_wanted_from, held }
     }
 
     pub(super) fn options(&self) -> StorageOptions {
@@ -196,9 +245,10 @@ impl<F> Wal<F> {
         &mut self.spares
     }
 
-    /// Returns whether it is time to preallocate a file for the next segment.
+    /// Returns whether it is time to preallocate a file for the next segment. A write in flight may still need the
+    /// name of the previous spare.
     pub(super) fn wants_spare(&self) -> bool {
-        self.spares.len() == 0 && self.active.offset >= self.spare_wanted_from
+        !self.is_writing() && self.spares.len() == 0 && self.active.offset >= self.spare_wanted_from
     }
 
     /// Returns the disk space used by spare (preallocated) segment files, including those still being
@@ -263,8 +313,8 @@ impl<F> Wal<F> {
             self.active.offset,
             "the rewritten range must end at the end of the log"
         );
-        write(disk, &self.active.name, &self.active.file, from, records)?;
-        self.sync_active(disk)
+        let write = self.write_active(from, records.to_vec());
+        self.run(disk, write)
     }
 
     /// Appends and syncs one record, starting a new segment if it does not fit.
@@ -272,11 +322,36 @@ impl<F> Wal<F> {
         &mut self,
         disk: &mut D,
         summary: &LogSummary,
-        (kind, payload): (RecordKind, &[u8]),
+        record: (RecordKind, &[u8]),
     ) -> Result<(), WriteError> {
+        let write = self.begin_append(summary, record);
+        self.run(disk, write)
+    }
+
+    fn run<D: Disk<File = F>>(&mut self, disk: &mut D, write: LogWrite<F>) -> Result<(), WriteError> {
+        write.run(disk, self.options).map(|file| self.on_written(file))
+    }
+
+    /// Returns whether a [`LogWrite`] is in flight.
+    pub(super) fn is_writing(&self) -> bool {
+        self.active.file.is_none()
+    }
+
+    /// Takes back the active segment's file from a completed [`LogWrite`].
+    pub(super) fn on_written(&mut self, file: F) {
+        self.active.file = Some(file);
+    }
+
+    /// Returns the write that appends one record, in a new segment if it does not fit.
+    pub(super) fn begin_append(
+        &mut self,
+        summary: &LogSummary,
+        (kind, payload): (RecordKind, &[u8]),
+    ) -> LogWrite<F> {
+        assert!(!self.is_writing(), "a log write is already in flight");
         let end = self.active.offset + record_bytes(payload.len());
         if page_ceil(end) + PAGE_BYTES > self.active.header.size_bytes as usize {
-            return self.roll(disk, summary, (kind, payload));
+            return self.roll(summary, (kind, payload));
         }
         let start = page_floor(self.active.offset);
         let mut out = Writer::with_capacity(page_ceil(end) - start);
@@ -289,58 +364,62 @@ impl<F> Wal<F> {
         };
         let checksum = put_record(&mut out, place, link, kind, payload);
         let bytes = padded_to_page(out);
-        write(disk, &self.active.name, &self.active.file, start, &bytes)?;
 
         self.active.offset = end;
         self.active.tail.clear();
         self.active.tail.extend_from_slice(&bytes[page_floor(end) - start..end - start]);
         self.chain = RecordChain { checksum, last: link.number };
         self.marked = self.synced;
-        self.sync_active(disk)
+        self.write_active(start, bytes)
     }
 
     /// Writes a marker record that says how far the log is synced, unless the log already contains that
     /// position. The marker itself is not synced.
     pub(super) fn mark_synced<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), WriteError> {
-        if self.marked == self.synced {
-            return Ok(());
+        if !self.is_writing()
+            && let Some((offset, page)) = self.next_marker()
+            && let Some(file) = &self.active.file
+        {
+            write(disk, &self.active.name, file, offset, &page)?;
         }
-        let offset = page_ceil(self.active.offset);
-        let mut out = Writer::with_capacity(record_bytes(0));
-        let link =
-            RecordLink { previous: self.chain.checksum, number: self.chain.last, synced_upto: self.synced };
-        put_record(&mut out, (self.active.header.salt(), offset), link, RecordKind::Marker, &[]);
-        self.marker_page[..out.len()].copy_from_slice(out.as_slice());
-        write(disk, &self.active.name, &self.active.file, offset, &self.marker_page)?;
-        self.marked = self.synced;
         Ok(())
     }
 
-    fn roll<D: Disk<File = F>>(
-        &mut self,
-        disk: &mut D,
-        summary: &LogSummary,
-        record: (RecordKind, &[u8]),
-    ) -> Result<(), WriteError> {
+    /// Returns the offset and the page of the marker for the last record, unless the log needs none. The caller must
+    /// write it once that record is synced.
+    pub(super) fn next_marker(&mut self) -> Option<(usize, Vec<u8>)> {
+        if self.marked == self.synced {
+            return None;
+        }
+        let offset = page_ceil(self.active.offset);
+        let mut out = Writer::with_capacity(PAGE_BYTES);
+        let link =
+            RecordLink { previous: self.chain.checksum, number: self.chain.last, synced_upto: self.synced };
+        put_record(&mut out, (self.active.header.salt(), offset), link, RecordKind::Marker, &[]);
+        self.marked = self.synced;
+        Some((offset, padded_to_page(out)))
+    }
+
+    fn roll(&mut self, summary: &LogSummary, record: (RecordKind, &[u8])) -> LogWrite<F> {
         let segment = self.active.header.segment + 1;
         let opening = Opening { options: self.options, segment, chain: self.chain, synced: self.synced };
         self.spares.on_roll();
         self.spare_wanted_from = 0;
-        let (active, chain) = opening.begin(disk, &mut self.spares, summary, Some(record))?;
+        let (active, chain, write) = opening.begin(&mut self.spares, summary, Some(record));
         if self.options.sync {
             (self.synced, self.marked) = (chain.last, chain.last);
         }
         self.held.push_back(RetainedSegment::of(&active.header));
         (self.active, self.chain) = (active, chain);
-        Ok(())
+        write
     }
 
-    fn sync_active<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), WriteError> {
-        sync(disk, self.options, &self.active.name, &self.active.file)?;
+    fn write_active(&mut self, offset: usize, bytes: Vec<u8>) -> LogWrite<F> {
         if self.options.sync {
             self.synced = self.chain.last;
         }
-        Ok(())
+        let target = Target::Active(self.active.file.take().expect("no log write is in flight"));
+        LogWrite { target, name: self.active.name.clone(), offset, bytes, marker: None }
     }
 }
 
@@ -353,15 +432,14 @@ struct Opening {
 }
 
 impl Opening {
-    /// Writes the header page, a state record and `record` to a preallocated file, syncs it, and renames it
-    /// to the segment's name. Creates a new file if no preallocated one is ready or the data does not fit.
-    fn begin<D: Disk>(
+    /// Returns the new segment, and the write that fills it with the header page, a state record and `record`.
+    /// The write creates a new file if no preallocated one is ready or the data does not fit.
+    fn begin<F>(
         &self,
-        disk: &mut D,
         spares: &mut Spares,
         summary: &LogSummary,
         record: Option<(RecordKind, &[u8])>,
-    ) -> Result<(Active<D::File>, RecordChain), WriteError> {
+    ) -> (Active<F>, RecordChain, LogWrite<F>) {
         let state = summary.state.encode();
         let records: Vec<(RecordKind, &[u8])> =
             [(RecordKind::State, &state[..])].into_iter().chain(record).collect();
@@ -376,22 +454,13 @@ impl Opening {
 
         let header = self.header(summary, size_bytes, records.len() as u64);
         let (mut bytes, chain) = self.encode(&header, &records);
-        let (blank, file) = match spare {
-            Some(name) => {
-                let file = disk.open(&name).map_err(|cause| failed(disk, "open", &name, &cause))?;
-                (name, file)
-            }
-            None => {
-                bytes.resize(size_bytes as usize, 0);
-                (UNFINISHED_SEGMENT.to_owned(), create(disk, UNFINISHED_SEGMENT)?)
-            }
-        };
-        write(disk, &blank, &file, 0, &bytes)?;
-        sync(disk, self.options, &blank, &file)?;
-        let name = segment_name(self.segment);
-        rename(disk, self.options, &blank, &name)?;
+        if spare.is_none() {
+            bytes.resize(size_bytes as usize, 0);
+        }
+        let (target, name) = (spare.map_or(Target::New, Target::Spare), segment_name(self.segment));
         let tail = bytes[page_floor(end)..end].to_vec();
-        Ok((Active { file, name, header, offset: end, tail }, chain))
+        let write = LogWrite { target, name: name.clone(), offset: 0, bytes, marker: None };
+        (Active { file: None, name, header, offset: end, tail }, chain, write)
     }
 
     fn header(&self, summary: &LogSummary, size_bytes: u64, records: u64) -> SegmentHeader {

@@ -460,7 +460,7 @@ impl Disk for SimDisk {
     }
 
     fn begin(&mut self, job: Job<SimFile>) -> Option<FinishedJob<SimFile>> {
-        if !self.jobs.borrow().is_aside {
+        if !self.jobs.borrow().is_aside || job.kind() == JobKind::Log {
             return Some(job.run(self));
         }
         let kind = job.kind();

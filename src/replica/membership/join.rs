@@ -116,7 +116,9 @@ impl JoinState {
         let is_of_another = match (stored, known) {
             (Some(stored), _) => stored.cluster != cluster,
             // This node has stored nothing yet, so it may still switch clusters. It does so if the member
-            // that accepted it has disconnected or now announces a different cluster.
+            // that accepted it has disconnected or now announces a different cluster, unless entries of the first
+            // cluster are already waiting for the disk.
+            (None, Some((known, ..))) if raft.log().last_index() > LogIndex::ZERO => known.cluster != cluster,
             (None, Some((known, _, by))) => known.cluster != cluster && *by != from && members.is_linked(*by),
             (None, None) => false,
         };

@@ -155,7 +155,7 @@ impl Reconfiguration {
         }
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
         // A new leader's last-contact times are not reliable yet, so wait one election timeout.
-        if raft.log().has_uncommitted_configuration() || now.since(since) < raft.config().election_min {
+        if raft.log().has_uncommitted_configuration() || now.since(since) < raft.election_min() {
             return;
         }
         let Some(configuration) = raft.configuration() else { return };
@@ -215,7 +215,7 @@ impl Reconfiguration {
             let progress = raft.progress_of(member)?;
             let has_space = space.peer_space(member).level == SpaceLevel::Enough
                 && space.insufficient_quota(member).is_none();
-            let was_heard = now.since(progress.heard_at) < raft.config().election_min;
+            let was_heard = now.since(progress.heard_at) < raft.election_min();
             let fact = MemberFacts {
                 is_responsive: was_heard && members.is_linked(member),
                 is_current: progress.match_index >= second_ago.max(log.configured_at()),

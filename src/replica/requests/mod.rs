@@ -226,7 +226,7 @@ impl Requests {
 
 /// Returns how many more bytes of uncommitted entries Raft accepts before reaching its limit.
 fn free_uncommitted_bytes(raft: &Raft) -> usize {
-    raft.config().max_uncommitted_bytes.saturating_sub(raft.log().uncommitted_bytes())
+    raft.config().max_uncommitted_bytes.saturating_sub(raft.log().pending_bytes())
 }
 
 /// Converts the result of a command into a response and its revision. A write carries the revision at which

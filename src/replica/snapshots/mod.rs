@@ -25,7 +25,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore_core::wire::client::{RequestError, ResponseBody};
-use kvstore_core::wire::entry::{Entry, Member, SnapshotId};
+use kvstore_core::wire::entry::{Entry, Member, Snapshot, SnapshotId};
 use kvstore_storage::{Disk, Storage, WriteError};
 use loading::Loading;
 use receiving::ReceivedSnapshot;
@@ -83,6 +83,8 @@ pub(super) struct Snapshots<D: Disk> {
     /// The node's memory limit, which a received snapshot must fit.
     memory_bytes: u64,
     work: SnapshotWork,
+    /// The local snapshot whose log record is being written.
+    recording: Option<(SnapshotId, Snapshot)>,
     /// Chunks from the leader that are waiting to be written to disk.
     waiting: VecDeque<(Member, InstallSnapshot)>,
     /// A snapshot from the leader that was unusable, and the time until which it is ignored.
@@ -119,6 +121,8 @@ enum SnapshotWork {
         /// towards triggering the next one.
         log_bytes: u64,
         work_bytes: u64,
+        /// Whether the file is durable, so that the snapshot only waits to be recorded in the log.
+        is_written: bool,
     },
     Receiving {
         id: SnapshotId,
@@ -151,6 +155,7 @@ impl<D: Disk> Snapshots<D> {
             limits,
             memory_bytes,
             work: SnapshotWork::None,
+            recording: None,
             waiting: VecDeque::new(),
             rejected: None,
             log_bytes: 0,
@@ -306,6 +311,7 @@ impl<D: Disk> Snapshots<D> {
             || space.would_free_space(log_bytes, storage, state)
             || self.waiters.iter().any(|(_, index)| !covers(storage.snapshot_id(), *index));
         matches!(self.work, SnapshotWork::None)
+            && self.recording.is_none()
             && is_wanted
             && !state.is_busy()
             && !self.is_waiting_for_space(now)
@@ -318,14 +324,27 @@ impl<D: Disk> Snapshots<D> {
         assert_eq!(state.index(), snapshot.index, "the state machine must be at the snapshot's index");
         let (state, log_bytes) = (state.clone(), std::mem::take(&mut self.log_bytes));
         let work_bytes = std::mem::take(&mut self.work_bytes);
-        self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes, work_bytes };
+        self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes, work_bytes, is_written: false };
         let expected_bytes = state.snapshot_bytes();
         storage.write_snapshot(snapshot, expected_bytes, encoders::slices(state, self.options.slice_bytes));
     }
 
-    /// Records that the local snapshot is durable, which allows the log before it to be discarded.
+    /// Notes that the file of the local snapshot is durable.
+    pub(super) fn on_written(&mut self) {
+        if let SnapshotWork::Writing { is_written, .. } = &mut self.work {
+            *is_written = true;
+        }
+    }
+
+    /// Records a written snapshot in the log, once the log has the entries that it covers. When that record is durable,
+    /// those entries may be discarded. Call this in every turn in which no log write is in flight.
     pub(super) fn save(&mut self, raft: &mut Raft, storage: &mut Storage<D>) -> Result<(), WriteError> {
-        let (id, snapshot) = storage.save_snapshot()?;
+        if matches!(self.work, SnapshotWork::Writing { index, is_written: true, .. } if index <= raft.log().stable())
+        {
+            self.recording = Some(storage.save_snapshot()?);
+            self.work = SnapshotWork::None;
+        }
+        let Some((id, snapshot)) = self.recording.take_if(|_| !storage.is_writing()) else { return Ok(()) };
         let longest_ms = std::mem::take(&mut self.longest_turn).as_secs_f64() * 1e3;
         log::info!(
             "snapshot saved index={} term={} bytes={} longest_turn_ms={longest_ms:.1}",
@@ -334,7 +353,6 @@ impl<D: Disk> Snapshots<D> {
             id.bytes
         );
         raft.on_snapshot_saved(snapshot);
-        self.work = SnapshotWork::None;
         self.last_bytes = id.bytes;
         self.no_space_until = None;
         Ok(())

@@ -172,7 +172,7 @@ impl<F> Sender<F> {
         // finishes.
         let Some(chunk) = read else { return Ok(()) };
         transfer.sent += chunk.len() as u64;
-        transfer.ask_at = now + raft.config().election_max;
+        transfer.ask_at = now + raft.election_max();
         raft.on_chunks(to, transfer.in_flight());
         let (term, snapshot) = (raft.term(), transfer.snapshot.id());
         let message = Message::InstallSnapshot(InstallSnapshot { term, snapshot, offset, chunk });
@@ -192,7 +192,7 @@ impl<F> Sender<F> {
         let InstallResult::Received { chunk, offset } = response.result else { return };
         if response.snapshot == transfer.snapshot.id() && offset <= response.snapshot.bytes {
             transfer.on_response(chunk, offset);
-            transfer.ask_at = now + raft.config().election_max;
+            transfer.ask_at = now + raft.election_max();
             raft.on_chunks(from, transfer.in_flight());
         }
     }

@@ -183,8 +183,7 @@ impl Space {
         let now = self.looked_at?;
         // A frozen follower keeps its link, but never withdraws its report.
         let is_responsive = |voter| {
-            raft.progress_of(voter)
-                .is_none_or(|progress| now.since(progress.heard_at) < raft.config().election_max)
+            raft.progress_of(voter).is_none_or(|progress| now.since(progress.heard_at) < raft.election_max())
         };
         let (id, _) = self.voter_capacities(raft).find(|(voter, capacity)| {
             capacity.is_some_and(|capacity| capacity.is_low_on_memory) && is_responsive(*voter)

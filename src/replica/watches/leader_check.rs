@@ -54,6 +54,6 @@ impl LeaderCheck {
             self.stage = Stage::Requested;
             raft.read_index(BATCH);
         }
-        now.since(*self.trying_since.get_or_insert(now)) >= raft.config().election_max * ELECTION_TIMEOUTS
+        now.since(*self.trying_since.get_or_insert(now)) >= raft.election_max() * ELECTION_TIMEOUTS
     }
 }

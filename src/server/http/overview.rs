@@ -42,7 +42,7 @@ pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
         "last": status.last_index.0,
         "terms": terms.map(|term| term.0).collect::<Vec<_>>(),
         "deadline_us": deadline.map(|at| node.network.steps().micros_at(at)),
-        "patience_us": raft.config().election_max.as_micros(),
+        "patience_us": raft.election_max().as_micros(),
         "commits": commits.count(),
         "commits_up_to_us": classes.collect::<Vec<_>>(),
         "members": members(node, &status),

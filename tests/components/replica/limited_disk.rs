@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
-use kvstore_storage::{Disk, FileDisk, FinishedJob, Job};
+use kvstore_storage::{Disk, FileDisk, FinishedJob, Job, JobKind};
 
 /// A shared handle to a disk's free space, which is initially 1 TiB.
 pub(crate) type Free = Rc<FreeBytes>;
@@ -24,6 +24,10 @@ pub(crate) struct FreeBytes {
     jobs: Cell<usize>,
     /// Whether new jobs are queued instead of run.
     is_stalled: Cell<bool>,
+    /// How many milliseconds each new log write takes.
+    pub(crate) sync_ms: Cell<u64>,
+    /// The milliseconds until the log write in flight completes.
+    pub(crate) sync_left_ms: Cell<u64>,
     /// The `--max-data-bytes` of the node that next starts on this disk. There is initially no limit.
     pub(crate) max_data_bytes: Cell<u64>,
     /// The memory of that node.
@@ -39,6 +43,8 @@ impl Default for FreeBytes {
             rejections: Cell::new(0),
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
+            sync_ms: Cell::new(0),
+            sync_left_ms: Cell::new(0),
             max_data_bytes: Cell::new(u64::MAX),
             memory_bytes: Cell::new(8 << 30),
         }
@@ -99,6 +105,8 @@ pub(crate) struct LimitedDisk {
     disk: FileDisk,
     free: Free,
     stalled: Vec<Job<File>>,
+    /// A slow log write, which reaches the file only when it completes.
+    log_write: Option<Job<File>>,
     done: VecDeque<FinishedJob<File>>,
     has_reported: bool,
 }
@@ -109,9 +117,14 @@ impl LimitedDisk {
             disk: FileDisk::open(path).unwrap(),
             free,
             stalled: Vec::new(),
+            log_write: None,
             done: VecDeque::new(),
             has_reported: false,
         }
+    }
+
+    fn finish_log_write(&mut self) -> Option<FinishedJob<File>> {
+        self.log_write.take_if(|_| self.free.sync_left_ms.get() == 0).map(|job| job.run(self))
     }
 
     /// Returns the size of a file, or 0 if it does not exist.
@@ -178,6 +191,11 @@ impl Disk for LimitedDisk {
     }
 
     fn begin(&mut self, job: Job<File>) -> Option<FinishedJob<File>> {
+        if job.kind() == JobKind::Log {
+            self.free.sync_left_ms.set(self.free.sync_ms.get());
+            self.log_write = Some(job);
+            return self.finish_log_write();
+        }
         if self.free.is_stalled.get() {
             self.stalled.push(job);
             return None;
@@ -189,6 +207,9 @@ impl Disk for LimitedDisk {
     }
 
     fn next_done(&mut self) -> Option<FinishedJob<File>> {
+        if let Some(done) = self.finish_log_write() {
+            return Some(done);
+        }
         for job in std::mem::take(&mut self.stalled) {
             self.begin(job);
         }

@@ -272,9 +272,15 @@ impl World {
 
     fn pass(&mut self, millis: u64) {
         for _ in 0..millis {
-            self.now += Duration::from_millis(1);
-            self.settle();
+            self.step(1);
         }
+    }
+
+    /// Advances the time by `millis` in one step.
+    fn step(&mut self, millis: u64) {
+        self.now += Duration::from_millis(millis);
+        self.free.iter().for_each(|disk| disk.sync_left_ms.update(|left| left.saturating_sub(millis)));
+        self.settle();
     }
 
     fn ask(&mut self, node: usize, id: u64, body: RequestBody) {
@@ -518,13 +524,14 @@ fn lagging_initial_member_learns_the_current_configuration() {
     assert!(world.node(2).configurations().contains(&configuration));
 }
 
-/// Runs a turn of `node` whose sync ends at `end`.
+/// Runs a turn of `node` that is blocked in its sync until `end`.
 fn turn_with_slow_sync(world: &mut World, node: usize, end: Instant) {
     let (now, mut times) = (world.now, [world.now].into_iter());
     world.network.sender = node;
     let replica = world.nodes[node].as_mut().unwrap();
     replica.tick(now);
     replica.process_ready(now, || times.next().unwrap_or(end), &mut world.network).unwrap();
+    replica.on_stalled(now, end);
 }
 
 #[test]

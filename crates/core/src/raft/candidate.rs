@@ -22,6 +22,8 @@ pub(super) struct Candidate {
     /// Responses to this node's RequestVote, or `None` if it has not sent one in the current term.
     votes: Option<Tally>,
     campaign: Campaign,
+    /// Whether this round counts in `campaign.late_rounds`.
+    is_late: bool,
     /// When to retry the election. A candidate's timeout starts out shorter than a follower's election
     /// timeout, because the cluster has no leader while the candidate waits.
     retry_deadline: Instant,
@@ -49,14 +51,17 @@ pub(super) struct Campaign {
     pub(super) noticed: Instant,
     /// The number of terms in which this node has requested votes during the campaign.
     pub(super) tries: u32,
+    /// The number of pre-vote rounds during which a response to an earlier round arrived.
+    pub(super) late_rounds: u32,
 }
 
 impl Campaign {
     /// Returns a random timeout for the next election attempt. The timeout doubles after each failed
     /// election, up to three times. Otherwise, if slow disks make voting take longer than the timeout,
-    /// competing candidates would split the vote in every term.
+    /// competing candidates would split the vote in every term. It also doubles, up to five times, while the
+    /// responses to pre-votes are late, so that it exceeds the round trip.
     fn timeout(&self, core: &mut Core) -> Duration {
-        core.candidate_timeout() * (1 << self.tries.saturating_sub(1).min(3))
+        core.candidate_timeout() * (1 << self.tries.saturating_sub(1).min(3).max(self.late_rounds.min(5)))
     }
 }
 
@@ -101,7 +106,7 @@ impl Candidate {
 
     fn new(core: &mut Core, now: Instant, phase: Phase, campaign: Campaign) -> Self {
         let retry_deadline = now + campaign.timeout(core);
-        Self { phase, pre_votes: Tally::default(), votes: None, campaign, retry_deadline }
+        Self { phase, pre_votes: Tally::default(), votes: None, campaign, is_late: false, retry_deadline }
     }
 
     pub(super) fn phase(&self) -> Phase {
@@ -166,6 +171,9 @@ impl Candidate {
         message: PreVoteResponse,
     ) -> Transition {
         if self.phase != (Phase::PreVote { round: message.round }) {
+            if self.phase != Phase::Vote && !std::mem::replace(&mut self.is_late, true) {
+                self.campaign.late_rounds += 1;
+            }
             return Transition::Stay; // Ignore responses to earlier pre-vote rounds.
         }
         self.pre_votes.record(from, message.vote_granted);

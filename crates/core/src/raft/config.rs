@@ -13,7 +13,7 @@ pub struct Config {
     /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// The minimum election timeout. A follower also rejects candidates for this long after it hears from its
-    /// leader.
+    /// leader. Recurring stalls extend both election timeouts.
     pub election_min: Duration,
     /// The maximum election timeout. A leader steps down if it has not heard from a quorum for this long.
     pub election_max: Duration,
@@ -25,7 +25,7 @@ pub struct Config {
     /// The maximum number of entry bytes in flight to one follower, unless a single entry is larger. The
     /// leader uses a smaller window for a follower whose heartbeat responses are late.
     pub window_bytes: usize,
-    /// The leader rejects proposals while its uncommitted entries take up at least this many bytes.
+    /// The leader rejects proposals while its uncommitted or its unsynced entries take up at least this many bytes.
     pub max_uncommitted_bytes: usize,
     /// The memory, in bytes, up to which applied entries stay cached for followers that lag slightly. Unapplied
     /// entries may use `max_uncommitted_bytes` more. Older entries are read back from disk.
@@ -81,6 +81,10 @@ impl Config {
     /// The maximum time that a follower delays its response to a pre-vote while it reconnects to the leader
     /// to find out whether the leader is dead.
     pub(super) const HOLD: Duration = Duration::from_millis(10);
+
+    /// A leader steps down if one write of its log takes this long. Syncs of 5 seconds stay below it, even though a
+    /// write that starts a segment needs two.
+    pub(super) const HUNG_WRITE: Duration = Duration::from_secs(20);
 
     /// For this long after a follower requests a read index, the leader sends it each commit without the
     /// commit delay. A follower with watches requests one several times within this period.

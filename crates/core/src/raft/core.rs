@@ -7,9 +7,12 @@ use rand::{RngExt, SeedableRng};
 use thiserror::Error;
 
 use super::config::Config;
+use super::latency::WriteLatency;
 use super::log::{Log, Position};
 use super::membership::Voters;
+use super::ready::StepDown;
 use super::ready::{Mark, Outbox, RaftEvent, ReadState};
+use super::timeouts::Timeouts;
 use crate::time::Duration;
 use crate::types::{LogIndex, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
@@ -29,6 +32,9 @@ pub(super) struct Core {
     pub(super) reads: Vec<ReadState>,
     pub(super) events: Vec<RaftEvent>,
     pub(super) numbers: UniqueCounter,
+    pub(super) timeouts: Timeouts,
+    /// The speed of this node's disk.
+    pub(super) latency: WriteLatency,
 }
 
 /// Tracks which Raft state is already on disk, and the disk write that is in progress.
@@ -109,6 +115,8 @@ impl Core {
             reads: Vec::new(),
             events: Vec::new(),
             numbers,
+            timeouts: Timeouts::default(),
+            latency: WriteLatency::default(),
         }
     }
 
@@ -123,6 +131,26 @@ impl Core {
     /// Returns whether this node is a voter. Only voters may start elections.
     pub(super) fn is_voter(&self) -> bool {
         self.voters().contains(self.config.member)
+    }
+
+    /// Returns whether an expired timer may start an election. It may not while the term or the vote is waiting for the
+    /// disk, because the election that changed them cannot have ended yet.
+    pub(super) fn may_campaign(&self) -> bool {
+        self.is_voter() && self.is_hard_state_durable()
+    }
+
+    pub(super) fn is_hard_state_durable(&self) -> bool {
+        self.durable.hard_state == self.hard_state
+    }
+
+    /// Returns the current minimum election timeout.
+    pub(super) fn election_min(&self) -> Duration {
+        self.config.election_min + self.timeouts.extension(&self.config)
+    }
+
+    /// Returns the current maximum election timeout.
+    pub(super) fn election_max(&self) -> Duration {
+        self.config.election_max + self.timeouts.extension(&self.config)
     }
 
     pub(super) fn other_voters(&self) -> Vec<Member> {
@@ -150,7 +178,7 @@ impl Core {
     /// Returns a new random election timeout: "election timeouts are chosen randomly from a fixed interval"
     /// (section 5.2).
     pub(super) fn election_timeout(&mut self) -> Duration {
-        self.random_between(self.config.election_min, self.config.election_max)
+        self.random_between(self.election_min(), self.election_max())
     }
 
     /// Returns a candidate's random timeout, before backoff. It is shorter than the election timeout, because
@@ -170,18 +198,19 @@ impl Core {
     }
 
     /// Enters a higher term and clears the vote; both are persisted in one record. Drops the messages of the
-    /// old term that are still waiting for the next disk write.
+    /// old term that are still waiting for a disk write.
     pub(super) fn begin_term(&mut self, term: Term) {
         assert!(term > self.term(), "new term {term} is not higher than current term {}", self.term());
         self.hard_state = HardState { term, voted_for: None };
         self.outbox.forget_promises();
+        self.timeouts.contact_at = None;
     }
 
     /// Reports `SteppingDown` if this node was the leader before it restarted and has now seen a higher term.
     pub(super) fn end_old_leadership(&mut self) {
         let to = self.term();
         if let Some(from) = self.durable.led_before.take_if(|led| *led < to) {
-            self.events.push(RaftEvent::SteppingDown { from, to });
+            self.events.push(RaftEvent::SteppingDown { from, to, cause: StepDown::HigherTerm });
         }
     }
 
@@ -196,7 +225,7 @@ impl Core {
     /// Otherwise a candidate could win its next pre-vote before the real votes arrive. It would then start a
     /// new election and lose those votes, again and again.
     pub(super) fn send_in_term(&mut self, to: Member, message: Message) {
-        if self.durable.hard_state == self.hard_state {
+        if self.is_hard_state_durable() {
             self.outbox.send(to, message);
         } else {
             self.outbox.promise(to, message);

@@ -26,6 +26,8 @@ pub(super) struct Follower {
     /// When this node last accepted a message from the leader or, if it never has, when it started waiting
     /// for one.
     heard_at: Instant,
+    /// How long this process has been stalled since `heard_at`.
+    stalled: Duration,
     /// When to start a pre-vote.
     election_deadline: Instant,
     /// The reason to log for the election that starts if `election_deadline` is reached.
@@ -49,6 +51,7 @@ impl Follower {
         Self {
             leader: None,
             heard_at,
+            stalled: Duration::ZERO,
             election_deadline: now + core.election_timeout(),
             cause: Cause::Timeout,
             undecided_until: None,
@@ -86,8 +89,8 @@ impl Follower {
 
     /// Returns whether this follower heard from its leader within the minimum election timeout, and therefore
     /// rejects candidates.
-    pub(super) fn is_sticky(&self, now: Instant, config: &Config) -> bool {
-        self.leader.is_some() && now.since(self.heard_at) < config.election_min
+    pub(super) fn is_sticky(&self, now: Instant, core: &Core) -> bool {
+        self.leader.is_some() && now.since(self.heard_at) < core.election_min() + self.stalled
     }
 
     /// Returns whether responses to pre-votes should be delayed: the connection to the leader is down, and a
@@ -103,26 +106,25 @@ impl Follower {
 
     pub(super) fn next_deadline(&self, core: &Core) -> Instant {
         let retry = self.reads.asked_at().map_or(Instant::MAX, |asked| asked + core.read_retry());
-        let waits = core.is_voter() || self.leader.is_some();
+        let waits = core.may_campaign() || self.leader.is_some();
         let election = if waits { self.election_deadline } else { Instant::MAX };
         election.min(self.undecided_until.unwrap_or(Instant::MAX)).min(retry)
     }
 
     /// Starts a pre-vote if the election deadline has passed: "if election timeout elapses without receiving
     /// AppendEntries RPC from current leader or granting vote to candidate: convert to candidate" (Figure 2).
-    /// A non-voter does not campaign, but it does forget the unresponsive leader.
+    /// A node that may not campaign only forgets the unresponsive leader.
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
         match now >= self.election_deadline {
-            true if core.is_voter() => return Transition::PreCandidate(self.cause),
+            true if core.may_campaign() => return Transition::PreCandidate(self.cause),
             true => self.forget_leader(core),
             false => {}
         }
         Transition::Stay
     }
 
-    /// Keeps the election deadline and cause that this node had as a candidate, before a higher term made it
-    /// a follower.
-    pub(super) fn resume(&mut self, election_deadline: Instant, cause: Cause) {
+    /// Replaces the election deadline and its cause, for example with those that this node had as a candidate.
+    pub(super) fn campaign_at(&mut self, election_deadline: Instant, cause: Cause) {
         self.election_deadline = election_deadline;
         self.cause = cause;
     }
@@ -147,11 +149,12 @@ impl Follower {
         }
     }
 
-    /// Postpones the election by the duration of a slow disk write. Only the leader's messages cause such writes, so
-    /// they cannot postpone it indefinitely.
-    pub(super) fn on_stalled(&mut self, duration: Duration) {
-        if self.leader.is_some() {
-            self.election_deadline += duration;
+    /// Postpones the election by the duration of a stall of this process. A stall that began after the leader was
+    /// overdue does not count, so an overloaded follower still notices a failure.
+    pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, core: &Core) {
+        if self.leader.is_some() && began.since(self.heard_at) < core.election_min() {
+            self.stalled += now.since(began);
+            self.election_deadline += now.since(began);
         }
     }
 
@@ -206,7 +209,9 @@ impl Follower {
                 core.events.push(RaftEvent::NewLeader { leader: from, term: core.term() });
             }
         }
-        self.heard_at = now;
+        core.timeouts.on_contact(&core.config, from, now);
+        core.timeouts.contact_at = Some(now);
+        (self.heard_at, self.stalled) = (now, Duration::ZERO);
         self.election_deadline = now + core.election_timeout();
         self.cause = Cause::Timeout;
         self.undecided_until = None;

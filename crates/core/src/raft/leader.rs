@@ -1,5 +1,6 @@
 //! The leader role: log replication, commitment and heartbeats.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use super::node::Transition;
 use super::progress::{Progress, ProgressState};
 use super::quorum;
 use super::read_index::{ReadOrigin, Rounds};
-use super::ready::{RaftEvent, ReadState, Timeline};
+use super::ready::{RaftEvent, ReadState, StepDown, Timeline};
 use super::snapshots::{SnapshotInput, SnapshotReceiver};
 use super::transfer::Transfer;
 use crate::time::{Duration, Instant};
@@ -39,7 +40,7 @@ pub(super) struct Leader {
     /// follower keeps up. Extra heartbeats sent to confirm reads do not count as intervals.
     committed_before: [LogIndex; 3],
     readiness_deadline: Instant,
-    /// After a slow disk write, the leader does not step down before this time.
+    /// After a stall of this process, the leader counts as having a quorum until this time.
     grace_until: Instant,
     no_op: LogIndex,
     term: Term,
@@ -93,7 +94,7 @@ impl Leader {
         timestamp: ClusterTime,
         command: Bytes,
     ) -> Result<LogIndex, ProposeError> {
-        if self.transfer.is_none() && core.log.uncommitted_bytes() >= core.config.max_uncommitted_bytes {
+        if self.transfer.is_none() && core.log.pending_bytes() >= core.config.max_uncommitted_bytes {
             return Err(ProposeError::Full);
         }
         self.propose_reserved(core, timestamp, command)
@@ -114,31 +115,36 @@ impl Leader {
 
     pub(super) fn next_deadline(&self, core: &Core) -> Instant {
         let transfer = self.transfer.map_or(Instant::MAX, |transfer| transfer.next_deadline());
-        let quorum_lost = (self.heard_quorum_at() + core.config.election_max).max(self.grace_until);
+        let quorum_lost = (self.heard_quorum_at() + core.election_max()).max(self.grace_until);
         let is_owed = self.progress.values().any(|progress| owed_commit(core, progress, true).is_some());
         let commit = if is_owed { self.commit_deadline } else { Instant::MAX };
         self.heartbeat_deadline.min(commit).min(transfer).min(quorum_lost)
     }
 
     /// Advances or times out a leadership transfer, and steps down if no quorum has responded within the
-    /// maximum election timeout (thesis 6.2).
+    /// maximum election timeout (thesis 6.2) or the disk has hung.
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
         self.tick_transfer(core, now);
-        let has_quorum = self.has_fresh_quorum(now, core.config.election_max);
-        if has_quorum || now < self.grace_until { Transition::Stay } else { Transition::Follower }
-    }
-
-    /// Gives the followers time to respond after a slow disk write. A write that began after the quorum was lost does
-    /// not count, so an isolated leader still steps down.
-    pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, config: &Config) {
-        if self.has_fresh_quorum(began, config.election_max) {
-            self.grace_until = now + config.election_min;
+        // A follower that lags may need entries from the hung disk. With two voters, no other leader could commit either.
+        let is_hung = core.latency.pending(now) >= Config::HUNG_WRITE && core.voters().len() > 2;
+        if self.has_fresh_quorum(now, core.election_max()) && !is_hung {
+            Transition::Stay
+        } else {
+            Transition::Follower
         }
     }
 
-    /// Returns whether this leader has heard from a majority within `window`.
+    /// Gives the followers time to respond after a stall of this process. A stall that began after the quorum was lost does
+    /// not count, so an isolated leader still steps down.
+    pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, core: &Core) {
+        if began.since(self.heard_quorum_at()) < core.election_max() {
+            self.grace_until = now + core.election_min();
+        }
+    }
+
+    /// Returns whether this leader has heard from a majority within `window`, or has just resumed after a stall.
     pub(super) fn has_fresh_quorum(&self, now: Instant, window: Duration) -> bool {
-        now.since(self.heard_quorum_at()) < window
+        now.since(self.heard_quorum_at()) < window || now < self.grace_until
     }
 
     /// Returns the latest time at which a majority, including this node, was known to follow this leader.
@@ -165,7 +171,7 @@ impl Leader {
             self.begin_round(core, now);
         }
         self.renew_snapshots(core, now);
-        self.fill_appends(core);
+        self.fill_appends(core, now);
         self.send_commit(core, now);
     }
 
@@ -189,14 +195,22 @@ impl Leader {
         core.log.committed() >= self.no_op
     }
 
+    /// Returns how long a majority of the voters typically takes to store an entry.
+    fn commit_latency(&self, core: &Core) -> Duration {
+        // A voter that is down has no measurements, so it would otherwise count as the fastest.
+        let measured =
+            self.voters().map(|progress| progress.latency.typical()).filter(|typical| !typical.is_zero());
+        quorum::reached(measured.chain([core.latency.typical()]).map(Reverse)).0
+    }
+
     fn begin_round(&mut self, core: &mut Core, now: Instant) {
         let committed = core.log.committed();
         let read_index = self.may_read(core).then_some(committed);
         let round = self.rounds.begin(now, read_index);
         if now >= self.readiness_deadline {
-            self.readiness_deadline = now + core.config.heartbeat;
+            self.readiness_deadline = now + core.config.heartbeat.max(self.commit_latency(core));
             // Judge whether each follower keeps up by the commit index of three intervals ago. The current
-            // index would be too strict, because a round trip may take a whole heartbeat interval.
+            // index would be too strict, because a round trip or a sync may take a whole interval.
             let [oldest, before, last] = self.committed_before;
             self.committed_before = [before, last, committed];
             self.progress.values_mut().for_each(|progress| progress.note_whether_ready(oldest));
@@ -209,7 +223,7 @@ impl Leader {
             let heartbeat = Heartbeat { term: core.term(), commit, round };
             core.outbox.send(*id, Message::Heartbeat(heartbeat));
         }
-        self.confirm_rounds(core); // A single voter is a majority by itself.
+        self.confirm_rounds(core, now, core.config.member); // A single voter is a majority by itself.
     }
 
     fn wants_append(core: &Core, progress: &Progress) -> bool {
@@ -222,7 +236,7 @@ impl Leader {
 
     /// Queues at most one AppendEntries per follower, with as many entries as fit in the follower's
     /// [window](super::window). The remaining entries are sent in later turns.
-    fn fill_appends(&mut self, core: &mut Core) {
+    fn fill_appends(&mut self, core: &mut Core, now: Instant) {
         for (id, progress) in &mut self.progress {
             if !Self::wants_append(core, progress) {
                 continue;
@@ -246,6 +260,9 @@ impl Leader {
             let leader_commit = core.log.committed();
             let term = core.term();
             progress.on_sent(last_index, bytes);
+            if !entries.is_empty() {
+                progress.latency.begin(now, last_index);
+            }
             progress.sent_commit = progress.sent_commit.max(leader_commit.min(last_index));
             let append = AppendEntries { term, prev_log_index, prev_log_term, entries, leader_commit };
             core.outbox.send(*id, Message::AppendEntries(append));
@@ -276,6 +293,7 @@ impl Leader {
         let Some(progress) = self.progress.get_mut(&from) else { return };
         match message.result {
             AppendResult::Match { match_index } if match_index <= last_index => {
+                progress.latency.end(now, match_index);
                 if progress.on_match(match_index) {
                     self.advance_commit(core, now);
                     self.continue_transfer(core, now);
@@ -313,6 +331,7 @@ impl Leader {
                 core.outbox.pass_to_caller(SnapshotInput::Response(from, message))
             }
             InstallResult::Installed if message.snapshot.index <= core.log.committed() => {
+                progress.latency.end(now, message.snapshot.index);
                 if progress.on_match(message.snapshot.index) {
                     self.advance_commit(core, now);
                     self.continue_transfer(core, now);
@@ -383,12 +402,17 @@ impl Leader {
         progress.seen_at = now;
         progress.window.on_heartbeat_response(&core.config, now, message.round);
         progress.on_heard(last_for(core, progress));
-        self.confirm_rounds(core);
+        self.confirm_rounds(core, now, from);
     }
 
-    fn confirm_rounds(&mut self, core: &mut Core) {
+    /// Confirms the rounds that have a majority now that `from` has acknowledged one.
+    fn confirm_rounds(&mut self, core: &mut Core, now: Instant, from: Member) {
         let acked = self.voters().map(|progress| progress.acked_round);
         let reached = quorum::reached(acked.chain([self.rounds.current()]));
+        // After a stall of this process, a response may be late only because it was read late.
+        if let Some(began) = self.rounds.awaited_since(reached).filter(|_| now >= self.grace_until) {
+            core.timeouts.observe(&core.config, from, began, now);
+        }
         for (read_index, reader) in self.rounds.confirm(reached) {
             self.respond_to_read(core, read_index, reader);
         }
@@ -488,10 +512,25 @@ impl Leader {
         self.progress.values().map(|progress| progress.window.in_flight_bytes()).max().unwrap_or(0)
     }
 
+    fn step_down_cause(&self, core: &Core, now: Instant) -> StepDown {
+        if core.term() > self.term {
+            return self.transfer.map_or(StepDown::HigherTerm, |transfer| StepDown::Transfer(transfer.to()));
+        }
+        let voters = self.progress.iter().filter(|(_, progress)| progress.is_voter);
+        let waits = voters.map(|(member, progress)| (now.since(progress.heard_at), *member));
+        match waits.filter(|(waited, _)| *waited >= core.election_max()).min() {
+            Some((waited, missing)) if core.latency.pending(now) < Config::HUNG_WRITE => {
+                StepDown::NoQuorum { missing, waited }
+            }
+            _ => StepDown::HungDisk(core.latency.pending(now)),
+        }
+    }
+
     /// Steps down and fails all pending reads, so that they are retried with the next leader.
-    pub(super) fn step_down(self, core: &mut Core) {
-        let term = core.term();
-        core.events.push(RaftEvent::SteppingDown { from: self.term, to: term });
+    pub(super) fn step_down(self, core: &mut Core, now: Instant) {
+        let (term, cause) = (core.term(), self.step_down_cause(core, now));
+        core.timeouts.contact_at = (term == self.term).then(|| self.heard_quorum_at());
+        core.events.push(RaftEvent::SteppingDown { from: self.term, to: term, cause });
         for reader in self.rounds.abandon() {
             match reader {
                 ReadOrigin::Local { batch } => core.reads.push(ReadState { batch, read_index: None }),

@@ -24,7 +24,8 @@ use crate::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 /// 3. base ≤ `applied` ≤ `committed` ≤ last index.
 /// 4. An entry at or below `committed` is never changed or truncated.
 /// 5. `stable` ≤ last index, and all entries up to `stable` are on this node's disk.
-/// 6. `held_bytes` is the memory of `entries`, and `uncommitted_bytes` the size of those above `committed`.
+/// 6. `held_bytes` is the memory of `entries`, `uncommitted_bytes` the size of those above `committed`, and
+///    `unstable_bytes` the size of those above `stable`.
 /// 7. `configurations` ends with every configuration entry after the base, and `voters` matches the latest one.
 #[derive(Clone, Debug)]
 pub struct Log {
@@ -41,6 +42,7 @@ pub struct Log {
     stable: LogIndex,
     held_bytes: usize,
     uncommitted_bytes: usize,
+    unstable_bytes: usize,
     /// The configurations in log order, each with the index of its entry or of the snapshot that it came from.
     configurations: Vec<(LogIndex, Configuration)>,
     voters: Voters,
@@ -112,6 +114,7 @@ impl Log {
             stable: last.index,
             held_bytes: 0,
             uncommitted_bytes: 0,
+            unstable_bytes: 0,
             configurations: configuration.map(|members| (last.index, members.clone())).into_iter().collect(),
             voters: Voters::of(configuration),
             configuration_version: 0,
@@ -122,7 +125,7 @@ impl Log {
                 log.last.index = entry.index.prev();
             }
             log.append(entry);
-            log.stable = log.last.index;
+            (log.stable, log.unstable_bytes) = (log.last.index, 0);
         }
         log
     }
@@ -146,6 +149,9 @@ impl Log {
         self.held_bytes -= entry.memory_bytes();
         if entry.index > self.committed {
             self.uncommitted_bytes -= entry.encoded().len();
+        }
+        if entry.index > self.stable {
+            self.unstable_bytes -= entry.encoded().len();
         }
     }
 
@@ -316,6 +322,18 @@ impl Log {
         self.uncommitted_bytes
     }
 
+    /// Returns the total encoded size of the entries that are uncommitted or not yet on this node's disk. Followers can
+    /// commit entries faster than their leader stores them.
+    pub fn pending_bytes(&self) -> usize {
+        self.uncommitted_bytes.max(self.unstable_bytes)
+    }
+
+    /// Returns the total encoded size of the entries in memory after index `after`, up to index `upto`.
+    fn bytes_between(&self, after: LogIndex, upto: LogIndex) -> usize {
+        let entries = self.entries.range(self.offset_of(after.next())..self.offset_of(upto.next()));
+        entries.map(|entry| entry.encoded().len()).sum()
+    }
+
     /// Returns the entry at `index`, if it is in memory.
     pub fn entry(&self, index: LogIndex) -> Option<&Entry> {
         let offset = index.0.checked_sub(self.first_in_memory().0)?;
@@ -362,6 +380,7 @@ impl Log {
         );
         self.held_bytes += entry.memory_bytes();
         self.uncommitted_bytes += entry.encoded().len();
+        self.unstable_bytes += entry.encoded().len();
         (self.last, self.last_timestamp) =
             (Position { index: entry.index, term: entry.term }, entry.timestamp.max(self.last_timestamp));
         if entry.term > last.term {
@@ -485,8 +504,7 @@ impl Log {
         if self.configured_by(index) > self.committed {
             self.configuration_version += 1;
         }
-        let newly = self.entries.range(self.offset_of(self.committed.next())..self.offset_of(index.next()));
-        self.uncommitted_bytes -= newly.map(|entry| entry.encoded().len()).sum::<usize>();
+        self.uncommitted_bytes -= self.bytes_between(self.committed, index);
         self.committed = index;
     }
 
@@ -518,8 +536,9 @@ impl Log {
 
     /// Records that the log is durable up to `position`, unless that entry has since been truncated.
     pub fn stable_to(&mut self, position: Position) {
-        if self.term_at(position.index) == Some(position.term) {
-            self.stable = self.stable.max(position.index);
+        if position.index > self.stable && self.term_at(position.index) == Some(position.term) {
+            self.unstable_bytes -= self.bytes_between(self.stable, position.index);
+            self.stable = position.index;
         }
     }
 }

@@ -17,6 +17,7 @@ use smallvec::SmallVec;
 use thiserror::Error;
 
 use super::core::Core;
+use super::latency::WriteLatency;
 use super::leader::Leader;
 use super::node::{Raft, Role};
 use super::progress::Progress;
@@ -143,7 +144,12 @@ impl Raft {
     pub fn progress_of(&self, member: Member) -> Option<MemberProgress> {
         let progress = self.leading()?.progress.get(&member)?;
         let (match_index, heard_at) = (progress.match_index(), progress.seen_at);
-        Some(MemberProgress { match_index, heard_at, is_ready: progress.is_ready() })
+        Some(MemberProgress {
+            match_index,
+            heard_at,
+            is_ready: progress.is_ready(),
+            latency: progress.latency,
+        })
     }
 }
 
@@ -156,4 +162,6 @@ pub struct MemberProgress {
     pub heard_at: Instant,
     /// Whether the member has kept up with the commit index for three consecutive heartbeats.
     pub is_ready: bool,
+    /// How long the member takes to acknowledge entries on its current connection.
+    pub latency: WriteLatency,
 }

@@ -10,7 +10,7 @@
 //! [`Raft`] has no clock, socket or file. The caller passes in messages with [`Raft::step`] and time with
 //! [`Raft::tick`]. Once per turn (one iteration of the event loop), [`Raft::ready`] returns the messages to
 //! send and the state to persist. When that state is durable, [`Raft::advance`] returns the messages that had
-//! to wait for it.
+//! to wait for it. While a slow write is in flight, the node keeps running and sends [`Raft::take_messages`].
 //!
 //! Commands are opaque bytes, so Raft knows nothing of keys or clients. This module exports the types that a caller
 //! needs, and `examples/three_nodes.rs` uses them to run a cluster in memory.
@@ -27,6 +27,7 @@
 //! | `progress.rs` `window.rs` `quorum.rs` | replication progress; flow control; majorities |
 //! | `read_index.rs` | linearizable reads without a log entry |
 //! | `stickiness.rs` | leader stickiness and detection of a dead leader |
+//! | `timeouts.rs` `latency.rs` | election timeouts that follow stalls; the speed of each member's log |
 //! | `transfer.rs` | leadership transfer |
 //! | `snapshots.rs` | log compaction, and which followers need a snapshot |
 //! | `ready.rs` | outputs, and when the caller may act on them |
@@ -73,6 +74,7 @@ mod follower;
 mod leader;
 mod stickiness;
 
+mod latency;
 mod log;
 mod membership;
 mod progress;
@@ -81,6 +83,7 @@ mod read_back;
 mod read_index;
 mod ready;
 mod snapshots;
+mod timeouts;
 mod transfer;
 mod window;
 
@@ -91,11 +94,13 @@ pub mod test_util;
 pub use core::{ProposeError, TransferError};
 
 pub use config::Config;
+pub use latency::WriteLatency;
 pub use log::{Log, Position};
 pub use membership::{ChangeError, MemberProgress, Voters};
 pub use node::Raft;
-pub use ready::{Cause, Envelope, Mark, RaftEvent, ReadState, Ready, Timeline};
+pub use ready::{Cause, Envelope, Mark, RaftEvent, ReadState, Ready, StepDown, Timeline};
 pub use snapshots::{SnapshotInput, SnapshotReceiver};
+pub use timeouts::Stall;
 
 pub use crate::time::{Duration, Instant};
 pub use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};

@@ -6,10 +6,12 @@ use super::candidate::{Campaign, Candidate, Phase};
 use super::config::Config;
 use super::core::{Core, ProposeError};
 use super::follower::Follower;
+use super::latency::WriteLatency;
 use super::leader::Leader;
 use super::log::{Log, Position};
 use super::ready::{Cause, RaftEvent, ReadState, Timeline};
-use crate::time::Instant;
+use super::timeouts::Stall;
+use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot};
 use crate::wire::raft::{
@@ -80,8 +82,11 @@ impl Raft {
         let mut core = Core::recover(config, hard_state, snapshot, term_starts, entries);
         let is_empty = core.log.last_index() == LogIndex::ZERO;
         assert!(is_empty || core.log.configuration().is_some(), "the first log entry is not a configuration");
-        let role = Role::Follower(Follower::new(&mut core, now, now));
-        Self { core, role }
+        let mut follower = Follower::new(&mut core, now, now);
+        if core.is_voter() && core.voters().len() == 1 {
+            follower.campaign_at(now, Cause::OnlyVoter);
+        }
+        Self { core, role: Role::Follower(follower) }
     }
 
     /// Bootstraps the cluster: appends `configuration` as entry 1 and campaigns immediately. The other nodes
@@ -156,7 +161,7 @@ impl Raft {
                 let (deadline, cause) = (candidate.next_deadline(), candidate.campaign().cause);
                 self.transition(now, Transition::Follower);
                 if let Role::Follower(follower) = &mut self.role {
-                    follower.resume(deadline, cause);
+                    follower.campaign_at(deadline, cause);
                 }
             }
             Role::Leader(_) => self.transition(now, Transition::Follower),
@@ -215,6 +220,11 @@ impl Raft {
         }
         let core = &mut self.core;
         match (&mut self.role, message) {
+            // This node has stepped down for lack of this response.
+            (Role::Follower(_) | Role::Candidate(_), Message::HeartbeatResponse(_)) => {
+                core.timeouts.on_contact(&core.config, from, now);
+                Transition::Stay
+            }
             (Role::Follower(follower), message) => Self::to_follower(follower, core, now, from, message),
             (Role::Candidate(candidate), Message::PreVoteResponse(m)) => {
                 candidate.on_pre_vote_response(core, from, m)
@@ -293,11 +303,13 @@ impl Raft {
 
     /// Handles all timeouts that have expired by `now`.
     pub fn tick(&mut self, now: Instant) {
+        self.core.timeouts.forget_old(now);
         self.respond_to_held(now);
         let transition = match &mut self.role {
             Role::Follower(follower) => follower.tick(&mut self.core, now),
             // An installed snapshot may have removed this node from the voters.
             Role::Candidate(_) if !self.core.is_voter() => Transition::Follower,
+            Role::Candidate(_) if !self.core.is_hard_state_durable() => Transition::Stay,
             Role::Candidate(candidate) => candidate.tick(now),
             Role::Leader(leader) => leader.tick(&mut self.core, now),
         };
@@ -308,6 +320,7 @@ impl Raft {
     pub fn next_deadline(&self) -> Instant {
         match &self.role {
             Role::Follower(follower) => follower.next_deadline(&self.core),
+            Role::Candidate(_) if !self.core.is_hard_state_durable() => Instant::MAX,
             Role::Candidate(candidate) => candidate.next_deadline(),
             Role::Leader(leader) => leader.next_deadline(&self.core),
         }
@@ -367,7 +380,7 @@ impl Raft {
         };
         let follower = Follower::new(&mut self.core, now, heard_at);
         if let Role::Leader(leader) = std::mem::replace(&mut self.role, Role::Follower(follower)) {
-            leader.step_down(&mut self.core);
+            leader.step_down(&mut self.core, now);
         }
         Transition::Stay
     }
@@ -410,7 +423,7 @@ impl Raft {
         follower.forget_leader(&mut self.core);
         let last_heard = follower.heard_at();
         self.respond_to_held(now);
-        Campaign { cause, last_heard, noticed: now, tries: 0 }
+        Campaign { cause, last_heard, noticed: now, tries: 0, late_rounds: 0 }
     }
 
     fn become_leader(&mut self, now: Instant) -> Transition {
@@ -488,6 +501,26 @@ impl Raft {
     /// Returns the log.
     pub fn log(&self) -> &Log {
         &self.core.log
+    }
+
+    /// Returns the current minimum election timeout: the configured one, or a longer one while stalls recur.
+    pub fn election_min(&self) -> Duration {
+        self.core.election_min()
+    }
+
+    /// Returns the current maximum election timeout, like [`Raft::election_min`].
+    pub fn election_max(&self) -> Duration {
+        self.core.election_max()
+    }
+
+    /// Returns the stall because of which the election timeouts are extended, if they are.
+    pub fn recurring_stall(&self) -> Option<Stall> {
+        self.core.timeouts.recurring()
+    }
+
+    /// Returns how long this node takes to store its term, vote and entries.
+    pub fn write_latency(&self) -> WriteLatency {
+        self.core.latency
     }
 
     /// Returns this node's Raft settings.

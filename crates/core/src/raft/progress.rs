@@ -1,6 +1,7 @@
 //! A leader's view of one follower: `nextIndex` and `matchIndex` from Figure 2, and the messages in flight.
 
 use super::config::Config;
+use super::latency::WriteLatency;
 use super::log::Log;
 use super::read_back::ReadBuffer;
 use super::window::Window;
@@ -46,6 +47,7 @@ pub(super) struct Progress {
     /// has every entry that was committed three heartbeats earlier.
     steady_heartbeats: u32,
     pub(super) window: Window,
+    pub(super) latency: WriteLatency,
     /// Entries that were read back from disk for this follower.
     pub(super) to_send: ReadBuffer,
     /// The highest heartbeat round that the follower has acknowledged in this term.
@@ -82,6 +84,7 @@ impl Progress {
             is_voter: false,
             steady_heartbeats: 0,
             window: Window::new(config),
+            latency: WriteLatency::default(),
             to_send: ReadBuffer::default(),
             acked_round: 0,
             heard_at: now,
@@ -219,6 +222,7 @@ impl Progress {
     /// Returns to sending one AppendEntries at a time, because entries in flight may have been lost with the
     /// connection. A snapshot transfer continues where it left off.
     fn on_link_changed(&mut self, paused: bool) {
+        self.latency = WriteLatency::default();
         if !matches!(self.state, ProgressState::Snapshot { .. }) {
             self.probe(paused);
         }

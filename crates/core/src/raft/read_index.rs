@@ -69,6 +69,11 @@ impl Rounds {
         }
     }
 
+    /// Returns when the oldest unconfirmed round started, if confirming `round` would confirm it.
+    pub(super) fn awaited_since(&self, round: u64) -> Option<Instant> {
+        self.open.front().copied().filter(|_| round > self.confirmed)
+    }
+
     /// Queues a read to be confirmed by the next round of heartbeats.
     pub(super) fn register(&mut self, reader: ReadOrigin) {
         self.waiting.push(reader);

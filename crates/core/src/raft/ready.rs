@@ -63,6 +63,8 @@ pub enum Cause {
     LeadershipTransfer,
     /// This node has just bootstrapped the cluster.
     Bootstrap,
+    /// This node has started as the only voter, so there is no leader to wait for.
+    OnlyVoter,
 }
 
 impl Cause {
@@ -74,8 +76,27 @@ impl Cause {
             Cause::LostConnection => "lost connection",
             Cause::LeadershipTransfer => "hand-over",
             Cause::Bootstrap => "founding",
+            Cause::OnlyVoter => "only voter",
         }
     }
+}
+
+/// The reason that a leader steps down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StepDown {
+    /// Another node has started a later term.
+    HigherTerm,
+    /// The leader has transferred leadership to this member.
+    Transfer(Member),
+    /// No majority has responded within the maximum election timeout.
+    NoQuorum {
+        /// The last voter to respond among those that were missing.
+        missing: Member,
+        /// The time since that voter last responded.
+        waited: Duration,
+    },
+    /// A write of the leader's log has not completed after this long.
+    HungDisk(Duration),
 }
 
 /// The times of the steps of a failover, on the new leader's clock.
@@ -134,8 +155,10 @@ pub enum RaftEvent {
     SteppingDown {
         /// The term in which this node was the leader.
         from: Term,
-        /// The higher term that this node saw, or the same term if it lost its quorum.
+        /// The higher term that this node saw, or the same term if it stepped down by itself.
         to: Term,
+        /// The reason that this node stepped down.
+        cause: StepDown,
     },
     /// A peer violated the protocol, and its message was dropped.
     ProtocolViolation {
@@ -145,6 +168,10 @@ pub enum RaftEvent {
         what: &'static str,
     },
 }
+
+/// The maximum number of messages that wait for the next disk write. Raft tolerates the loss of further ones, which a
+/// node with a hung disk would otherwise collect without limit.
+const MAX_PROMISES: usize = 4096;
 
 /// Outgoing messages that the caller has not collected yet.
 ///
@@ -169,7 +196,9 @@ impl Outbox {
 
     /// Queues a message that may be sent only after the next disk write has completed.
     pub(super) fn promise(&mut self, to: Member, message: Message) {
-        self.promises.push(Envelope { to, message });
+        if self.promises.len() < MAX_PROMISES {
+            self.promises.push(Envelope { to, message });
+        }
     }
 
     /// Queues an acknowledgement of entries, to be sent once they are durable. Acknowledgements that wait for
@@ -201,10 +230,11 @@ impl Outbox {
         std::mem::take(&mut self.snapshot_inputs)
     }
 
-    /// Drops the messages that are waiting for the next disk write. Called when a new term makes them
-    /// obsolete.
+    /// Drops the messages that are waiting for a disk write. Called when a new term makes them obsolete. The new
+    /// leader may also truncate the entries that they acknowledge.
     pub(super) fn forget_promises(&mut self) {
         self.promises.clear();
+        self.in_batch.clear();
     }
 
     /// Takes the messages that can be sent now.
@@ -221,12 +251,6 @@ impl Outbox {
     pub(super) fn release(&mut self) {
         self.messages.append(&mut self.in_batch);
     }
-
-    /// Returns whether nothing is queued for sending, for the next disk write, or as snapshot input for the
-    /// caller.
-    pub(super) fn is_empty(&self) -> bool {
-        self.messages.is_empty() && self.promises.is_empty() && self.snapshot_inputs.is_empty()
-    }
 }
 
 impl Raft {
@@ -239,12 +263,7 @@ impl Raft {
     #[must_use]
     pub fn ready(&mut self, now: Instant) -> Ready {
         assert_eq!(self.core.durable.in_flight, None, "ready() was called again before advance()");
-        self.evict();
-        match &mut self.role {
-            Role::Leader(leader) => leader.fill_messages(&mut self.core, now),
-            Role::Follower(follower) => follower.send_read_index(&mut self.core, now),
-            Role::Candidate(_) => {}
-        }
+        let messages = self.take_messages(now);
         let core = &mut self.core;
         core.durable.batches += 1;
         core.outbox.begin_batch();
@@ -252,11 +271,27 @@ impl Raft {
         core.durable.in_flight = Some(mark);
         let is_changed = core.hard_state != core.durable.hard_state;
         Ready {
-            messages: core.outbox.take_messages(),
+            messages,
             hard_state: is_changed.then_some(core.hard_state),
             entries: core.log.unstable(),
             mark,
         }
+    }
+
+    /// Returns the messages that need not wait for the disk. Call this instead of [`Raft::ready`] while the disk is
+    /// busy, so that heartbeats, their responses and new entries keep flowing.
+    #[must_use]
+    pub fn take_messages(&mut self, now: Instant) -> Vec<Envelope> {
+        self.evict();
+        if self.has_unsynced() {
+            self.core.latency.begin(now, LogIndex::ZERO);
+        }
+        match &mut self.role {
+            Role::Leader(leader) => leader.fill_messages(&mut self.core, now),
+            Role::Follower(follower) => follower.send_read_index(&mut self.core, now),
+            Role::Candidate(_) => {}
+        }
+        self.core.outbox.take_messages()
     }
 
     /// Frees entries that are on disk, to keep the log within [`Config::cached_bytes`](super::Config).
@@ -284,8 +319,9 @@ impl Raft {
         let before = std::mem::replace(&mut self.core.durable.hard_state, mark.hard_state);
         self.core.log.stable_to(mark.last);
         self.core.outbox.release();
+        self.core.latency.end(now, mark.last.index);
         let transition = match &mut self.role {
-            Role::Candidate(candidate) if self.core.durable.hard_state == self.core.hard_state => {
+            Role::Candidate(candidate) if self.core.is_hard_state_durable() => {
                 candidate.on_local_vote_durable(&mut self.core, now)
             }
             Role::Follower(follower) if before != mark.hard_state && mark.hard_state.voted_for.is_some() => {
@@ -306,16 +342,23 @@ impl Raft {
     /// Returns whether there is anything to send or persist now. Work that waits for a timeout or a response does not
     /// count.
     pub fn has_ready(&self, now: Instant) -> bool {
+        self.has_messages(now) || self.has_unsynced() || !self.core.outbox.promises.is_empty()
+    }
+
+    /// Returns whether the term, the vote or any entry is not known to be durable.
+    pub fn has_unsynced(&self) -> bool {
+        !self.core.is_hard_state_durable() || self.core.log.stable() < self.core.log.last_index()
+    }
+
+    /// Returns whether there is anything to do now that need not wait for the disk.
+    pub fn has_messages(&self, now: Instant) -> bool {
         let core = &self.core;
         let has_role_work = match &self.role {
             Role::Leader(leader) => leader.has_work(core, now),
             Role::Follower(follower) => follower.wants_request(core, now),
             Role::Candidate(_) => false,
         };
-        has_role_work
-            || !core.outbox.is_empty()
-            || core.hard_state != core.durable.hard_state
-            || core.log.stable() < core.log.last_index()
+        has_role_work || !core.outbox.messages.is_empty() || !core.outbox.snapshot_inputs.is_empty()
     }
 
     /// Returns the next committed entry to apply. Each entry is returned once, in log order. An entry that has left

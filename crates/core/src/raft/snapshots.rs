@@ -40,12 +40,12 @@ impl Raft {
     }
 
     /// Returns the metadata for a snapshot of the currently applied state. Returns `None` if nothing was
-    /// applied since the last snapshot, or if the last applied entry is not on this node's disk yet.
+    /// applied since the last snapshot. The caller may save the snapshot only once the log is durable up to its index.
     pub fn next_snapshot(&self) -> Option<Snapshot> {
         let log = &self.core.log;
         let index = log.applied();
         let known = self.core.durable.snapshot.as_ref().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
-        if index <= known || index > log.stable() {
+        if index <= known {
             return None;
         }
         self.applied_snapshot()

@@ -30,6 +30,8 @@ impl Raft {
     /// peer's process has died.
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.core.links.remove(&peer);
+        // A wait that includes a lost connection says nothing about the delays on a working one.
+        self.core.timeouts.contact_at = None;
         match &mut self.role {
             Role::Follower(follower) => follower.on_link_down(now, peer),
             Role::Candidate(_) => {}
@@ -67,16 +69,13 @@ impl Raft {
         }
     }
 
-    /// Reports that this node was blocked in a disk write from `began` until `now`. The peers' silence meanwhile proves
-    /// little: a leader has sent no heartbeats to answer, and nodes that share storage stall together.
-    pub fn on_synced(&mut self, began: Instant, now: Instant) {
-        if now.since(began) <= self.core.config.heartbeat {
-            return;
-        }
+    /// Reports that this process was paused or blocked from `began` until `now`. The peers' silence meanwhile proves
+    /// little: a leader has sent no heartbeats to answer, and nodes that share a host stall together.
+    pub fn on_stalled(&mut self, began: Instant, now: Instant) {
         match &mut self.role {
-            Role::Follower(follower) => follower.on_stalled(now.since(began)),
+            Role::Follower(follower) => follower.on_stalled(began, now, &self.core),
             Role::Candidate(_) => {}
-            Role::Leader(leader) => leader.on_stalled(began, now, &self.core.config),
+            Role::Leader(leader) => leader.on_stalled(began, now, &self.core),
         }
     }
 
@@ -88,9 +87,9 @@ impl Raft {
     /// evidence of its leader's death, and a pre-vote from the target of this leader's transfer.
     pub fn is_sticky(&self, now: Instant) -> bool {
         match &self.role {
-            Role::Follower(follower) => follower.is_sticky(now, &self.core.config),
+            Role::Follower(follower) => follower.is_sticky(now, &self.core),
             Role::Candidate(_) => false,
-            Role::Leader(leader) => leader.has_fresh_quorum(now, self.core.config.election_min),
+            Role::Leader(leader) => leader.has_fresh_quorum(now, self.core.election_min()),
         }
     }
 

@@ -11,7 +11,7 @@ use super::core::{Core, TransferError};
 use super::leader::Leader;
 use super::node::{Raft, Role};
 use super::progress::Progress;
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::raft::{Message, TimeoutNow};
 
@@ -74,7 +74,7 @@ impl Leader {
         best.map(|(id, _)| *id)
     }
 
-    /// Starts a transfer to `to`. If it does not finish within the maximum election timeout, the leader
+    /// Starts a transfer to `to`. If it does not finish within [`Leader::transfer_timeout`], the leader
     /// abandons it and accepts proposals again.
     fn transfer_leadership(
         &mut self,
@@ -91,11 +91,17 @@ impl Leader {
             None if !core.links.contains(&to) => return Err(TransferError::NoLink),
             None => {}
         }
-        let deadline = now + core.config.election_max;
+        let deadline = now + self.transfer_timeout(core, to);
         self.transfer =
             Some(Transfer { to, deadline, stage_deadline: Instant::MAX, stage: TransferStage::CatchingUp });
         self.continue_transfer(core, now);
         Ok(())
+    }
+
+    /// Returns how long `to` may take to catch up, and then to start its election: the maximum election timeout and two
+    /// writes of its log.
+    fn transfer_timeout(&self, core: &Core, to: Member) -> Duration {
+        core.election_max() + self.progress[&to].latency.typical() * 2
     }
 
     /// Starts or speeds up a transfer because this node is about to leave. Returns the target, or `None` if
@@ -143,14 +149,15 @@ impl Leader {
     }
 
     /// Handles the pre-vote with which the transfer target confirms a TimeoutNow, and returns whether to
-    /// grant it. If the target's log is up to date (`would_win`), the target gets one election timeout to
+    /// grant it. If the target's log is up to date (`would_win`), the target gets another timeout to
     /// win. Otherwise the leader sends another TimeoutNow once the target has caught up.
     pub(super) fn on_target_pre_vote(&mut self, core: &Core, now: Instant, would_win: bool) -> bool {
-        let Some(transfer) = &mut self.transfer else { return false };
+        let timeout = self.transfer.map(|transfer| self.transfer_timeout(core, transfer.to));
+        let Some((transfer, timeout)) = self.transfer.as_mut().zip(timeout) else { return false };
         match (would_win, transfer.stage) {
             (true, TransferStage::TimeoutNowSent) => {
                 transfer.stage = TransferStage::Confirmed;
-                transfer.deadline = now + core.config.election_max;
+                transfer.deadline = now + timeout;
                 self.progress.get_mut(&transfer.to).expect("the leader tracks the transfer target").may_win =
                     true;
             }

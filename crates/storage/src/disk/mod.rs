@@ -97,7 +97,7 @@ pub trait Disk: Sized {
         Ok(())
     }
 
-    /// Starts a job. Returns its result if it ran synchronously; otherwise [`Disk::next_done`] returns the
+    /// Starts a job. Returns its result if it completes during the call; otherwise [`Disk::next_done`] returns the
     /// result later. Jobs of one kind complete in the order in which they were started.
     fn begin(&mut self, job: Job<Self::File>) -> Option<FinishedJob<Self::File>> {
         Some(job.run(self))
@@ -486,8 +486,7 @@ impl Disk for FileDisk {
 
     fn begin(&mut self, job: Job<File>) -> Option<FinishedJob<File>> {
         let Some(workers) = &self.workers else { return Some(job.run(self)) };
-        workers.begin(job);
-        None
+        workers.begin(job)
     }
 
     fn next_done(&mut self) -> Option<FinishedJob<File>> {

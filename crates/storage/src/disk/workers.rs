@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::time::Duration;
 
 use kvstore_core::worker::{Wake, Worker};
 
@@ -12,9 +13,15 @@ use crate::{FinishedJob, Job, JobKind};
 /// in number or submitted only after the previous one has completed.
 const MAX_JOBS: usize = 256;
 
+/// How long the event loop waits for a log write before it continues without the result. Requests that arrive meanwhile
+/// form one batch in the next turn, which is cheaper than handling them one by one. The wait is far shorter than a
+/// heartbeat interval, so a node with a slow disk still responds on time.
+const LOG_WAIT: Duration = Duration::from_millis(5);
+
 /// One worker thread for each kind of job.
 #[derive(Debug)]
 pub(super) struct Workers {
+    log: Worker<Job<File>, FinishedJob<File>>,
     snapshots: Worker<Job<File>, FinishedJob<File>>,
     files: Worker<Job<File>, FinishedJob<File>>,
     reads: Worker<Job<File>, FinishedJob<File>>,
@@ -30,6 +37,7 @@ impl Workers {
             Worker::start(name, MAX_JOBS, move |job: Job<File>| job.run(&mut disk), move || wake())
         };
         Ok(Self {
+            log: worker("wal")?,
             snapshots: worker("snapshots")?,
             files: worker("files")?,
             reads: worker("reads")?,
@@ -38,22 +46,27 @@ impl Workers {
         })
     }
 
-    /// Queues a job on the worker for its kind.
-    pub(super) fn begin(&self, job: Job<File>) {
+    /// Queues a job on the worker for its kind. Returns the result of a log write that completes within [`LOG_WAIT`].
+    pub(super) fn begin(&self, job: Job<File>) -> Option<FinishedJob<File>> {
         let worker = match job.kind() {
+            JobKind::Log => return self.log.run_within(job, LOG_WAIT),
             JobKind::Snapshots => &self.snapshots,
             JobKind::Files => &self.files,
             JobKind::Reads => &self.reads,
             JobKind::Compute => &self.compute,
             // If the queue is full, the caller frees the value. That limits the memory that waits to be freed.
-            JobKind::Drops => return self.drops.submit(job).unwrap_or_else(drop),
+            JobKind::Drops => {
+                _ = self.drops.submit(job);
+                return None;
+            }
         };
         worker.submit(job).expect("the job queue never fills up");
+        None
     }
 
     /// Returns the result of a completed job from any worker, if there is one.
     pub(super) fn next_done(&self) -> Option<FinishedJob<File>> {
-        [&self.snapshots, &self.files, &self.reads, &self.compute, &self.drops]
+        [&self.log, &self.snapshots, &self.files, &self.reads, &self.compute, &self.drops]
             .into_iter()
             .find_map(Worker::next_done)
     }

@@ -27,7 +27,7 @@ use kvstore_core::wire::layout::take_whole;
 use self::entries::ReplayedEntries;
 use super::disk::{self, Disk};
 use super::draft::UNFINISHED_SNAPSHOT;
-use super::entry_index::EntryIndex;
+use super::entry_index::{EntryIndex, indexes_of};
 use super::restore::UNFINISHED_RESTORE;
 use super::segment::{
     HeaderError, PAGE_BYTES, Record, RecordKind, Scan, SegmentHeader, page_floor, record_bytes, scan,
@@ -185,7 +185,7 @@ pub(super) fn resume<D: Disk>(
     }
     let first_unproven = scan.records.iter().find(|record| record.header.link.number > scan.claimed);
     let tail = bytes[page_floor(scan.end)..scan.end].to_vec();
-    let active = Active { file, name, header, offset: scan.end, tail };
+    let active = Active { file: Some(file), name, header, offset: scan.end, tail };
     let chain = RecordChain { checksum: scan.chain, last: scan.last };
     let mut wal = Wal::resume(options, active, chain, scan.claimed, (spares, held));
     if let Some(record) = first_unproven {
@@ -362,7 +362,7 @@ impl<F> Survey<F> {
         let contradiction = self.summary.contradiction(&stored.as_batch());
         if contradiction.is_none() {
             self.summary.apply(&stored.as_batch());
-            self.index.add(&stored.entries, &self.last.header, bytes);
+            self.index.add(indexes_of(&stored.entries), &self.last.header, bytes);
             for entry in stored.entries {
                 self.base = self.base.min(entry.index.prev());
                 self.entries.push(entry);

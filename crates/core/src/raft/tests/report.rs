@@ -179,7 +179,7 @@ pub(super) fn event(event: &RaftEvent) -> String {
             format!("elected leader, term={term} ({})", timeline.cause.as_str())
         }
         RaftEvent::NewLeader { leader, term } => format!("new leader n{leader}, term={term}"),
-        RaftEvent::SteppingDown { from, to } => format!("stepping down, term {from} -> {to}"),
+        RaftEvent::SteppingDown { from, to, .. } => format!("stepping down, term {from} -> {to}"),
         RaftEvent::ProtocolViolation { from, what } => format!("protocol violation by n{from}: {what}"),
     }
 }
