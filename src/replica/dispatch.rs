@@ -122,6 +122,7 @@ impl<D: Disk> Replica<D> {
             }
             R::ListLeases => leases::list_leases(self.state.leases()),
             R::Status => ResponseBody::Status(Box::new(self.status())),
+            R::Warnings => ResponseBody::Warnings(self.warnings(now)),
             R::History => self.history_response(),
             R::Members => return self.on_members(now, waiter),
             R::ChangeMembers { seen, change } => {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvstore_core::raft::{Raft, RaftEvent};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers};
+use kvstore_core::wire::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers, Warning};
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use kvstore_core::wire::hello::ServerHello;
 use kvstore_storage::Disk;
@@ -183,6 +183,11 @@ impl<D: Disk> Replica<D> {
             members: self.membership.addresses(&self.raft),
             resources: self.resources(),
         }
+    }
+
+    /// Returns the problems that this node currently knows of, with itself or with other members.
+    pub fn warnings(&self, _now: Instant) -> Vec<Warning> {
+        Vec::new()
     }
 
     /// Returns the current usage and maximum of each of the replica's limits.

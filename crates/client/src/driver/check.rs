@@ -78,6 +78,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
             Err(Rejection::Invalid.error("a watch must be started with Driver::watch"))
         }
         RequestBody::Status
+        | RequestBody::Warnings
         | RequestBody::Transfer { .. }
         | RequestBody::ListSessions
         | RequestBody::Snapshot

@@ -41,7 +41,9 @@ pub use request::{Request, RequestBody, RequestDecodeError, UnresponsiveLeader};
 pub use response::{
     HistoryInfo, LeaseInfo, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, Response, ResponseBody,
 };
-pub use status::{DiskStatus, NodeStatus, QuotaStatus, ResourceUsage, SecurityStatus, SessionInfo};
+pub use status::{
+    DiskStatus, NodeStatus, QuotaStatus, ResourceUsage, SecurityStatus, SessionInfo, Warning, WarningKind,
+};
 pub use store_error::StoreError;
 pub use txn::{Compare, CompareTarget, DeleteRange, Op, OpResult, Put, Relation, Txn, TxnResult};
 

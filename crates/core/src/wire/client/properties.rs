@@ -128,7 +128,7 @@ impl RequestBody {
             // Only the leader's cluster clock is running, so only the leader knows a lease's remaining time.
             R::LeaseInfo { id, keys_from: key }       => (Leader, Read,  &[Keys, Limitable],  Lease(id, key)),
             R::ListLeases                             => (Any,    Read,  &[Keys, Limitable],  Leases),
-            R::Status                                 => (Given,  Now,   &[Unjoined],         Status),
+            R::Status | R::Warnings                   => (Given,  Now,   &[Unjoined],         Status),
             R::History                                => (Any,    Read,  &[],                 Status),
             R::Members                                => (Leader, Now,   &[],                 Status),
             R::ChangeMembers { .. }                   => (Leader, Now,   &[Changes],          Admin),
@@ -165,6 +165,7 @@ impl RequestBody {
             Self::LeaseInfo { .. } => matches!(response, Lease(_)),
             Self::ListLeases => matches!(response, Leases(_)),
             Self::Status => matches!(response, Status(_)),
+            Self::Warnings => matches!(response, Warnings(_)),
             Self::History => matches!(response, History(..)),
             Self::Members => matches!(response, Members(_)),
             Self::ChangeMembers { .. } => matches!(response, MembersChanged(_)),

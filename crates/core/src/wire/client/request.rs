@@ -54,6 +54,8 @@ pub enum RequestBody {
     },
     /// Requests the status of the receiving node.
     Status,
+    /// Requests the [warnings](super::Warning) of the receiving node. A node of version 0.1.0 responds with `Malformed`.
+    Warnings,
     /// Transfers leadership to another node. Only the leader accepts it.
     Transfer {
         /// The node that should become the leader.
@@ -229,6 +231,7 @@ impl RequestBody {
             RequestBody::LeaseInfo { keys_from, .. } => keys_from.iter_mut().for_each(detach),
             RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => body.detach(),
             RequestBody::Status
+            | RequestBody::Warnings
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
             | RequestBody::Snapshot
@@ -283,6 +286,7 @@ layout! {
         25 => Limited { max_bytes, body: LimitedRead },
         26 => Export(step),
         27 => RecordBackup,
+        28 => Warnings,
     }
 }
 

@@ -7,7 +7,7 @@ use super::export::ExportId;
 use super::follow::Following;
 use super::members::MemberList;
 use super::range::{Event, ITEM_BYTES, RangeResult};
-use super::status::{NodeStatus, QuotaStatus, SessionInfo};
+use super::status::{NodeStatus, QuotaStatus, SessionInfo, Warning};
 use super::store_error::StoreError;
 use super::txn::TxnResult;
 use crate::types::{ClusterTime, LeaseId, LogIndex, Revision, Term, setters};
@@ -52,6 +52,8 @@ pub enum ResponseBody {
     Value(Option<Bytes>),
     /// The status of the responding node.
     Status(Box<NodeStatus>),
+    /// The problems that the responding node currently knows of.
+    Warnings(Vec<Warning>),
     /// The target of the leadership transfer is now the leader.
     Transferred,
     /// The list of named sessions.
@@ -300,6 +302,7 @@ layout! {
         23 => ExportChunk { export, remaining_bytes, chunk: UpTo<MAX_SNAPSHOT_CHUNK_BYTES> },
         24 => ExportEnded,
         25 => BackupRecorded,
+        26 => Warnings(warnings),
     }
 }
 

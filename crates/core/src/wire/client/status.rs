@@ -98,6 +98,26 @@ pub struct ResourceUsage {
     pub limit: u64,
 }
 
+/// A problem with one member that a node has noticed, and that an operator should know about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Warning {
+    /// The kind of problem.
+    pub kind: WarningKind,
+    /// The member that has the problem, which need not be the reporting node.
+    pub member: NodeId,
+    /// One line for people. It names the member, as in "node 2 is slow: its log syncs take 400 ms".
+    pub message: String,
+}
+
+/// The kind of a [`Warning`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WarningKind {
+    /// The member is slow, or recently was. Its data is correct, so health checks ignore this warning.
+    Slow,
+    /// The member's data is damaged, or differs from that of other members.
+    Corrupt,
+}
+
 /// A summary of a named session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
@@ -121,4 +141,6 @@ layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }
 layout! { struct QuotaStatus { live_bytes, stored_bytes, quota_bytes, alarm: Line } }
 layout! { struct SecurityStatus { insecure, certificate_expires, expiring_ca: Line, last_error: Line } }
 layout! { struct ResourceUsage { name, used, limit } }
+layout! { struct Warning { kind, member, message: Line } }
+layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt } }
 layout! { struct SessionInfo { name, last_sequence, kept_results, last_write } }
