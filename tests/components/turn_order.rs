@@ -189,7 +189,8 @@ impl Node {
         let replica = Replica::new(options, storage, recovered, || NOW).unwrap();
         let mut node = Self { replica, journal, synced_at: NOW, clock_reads: 0, _directory: directory };
         let voters = (1..=3).map(|id| (member(id), String::new()));
-        let configuration = Configuration::bootstrap(ClusterId(7), 1, voters).unwrap();
+        let configuration =
+            Configuration::bootstrap(ClusterId(7), VersionRange::SUPPORTED.highest, voters).unwrap();
         for peer in (1..=3).filter(|peer| *peer != id) {
             node.replica.on_link_up(NOW, member(peer), BootNumber(1), "127.0.0.1:1", VersionRange::SUPPORTED);
         }

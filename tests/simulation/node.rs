@@ -230,7 +230,7 @@ impl SimNode {
     fn reopen(&self, segment_bytes: u64) -> Recovered {
         assert!(self.process.is_none(), "the disk is in use");
         let Member { id, incarnation } = self.member();
-        let versions = VersionRange { lowest: 0, ..VersionRange::SUPPORTED };
+        let versions = VersionRange::SUPPORTED;
         let options = storage::StorageOptions { segment_bytes, sync: true, versions };
         self.disk.end_process(End::Kill);
         let (_, recovered) =

@@ -717,7 +717,7 @@ fn node_with_a_leader_does_not_link_to_an_unknown_node_at_a_listed_address() {
 
 #[test]
 fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
-    let newer = PeerHello { versions: VersionRange { lowest: 2, highest: 3 }, ..hello(2, 1) };
+    let newer = PeerHello { versions: VersionRange { lowest: 3, highest: 4 }, ..hello(2, 1) };
     let peers = peers(1, &[2], None);
     assert_eq!(peers.view.check_cluster_version(&newer), Ok(()));
     assert_eq!(

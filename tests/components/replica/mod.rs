@@ -153,7 +153,7 @@ fn join_accept(configuration: Configuration) -> PeerMessage {
 
 fn cluster_of(count: u64) -> Configuration {
     let voters = (1..=count).map(|id| (member(id), format!("127.0.0.1:{}", 9000 + id)));
-    Configuration::bootstrap(ClusterId(77), 1, voters).unwrap()
+    Configuration::bootstrap(ClusterId(77), VersionRange::SUPPORTED.highest, voters).unwrap()
 }
 
 impl World {
@@ -506,7 +506,8 @@ fn lagging_initial_member_learns_the_current_configuration() {
     let mut world = World::bootstrapped(3);
     let last = world.node(2).raft().log().last_index();
     let moved = (1..=3).map(|id| (member(id), format!("10.0.0.{id}:9001")));
-    let configuration = Configuration::bootstrap(ClusterId(77), 1, moved).unwrap();
+    let configuration =
+        Configuration::bootstrap(ClusterId(77), VersionRange::SUPPORTED.highest, moved).unwrap();
     let before = world.node(2).configuration_version();
     let now = world.now;
     let join_accept = PeerMessage::JoinAccept(JoinAccept {

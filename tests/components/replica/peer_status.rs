@@ -233,7 +233,7 @@ fn lagging_node_links_by_a_peers_configuration_until_it_catches_up() {
     let (now, last) = (world.now, world.node(0).raft().log().last_index());
     let place = |id| if id == 2 { "10.0.0.2:9001".to_owned() } else { format!("127.0.0.1:{}", 9000 + id) };
     let voters = (1..=3).map(|id| (member(id), place(id)));
-    let moved = Configuration::bootstrap(ClusterId(77), 1, voters).unwrap();
+    let moved = Configuration::bootstrap(ClusterId(77), VersionRange::SUPPORTED.highest, voters).unwrap();
     let mut is_taken = |index| {
         let join_accept = JoinAccept { index, configuration: moved.clone() };
         world.node(0).on_message(now, member(3), PeerMessage::JoinAccept(join_accept));
@@ -249,7 +249,12 @@ fn lagging_node_links_by_a_peers_configuration_until_it_catches_up() {
 fn uncommitted_entries_do_not_hide_a_peers_configuration() {
     let with_node_2_at = |address: &str| {
         let place = |id| if id == 2 { address.to_owned() } else { format!("127.0.0.1:{}", 9000 + id) };
-        Configuration::bootstrap(ClusterId(77), 1, (1..=3).map(|id| (member(id), place(id)))).unwrap()
+        Configuration::bootstrap(
+            ClusterId(77),
+            VersionRange::SUPPORTED.highest,
+            (1..=3).map(|id| (member(id), place(id))),
+        )
+        .unwrap()
     };
     let moved = with_node_2_at("10.0.0.2:9001");
     let address = "10.0.9.2:9001".to_owned();

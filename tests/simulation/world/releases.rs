@@ -1,6 +1,6 @@
 //! Byte mode: nodes are upgraded and downgraded in any order.
 //!
-//! The old release is this program restricted to cluster version 0. So this tests when the cluster version is
+//! The old release is this program restricted to cluster version 0.1. So this tests when the cluster version is
 //! raised and which nodes are rejected. `tests/faults/upgrades.rs` tests real format differences.
 
 use kvstore_core::wire::cluster_version::VersionRange;
@@ -9,8 +9,8 @@ use super::{SimEvent, World};
 use crate::checker::violated;
 use crate::plan::Fault;
 
-const OLD: VersionRange = VersionRange { lowest: 0, highest: 0 };
-pub(super) const NEW: VersionRange = VersionRange { lowest: 0, ..VersionRange::SUPPORTED };
+const OLD: VersionRange = VersionRange { lowest: 1, highest: 1 };
+pub(super) const NEW: VersionRange = VersionRange::SUPPORTED;
 
 impl World {
     /// In a run with upgrades, installs the old release on the first machine and a random release on the

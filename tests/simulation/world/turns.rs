@@ -346,7 +346,8 @@ impl World {
         let voters = self.nodes[..initial_members].iter().map(|node| (node.member(), address(node.index)));
         // The id stays the same if the first bootstrap reached no disk and is retried.
         let cluster = ClusterId(7);
-        let configuration = Configuration::bootstrap(cluster, 1, voters).expect("distinct ids");
+        let configuration =
+            Configuration::bootstrap(cluster, super::releases::NEW.highest, voters).expect("distinct ids");
         let number = self.process_number(0).expect("the process is running");
         self.queue.add(
             self.now,

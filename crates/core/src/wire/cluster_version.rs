@@ -26,10 +26,13 @@ use super::layout::layout;
 
 /// The cluster versions that this build supports, in ascending order. Keep at least the newest one of
 /// the previous release, whose files this one must read (`docs/stability.md`).
-const VERSIONS: [u32; 1] = [
+const VERSIONS: [u32; 2] = [
     // 0.1: the formats of the first release.
-    1,
+    1, DIGESTS,
 ];
+
+/// Cluster version 0.2, from which members compare the digests of their states and repair a member that differs.
+pub const DIGESTS: u32 = 2;
 
 /// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
