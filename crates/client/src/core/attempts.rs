@@ -97,6 +97,8 @@ pub(super) struct Attempt {
     /// When the client closes the connection for lack of a response. Any bytes sent or received on it
     /// postpone this time.
     pub(super) give_up_at: Instant,
+    /// When the client asks the node for its status, to find out whether it is only waiting for slow disks.
+    pub(super) check_at: Instant,
     /// Whether `hedge_at` has passed without a response, so that other nodes are tried too.
     pub(super) overdue: bool,
 }
@@ -180,9 +182,11 @@ impl Attempts {
         self.in_flight.iter().any(|attempt| !attempt.overdue)
     }
 
-    /// Returns the earliest time at which an attempt becomes overdue or its connection is abandoned.
+    /// Returns the earliest time at which an attempt becomes overdue, or its connection is checked or abandoned.
     pub(super) fn next_due(&self) -> Instant {
-        let due = |attempt: &Attempt| if attempt.overdue { attempt.give_up_at } else { attempt.hedge_at };
+        let due = |attempt: &Attempt| {
+            if attempt.overdue { attempt.give_up_at.min(attempt.check_at) } else { attempt.hedge_at }
+        };
         self.in_flight.iter().map(due).min().unwrap_or(Instant::MAX)
     }
 
@@ -308,6 +312,7 @@ mod tests {
             hedge_delay: Duration::ZERO,
             hedge_at: Instant::ZERO,
             give_up_at: Instant::ZERO,
+            check_at: Instant::MAX,
             overdue: false,
         };
         let after = |what: fn(&mut Attempts)| {

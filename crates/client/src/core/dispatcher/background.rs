@@ -11,6 +11,8 @@ use crate::core::leases::LeaseStatus;
 
 /// The timeout of each renewal, refresh and probe. Another one follows if it fails.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A renewal may take up to this long if its lease lasts that long, because slow disks can delay every response.
+const SLOW_RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The schedule for asking a node for the current members.
 ///
@@ -93,7 +95,9 @@ impl Dispatcher {
     /// Starts the renewals and the refresh that are due.
     pub(super) fn begin_background_calls(&mut self, now: Instant) {
         while let Some((call, id)) = self.leases.next_call(now) {
-            self.begin_as(call, now, now + CALL_TIMEOUT, RequestBody::RenewLease { id });
+            let deadline =
+                self.leases.status(call).deadline.clamp(now + CALL_TIMEOUT, now + SLOW_RENEWAL_TIMEOUT);
+            self.begin_as(call, now, deadline, RequestBody::RenewLease { id });
         }
         if self.member_refresh.next_due() <= now {
             (self.member_refresh.last, self.member_refresh.is_running) = (Some(now), true);

@@ -36,6 +36,7 @@
 //! | no node is usable, and a certificate was rejected | fail, because redialling would not help |
 //! | no node is listening for a status request | the same |
 //! | every node has been tried | pause for [`PAUSE_MIN`] to [`PAUSE_MAX`], then start a new round |
+//! | a request for the leader is overdue by half of [`GIVE_UP`] | ask for the node's status, whose response is progress |
 //! | a connection makes no progress for [`GIVE_UP`] after the hedge delay | close it and redial |
 //!
 //! The hedge delay for the leader is short because hedging is cheap: followers hold the attempt, and drop it

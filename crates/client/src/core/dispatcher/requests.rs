@@ -293,6 +293,7 @@ impl Dispatcher {
             hedge_delay,
             hedge_at: now + hedge_delay,
             give_up_at: now + timeout + GIVE_UP,
+            check_at: Instant::MAX,
             overdue: false,
         });
         pending.round.on_tried(self.known.node(index));
@@ -380,6 +381,15 @@ impl Dispatcher {
                 attempt.give_up_at.max(attempt.hedge_at.max(progress_at) + GIVE_UP + delivery * 2);
             if attempt.give_up_at <= now {
                 stalled = Some(attempt.link);
+            } else if route == Route::Leader {
+                // A commit can take many seconds on slow disks. A response to the check keeps the connection open.
+                attempt.check_at = attempt.hedge_at.max(progress_at) + GIVE_UP / 2;
+                if attempt.check_at <= now {
+                    attempt.check_at = now + GIVE_UP / 2;
+                    if delivery.is_zero() && self.known.take_check(index, now) {
+                        self.check_node(index, RequestBody::Status, now);
+                    }
+                }
             }
         }
         stalled
