@@ -122,12 +122,6 @@ spec:
             # Probes and metrics, without a client certificate.
             - name: KVSTORE_NODE_HTTP
               value: 0.0.0.0:9101
-            # A sync on a network disk can outlast the default election timeout of 150 ms. These timeouts do not slow
-            # down a planned stop, in which the leader transfers leadership.
-            - name: KVSTORE_NODE_HEARTBEAT_MS
-              value: "100"
-            - name: KVSTORE_NODE_ELECTION_MS
-              value: 1000-2000
             # For `kubectl exec kv-0 -- kv_client status`. The node ignores these two.
             - name: KVSTORE_ENDPOINTS
               value: kv-0.kv.$(NAMESPACE).svc:9001,kv-1.kv.$(NAMESPACE).svc:9001,kv-2.kv.$(NAMESPACE).svc:9001
