@@ -80,12 +80,16 @@ impl StateMachine {
                 state.storage_limits = limits;
                 Ok(Report::Known(Applied::LimitsSet))
             }),
-            Command::ExpireLeases => {
-                let expired = self.leases.expired(timestamp).next().filter(|_| !self.is_following());
-                let plan = expired.map(|id| Plan::end_lease(&self.leases, id)).unwrap_or_default();
-                self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::LeaseExpired(expired))))
-            }
+            Command::ExpireLeases => self.expire_lease(index, timestamp, timestamp),
+            Command::ExpireLeasesBefore(time) => self.expire_lease(index, timestamp, time.min(timestamp)),
         }
+    }
+
+    /// Ends the lease with the earliest deadline, if that is before `cutoff`.
+    fn expire_lease(&mut self, index: LogIndex, timestamp: ClusterTime, cutoff: ClusterTime) -> Applied {
+        let expired = self.leases.expired(cutoff).next().filter(|_| !self.is_following());
+        let plan = expired.map(|id| Plan::end_lease(&self.leases, id)).unwrap_or_default();
+        self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::LeaseExpired(expired))))
     }
 
     /// Applies the command in the next log entry completely, however long that takes.

@@ -153,6 +153,7 @@ impl<D: Disk> Replica<D> {
     ) -> Result<(), WriteError> {
         self.membership.step(now, &mut self.raft, &self.space);
         self.manage_space(now);
+        self.slowness.check(now, &mut self.raft, &self.space);
         self.report_to_peers(now, transport);
         self.work_on_snapshots(now, clock, transport)?;
         self.maintain_log_and_memory(now)?;
@@ -192,6 +193,9 @@ impl<D: Disk> Replica<D> {
     /// last, because the others can move a deadline or append an entry.
     fn end_turn(&mut self, now: Instant) {
         self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
+        for event in self.event_log.events() {
+            self.slowness.on_event(now, &self.raft, *event);
+        }
         self.extend_clock(now);
         self.arm_timers(now);
         self.requests.update_back_pressure(now, &self.raft);

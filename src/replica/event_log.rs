@@ -1,6 +1,6 @@
 //! Logs one line for each change of Raft role. Scripts and tests depend on the wording of these lines.
 
-use kvstore_core::raft::{Cause, Raft, RaftEvent, Timeline};
+use kvstore_core::raft::{Cause, Raft, RaftEvent, StepDown, Timeline};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Term;
 use kvstore_core::wire::entry::Member;
@@ -60,9 +60,17 @@ impl EventLog {
                     let port = membership.port(leader, raft);
                     log::info!("new leader id={leader} port={port} term={term}");
                 }
-                RaftEvent::SteppingDown { from, to, .. } => {
+                RaftEvent::SteppingDown { from, to, cause } => {
+                    let cause = match cause {
+                        StepDown::HigherTerm => "higher term".to_owned(),
+                        StepDown::Transfer(to) => format!("transfer to node {to}"),
+                        StepDown::NoQuorum { missing, .. } => format!("no quorum without node {missing}"),
+                        StepDown::HungDisk(_) => "hung disk".to_owned(),
+                    };
                     let port = membership.port(id, raft);
-                    log::info!("stepping down id={id} port={port} term={from} new_term={to}");
+                    log::info!(
+                        "stepping down id={id} port={port} term={from} new_term={to} cause=\"{cause}\""
+                    );
                 }
                 // Rate-limit the log line, because a faulty peer may violate the protocol in every message.
                 RaftEvent::ProtocolViolation { .. } if now < self.no_warning_before => {}

@@ -17,6 +17,7 @@
 //! | `requests/` | reads, writes and parked requests that wait for a response; the pace of expensive writes |
 //! | `defragmentation.rs` | copying the remaining data together after most of it is gone |
 //! | `retention.rs` | how long compacted changes are kept for scans and watches |
+//! | `slowness.rs` | warnings about slow members; making a slow leader step aside |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
 //! | `snapshots/` | taking, sending and receiving snapshots; backups and exports |
@@ -40,6 +41,7 @@ mod recovered;
 mod relay;
 mod requests;
 mod retention;
+mod slowness;
 mod snapshots;
 mod space;
 mod time;
@@ -65,6 +67,7 @@ pub use recovered::{StateError, check_commands, state_of, whole_state};
 use relay::Relay;
 use requests::{Pacer, Requests};
 use retention::{Circumstances, Retention};
+use slowness::Slowness;
 pub use snapshots::SnapshotOptions;
 use snapshots::Snapshots;
 use space::Space;
@@ -129,6 +132,7 @@ pub struct Replica<D: Disk> {
     leadership_transfer: LeadershipTransfers,
     snapshots: Snapshots<D>,
     space: Space,
+    slowness: Slowness,
 
     timers: Timers,
     clock: ClusterClock,
@@ -203,6 +207,7 @@ impl<D: Disk> Replica<D> {
             leadership_transfer: LeadershipTransfers::default(),
             snapshots,
             space,
+            slowness: Slowness::default(),
             timers: Timers::new(now),
             clock: ClusterClock::default(),
             session_expiry: SessionExpiry::new(now),
@@ -263,6 +268,7 @@ impl<D: Disk> Replica<D> {
     /// that arrived meanwhile.
     pub fn on_stalled(&mut self, began: Instant, now: Instant) {
         self.raft.on_stalled(began, now);
+        self.slowness.on_stalled(now, self.raft.member(), now.since(began));
     }
 
     /// Records the identity of a new connection, which is `None` for a plain-text client.
@@ -575,6 +581,7 @@ impl<D: Disk> Replica<D> {
             now = now.max(clock());
             self.serve_lease_arrivals(now);
         }
+        self.clock.update_grace(now, &self.raft);
         self.leases.propose(now, &self.clock, &mut self.raft, &self.state, &mut self.space);
         if has_arrivals {
             // A stall in this turn's disk write must not count against a lease that it grants.

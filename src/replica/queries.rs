@@ -199,8 +199,8 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Returns the problems that this node currently knows of, with itself or with other members.
-    pub fn warnings(&self, _now: Instant) -> Vec<Warning> {
-        Vec::new()
+    pub fn warnings(&self, now: Instant) -> Vec<Warning> {
+        self.slowness.warnings(now).collect()
     }
 
     /// Returns the current usage and maximum of each of the replica's limits.

@@ -12,6 +12,7 @@
 //!   an election loses the time since that entry. While leases exist, an idle leader appends timestamps often
 //!   enough to lose little.
 //! - **An outage expires nothing.** [`ClusterClock`] stops while the leader cannot renew leases.
+//! - **Slow commits expire nothing.** The clock's grace period covers a client that waits for its last renewal.
 
 mod reads;
 mod renewals;
@@ -93,14 +94,17 @@ impl LeaseKeeper {
         let (timestamp, before) = (clock.read(now, state.cluster_time()), raft.log().uncommitted_bytes());
         self.renewals.propose(timestamp, raft);
         if self.next_expiry_entry(clock, raft, state, space).is_some_and(|due| due <= timestamp) {
+            let cutoff = ClusterTime(timestamp.0.saturating_sub(clock.grace(timestamp).as_millis() as u64));
+            let command =
+                if cutoff == timestamp { Command::ExpireLeases } else { Command::ExpireLeasesBefore(cutoff) };
             // Leases with many keys expire in small batches, so that other entries are applied in between.
             let mut work_bytes = 0;
-            let expired = state.leases().expired(timestamp).take(MAX_PENDING_EXPIRIES).take_while(|id| {
+            let expired = state.leases().expired(cutoff).take(MAX_PENDING_EXPIRIES).take_while(|id| {
                 work_bytes += state.estimate_lease_end(*id);
                 work_bytes <= MAX_UNAPPLIED_BYTES && !state.is_following()
             });
             for _ in 0..expired.count().max(1) {
-                let index = raft.propose_reserved(timestamp, Command::ExpireLeases.to_bytes());
+                let index = raft.propose_reserved(timestamp, command.to_bytes());
                 self.last_expiry = index.ok().map(|index| (index, raft.term()));
             }
         }
@@ -139,6 +143,7 @@ impl LeaseKeeper {
         }
         let interval = log.last_timestamp().since(started) / TENURE_DIVISOR;
         let interval = interval.clamp(MIN_TIMESTAMP_INTERVAL, MAX_TIMESTAMP_INTERVAL);
+        let expiry = expiry.plus(clock.grace(log.last_timestamp()));
         Some(expiry.min(log.last_timestamp().plus(interval)))
     }
 
@@ -178,7 +183,7 @@ impl LeaseKeeper {
 pub(super) fn lease_state(raft: &Raft, state: &StateMachine, space: &Space) -> LeaseState {
     if state.leases().is_empty() {
         LeaseState::None
-    } else if space.has_space_for_leases(raft) {
+    } else if space.has_space_for_leases(raft) && raft.transferring_to().is_none() {
         LeaseState::Renewable
     } else {
         LeaseState::Unrenewable

@@ -316,6 +316,11 @@ impl Space {
         rooms.filter(|(_, space)| !has_space(*space)).min_by_key(|(_, space)| space.free_bytes)
     }
 
+    /// Returns whether `peer` has reported enough disk space for all writes.
+    pub(super) fn peer_has_space(&self, peer: Member) -> bool {
+        self.peers.rooms().any(|(member, space)| member == peer && space.level == SpaceLevel::Enough)
+    }
+
     /// Transfers leadership if this leader is low on space and a majority of the voters is not.
     fn transfer_if_low_on_space(&mut self, now: Instant, raft: &mut Raft) {
         if !raft.is_leader() {
@@ -332,10 +337,7 @@ impl Space {
         if self.count_by_space(raft, |space| space.level == SpaceLevel::Enough).0 < quorum {
             return;
         }
-        let has_space = |id: Member| {
-            let mut rooms = self.peers.rooms();
-            rooms.any(|(member, space)| member == id && space.level == SpaceLevel::Enough)
-        };
+        let has_space = |id: Member| self.peer_has_space(id);
         // Prefer a different target after a failed attempt, since the last one may be unreachable or frozen.
         let tried = self.last_transfer.map(|(_, to)| to);
         let another = raft.successor(|id| has_space(id) && Some(id) != tried);

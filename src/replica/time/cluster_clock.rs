@@ -3,6 +3,11 @@
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterTime;
+use kvstore_core::wire::cluster_version;
+
+/// How long the clock keeps running while an entry waits for slow disks: three syncs of 5 seconds. A longer wait is an
+/// outage.
+const MAX_COMMIT_TIME: Duration = Duration::from_secs(15);
 
 /// The leader's source of cluster time: the timestamp of its no-op entry, plus the time elapsed since it
 /// applied that entry, except for the time during which it was stalled.
@@ -13,9 +18,17 @@ use kvstore_core::types::ClusterTime;
 ///
 /// Clients cannot renew their leases while the leader is paused or cannot commit. So each turn lets the clock
 /// run only for a short time ([`ClusterClock::extend`]), and time beyond that is not counted.
+///
+/// A slow commit does count, or leases would last many times their TTL on slow disks. But a client may wait for the
+/// response to one renewal before it sends the next. Expiry is therefore postponed by a *grace period*, which is as
+/// long as the recent commits have taken.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock {
     running: Option<Running>,
+    /// The grace period when it last rose, and the cluster time at which it did.
+    peak_grace: (Duration, ClusterTime),
+    /// When this node last knew no leader or had applied its whole log.
+    caught_up_at: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +54,7 @@ pub(crate) enum LeaseState {
     None,
     /// Leases exist, and the leader accepts renewals.
     Renewable,
-    /// Leases exist, but the disks have no space for renewals.
+    /// Leases exist, but renewals must wait for a leadership transfer or for disk space.
     Unrenewable,
 }
 
@@ -58,19 +71,46 @@ impl ClusterClock {
 
     /// Lets the clock run on after the turn that ends at `now`.
     ///
-    /// The clock stalls one minimum election timeout after the timestamp of the oldest unapplied entry. While
-    /// leases exist, it also stalls that long after `now`: a leader runs a turn for every heartbeat, so a
-    /// longer gap means that its process was paused.
+    /// The clock stalls [`MAX_COMMIT_TIME`] after the timestamp of the oldest unapplied entry, or one minimum election
+    /// timeout after it if the quorum is unresponsive. While leases may exist, it also stalls that timeout after
+    /// `now`: a leader runs a turn for every heartbeat, so a longer gap means that its process was paused.
     pub(crate) fn extend(&mut self, now: Instant, raft: &Raft, leases: LeaseState) {
-        let (log, slack) = (raft.log(), raft.config().election_min);
-        let oldest = Some(log.applied().next()).filter(|oldest| *oldest <= log.last_index());
-        let limit = oldest.map(|oldest| log.timestamp_at(oldest).plus(slack));
+        let (oldest, slack) = (oldest_unapplied(raft), raft.config().election_min);
+        let commit_time = if allows_grace(raft) && raft.is_sticky(now) { MAX_COMMIT_TIME } else { slack };
         let longest = match leases {
-            LeaseState::None => Duration::MAX,
-            LeaseState::Renewable => slack,
+            LeaseState::None if oldest.is_none() => Duration::MAX,
+            LeaseState::None | LeaseState::Renewable => slack,
             LeaseState::Unrenewable => Duration::ZERO,
         };
-        self.run_for(now, longest, limit);
+        self.run_for(now, longest, oldest.map(|oldest| oldest.plus(commit_time)));
+    }
+
+    /// Raises the grace period to the time for which the oldest unapplied entry has waited, less one minimum election
+    /// timeout. Followers do so too, so that the period survives an election.
+    pub(crate) fn update_grace(&mut self, now: Instant, raft: &Raft) {
+        // A new leader may have truncated the entry that raised the cluster version.
+        if !allows_grace(raft) {
+            self.peak_grace = Default::default();
+        }
+        let Some(oldest) = oldest_unapplied(raft).filter(|_| raft.leader().is_some() && allows_grace(raft))
+        else {
+            self.caught_up_at = now;
+            return;
+        };
+        let time = self.read(now, raft.log().last_timestamp());
+        // Entries that a node replays after a restart are old, but have not waited for a commit.
+        let waited = time.since(oldest).min(now.since(self.caught_up_at)).min(MAX_COMMIT_TIME);
+        let grace = waited.saturating_sub(raft.config().election_min);
+        if grace > self.grace(time) {
+            self.peak_grace = (grace, time);
+        }
+    }
+
+    /// Returns how long after its deadline a lease is spared at cluster time `time`. After a slow commit, the period
+    /// shrinks at half the speed of the clock. That leaves a client two thirds of its TTL from the late response.
+    pub(crate) fn grace(&self, time: ClusterTime) -> Duration {
+        let (peak, at) = self.peak_grace;
+        peak.saturating_sub(time.since(at) / 2)
     }
 
     /// Lets the clock run from `now` for at most `longest`, and no further than `limit`.
@@ -99,6 +139,18 @@ impl ClusterClock {
         let running = self.running?;
         Some(running.moment_of(time)).filter(|moment| *moment <= running.until)
     }
+}
+
+/// Returns the timestamp of the oldest entry that has not been applied, if there is one.
+fn oldest_unapplied(raft: &Raft) -> Option<ClusterTime> {
+    let log = raft.log();
+    (log.applied() < log.last_index()).then(|| log.timestamp_at(log.applied().next()))
+}
+
+/// Returns whether all members understand the command that carries a grace period.
+fn allows_grace(raft: &Raft) -> bool {
+    raft.configuration()
+        .is_some_and(|configuration| configuration.cluster_version >= cluster_version::LEASE_GRACE)
 }
 
 #[cfg(test)]

@@ -40,6 +40,7 @@ mod quota;
 mod ranges;
 mod rejoining;
 mod relay;
+mod slow_disks;
 mod space;
 mod taking_snapshots;
 mod waiting;

@@ -103,6 +103,7 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         1 => Just(Command::ExpireSessions),
         1 => vec(lease(), 0..4).prop_map(Command::RenewLeases),
         1 => Just(Command::ExpireLeases),
+        1 => any::<u64>().prop_map(|time| Command::ExpireLeasesBefore(ClusterTime(time))),
         1 => any::<[u64; 2]>()
             .prop_map(|[quota_bytes, history_bytes]| Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes })),
     ]

@@ -39,6 +39,11 @@ impl Raft {
         }
     }
 
+    /// Returns whether this node is connected to `peer`.
+    pub fn is_linked(&self, peer: Member) -> bool {
+        self.core.links.contains(&peer)
+    }
+
     /// Reports evidence that `peer`'s process has died, such as a refused attempt to reconnect.
     pub fn on_peer_dead(&mut self, now: Instant, peer: Member) {
         match &mut self.role {

@@ -34,6 +34,9 @@ const VERSIONS: [u32; 2] = [
 /// Cluster version 0.2, from which members compare the digests of their states and repair a member that differs.
 pub const DIGESTS: u32 = 2;
 
+/// The cluster version from which a leader may propose `ExpireLeasesBefore`.
+pub const LEASE_GRACE: u32 = 2;
+
 /// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionRange {

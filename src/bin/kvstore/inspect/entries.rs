@@ -70,7 +70,7 @@ pub(super) fn describe(entry: &Entry) -> Value {
             }
             Ok(Command::ExpireSessions) => ("expire sessions", String::new()),
             Ok(Command::RenewLeases(ids)) => ("renew leases", in_words(&ids)),
-            Ok(Command::ExpireLeases) => ("expire leases", String::new()),
+            Ok(Command::ExpireLeases | Command::ExpireLeasesBefore(_)) => ("expire leases", String::new()),
             Ok(Command::SetStorageLimits(limits)) => ("set limits", storage_limits(limits)),
             Err(error) => ("unknown", format!("a command of another version: {error}")),
         },

@@ -13,7 +13,7 @@ use super::txn::{Txn, TxnResult};
 use crate::time::Duration;
 use crate::types::account::{Account, Caller};
 use crate::types::identity::Identity;
-use crate::types::{ClientId, LeaseId, Revision, Sequence};
+use crate::types::{ClientId, ClusterTime, LeaseId, Revision, Sequence};
 use crate::wire::codec::Writer;
 use crate::wire::layout::{Key, UpTo, Value, formats, layout};
 
@@ -171,6 +171,9 @@ pub enum Command {
     /// Ends the lease with the earliest deadline, if that is before this entry's timestamp. The leader also
     /// uses this command just to log a timestamp.
     ExpireLeases,
+    /// Acts like `ExpireLeases`, but spares a lease unless its deadline is also before the given time. The leader uses
+    /// it while commits are slow, from cluster version 0.2 on.
+    ExpireLeasesBefore(ClusterTime),
     /// Sets the limits on stored data. The leader derives them from the voters' memory and disks.
     SetStorageLimits(StorageLimits),
 }
@@ -314,9 +317,11 @@ impl Command {
             Self::Write(write) | Self::AuthenticatedWrite(_, write) | Self::RestrictedWrite(_, _, write) => {
                 Some(write)
             }
-            Self::ExpireSessions | Self::RenewLeases(_) | Self::ExpireLeases | Self::SetStorageLimits(_) => {
-                None
-            }
+            Self::ExpireSessions
+            | Self::RenewLeases(_)
+            | Self::ExpireLeases
+            | Self::ExpireLeasesBefore(_)
+            | Self::SetStorageLimits(_) => None,
         }
     }
 
@@ -339,6 +344,7 @@ layout! {
         7 => ExpireLeases,
         8 => RestrictedWrite(account, prefixes: Vec<UpTo<{ Identity::MAX_BYTES }>>, write),
         9 => SetStorageLimits(limits),
+        10 => ExpireLeasesBefore(time),
     }
 }
 formats! { whole Command }

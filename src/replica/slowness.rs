@@ -1,0 +1,197 @@
+//! Finds out which members are slow, says so, and makes a slow leader step aside.
+//!
+//! Followers can commit entries without their leader's disk. But a leader with a slow disk needs more of them for each
+//! commit, and holds more unsynced entries in memory, so it is better off as a follower.
+
+use std::collections::BTreeMap;
+
+use kvstore_core::raft::{Cause, Raft, RaftEvent, Stall, StepDown, WriteLatency};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::client::{Warning, WarningKind};
+use kvstore_core::wire::entry::Member;
+
+use super::space::Space;
+
+/// The minimum time between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// A disk is slow if its syncs typically take this long. A follower is allowed twice as much, because an entry may
+/// have to wait for the previous sync.
+const SLOW_SYNC: Duration = Duration::from_millis(50);
+/// A single write or pause is reported if it takes this long.
+const LONG_WAIT: Duration = Duration::from_millis(250);
+/// A leader steps aside if a majority is this many times faster. Its successor therefore has no reason to step aside
+/// in its turn.
+const SLOWER_FACTOR: u32 = 4;
+/// How long a leader must be that much slower without interruption. This is also the pause between attempts.
+const SLOWER_FOR: Duration = Duration::from_secs(3);
+/// How long a warning is shown after its cause has ended, and how often a lasting one is logged.
+const WARNING_TTL: Duration = Duration::from_secs(30);
+
+/// The subject of a warning. There is at most one warning per member and topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Topic {
+    Writes,
+    OneWrite,
+    Pause,
+    Timeouts,
+    Leadership,
+}
+
+#[derive(Debug, Default)]
+struct Observation {
+    message: String,
+    seen_at: Instant,
+    next_line_at: Instant,
+}
+
+/// What this node has recently observed about slow members.
+#[derive(Debug, Default)]
+pub(super) struct Slowness {
+    observations: BTreeMap<(NodeId, Topic), Observation>,
+    check_at: Instant,
+    /// Since when this leader has been much slower than a majority.
+    slower_since: Option<Instant>,
+    /// The leader that this node followed last, unless it has been elected since.
+    followed: Option<Member>,
+}
+
+impl Slowness {
+    /// Returns a warning for each observation of the last [`WARNING_TTL`].
+    pub(super) fn warnings(&self, now: Instant) -> impl Iterator<Item = Warning> {
+        self.observations.iter().map(move |(&(member, _), observation)| {
+            let message = match now.since(observation.seen_at).as_secs() {
+                0 => observation.message.clone(),
+                seconds => format!("{} ({seconds} s ago)", observation.message),
+            };
+            Warning { kind: WarningKind::Slow, member, message }
+        })
+    }
+
+    fn observe(&mut self, now: Instant, member: Member, topic: Topic, reason: String) {
+        let observation = self.observations.entry((member.id, topic)).or_default();
+        (observation.message, observation.seen_at) = (format!("node {member} is slow: {reason}"), now);
+        if now >= observation.next_line_at || topic == Topic::Leadership {
+            observation.next_line_at = now + WARNING_TTL;
+            log::warn!("{}", observation.message);
+        }
+    }
+
+    /// Records that this process was paused or blocked for `length`.
+    pub(super) fn on_stalled(&mut self, now: Instant, local: Member, length: Duration) {
+        if length >= LONG_WAIT {
+            self.observe(
+                now,
+                local,
+                Topic::Pause,
+                format!("its process stalled for {} ms", length.as_millis()),
+            );
+        }
+    }
+
+    /// Records the member that is to blame for `event`, if there is one.
+    pub(super) fn on_event(&mut self, now: Instant, raft: &Raft, event: RaftEvent) {
+        let local = raft.member();
+        let (member, reason) = match event {
+            RaftEvent::NewLeader { leader, .. } => return self.followed = Some(leader),
+            RaftEvent::Elected { timeline, .. } => {
+                let Some(leader) = self.followed.take().filter(|_| timeline.cause == Cause::Timeout) else {
+                    return;
+                };
+                let ms = timeline.noticed.since(timeline.last_heard).as_millis();
+                (
+                    leader,
+                    format!("it sent no heartbeat for {ms} ms, so node {local} replaced it as the leader"),
+                )
+            }
+            RaftEvent::SteppingDown { cause: StepDown::NoQuorum { missing, waited }, .. } => (
+                missing,
+                format!("it did not respond for {} ms, so node {local} lost its quorum", waited.as_millis()),
+            ),
+            RaftEvent::SteppingDown { cause: StepDown::HungDisk(waited), .. } => {
+                (local, format!("it stepped down because a log sync hung for {} ms", waited.as_millis()))
+            }
+            _ => return,
+        };
+        // A member without a connection is down, not slow.
+        if member == local || raft.is_linked(member) {
+            self.observe(now, member, Topic::Leadership, reason);
+        }
+    }
+
+    /// Updates the warnings, and starts a leadership transfer if this leader is slow. Call this in every turn.
+    pub(super) fn check(&mut self, now: Instant, raft: &mut Raft, space: &Space) {
+        if now < self.check_at {
+            return;
+        }
+        self.check_at = now + CHECK_INTERVAL;
+        self.observations.retain(|_, observation| now.since(observation.seen_at) < WARNING_TTL);
+        self.check_writes(now, raft.member(), raft.write_latency(), SLOW_SYNC, "syncing its log");
+        for member in raft.log().members() {
+            if let Some(progress) = raft.progress_of(member) {
+                self.check_writes(now, member, progress.latency, SLOW_SYNC * 2, "acknowledging entries");
+            }
+        }
+        if let Some(Stall { member, length, .. }) = raft.recurring_stall() {
+            let (local, ms, timeout_ms) =
+                (raft.member(), length.as_millis(), raft.election_min().as_millis());
+            let reason = format!(
+                "node {local} has repeatedly waited {ms} ms for it, and has raised its election timeout to {timeout_ms} ms"
+            );
+            self.observe(now, member, Topic::Timeouts, reason);
+        }
+        self.step_aside(now, raft, space);
+    }
+
+    /// Observes a slow write in flight. Earlier writes alone do not count, because an idle disk may have recovered.
+    fn check_writes(
+        &mut self,
+        now: Instant,
+        member: Member,
+        latency: WriteLatency,
+        limit: Duration,
+        work: &str,
+    ) {
+        let (typical, pending) = (latency.typical(), latency.pending(now));
+        if pending >= LONG_WAIT.max(typical * 2) {
+            self.observe(
+                now,
+                member,
+                Topic::OneWrite,
+                format!("{work} took more than {} ms", pending.as_millis()),
+            );
+        } else if typical >= limit && pending >= limit / 2 {
+            self.observations.remove(&(member.id, Topic::OneWrite));
+            self.observe(now, member, Topic::Writes, format!("{work} takes {} ms", typical.as_millis()));
+        }
+    }
+
+    fn step_aside(&mut self, now: Instant, raft: &mut Raft, space: &Space) {
+        let (local, voters) = (raft.write_latency().current(now), raft.log().voters());
+        let is_faster = |member: Member| {
+            raft.progress_of(member).is_some_and(|progress| {
+                // A brief delay of one write must not restart the wait.
+                let latency =
+                    progress.latency.typical().max(progress.latency.pending(now).saturating_sub(LONG_WAIT));
+                now.since(progress.heard_at) < raft.election_min() && latency * SLOWER_FACTOR <= local
+            })
+        };
+        if local < SLOW_SYNC || voters.iter().filter(|voter| is_faster(*voter)).count() < voters.majority() {
+            self.slower_since = None;
+            return;
+        }
+        // A successor that is low on space would transfer leadership back.
+        if now.since(*self.slower_since.get_or_insert(now)) >= SLOWER_FOR
+            && raft.write_latency().pending(now) >= SLOW_SYNC / 2
+            && let Some(to) = raft.successor(|member| is_faster(member) && space.peer_has_space(member))
+            && raft.transfer_leadership(now, to).is_ok()
+        {
+            self.slower_since = None;
+            let reason = format!(
+                "syncing its log takes {} ms, so it transfers leadership to node {to}",
+                local.as_millis()
+            );
+            self.observe(now, raft.member(), Topic::Leadership, reason);
+        }
+    }
+}

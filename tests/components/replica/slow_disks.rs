@@ -1,0 +1,223 @@
+//! Tests replicas whose log writes take many turns, and whose processes pause.
+
+use kvstore_core::types::LeaseId;
+
+use super::*;
+
+const LEASE: LeaseId = LeaseId(7);
+const STEP_MS: u64 = 10;
+
+impl World {
+    /// Returns a cluster of the newest version that node 0 leads, and whose syncs take `sync_ms` from now on.
+    fn with_syncs(sync_ms: &[u64]) -> Self {
+        let mut world = Self::bootstrapped(sync_ms.len());
+        world.time_until(1_000, |world| {
+            world.node(0).configuration().unwrap().cluster_version == VersionRange::SUPPORTED.highest
+        });
+        world.set_syncs(sync_ms);
+        world
+    }
+
+    fn set_syncs(&mut self, sync_ms: &[u64]) {
+        self.free.iter().zip(sync_ms).for_each(|(disk, ms)| disk.sync_ms.set(*ms));
+    }
+
+    /// Advances time until `is_done` holds, which must take at most `limit_ms`. Returns the time that passed.
+    #[track_caller]
+    fn time_until(&mut self, limit_ms: u64, mut is_done: impl FnMut(&mut Self) -> bool) -> u64 {
+        self.settle();
+        let mut passed_ms = 0;
+        while !is_done(self) {
+            assert!(passed_ms < limit_ms, "still waiting after {limit_ms} ms");
+            self.step(STEP_MS);
+            passed_ms += STEP_MS;
+        }
+        passed_ms
+    }
+
+    fn wait(&mut self, ms: u64) {
+        (0..ms / STEP_MS).for_each(|_| self.step(STEP_MS));
+    }
+
+    /// Sends `body` to the leader, which must respond within `limit_ms`.
+    #[track_caller]
+    fn call_within(&mut self, limit_ms: u64, body: RequestBody) -> ResponseBody {
+        self.ask(self.leader().expect("there is a leader"), 0, body);
+        self.time_until(limit_ms, |world| {
+            world.network.responses.iter().any(|(_, response)| response.id == 0)
+        });
+        self.response(0).unwrap().1.body
+    }
+
+    fn grant_within(&mut self, limit_ms: u64, ttl_ms: u64) {
+        let RequestBody::Write(write) = ephemeral_put(1, "key", "") else { unreachable!() };
+        let operation = Operation::grant_lease(LEASE, ttl_ms);
+        self.call_within(limit_ms, RequestBody::Write(Write { operation, ..write }));
+        assert!(self.node(0).state().leases().get(LEASE).is_some());
+    }
+
+    /// Sends the leader a put every 50 ms, without waiting for the responses.
+    fn write_for(&mut self, ms: u64) {
+        for _ in 0..ms / 50 {
+            let number = self.now.as_millis();
+            self.ask(self.leader().unwrap_or(0), number, put(number, "key", "value"));
+            self.wait(50);
+        }
+    }
+
+    /// Pauses all nodes. Each one then checks its timers before it hears from another.
+    fn pause_host(&mut self, ms: u64) {
+        let (began, now) = (self.now, self.now + Duration::from_millis(ms));
+        self.running().into_iter().for_each(|node| self.node(node).on_stalled(began, now));
+        self.step(ms);
+    }
+
+    #[track_caller]
+    fn assert_warns(&mut self, node: usize, text: &str) {
+        let now = self.now;
+        let warnings = self.node(node).warnings(now);
+        assert!(warnings.iter().any(|warning| warning.message.starts_with(text)), "{warnings:?}");
+    }
+}
+
+#[test]
+fn writes_take_one_sync_of_the_majority_and_reads_take_none() {
+    for (syncs, majority_ms) in
+        [([0, 400, 400], 400), ([5_000; 3], 5_000), ([600, 0, 5_000], 600), ([500, 0, 0], 0)]
+    {
+        let mut world = World::with_syncs(&syncs);
+        for number in 1..=3 {
+            assert_eq!(world.call_within(majority_ms, put(number, "key", "value")), written(false));
+        }
+        world.ask(0, 4, put(4, "key", "value"));
+        assert_eq!(world.call_within(0, get("key")), ResponseBody::Value(Some("value".into())));
+        assert_eq!(world.node(0).raft().term(), Term(1), "{syncs:?}");
+    }
+}
+
+#[test]
+fn write_is_not_acknowledged_before_a_majority_has_synced_it() {
+    for syncs in [&[400][..], &[0, 400, 400], &[400, 0, 400]] {
+        let mut world = World::with_syncs(syncs);
+        world.ask(0, 1, put(1, "key", "value"));
+        assert_eq!(world.time_until(400, |world| world.response(1).is_some()), 400);
+    }
+}
+
+#[test]
+fn write_that_only_the_followers_have_synced_survives_a_crash_of_all_nodes() {
+    let mut world = World::with_syncs(&[1_000, 0, 0]);
+    assert_eq!(world.call_within(0, put(1, "key", "value")), written(false));
+    world.wait(100);
+    (0..3).for_each(|node| world.kill(node));
+    world.set_syncs(&[0; 3]);
+    (0..2).for_each(|node| world.restart(node));
+    assert!(world.node(0).durable_index() < world.node(1).durable_index());
+    world.time_until(1_000, |world| world.node(0).state().get(b"key").is_some());
+}
+
+#[test]
+fn election_on_slow_disks_takes_one_term() {
+    for syncs in [[0, 2_000, 2_000], [0, 0, 2_000], [0, 2_000, 0]] {
+        let mut world = World::with_syncs(&syncs);
+        world.kill(0);
+        world.time_until(4_100, |world| world.leader().is_some());
+        assert_eq!(world.call_within(4_000, put(1, "key", "value")), written(false));
+        assert_eq!(world.node(1).raft().term(), Term(2), "{syncs:?}");
+    }
+}
+
+#[test]
+fn leadership_can_be_transferred_on_slow_disks() {
+    let mut world = World::with_syncs(&[600; 3]);
+    world.write_for(3_000);
+    assert_eq!(world.call_within(3_000, RequestBody::Transfer { to: NodeId(2) }), ResponseBody::Transferred);
+}
+
+#[test]
+fn abandoned_lease_ends_within_its_ttl_and_a_few_syncs() {
+    let mut world = World::with_syncs(&[600; 3]);
+    world.grant_within(600, 5_000);
+    world.write_for(4_400);
+    assert!(!world.node(0).state().leases().is_empty());
+    world.write_for(600 + 5 * 600);
+    assert!(world.node(0).state().leases().is_empty());
+}
+
+#[test]
+fn lease_survives_renewals_that_take_longer_than_its_ttl() {
+    let mut world = World::with_syncs(&[2_000; 3]);
+    world.grant_within(2_000, 1_500);
+    for sync_ms in [2_000, 0, 0, 4_000, 0, 0] {
+        world.set_syncs(&[sync_ms; 3]);
+        world.wait(500);
+        let response = world.call_within(8_000, RequestBody::RenewLease { id: LEASE });
+        assert_eq!(response, ResponseBody::LeaseRenewed { ttl_ms: 1_500 });
+    }
+}
+
+#[test]
+fn much_slower_leader_steps_aside_once_and_says_why() {
+    for sync_ms in [100, 2_900, u64::MAX] {
+        let mut world = World::with_syncs(&[sync_ms, 0, 0]);
+        world.write_for(10_000);
+        assert_eq!((world.leader(), world.node(1).raft().term()), (Some(1), Term(2)), "{sync_ms} ms");
+        world.assert_warns(0, "node 1 is slow: syncing its log takes ");
+    }
+}
+
+#[test]
+fn leader_stays_unless_a_majority_is_much_faster() {
+    for syncs in [[200; 3], [200, 200, 0], [200, 100, 100]] {
+        let mut world = World::with_syncs(&syncs);
+        world.write_for(6_000);
+        assert_eq!(world.node(0).raft().term(), Term(1), "{syncs:?}");
+        world.assert_warns(0, "node 2 is slow: acknowledging entries takes ");
+    }
+}
+
+#[test]
+fn leader_with_a_hung_disk_limits_its_unsynced_entries() {
+    let mut world = World::with_syncs(&[u64::MAX, 0, 0]);
+    let value = "x".repeat(1 << 20);
+    let accepted =
+        (1..20).take_while(|number| world.call_within(0, put(*number, "key", &value)) == written(false));
+    assert_eq!(accepted.count(), 16);
+}
+
+#[test]
+fn follower_whose_log_is_always_behind_its_state_saves_snapshots() {
+    let mut world = World::bootstrapped_with(3, SnapshotOptions::for_log(1 << 10));
+    world.set_syncs(&[0, 0, 200]);
+    world.write_for(3_000);
+    let index = world.node(2).snapshot_index();
+    assert!(index > LogIndex(10));
+    world.kill(2);
+    world.restart(2);
+    assert_eq!(world.node(2).snapshot_index(), index);
+}
+
+#[test]
+fn repeated_pauses_of_the_host_extend_the_timeouts_for_a_while() {
+    let mut world = World::with_syncs(&[0; 3]);
+    for _ in 0..2 {
+        assert_eq!(world.node(1).raft().election_min(), Duration::from_millis(150));
+        world.pause_host(400);
+        world.wait(600);
+    }
+    assert!(world.node(1).raft().election_min() >= Duration::from_millis(600));
+    world.assert_warns(1, "node 2 is slow: its process stalled for 400 ms");
+    world.wait(20_000);
+    assert_eq!(world.node(1).raft().term(), Term(1));
+    world.cut_off.insert(0);
+    world.time_until(250, |world| world.node(1).raft().term() == Term(2));
+}
+
+#[test]
+fn only_voter_leads_as_soon_as_it_starts() {
+    let mut world = World::bootstrapped(1);
+    world.kill(0);
+    world.restart(0);
+    world.pass(1);
+    assert_eq!(world.leader(), Some(0));
+}
