@@ -124,9 +124,9 @@ impl ByteNode {
         [self.node.end_turn(now), response].into_iter().flatten().min()
     }
 
-    /// Runs one turn and returns what the process sent. The turn begins at `now`, and any further reading of
-    /// the clock shows `later`.
-    pub(crate) fn turn(&mut self, now: Instant, later: Instant, disk: &SimDisk) -> TurnEffects {
+    /// Runs one turn and returns what the process sent. The turn begins at `now`, and `clock` gives any
+    /// later time.
+    pub(crate) fn turn(&mut self, now: Instant, clock: impl Fn() -> Instant, disk: &SimDisk) -> TurnEffects {
         let before = disk.operations().1;
         self.pipes.begin_turn(self.site, disk);
         if std::mem::take(&mut self.is_interrupted) {
@@ -141,7 +141,7 @@ impl ByteNode {
             report(node, self.pipes.take_events(self.site));
             Ok::<(), WriteError>(())
         };
-        let result = self.node.turn(now, poll_again, || later);
+        let result = self.node.turn(now, poll_again, clock);
         self.names.ask(now, self.node.bus_mut().take_look_ups());
         let mut effects = TurnEffects {
             syncs: disk.operations().1 - before,

@@ -52,6 +52,11 @@ impl Case {
         // A small quota could stop the move. Stream 190 selects none of the kept seeds.
         let may_follow = self.mode != Mode::Gateway && plan.quota_bytes.is_none();
         plan.follows = may_follow && Rng::new(self.seed, 190).chance(100_000);
+        // This stream selects none of the seeds that were kept before the simulator had slow machines.
+        let rng = &mut Rng::new(self.seed, 434_622);
+        if rng.chance(250_000) {
+            plan = plan.with_slowness(rng);
+        }
         let Reduction { skipped, clients, turmoil } = &self.reduction;
         if !self.is_whole() {
             let kept = faults.iter().filter(|due| !skipped.contains(due.number));

@@ -26,6 +26,7 @@ mod rng;
 mod runner;
 mod settings;
 mod shrinking;
+mod slowness;
 mod sockets;
 mod stats;
 mod trace;
@@ -105,7 +106,8 @@ fn a_few_seeds_with_a_gateway_violate_no_rule() {
 
 /// `SIM_SEEDS=n` runs n seeds and `SIM_SECONDS=n` runs for n seconds, starting at seed `SIM_FROM`. With
 /// `SIM_JUDGE_SPEED=1`, the test also fails if it is slower than expected of a release build.
-/// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories.
+/// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories, and `SIM_SLOW=1` all seeds
+/// without slow machines.
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn many_seeds_violate_no_rule() {
@@ -113,9 +115,11 @@ fn many_seeds_violate_no_rule() {
     let count = number("SIM_SEEDS");
     let seconds = number("SIM_SECONDS").unwrap_or(if count.is_some() { 1 << 20 } else { 15 });
     let only_impostors = number("SIM_IMPOSTORS") == Some(1);
+    let only_slow = number("SIM_SLOW") == Some(1);
     for mode in modes().into_iter().filter(|mode| !only_impostors || *mode == Mode::Bytes) {
         let seeds = (0..count.unwrap_or(u64::MAX)).map(|offset| from.wrapping_add(offset));
         let seeds = seeds.filter(|seed| !only_impostors || Plan::draw(*seed, mode).has(Fault::Clone));
+        let seeds = seeds.filter(|seed| !only_slow || Case::whole(mode, *seed).plan(&[]).slowness.is_some());
         let began = std::time::Instant::now();
         let (stats, failures) = runner::run_many(mode, seeds, Duration::from_secs(seconds));
         let took = began.elapsed();

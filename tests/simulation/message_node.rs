@@ -85,9 +85,9 @@ impl MessageNode {
         Self { replica, listed, inbox: Vec::new(), links, suspects, is_member, configured, removed_at: None }
     }
 
-    /// Runs one turn and returns what the process sent. The turn begins at `now`, and any further reading of
-    /// the clock shows `later`.
-    pub(crate) fn turn(&mut self, now: Instant, later: Instant, disk: &SimDisk) -> TurnEffects {
+    /// Runs one turn and returns what the process sent. The turn begins at `now`, and `clock` gives any
+    /// later time.
+    pub(crate) fn turn(&mut self, now: Instant, clock: impl Fn() -> Instant, disk: &SimDisk) -> TurnEffects {
         let mut effects = TurnEffects::default();
         self.inbox.sort_by_key(Input::is_of_client);
         let rest = self.inbox.split_off(self.inbox.len().min(INPUTS_PER_TURN));
@@ -100,7 +100,7 @@ impl MessageNode {
         }
         let before = disk.operations().1;
         let mut outbox = Outbox { disk, before, effects: &mut effects };
-        let result = self.replica.process_ready(now, || later, &mut outbox);
+        let result = self.replica.process_ready(now, clock, &mut outbox);
         effects.failed = result.err();
         effects.syncs = disk.operations().1 - before;
         if effects.failed.is_none() {

@@ -27,6 +27,7 @@ use super::clock::LocalClock;
 use super::message_node::MessageNode;
 use super::pipes::Pipes;
 use super::plan::{NodeLimits, Timing};
+use super::slowness::SyncDelay;
 
 /// The id of a connection, unique within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,6 +79,8 @@ pub(crate) struct SimNode {
     pub(crate) is_on: bool,
     /// The time until which syncs are slow, and their maximum extra delay.
     pub(crate) slow_until: (Instant, Duration),
+    /// The constant delay of each sync, which adds to the random one.
+    pub(crate) sync_delay: SyncDelay,
 }
 
 /// The current use of a machine.
@@ -186,6 +189,7 @@ impl SimNode {
             process: None,
             is_on: true,
             slow_until,
+            sync_delay: SyncDelay::default(),
         }
     }
 
@@ -329,10 +333,11 @@ impl SimNode {
     /// Runs one turn of the process, which read its clock at `began` and reads its inputs at `now`.
     pub(crate) fn turn(&mut self, began: Instant, now: Instant) -> TurnEffects {
         let process = self.process.as_mut().expect("the process runs");
-        let (began, now) = (process.clock.at(began), process.clock.at(now));
+        let (began, before) = (process.clock.at(began), self.disk.operations().1);
+        let clock = || process.clock.at(now + self.sync_delay.of(self.disk.operations().1 - before, now));
         match &mut process.engine {
-            Engine::Messages(messages) => messages.turn(began, now, &self.disk),
-            Engine::Bytes(bytes) => bytes.turn(began, now, &self.disk),
+            Engine::Messages(messages) => messages.turn(began, clock, &self.disk),
+            Engine::Bytes(bytes) => bytes.turn(began, clock, &self.disk),
         }
     }
 }

@@ -13,6 +13,7 @@ use kvstore_core::wire::entry::Member;
 
 use super::pipe_plan::{Mode, PipePlan, for_streams};
 use super::rng::Rng;
+use super::slowness::Slowness;
 
 /// A kind of fault. Each enabled kind recurs at random times during a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,6 +89,12 @@ pub(crate) enum Fault {
     Rollback,
     /// Byte mode: the nodes that bootstrapped the cluster restart with empty directories.
     EmptyDirectories,
+    /// Each disk gets a new speed, from healthy to 5 s per sync.
+    SlowDisks,
+    /// A disk completes no sync for a while.
+    HungDisk,
+    /// One process, or all at the same time, are paused repeatedly.
+    HostPauses,
 }
 
 /// The stream faults, which exist only in byte mode.
@@ -260,6 +267,8 @@ pub(crate) struct Plan {
     pub(crate) quota_bytes: Option<u64>,
     /// Whether the cluster begins by following another store.
     pub(crate) follows: bool,
+    /// How the run uses slow machines, if it does.
+    pub(crate) slowness: Option<Slowness>,
     pub(crate) snapshots: SnapshotOptions,
     pub(crate) faults: FaultPlan,
     /// The longest downtime, pause and partition.
@@ -292,6 +301,7 @@ impl Plan {
             limits: draw_node_limits(rng),
             quota_bytes: None,
             follows: false,
+            slowness: None,
             snapshots: draw_snapshots(rng),
             faults: draw_faults(rng, temper),
             longest_fault: rng.pick(&[ms(300), ms(2_000), ms(6_000)]).max(timing.election_max),
@@ -330,6 +340,60 @@ impl Plan {
         (self.limits, self.snapshots) = (NodeLimits::default(), SnapshotOptions::default());
         self.clock_error_ppm = self.clock_error_ppm.min(1_000);
         self.pipes.capacity = 256 << 10;
+        self
+    }
+
+    /// Adds slow disks, host pauses and network delay.
+    pub(crate) fn with_slowness(mut self, rng: &mut Rng) -> Self {
+        self.slowness = Some(Slowness::AmongFaults);
+        if self.pipes.mode == Mode::Gateway {
+            return self;
+        }
+        if rng.chance(300_000) {
+            return Self { slowness: Some(Slowness::Episodes), ..self.healthy() };
+        }
+        for fault in [Fault::SlowDisks, Fault::HungDisk, Fault::HostPauses] {
+            self.faults.means.insert(fault, rng.pick(&[ms(2_000), ms(8_000)]));
+        }
+        let ((low, high), delay) = (self.conditions.latency, ms(rng.pick(&[0, 0, 15, 30])));
+        self.conditions.latency = (low + delay, high + delay);
+        self
+    }
+
+    /// Turns this into a cluster without faults, with the default timeouts and the real limits. Its clients put and
+    /// get, and wait for as long as it takes. A stopped node stays down.
+    pub(crate) fn healthy(mut self) -> Self {
+        let us = Duration::from_micros;
+        (self.nodes, self.spares) = (self.nodes - self.spares, 0);
+        (self.limits, self.quota_bytes, self.follows) = (NodeLimits::default(), None, false);
+        let Config { heartbeat, election_min, election_max, .. } = self.limits.raft;
+        self.timing = Timing { heartbeat, election_min, election_max };
+        self.conditions = NetworkConditions {
+            latency: (us(50), us(500)),
+            tail_per_million: 0,
+            loss_per_million: 0,
+            trimmed_per_million: 0,
+            ..for_streams(self.conditions)
+        };
+        (self.disk.sync, self.disk.slow_per_million) = ((us(200), us(2_000)), 0);
+        // Snapshots and new segments are still frequent enough to meet slow disks.
+        self.disk.segment_bytes = 128 << 10;
+        self.snapshots = SnapshotOptions { floor_bytes: 128 << 10, ..SnapshotOptions::default() };
+        self.clients = ClientPlan {
+            count: 3,
+            asking: 3,
+            think: self.clients.think.max(ms(40)),
+            min_timeout: ms(120_000),
+            timeout: ms(120_000),
+            mix: [1, 0, 0, 1, 0, 0, 0, 0],
+            large_per_million: 20_000,
+            coordinates: false,
+            ..self.clients
+        };
+        self.faults.means.clear();
+        self.longest_fault = Duration::from_secs(1 << 30);
+        self.clock_error_ppm = self.clock_error_ppm.min(1_000);
+        (self.pipes.capacity, self.pipes.clients, self.pipes.unknown) = (256 << 10, 256, 256);
         self
     }
 

@@ -9,6 +9,7 @@ use kvstore_core::time::{Duration, Instant};
 use super::case::Case;
 use super::pipe_plan::Mode;
 use super::plan::DueFault;
+use super::slowness::Slowness;
 use super::stats::Stats;
 use super::world::{World, gateway};
 
@@ -69,6 +70,8 @@ pub(crate) fn run_case(case: &Case, faults: &[DueFault], is_printed: bool) -> Re
 fn play(world: &mut World, case: &Case) {
     if case.mode == Mode::Gateway {
         gateway::play(world, case.seed);
+    } else if world.plan.slowness == Some(Slowness::Episodes) {
+        world.play_slow_episodes(case.seed);
     } else {
         world.run_until(Instant::ZERO + world.plan.turmoil);
         world.reach_goals();
@@ -89,7 +92,7 @@ fn play(world: &mut World, case: &Case) {
     stats.events = world.trace.events;
     stats.members = world.checker.membership.counts;
     stats.snapshots = world.checker.transfers.counts;
-    if stats.responses >= 20 * simulated.as_secs() {
+    if stats.in_slow_episodes.is_zero() && stats.responses >= 20 * simulated.as_secs() {
         stats.counted = simulated;
         stats.members.counted = if world.plan.spares > 0 { simulated } else { Duration::ZERO };
     }

@@ -47,7 +47,9 @@ pub(crate) struct Stats {
     /// The number of writes that the quota rejected.
     pub(crate) quota_rejections: u64,
     pub(crate) simulated: Duration,
-    /// The simulated time of the runs that averaged at least 20 responses per second.
+    /// The simulated time of the runs that consist of slow episodes. They have few faults and leaders by design.
+    pub(crate) in_slow_episodes: Duration,
+    /// The simulated time of the other runs that averaged at least 20 responses per second.
     pub(crate) counted: Duration,
     pub(crate) members: MemberCounts,
     pub(crate) responses: u64,
@@ -100,6 +102,7 @@ impl Stats {
         self.runs += run.runs;
         self.secured += run.secured;
         self.simulated += run.simulated;
+        self.in_slow_episodes += run.in_slow_episodes;
         self.counted += run.counted;
         self.members.add(&run.members);
         self.responses += run.responses;
@@ -131,7 +134,8 @@ impl Stats {
             return self.gateway.shortcomings(self.runs);
         }
         let mut found = Vec::new();
-        let seconds = self.simulated.as_secs();
+        let with_faults = self.simulated - self.in_slow_episodes;
+        let seconds = with_faults.as_secs();
         let is_due = |kind: &usize| *kind < JOIN_REQUEST || self.members.counted >= TIME_WITH_ALL_OF_MEMBERS;
         let types = (1..=MESSAGE_TYPES).filter(is_due);
         let missing: Vec<usize> = types.filter(|kind| self.messages[*kind] == 0).collect();
@@ -176,7 +180,7 @@ impl Stats {
         if self.leaders < seconds / 30 {
             found.push(format!("{} leaders in {seconds} s", self.leaders));
         }
-        if self.counted < self.simulated / 2 {
+        if self.counted < with_faults / 2 {
             found.push(format!("{} s of {seconds} s had 20 answers a second", self.counted.as_secs()));
         }
         found
@@ -201,7 +205,7 @@ impl Stats {
             );
         }
         format!(
-            "{} runs ({} with TLS), {} simulated cluster-seconds ({} counted) in {:.1} s: {:.0} a second\n\
+            "{} runs ({} with TLS), {} simulated cluster-seconds ({} counted, {} in slow episodes) in {:.1} s: {:.0} a second\n\
              {} events, {} answers, {} unknown outcomes, {} leaders, {} disk images read back, {} damaged ones refused, {} undecided\n\
              {:?}, {} requests without space, {} writes over the quota\n{} faults: {:?}\nmessages by type: {:?}\n\
              sockets: {} messages late, {:?}\n\
@@ -210,6 +214,7 @@ impl Stats {
             self.secured,
             self.simulated.as_secs(),
             self.counted.as_secs(),
+            self.in_slow_episodes.as_secs(),
             real.as_secs_f64(),
             self.speed(real),
             self.events,

@@ -21,6 +21,7 @@ mod moves;
 pub(crate) mod narrow;
 mod pipes;
 mod releases;
+mod slow;
 mod turns;
 pub(crate) mod wide;
 
@@ -147,6 +148,8 @@ enum SimEvent {
     FixedFault(Box<DueFault>),
     /// A machine loses power.
     PowerCut { node: usize },
+    /// A part of a machine stalls.
+    Stall { node: usize, part: slow::Stalled, until: Instant },
     /// Other programs free the space that they used on a machine's disk.
     FreeDisk { node: usize },
     /// A machine is turned on, if necessary, and starts a process.
@@ -324,6 +327,7 @@ impl World {
             SimEvent::Fault(fault) => self.on_fault(fault),
             SimEvent::FixedFault(due) => self.on_fixed_fault(due),
             SimEvent::PowerCut { node } => self.end_process(node, End::PowerCut),
+            SimEvent::Stall { node, part, until } => self.stall(node, part, until),
             SimEvent::FreeDisk { node } if self.phase == Phase::Faults => {
                 self.nodes[node].disk.set_capacity(u64::MAX);
             }

@@ -91,7 +91,7 @@ impl World {
         }
     }
 
-    fn begin_call(&mut self, client: usize, asked: Asked) {
+    pub(super) fn begin_call(&mut self, client: usize, asked: Asked) {
         let number = self.operations.begin(self.now, client, asked.clone());
         self.trace.line(self.now, || format!("client {client} asks {number}: {asked:?}"));
         let (this, deadline) = (&mut self.clients.all[client], self.now + self.clients.workload.timeout());

@@ -83,6 +83,7 @@ impl World {
                 let slow = self.plan.timing.election_max * 2;
                 self.nodes[node].slow_until = (until, slow);
             }
+            Fault::SlowDisks | Fault::HungDisk | Fault::HostPauses => self.on_slow_fault(fault, node),
             Fault::FullDisk => self.fill_disk(node),
             Fault::Pause => {
                 let until = self.now + self.how_long();

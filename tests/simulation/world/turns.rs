@@ -237,6 +237,7 @@ impl World {
                 // never finish.
                 took = took.min(self.plan.disk.sync.1);
             }
+            took += self.nodes[node].sync_delay.of(syncs, self.now);
             self.queue.add(self.now + took, SimEvent::JobDone { node, process, kind });
         }
     }
@@ -270,7 +271,7 @@ impl World {
         let mut at = self.now + Duration::from_micros(work);
         let mut departures = vec![at];
         for _ in 0..effects.syncs {
-            at += self.sync_time(node);
+            at += self.sync_time(node) + self.nodes[node].sync_delay.of(1, at);
             departures.push(at);
         }
         departures

@@ -9,6 +9,8 @@ use testkit::sim_disk::End;
 
 use super::callers::{Activity, Greedy, TTL};
 use super::{CALLERS, Counter, Event, Run};
+use crate::slowness::draw_sync_delays;
+use crate::world::slow::{Stalled, Stalls};
 
 const EPISODES: usize = 10;
 /// The time after a fault within which the nodes must have a leader again, and the gateways must have found it.
@@ -19,6 +21,8 @@ const SLOW_LINKS: [u64; 2] = [3_125_000, 12_500_000];
 const GREEDY_BYTES: u64 = 40 << 20;
 /// The greedy caller asks for this many times the bandwidth of the link.
 const OVERLOAD: u32 = 4;
+/// The longest sync with which an election and a write still fit into a call's default timeout.
+const SLOWEST_SYNC: Duration = Duration::from_millis(600);
 
 /// The fault of an episode. The *victims* are a minority of the nodes, which usually includes the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,6 +50,12 @@ pub(super) enum Fault {
     KillAll,
     /// An outage: nothing passes between a gateway and any node.
     CutAll,
+    /// Each disk has its own speed, up to [`SLOWEST_SYNC`].
+    SlowDisks,
+    /// The victims' disks complete no sync.
+    HungDisks,
+    /// All nodes are paused at the same time, for a third of the time.
+    HostPauses,
 }
 
 impl Fault {
@@ -62,6 +72,8 @@ impl Fault {
         Self::CutResponses,
         Self::Reset,
     ];
+    /// Further tolerated faults, for the seeds with slow machines.
+    const SLOW: [Self; 3] = [Self::SlowDisks, Self::HungDisks, Self::HostPauses];
     pub(super) const OUTAGES: [Self; 3] = [Self::FreezeAll, Self::KillAll, Self::CutAll];
 }
 
@@ -107,7 +119,9 @@ impl Run<'_> {
     fn episode(&mut self) {
         let gateway = self.draws.index(self.gateways.len());
         let is_outage = self.draws.chance(100_000);
-        let fault = self.draws.pick(if is_outage { &Fault::OUTAGES[..] } else { &Fault::TOLERATED });
+        let is_slow = self.world.plan.slowness.is_some() && self.draws.chance(500_000);
+        let tolerated = if is_slow { &Fault::SLOW[..] } else { &Fault::TOLERATED };
+        let fault = self.draws.pick(if is_outage { &Fault::OUTAGES } else { tolerated });
         let longest = self.draws.pick(&[Duration::from_secs(2), 2 * TTL]);
         let lasts = self.draws.duration(longest / 10, longest);
         if self.draws.chance(200_000) {
@@ -182,8 +196,9 @@ impl Run<'_> {
     /// Starts a fault that ends after at most `lasts`. Returns the routes that it blocks.
     fn inject(&mut self, fault: Fault, gateway: usize, lasts: Duration) -> Vec<(usize, usize)> {
         let (nodes, site) = (self.world.plan.nodes, self.site(gateway));
-        let victims =
-            if Fault::OUTAGES.contains(&fault) { Vec::from_iter(0..nodes) } else { self.draw_victims() };
+        let affects_all =
+            Fault::OUTAGES.contains(&fault) || matches!(fault, Fault::SlowDisks | Fault::HostPauses);
+        let victims = if affects_all { Vec::from_iter(0..nodes) } else { self.draw_victims() };
         let shown = victims.iter().map(|node| node + 1);
         self.trace(|| {
             format!("fault: {fault:?} of {:?} and gateway {gateway} for {lasts:?}", Vec::from_iter(shown))
@@ -200,7 +215,18 @@ impl Run<'_> {
                 Fault::Kill | Fault::KillAll => world.end_process(node, End::Kill),
                 Fault::PowerCut => world.end_process(node, End::PowerCut),
                 Fault::Leave if node == victims[0] => world.request_shutdown(node),
-                Fault::Leave => {}
+                Fault::SlowDisks if node == victims[0] => {
+                    let delays = draw_sync_delays(&mut self.draws, nodes, SLOWEST_SYNC);
+                    world.slow_down_disks(&victims, &delays, world.now + lasts);
+                }
+                Fault::HostPauses if node == victims[0] => {
+                    let length = Duration::from_millis(self.draws.between(200, 1_000));
+                    let stalls =
+                        Stalls { part: Stalled::Host, length, period: length * 3, is_staggered: false };
+                    world.schedule_stalls(&victims, stalls, world.now + lasts);
+                }
+                Fault::Leave | Fault::SlowDisks | Fault::HostPauses => {}
+                Fault::HungDisks => world.stall(node, Stalled::Disk, world.now + lasts),
                 Fault::Isolate => {
                     let others = (0..nodes).filter(|other| !victims.contains(other));
                     routes.extend(others.flat_map(|other| [(node, other), (other, node)]));

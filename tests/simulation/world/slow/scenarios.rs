@@ -1,0 +1,82 @@
+//! Single episodes that replay reports from etcd's users. `SIM_TRACE=1` prints their logs.
+
+use kvstore_core::time::Duration;
+use testkit::sim_disk::End;
+
+use super::episodes::{Crash, Episode};
+use super::{Stalled, Stalls};
+use crate::pipe_plan::Mode;
+use crate::plan::Plan;
+use crate::settings::number;
+use crate::world::World;
+
+/// Returns a healthy cluster in byte mode that serves its clients.
+fn cluster(nodes: usize) -> World {
+    let mut plan = Plan::draw(1, Mode::Bytes).healthy();
+    (plan.nodes, plan.clients.think) = (nodes, Duration::from_millis(100));
+    let mut world = World::new(1, plan, number("SIM_TRACE").is_some());
+    world.start_serving();
+    world
+}
+
+/// Returns an episode with these sync delays. The first is the leader's.
+fn slow_disks(millis: [u64; 3], crash: Crash) -> Episode {
+    Episode::Slow { syncs: millis.map(Duration::from_millis).to_vec(), latency: Duration::ZERO, crash }
+}
+
+/// Returns an episode in which all three nodes stall for 400 ms of every 2 s.
+fn stalling(part: Stalled, is_staggered: bool) -> Episode {
+    let stalls = Stalls {
+        part,
+        length: Duration::from_millis(400),
+        period: Duration::from_millis(2_000),
+        is_staggered,
+    };
+    Episode::Stalling { nodes: vec![0, 1, 2], stalls }
+}
+
+#[test]
+fn fast_leader_with_slow_followers_serves() {
+    cluster(3).play_episode(&slow_disks([0, 400, 400], Crash::None));
+}
+
+#[test]
+fn slowest_disks_elect_a_leader_and_serve() {
+    cluster(3).play_episode(&slow_disks([5_000; 3], Crash::LeaderFirst(End::Kill)));
+}
+
+#[test]
+fn abandoned_lease_ends_in_time_on_slow_disks() {
+    cluster(3).play_episode(&slow_disks([600; 3], Crash::None));
+}
+
+#[test]
+fn rare_slow_syncs_cause_few_elections() {
+    cluster(3).play_episode(&stalling(Stalled::Disk, true));
+}
+
+#[test]
+fn host_pauses_cause_few_elections_and_failover_is_fast_afterwards() {
+    let mut world = cluster(3);
+    world.play_episode(&stalling(Stalled::Host, false));
+    world.check_failover_is_fast_again(End::PowerCut);
+}
+
+#[test]
+fn much_slower_leader_steps_aside() {
+    cluster(3).play_episode(&slow_disks([100, 0, 0], Crash::None));
+}
+
+#[test]
+fn leader_with_a_hung_disk_is_replaced() {
+    cluster(3).play_episode(&Episode::Hung { nodes: vec![0] });
+}
+
+#[test]
+fn only_voter_leads_without_waiting_for_a_timeout() {
+    let mut world = cluster(1);
+    world.end_process(0, End::Kill);
+    world.start(0);
+    world.run_until(world.now + world.plan.timing.election_min / 2);
+    assert_eq!(world.leader(), Some(0));
+}
