@@ -17,6 +17,7 @@
 //! | `requests/` | reads, writes and parked requests that wait for a response; the pace of expensive writes |
 //! | `defragmentation.rs` | copying the remaining data together after most of it is gone |
 //! | `retention.rs` | how long compacted changes are kept for scans and watches |
+//! | `slowness.rs` | warnings about slow members; making a slow leader step aside |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
 //! | `snapshots/` | taking, sending and receiving snapshots; backups and exports |
@@ -40,6 +41,7 @@ mod recovered;
 mod relay;
 mod requests;
 mod retention;
+mod slowness;
 mod snapshots;
 mod space;
 mod time;
@@ -65,6 +67,7 @@ pub use recovered::{StateError, check_commands, state_of, whole_state};
 use relay::Relay;
 use requests::{Pacer, Requests};
 use retention::{Circumstances, Retention};
+use slowness::Slowness;
 pub use snapshots::SnapshotOptions;
 use snapshots::Snapshots;
 use space::Space;
@@ -116,6 +119,7 @@ pub struct Replica<D: Disk> {
     raft: Raft,
     state: StateMachine,
     storage: Storage<D>,
+    batch: Option<effects::BatchInFlight>,
 
     requests: Requests,
     pacer: Pacer,
@@ -128,6 +132,7 @@ pub struct Replica<D: Disk> {
     leadership_transfer: LeadershipTransfers,
     snapshots: Snapshots<D>,
     space: Space,
+    slowness: Slowness,
 
     timers: Timers,
     clock: ClusterClock,
@@ -190,6 +195,7 @@ impl<D: Disk> Replica<D> {
             raft: Raft::recover(config, hard_state, snapshot, storage.term_starts(), entries, now),
             state,
             storage,
+            batch: None,
             requests: Requests::new(&budget),
             pacer: Pacer::new(budget.paced),
             responses: Responses::default(),
@@ -201,6 +207,7 @@ impl<D: Disk> Replica<D> {
             leadership_transfer: LeadershipTransfers::default(),
             snapshots,
             space,
+            slowness: Slowness::default(),
             timers: Timers::new(now),
             clock: ClusterClock::default(),
             session_expiry: SessionExpiry::new(now),
@@ -255,6 +262,13 @@ impl<D: Disk> Replica<D> {
     /// read yet. This delays an election, because the data may contain a heartbeat.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         self.raft.on_unread(now, from);
+    }
+
+    /// Reports that this process was paused or blocked from `began` until `now`. Call it before passing in the messages
+    /// that arrived meanwhile.
+    pub fn on_stalled(&mut self, began: Instant, now: Instant) {
+        self.raft.on_stalled(began, now);
+        self.slowness.on_stalled(now, self.raft.member(), now.since(began));
     }
 
     /// Records the identity of a new connection, which is `None` for a plain-text client.
@@ -332,6 +346,9 @@ impl<D: Disk> Replica<D> {
     ///
     /// # Errors
     /// If writing the removal to disk fails.
+    ///
+    /// # Panics
+    /// If a log write is in flight. Wait until [`Replica::has_unsynced`] returns `false`.
     pub fn on_removed(&mut self, index: LogIndex) -> Result<Option<LogIndex>, WriteError> {
         match self.membership.on_removed(index, &mut self.storage)? {
             Removal::Ignored => Ok(None),
@@ -564,6 +581,7 @@ impl<D: Disk> Replica<D> {
             now = now.max(clock());
             self.serve_lease_arrivals(now);
         }
+        self.clock.update_grace(now, &self.raft);
         self.leases.propose(now, &self.clock, &mut self.raft, &self.state, &mut self.space);
         if has_arrivals {
             // A stall in this turn's disk write must not count against a lease that it grants.
@@ -603,28 +621,33 @@ impl<D: Disk> Replica<D> {
         }
         while let Some(event) = self.storage.next_event()? {
             self.snapshots.mark_busy(&mut clock);
-            self.on_storage_event(now, event)?;
+            self.on_storage_event(now, event);
+        }
+        if !self.is_writing() {
+            self.snapshots.save(&mut self.raft, &mut self.storage)?;
         }
         self.snapshots.downloads.limit_memory(now, &self.state, self.space.capacity().is_low_on_memory);
         let responder = &mut self.responses.at(self.header());
         self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
-        self.snapshots.continue_loading(
-            now,
-            &mut self.raft,
-            &mut self.storage,
-            &mut self.state,
-            |storage| self.membership.store_join_record(storage),
-        )?;
+        if !self.has_unsynced() {
+            self.snapshots.continue_loading(
+                now,
+                &mut self.raft,
+                &mut self.storage,
+                &mut self.state,
+                |storage| self.membership.store_join_record(storage),
+            )?;
+        }
         if self.snapshots.is_due(now, &self.raft, &self.storage, &self.state, &self.space) {
             self.snapshots.begin(&self.raft, &mut self.storage, &self.state);
         }
         Ok(())
     }
 
-    fn on_storage_event(&mut self, now: Instant, event: storage::StorageEvent) -> Result<(), WriteError> {
+    fn on_storage_event(&mut self, now: Instant, event: storage::StorageEvent) {
         match event {
             storage::StorageEvent::SnapshotWritten if self.snapshots.being_written().is_some() => {
-                self.snapshots.save(&mut self.raft, &mut self.storage)?;
+                self.snapshots.on_written();
             }
             storage::StorageEvent::SnapshotWritten => {
                 if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
@@ -640,7 +663,6 @@ impl<D: Disk> Replica<D> {
                 self.snapshots.on_disk_full(now, &self.raft, &mut self.storage, responder);
             }
         }
-        Ok(())
     }
 
     fn arm_timers(&mut self, now: Instant) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvstore_core::raft::{Raft, RaftEvent};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers};
+use kvstore_core::wire::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers, Warning};
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use kvstore_core::wire::hello::ServerHello;
 use kvstore_storage::Disk;
@@ -56,7 +56,20 @@ impl<D: Disk> Replica<D> {
             || !self.responses.is_empty()
             || self.relay.has_work()
             || self.has_snapshot_work(now)
-            || self.raft.has_ready(now)
+            || match self.storage.is_writing() {
+                true => self.raft.has_messages(now),
+                false => self.batch.is_some() || self.raft.has_ready(now),
+            }
+    }
+
+    /// Returns whether a log write has begun whose completion has not been handled yet.
+    pub(super) fn is_writing(&self) -> bool {
+        self.batch.is_some() || self.storage.is_writing()
+    }
+
+    /// Returns whether the log on disk is behind the state in memory.
+    pub fn has_unsynced(&self) -> bool {
+        self.is_writing() || self.raft.has_unsynced()
     }
 
     /// Returns whether the server should read requests from its clients.
@@ -183,6 +196,11 @@ impl<D: Disk> Replica<D> {
             members: self.membership.addresses(&self.raft),
             resources: self.resources(),
         }
+    }
+
+    /// Returns the problems that this node currently knows of, with itself or with other members.
+    pub fn warnings(&self, now: Instant) -> Vec<Warning> {
+        self.slowness.warnings(now).collect()
     }
 
     /// Returns the current usage and maximum of each of the replica's limits.

@@ -40,6 +40,7 @@ mod quota;
 mod ranges;
 mod rejoining;
 mod relay;
+mod slow_disks;
 mod space;
 mod taking_snapshots;
 mod waiting;
@@ -153,7 +154,7 @@ fn join_accept(configuration: Configuration) -> PeerMessage {
 
 fn cluster_of(count: u64) -> Configuration {
     let voters = (1..=count).map(|id| (member(id), format!("127.0.0.1:{}", 9000 + id)));
-    Configuration::bootstrap(ClusterId(77), 1, voters).unwrap()
+    Configuration::bootstrap(ClusterId(77), VersionRange::SUPPORTED.highest, voters).unwrap()
 }
 
 impl World {
@@ -272,9 +273,15 @@ impl World {
 
     fn pass(&mut self, millis: u64) {
         for _ in 0..millis {
-            self.now += Duration::from_millis(1);
-            self.settle();
+            self.step(1);
         }
+    }
+
+    /// Advances the time by `millis` in one step.
+    fn step(&mut self, millis: u64) {
+        self.now += Duration::from_millis(millis);
+        self.free.iter().for_each(|disk| disk.sync_left_ms.update(|left| left.saturating_sub(millis)));
+        self.settle();
     }
 
     fn ask(&mut self, node: usize, id: u64, body: RequestBody) {
@@ -506,7 +513,8 @@ fn lagging_initial_member_learns_the_current_configuration() {
     let mut world = World::bootstrapped(3);
     let last = world.node(2).raft().log().last_index();
     let moved = (1..=3).map(|id| (member(id), format!("10.0.0.{id}:9001")));
-    let configuration = Configuration::bootstrap(ClusterId(77), 1, moved).unwrap();
+    let configuration =
+        Configuration::bootstrap(ClusterId(77), VersionRange::SUPPORTED.highest, moved).unwrap();
     let before = world.node(2).configuration_version();
     let now = world.now;
     let join_accept = PeerMessage::JoinAccept(JoinAccept {
@@ -518,13 +526,14 @@ fn lagging_initial_member_learns_the_current_configuration() {
     assert!(world.node(2).configurations().contains(&configuration));
 }
 
-/// Runs a turn of `node` whose sync ends at `end`.
+/// Runs a turn of `node` that is blocked in its sync until `end`.
 fn turn_with_slow_sync(world: &mut World, node: usize, end: Instant) {
     let (now, mut times) = (world.now, [world.now].into_iter());
     world.network.sender = node;
     let replica = world.nodes[node].as_mut().unwrap();
     replica.tick(now);
     replica.process_ready(now, || times.next().unwrap_or(end), &mut world.network).unwrap();
+    replica.on_stalled(now, end);
 }
 
 #[test]
