@@ -172,21 +172,7 @@ impl Checker {
             self.note_round(node, message);
             self.note_vote(node, *to, message);
         }
-        self.books(node).mirror.hard_state = raft.hard_state();
-        for sent in effects.sends.iter().filter(|sent| sent.syncs == 0) {
-            self.check_send(node, sent);
-        }
-        // A failed turn may have completed its sync. In that case the synced data must survive.
-        let is_past = effects.sends.iter().any(|sent| sent.syncs > 0)
-            || effects.syncs > 0 && self.nodes[&node].mirror.is_news(raft.log().stable());
-        if effects.failed.is_none() && effects.syncs > 0 || is_past {
-            self.books(node).mirror.on_synced(raft.log().stable());
-        }
-        let log = (!is_past).then_some(raft.log().stable());
-        self.books(node).torn = effects.failed.is_some().then_some(Torn { log });
-        for sent in effects.sends.iter().filter(|sent| sent.syncs > 0) {
-            self.check_send(node, sent);
-        }
+        self.check_promises(node, raft, effects);
         self.membership.on_turn(node, raft.log());
         effects.sends.iter().for_each(|sent| self.membership.check_send(node, raft, &sent.what));
         effects.sends.iter().for_each(|sent| self.transfers.on_send(raft, &sent.what.1));
@@ -218,6 +204,34 @@ impl Checker {
             check_state_limits(node, replica);
         }
         self.note_snapshot(node, raft, is_installed)
+    }
+
+    /// Records what a turn has made durable, and checks each message against the disk at the time when it was sent.
+    fn check_promises(&mut self, node: Member, raft: &Raft, effects: &TurnEffects) {
+        self.books(node).mirror.hard_state = raft.hard_state();
+        for sent in effects.sends.iter().filter(|sent| sent.syncs == 0) {
+            self.check_send(node, sent);
+        }
+        // A failed turn may have completed its sync. In that case the synced data must survive.
+        let is_past = effects.sends.iter().any(|sent| sent.syncs > 0)
+            || effects.syncs > 0 && self.nodes[&node].mirror.is_news(raft.log().stable());
+        if effects.failed.is_none() && effects.syncs > 0 || is_past {
+            self.books(node).mirror.on_synced(test_util::durable_hard_state(raft), raft.log().stable());
+        }
+        let log = (!is_past).then_some(raft.log().stable());
+        self.books(node).torn = effects.failed.is_some().then_some(Torn { log });
+        for sent in effects.sends.iter().filter(|sent| sent.syncs > 0) {
+            self.check_send(node, sent);
+        }
+        match test_util::batch_in_flight(raft).filter(|_| effects.is_writing_log) {
+            Some((hard_state, last)) => {
+                self.books(node).mirror.on_writing(hard_state, raft.log().stable(), last)
+            }
+            None if effects.failed.is_none() && !effects.is_writing_log => {
+                self.books(node).mirror.on_written()
+            }
+            None => {}
+        }
     }
 
     /// Records a node's latest snapshot. Returns whether it is new.

@@ -74,6 +74,8 @@ pub(crate) struct MessageNode {
     configured: u64,
     /// The index of the configuration that removed this node, once a peer has reported it.
     removed_at: Option<LogIndex>,
+    /// When the current turn began or, between turns, when the next one is due.
+    due_at: Instant,
 }
 
 impl MessageNode {
@@ -82,13 +84,24 @@ impl MessageNode {
         let configured = replica.configuration_version();
         let is_member = membership(&replica).join_record.is_some();
         let (links, suspects) = (BTreeMap::new(), BTreeMap::new());
-        Self { replica, listed, inbox: Vec::new(), links, suspects, is_member, configured, removed_at: None }
+        Self {
+            replica,
+            listed,
+            inbox: Vec::new(),
+            links,
+            suspects,
+            is_member,
+            configured,
+            removed_at: None,
+            due_at: Instant::MAX,
+        }
     }
 
     /// Runs one turn and returns what the process sent. The turn begins at `now`, and `clock` gives any
     /// later time.
     pub(crate) fn turn(&mut self, now: Instant, clock: impl Fn() -> Instant, disk: &SimDisk) -> TurnEffects {
         let mut effects = TurnEffects::default();
+        self.report_stall(now);
         self.inbox.sort_by_key(Input::is_of_client);
         let rest = self.inbox.split_off(self.inbox.len().min(INPUTS_PER_TURN));
         for input in std::mem::replace(&mut self.inbox, rest) {
@@ -112,17 +125,29 @@ impl MessageNode {
 
     /// Stores a reported removal of this node and returns its index, as the server does.
     pub(crate) fn take_removal(&mut self) -> Result<Option<LogIndex>, WriteError> {
-        let Some(index) = self.removed_at.take() else { return Ok(None) };
+        let Some(index) = self.removed_at.take_if(|_| !self.replica.has_unsynced()) else { return Ok(None) };
         self.replica.on_removed(index)
     }
 
     /// Returns the latest time at which the next turn must start.
-    pub(crate) fn end_turn(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn end_turn(&mut self, now: Instant) -> Option<Instant> {
+        self.report_stall(now);
         if !self.inbox.is_empty() || self.replica.has_work(now) {
             return Some(now);
         }
-        let wakes = [self.replica.next_wake(), self.replica.exit_at()];
-        wakes.into_iter().flatten().min()
+        let pause_check = self.replica.leader().map(|_| now + self.replica.raft().config().heartbeat * 2);
+        let wake =
+            [self.replica.next_wake(), self.replica.exit_at(), pause_check].into_iter().flatten().min();
+        self.due_at = wake.map_or(Instant::MAX, |wake| wake.max(now));
+        wake
+    }
+
+    /// Reports a late start or a late end of a turn to the replica, as the server does.
+    fn report_stall(&mut self, now: Instant) {
+        let due_at = std::mem::replace(&mut self.due_at, now);
+        if now.since(due_at) > self.replica.raft().config().heartbeat {
+            self.replica.on_stalled(due_at, now);
+        }
     }
 
     fn take(&mut self, now: Instant, input: Input, effects: &mut TurnEffects) {

@@ -22,6 +22,26 @@ pub(crate) struct Mirror {
     changed_from: usize,
     pub(crate) hard_state: HardState,
     pub(crate) durable_hard_state: HardState,
+    /// The batch that a slow disk is writing. It is not durable yet, but a restarted process may find it.
+    in_flight: Option<Batch>,
+}
+
+/// The content of one log write. The log in memory may grow or be truncated while it is in flight.
+#[derive(Debug)]
+struct Batch {
+    hard_state: HardState,
+    /// The number of entries that precede `entries`.
+    after: usize,
+    entries: Positions,
+}
+
+impl Batch {
+    fn apply_to(&self, log: &mut Positions) {
+        if !self.entries.is_empty() {
+            log.truncate(self.after);
+            log.extend_from_slice(&self.entries);
+        }
+    }
 }
 
 /// The state of a turn that failed while writing.
@@ -126,11 +146,42 @@ impl Mirror {
         self.changed_from < claimed.0 as usize
     }
 
-    /// Marks the hard state and the log up to `claimed` as durable. Entries appended after the sync, such as
+    /// Marks `hard_state` and the log up to `claimed` as durable. Entries appended after the sync, such as
     /// a new leader's no-op, are not.
-    pub(crate) fn on_synced(&mut self, claimed: LogIndex) {
+    pub(crate) fn on_synced(&mut self, hard_state: HardState, claimed: LogIndex) {
         self.on_log_synced(claimed);
-        self.durable_hard_state = self.hard_state;
+        self.durable_hard_state = hard_state;
+    }
+
+    /// Records that the disk is writing `hard_state` and the entries after `stable` up to `last`, unless that is known.
+    pub(crate) fn on_writing(&mut self, hard_state: HardState, stable: LogIndex, last: LogIndex) {
+        let after = stable.0 as usize;
+        self.in_flight.get_or_insert_with(|| Batch {
+            hard_state,
+            after,
+            entries: self.log[after..last.0 as usize].to_vec(),
+        });
+    }
+
+    /// Marks the batch in flight as durable, if there is one.
+    pub(crate) fn on_written(&mut self) {
+        let Some(batch) = self.in_flight.take() else { return };
+        batch.apply_to(&mut self.durable);
+        self.durable_hard_state = batch.hard_state;
+        let from = self.changed_from.min(batch.after);
+        let pairs = self.log[from..].iter().zip(&self.durable[from..]);
+        self.changed_from = from + pairs.take_while(|(held, stored)| held == stored).count();
+    }
+
+    /// Returns whether a disk has exactly what was synced, or that and the whole batch in flight.
+    fn is_stored(&self, (hard_state, log): &(HardState, Positions)) -> bool {
+        let has_batch = |batch: &Batch| {
+            let mut written = self.durable.clone();
+            batch.apply_to(&mut written);
+            (batch.hard_state, &written) == (*hard_state, log)
+        };
+        (self.durable_hard_state, &self.durable) == (*hard_state, log)
+            || self.in_flight.as_ref().is_some_and(has_batch)
     }
 
     /// Marks the log up to `claimed` as durable, without the hard state.
@@ -146,7 +197,7 @@ impl Mirror {
     /// Compares a disk with what was synced.
     pub(crate) fn compare(&self, recovered: &Recovered, history: &[(Term, u64)]) -> Result<(), String> {
         let (base, found) = found(recovered, history)?;
-        match found == (self.durable_hard_state, self.durable.clone()) {
+        match self.is_stored(&found) {
             true => Ok(()),
             false => Err(self.difference(base, &found)),
         }
@@ -181,11 +232,11 @@ impl Mirror {
         let is_whole = recovered.entries.is_empty() && base > LogIndex::ZERO;
         let is_known = [self.hard_state, self.durable_hard_state].contains(&found.0);
         let is_installed = torn.is_some() && is_whole && is_known;
-        let is_durable = found.0 == self.durable_hard_state && found.1 == self.durable;
-        if !(is_durable || is_attempted || is_installed) {
+        if !(self.is_stored(&found) || is_attempted || is_installed) {
             return Err(self.difference(base, &found) + &format!(" (torn: {torn:?})"));
         }
         (self.hard_state, self.log) = found;
+        self.in_flight = None;
         self.durable = self.log.clone();
         self.changed_from = self.log.len();
         self.durable_hard_state = self.hard_state;

@@ -2,7 +2,7 @@
 //!
 //! In message mode the process is a replica that receives whole messages ([`super::message_node`]). In byte
 //! mode it is the whole server except for its poll ([`super::byte_node`]). In both modes it runs in turns. A
-//! turn takes virtual time, mostly for syncs, and inputs that arrive meanwhile wait.
+//! turn takes virtual time, mostly for fast syncs, and inputs that arrive meanwhile wait.
 
 use std::sync::Arc;
 
@@ -28,6 +28,9 @@ use super::message_node::MessageNode;
 use super::pipes::Pipes;
 use super::plan::{NodeLimits, Timing};
 use super::slowness::SyncDelay;
+
+/// How long a turn waits for a log write, as on a real disk. A slower write completes in the background.
+pub(crate) const LOG_WAIT: Duration = Duration::from_millis(5);
 
 /// The id of a connection, unique within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,8 +106,10 @@ pub(crate) struct TurnEffects {
     pub(crate) replies: Vec<Sent<(Connection, Response)>>,
     /// The `ServerHello` messages sent to clients.
     pub(crate) server_hellos: Vec<(Connection, ServerHello)>,
-    /// The number of file syncs.
+    /// The number of file syncs for which the turn waited.
     pub(crate) syncs: u64,
+    /// Whether a slow log write is in flight at the end of the turn.
+    pub(crate) is_writing_log: bool,
     /// The number of messages that had to wait for a full socket.
     pub(crate) late: u64,
     /// The messages that had to wait for a full socket.
@@ -330,15 +335,18 @@ impl SimNode {
         Ok(recovered)
     }
 
-    /// Runs one turn of the process, which read its clock at `began` and reads its inputs at `now`.
-    pub(crate) fn turn(&mut self, began: Instant, now: Instant) -> TurnEffects {
+    /// Runs one turn of the process, which read its clock at `began` and reads its inputs at `now`. Each sync
+    /// takes `sync_time`.
+    pub(crate) fn turn(&mut self, began: Instant, now: Instant, sync_time: Duration) -> TurnEffects {
         let process = self.process.as_mut().expect("the process runs");
         let (began, before) = (process.clock.at(began), self.disk.operations().1);
-        let clock = || process.clock.at(now + self.sync_delay.of(self.disk.operations().1 - before, now));
-        match &mut process.engine {
+        let clock = || process.clock.at(now + sync_time * (self.disk.operations().1 - before) as u32);
+        self.disk.set_log_slow(sync_time > LOG_WAIT);
+        let effects = match &mut process.engine {
             Engine::Messages(messages) => messages.turn(began, clock, &self.disk),
             Engine::Bytes(bytes) => bytes.turn(began, clock, &self.disk),
-        }
+        };
+        TurnEffects { is_writing_log: self.disk.is_writing_log(), ..effects }
     }
 }
 

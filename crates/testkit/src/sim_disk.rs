@@ -55,6 +55,9 @@ pub struct SimDisk {
 
 /// Background jobs. Each runs when it is submitted, but its completion is reported only when the test calls
 /// `end_job`, and never if the process exits first.
+///
+/// A log write is different. It completes immediately or, if it is slow, does not run before `end_job`, so that a
+/// crash can still lose it.
 #[derive(Debug, Default)]
 struct Jobs {
     /// Whether workers were started. Until then, jobs complete immediately.
@@ -62,7 +65,10 @@ struct Jobs {
     /// The kind and sync count of each job started since the last `take_begun`.
     begun: Vec<(JobKind, u64)>,
     in_flight: VecDeque<(JobKind, FinishedJob<SimFile>)>,
-    done: VecDeque<FinishedJob<SimFile>>,
+    done: VecDeque<(JobKind, FinishedJob<SimFile>)>,
+    is_log_slow: bool,
+    /// The slow log write that has not run yet.
+    log_write: Option<Job<SimFile>>,
 }
 
 /// An open file. It becomes invalid when the process that opened it exits.
@@ -173,8 +179,13 @@ impl SimDisk {
     }
 
     /// Simulates the exit of the process that uses the disk: invalidates its open files, drops its jobs, and
-    /// clears the fault.
+    /// clears the fault. A slow log write gets as far as a random one of its operations.
     pub fn end_process(&self, end: End) {
+        if let Some(write) = self.jobs.take().log_write {
+            let operation = self.machine.borrow_mut().rng.random_range(0..5);
+            self.set_fault(Fault::Crash(operation));
+            self.run_aside(write);
+        }
         let mut machine = self.machine.borrow_mut();
         machine.process += 1;
         machine.fault = Fault::None;
@@ -184,7 +195,25 @@ impl SimDisk {
         if end == End::PowerCut {
             machine.cut_power();
         }
-        self.jobs.take();
+    }
+
+    /// Sets whether further log writes stay in flight until `end_job`. It applies once the workers are started, and until
+    /// the process exits.
+    pub fn set_log_slow(&self, is_slow: bool) {
+        self.jobs.borrow_mut().is_log_slow = is_slow;
+    }
+
+    /// Returns whether a slow log write has begun whose result the process has not taken yet.
+    pub fn is_writing_log(&self) -> bool {
+        let jobs = self.jobs.borrow();
+        jobs.log_write.is_some() || jobs.done.iter().any(|(kind, _)| *kind == JobKind::Log)
+    }
+
+    /// Runs a job whose syncs do not block the event loop. Returns its result and its number of syncs.
+    fn run_aside(&self, job: Job<SimFile>) -> (FinishedJob<SimFile>, u64) {
+        self.machine.borrow_mut().aside_syncs = Some(0);
+        let done = job.run(&mut self.clone());
+        (done, self.machine.borrow_mut().aside_syncs.take().unwrap_or_default())
     }
 
     /// Returns the kind and sync count of each background job started since the last call.
@@ -195,9 +224,12 @@ impl SimDisk {
     /// Completes the oldest pending job of this kind.
     pub fn end_job(&self, kind: JobKind) {
         let jobs = &mut *self.jobs.borrow_mut();
+        if let Some(write) = jobs.log_write.take_if(|_| kind == JobKind::Log) {
+            return jobs.done.push_back((kind, self.run_aside(write).0));
+        }
         let first = jobs.in_flight.iter().position(|(other, _)| *other == kind);
         let job = first.and_then(|first| jobs.in_flight.remove(first));
-        jobs.done.extend(job.map(|(_, done)| done));
+        jobs.done.extend(job);
     }
 
     /// Returns whether a snapshot is being written or received.
@@ -460,20 +492,23 @@ impl Disk for SimDisk {
     }
 
     fn begin(&mut self, job: Job<SimFile>) -> Option<FinishedJob<SimFile>> {
-        if !self.jobs.borrow().is_aside || job.kind() == JobKind::Log {
+        let kind = job.kind();
+        if !self.jobs.borrow().is_aside || kind == JobKind::Log && !self.jobs.borrow().is_log_slow {
             return Some(job.run(self));
         }
-        let kind = job.kind();
-        self.machine.borrow_mut().aside_syncs = Some(0);
-        let done = job.run(self);
-        let syncs = self.machine.borrow_mut().aside_syncs.take().unwrap_or_default();
         let jobs = &mut *self.jobs.borrow_mut();
+        if kind == JobKind::Log {
+            assert!(jobs.log_write.replace(job).is_none(), "a log write is already in flight");
+            jobs.begun.push((kind, 1));
+            return None;
+        }
+        let (done, syncs) = self.run_aside(job);
         jobs.begun.push((kind, syncs));
         jobs.in_flight.push_back((kind, done));
         None
     }
 
     fn next_done(&mut self) -> Option<FinishedJob<SimFile>> {
-        self.jobs.borrow_mut().done.pop_front()
+        self.jobs.borrow_mut().done.pop_front().map(|(_, done)| done)
     }
 }

@@ -315,7 +315,7 @@ impl World {
             (replica.leader() == Some(machine.member())).then(|| replica.raft().log().configured_at())
         };
         let before = changes(machine);
-        let effects = machine.turn(self.now, self.now);
+        let effects = machine.turn(self.now, self.now, Duration::ZERO);
         self.trace.speaker(None);
         if before.zip(changes(machine)).is_some_and(|(before, after)| before < after) {
             self.checker.membership.counts.changes_by_impostors += 1;

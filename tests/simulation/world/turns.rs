@@ -10,7 +10,7 @@ use super::{Phase, SimEvent, ToClient, World};
 use crate::checker::violated;
 use crate::clock::LocalClock;
 use crate::message_node::Input;
-use crate::node::{Connection, Engine, Purpose, Sent, Start, TurnEffects, address, index_of};
+use crate::node::{Connection, Engine, LOG_WAIT, Purpose, Sent, Start, TurnEffects, address, index_of};
 use crate::pipe_plan::SocketFault;
 use crate::plan::Fault;
 
@@ -156,7 +156,9 @@ impl World {
         self.interrupt_poll(node);
         let (before, began) = (self.before_turn(node), self.draw_turn_start(node));
         self.trace.speaker(Some((self.now, node)));
-        let effects = self.nodes[node].turn(began, self.now);
+        let sync_time = self.sync_time(node) + self.nodes[node].sync_delay.of(1, self.now);
+        let was_writing = self.nodes[node].disk.is_writing_log();
+        let effects = self.nodes[node].turn(began, self.now, sync_time);
         self.trace.speaker(None);
         let replica = self.nodes[node].process.as_ref().expect("the process is running").replica();
         let raft = replica.raft();
@@ -169,11 +171,12 @@ impl World {
         }
         self.check_cluster_version(node);
         self.check_leader_of(node, &before, &effects);
-        let departures = self.departures(node, &effects);
+        let departures = self.departures(&effects, sync_time);
         self.dispatch(node, &effects, &departures);
         self.launch(&departures);
         self.stats.faults.late_messages += effects.late;
-        let end = *departures.last().expect("the turn ends after its last sync");
+        let waited = if effects.is_writing_log && !was_writing { LOG_WAIT } else { Duration::ZERO };
+        let end = *departures.last().expect("the turn ends after its last sync") + waited;
         let removal = if effects.failed.is_none() { self.nodes[node].take_removal() } else { Ok(false) };
         let process = self.nodes[node].process.as_mut().expect("the process is running");
         process.schedule.busy_until = end;
@@ -198,7 +201,7 @@ impl World {
                 let at = end.max(process.clock.when(wake));
                 self.schedule_turn(node, at);
             }
-            self.begin_jobs(node);
+            self.begin_jobs(node, sync_time);
             self.bootstrap_if_all_met();
         }
     }
@@ -227,19 +230,24 @@ impl World {
         }
     }
 
-    /// Schedules the completion of the background disk jobs that this turn started.
-    fn begin_jobs(&mut self, node: usize) {
+    /// Schedules the completion of the background disk jobs that this turn started. A log write takes `sync_time`.
+    fn begin_jobs(&mut self, node: usize, sync_time: Duration) {
         let process = self.process_number(node).expect("the process is running");
         for (kind, syncs) in self.nodes[node].disk.take_begun() {
-            let mut took = (0..=syncs).map(|_| self.sync_time(node)).sum::<Duration>();
-            if syncs == 0 && self.nodes[node].slow_until.0 == Instant::MAX {
-                // The permanent defect affects only syncs. With equally slow reads, a snapshot transfer would
-                // never finish.
-                took = took.min(self.plan.disk.sync.1);
-            }
-            took += self.nodes[node].sync_delay.of(syncs, self.now);
+            let took = if kind == JobKind::Log { sync_time } else { self.job_time(node, syncs) };
             self.queue.add(self.now + took, SimEvent::JobDone { node, process, kind });
         }
+    }
+
+    /// Draws the duration of a background job with this number of syncs.
+    fn job_time(&mut self, node: usize, syncs: u64) -> Duration {
+        let mut took = (0..=syncs).map(|_| self.sync_time(node)).sum::<Duration>();
+        if syncs == 0 && self.nodes[node].slow_until.0 == Instant::MAX {
+            // The permanent defect affects only syncs. With equally slow reads, a snapshot transfer would
+            // never finish.
+            took = took.min(self.plan.disk.sync.1);
+        }
+        took + self.nodes[node].sync_delay.of(syncs, self.now)
     }
 
     /// Completes a background disk job, unless its process has exited.
@@ -266,12 +274,12 @@ impl World {
     }
 
     /// Returns the departure times of a turn's output. Element n applies to output that followed n syncs.
-    fn departures(&mut self, node: usize, effects: &TurnEffects) -> Vec<Instant> {
+    fn departures(&self, effects: &TurnEffects, sync_time: Duration) -> Vec<Instant> {
         let work = 20 + 2 * (effects.sends.len() + effects.replies.len()) as u64;
         let mut at = self.now + Duration::from_micros(work);
         let mut departures = vec![at];
         for _ in 0..effects.syncs {
-            at += self.sync_time(node) + self.nodes[node].sync_delay.of(1, at);
+            at += sync_time;
             departures.push(at);
         }
         departures

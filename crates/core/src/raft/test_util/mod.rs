@@ -6,7 +6,7 @@
 use super::node::{Raft, Role};
 use super::ready::Cause;
 use crate::types::{LogIndex, Term};
-use crate::wire::entry::Member;
+use crate::wire::entry::{HardState, Member};
 use crate::wire::raft::RoleName;
 
 /// The parts of a node's state that [`check_step`] compares before and after a step.
@@ -74,6 +74,16 @@ pub fn check_step(before: &InvariantState, after: &InvariantState) {
 /// does not track `peer`.
 pub fn counted_of(raft: &Raft, peer: Member) -> Option<(LogIndex, u64)> {
     raft.leading()?.progress.get(&peer).map(|progress| (progress.match_index(), progress.acked_round))
+}
+
+/// Returns the term and the vote that `raft` takes to be durable.
+pub fn durable_hard_state(raft: &Raft) -> HardState {
+    raft.core.durable.hard_state
+}
+
+/// Returns the hard state and the last index of the batch for which `raft` awaits [`Raft::advance`], if there is one.
+pub fn batch_in_flight(raft: &Raft) -> Option<(HardState, LogIndex)> {
+    raft.core.durable.in_flight.map(|mark| (mark.hard_state, mark.last.index))
 }
 
 impl Raft {
