@@ -25,6 +25,18 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The kvstore cluster has no leader, so clients cannot write"
+      - alert: KvstoreDataCorrupt
+        expr: max by (job, namespace) (kvstore_corruption_alarm) == 1
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "A member of the kvstore cluster has wrong data, and has not been repaired"
+      # A repair usually ends between two scrapes, so only the counter shows it.
+      - alert: KvstoreNodeQuarantined
+        expr: increase(kvstore_quarantines_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} found its data to be wrong, which means faulty memory or a bug"
       - alert: KvstoreNodeDown
         expr: up{job="kvstore"} == 0
         for: 5m

@@ -244,6 +244,11 @@ impl Leases {
         Hash64::new(LEASE_DOMAIN).number(self.limit).number(self.digest).finish()
     }
 
+    /// Returns the wrapping sum of the hashes of all leases.
+    pub(super) fn sum_of_hashes(&self) -> u64 {
+        self.digest
+    }
+
     /// Returns the size of all leases in a snapshot, in bytes.
     pub(super) fn snapshot_bytes(&self) -> u64 {
         const ITEM_BYTES: u64 = 53;
@@ -362,7 +367,7 @@ impl std::fmt::Debug for Leases {
 }
 
 impl LeaseRecord {
-    fn hash(&self) -> u64 {
+    pub(super) fn hash(&self) -> u64 {
         let Payer { account, caller: Caller { client, connection } } = self.payer;
         let fields =
             [self.id.0.cast_unsigned(), self.ttl_ms, self.deadline.0, account.0, client.0, connection.0];

@@ -185,6 +185,13 @@ impl StateMachine {
         Self { cluster, ..self }
     }
 
+    /// Returns a clone that keeps no history alive.
+    pub(crate) fn without_history(&self) -> Self {
+        let mut clone = self.clone();
+        clone.keyspace.restart_history(self.revision());
+        clone
+    }
+
     /// Returns the whole state, and leaves an empty one with the same cluster, index, revision, time, quota and
     /// following state.
     pub(crate) fn take_data(&mut self, limits: SessionLimits) -> Self {

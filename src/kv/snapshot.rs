@@ -33,7 +33,10 @@
 //! and network layers. The final digest verifies that the rebuilt state equals the original.
 //!
 //! The writer consumes its clone of the state leaf by leaf, so memory that only the clone holds is freed
-//! early.
+//! early. It also hashes every item again, and so [detects](SnapshotWriter::is_corrupt) memory that has changed
+//! since it was written.
+
+use std::num::Wrapping;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Revision};
@@ -85,6 +88,9 @@ pub struct SnapshotWriter {
     /// The session trees that remain to be written, in reverse order.
     sessions: Vec<SessionLeaves>,
     written: SnapshotTrailer,
+    /// The sum of all items' hashes according to the state's digests, minus the hashes of the items written so far.
+    /// Each item is hashed after it is copied, so a bit that flips before the copy cannot go unnoticed.
+    unwritten: Wrapping<u64>,
     /// Bytes that have been encoded but not yet returned.
     pending: Writer,
     is_ended: bool,
@@ -108,6 +114,13 @@ impl SnapshotWriter {
         let (watchable, limits) = (history.watchable(), history.limits());
         let first_change = first_change(history);
         let written = SnapshotTrailer { digest: state.digest(), ..SnapshotTrailer::default() };
+        let sums = [
+            history.sum_of_hashes(),
+            state.keyspace.store.digest(),
+            state.staged.digest(),
+            state.leases.sum_of_hashes(),
+            state.sessions.sum_of_hashes(),
+        ];
         let mut pending = Writer::new();
         put_item(&mut pending, HEADER, |out| {
             out.u32(VERSION);
@@ -138,6 +151,7 @@ impl SnapshotWriter {
             leases: state.leases.into_leaves(),
             sessions,
             written,
+            unwritten: sums.into_iter().map(Wrapping).sum(),
             pending,
             is_ended: false,
         }
@@ -162,6 +176,12 @@ impl SnapshotWriter {
         Some(slice)
     }
 
+    /// Returns whether the state's contents contradict its digest, in which case the slices must be discarded. This is
+    /// known only once the last slice has been returned.
+    pub fn is_corrupt(&self) -> bool {
+        self.is_ended && self.unwritten.0 != 0
+    }
+
     fn encode_changes(&mut self) {
         let Some((history, revision, written)) = &mut self.changes else { return };
         history.take_before((*revision, *written));
@@ -174,10 +194,13 @@ impl SnapshotWriter {
                     [revision.0, change.timestamp().0].map(|n| out.u64(n))
                 });
             }
-            put_item(&mut self.pending, CHANGE, |out| {
-                with_length(out, |out| change.previous().map(|pair| put_pair(out, pair, self.first_change)));
-                change.pair().map(|pair| put_pair(out, pair, revision.next()))
+            let hashes = put_item(&mut self.pending, CHANGE, |out| {
+                let previous = with_length(out, |out| {
+                    change.previous().map(|pair| put_pair(out, pair, self.first_change))
+                });
+                [previous, change.pair().map(|pair| put_pair(out, pair, revision.next()))]
             });
+            self.unwritten -= History::hash_change((*revision, *written - 1), change.timestamp(), hashes);
             if self.pending.len() >= end {
                 return;
             }
@@ -192,7 +215,8 @@ impl SnapshotWriter {
         if let Some((leaf, mut at)) = self.leaf.take().or_else(|| Some((self.pairs.next()?, 0))) {
             let end = self.pending.len() + BATCH_BYTES;
             while at < leaf.len() && self.pending.len() < end {
-                put_item(&mut self.pending, PAIR, |out| put_pair(out, leaf.pair(at), self.first_change));
+                self.unwritten -=
+                    put_item(&mut self.pending, PAIR, |out| put_pair(out, leaf.pair(at), self.first_change));
                 (at, self.written.pairs) = (at + 1, self.written.pairs + 1);
             }
             self.leaf = (at < leaf.len()).then_some((leaf, at));
@@ -200,16 +224,23 @@ impl SnapshotWriter {
         }
         if let Some(pair) = self.staged.nth(self.staged_written) {
             self.staged_written += 1;
-            return put_item(&mut self.pending, STAGED, |out| pair.encode(|part| out.put(part)));
+            put_item(&mut self.pending, STAGED, |out| pair.encode(|part| out.put(part)));
+            self.unwritten -= pair.recomputed_hash();
+            return;
         }
         if let Some(leaf) = self.leases.next() {
-            return leaf.iter().for_each(|lease| put_item(&mut self.pending, LEASE, |out| put(lease, out)));
+            for lease in leaf.iter() {
+                put_item(&mut self.pending, LEASE, |out| put(lease, out));
+                self.unwritten -= lease.hash();
+            }
+            return;
         }
         match self.sessions.last_mut() {
             Some(SessionLeaves::Sessions(leaves)) => {
                 let Some(leaf) = leaves.next() else { return drop(self.sessions.pop()) };
                 for session in leaf.iter() {
                     put_item(&mut self.pending, SESSION, |out| session.encode(out));
+                    self.unwritten -= session.recomputed_hash();
                 }
                 self.written.sessions += leaf.len() as u64;
             }
@@ -217,6 +248,7 @@ impl SnapshotWriter {
                 let Some(leaf) = leaves.next() else { return drop(self.sessions.pop()) };
                 for id in leaf.iter() {
                     put_item(&mut self.pending, CLOSED, |out| put(id, out));
+                    self.unwritten -= id.hash();
                 }
                 self.written.sessions += leaf.len() as u64;
             }
@@ -229,27 +261,30 @@ impl SnapshotWriter {
     }
 }
 
-fn put_item<T>(out: &mut Writer, kind: u8, content: impl FnOnce(&mut Writer) -> T) {
+fn put_item<T>(out: &mut Writer, kind: u8, content: impl FnOnce(&mut Writer) -> T) -> T {
     with_length(out, |out| {
         out.u8(kind);
         content(out)
-    });
+    })
 }
 
 /// Writes `content` after its length.
-fn with_length<T>(out: &mut Writer, content: impl FnOnce(&mut Writer) -> T) {
+fn with_length<T>(out: &mut Writer, content: impl FnOnce(&mut Writer) -> T) -> T {
     let start = out.len();
     out.u32(0);
-    content(out);
+    let result = content(out);
     let bytes = u32::try_from(out.len() - start - 4).expect("an item is smaller than 4 GiB");
     out.as_mut_slice()[start..start + 4].copy_from_slice(&bytes.to_le_bytes());
+    result
 }
 
-/// Writes a stored pair. It omits a shared value that was put at or after `omitted_from`.
-fn put_pair(out: &mut Writer, pair: Pair<'_>, omitted_from: Revision) {
+/// Writes a stored pair, and returns its hash. It omits a shared value that was put at or after `omitted_from`.
+fn put_pair(out: &mut Writer, pair: Pair<'_>, omitted_from: Revision) -> u64 {
     let is_omitted = pair.shared.is_some() && pair.mod_revision >= omitted_from;
     out.u8(is_omitted.into());
     (if is_omitted { pair.without_value() } else { pair }).encode(|part| out.put(part));
+    // An omitted value was hashed with the change that put it.
+    if is_omitted { pair.hashed().hash } else { pair.recomputed_hash() }
 }
 
 /// Decodes what [`put_pair`] wrote. Returns the pair with the owner of its value, which is in `history` if the value was

@@ -22,6 +22,8 @@ pub struct Counters {
     pub lease_renewals: u64,
     /// The number of lease expiries that this node has applied.
     pub leases_expired: u64,
+    /// How often this node has found its state to be wrong.
+    pub quarantines: u64,
     /// When a client last reported a complete backup to this node.
     pub last_backup: Option<Instant>,
     /// For failovers that this node won, the duration of each phase: noticing the old leader's failure
@@ -60,6 +62,7 @@ impl Default for Counters {
             leader_changes: 0,
             lease_renewals: 0,
             leases_expired: 0,
+            quarantines: 0,
             last_backup: None,
             failovers: ["noticed", "won", "first_commit"].map(|phase| (phase, Histogram::default())),
             commits: Histogram::default(),

@@ -58,6 +58,9 @@ impl<D: Disk> Replica<D> {
         if has_no_data && !body.has(Flag::Unjoined) {
             return Err(RequestError::NoCluster(String::new()));
         }
+        if self.raft.is_quarantined() && !body.has(Flag::Unjoined) {
+            return Err(self.not_leader());
+        }
         let is_for_leader = route == Route::Leader;
         if (is_for_leader || timing == Timing::Read) && self.leader().is_none()
             || is_for_leader && !self.knows_better_leader(now, pending.request.unresponsive_leader)
@@ -393,7 +396,15 @@ impl<D: Disk> Replica<D> {
     /// Starts a backup whose first request has waited for its read index.
     fn begin_backup(&mut self, now: Instant, waiter: Waiter) -> Result<(), RequestError> {
         let snapshot = self.raft.applied_snapshot().ok_or_else(|| RequestError::NoCluster(String::new()))?;
-        self.snapshots.downloads.begin_backup(now, waiter, snapshot, &self.state, &mut self.storage)
+        let verification = self.snapshots.verification.clone();
+        self.snapshots.downloads.begin_backup(
+            now,
+            waiter,
+            snapshot,
+            verification,
+            &self.state,
+            &mut self.storage,
+        )
     }
 
     /// Serves one request of an export. The first must have waited for its read index.
@@ -403,6 +414,7 @@ impl<D: Disk> Replica<D> {
                 now,
                 waiter,
                 self.raft.member().id,
+                self.snapshots.verification.clone(),
                 &self.state,
                 &mut self.storage,
             ),
@@ -502,7 +514,7 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Rejects all waiting requests and ends all watches, so that their clients try other nodes. Call
-    /// this after the cluster has removed this node, since it will receive no more entries.
+    /// this when the node is removed or quarantined, since it will apply no more entries.
     pub fn dismiss_clients(&mut self, transport: &mut impl Transport) {
         let writes = self.requests.writes.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);
@@ -545,6 +557,9 @@ impl<D: Disk> Replica<D> {
     }
 
     fn not_leader(&self) -> RequestError {
-        self.membership.not_leader(&self.raft)
+        match self.raft.is_quarantined() && self.raft.is_leader() {
+            true => RequestError::NotLeader { term: self.raft.term(), leader: None },
+            false => self.membership.not_leader(&self.raft),
+        }
     }
 }

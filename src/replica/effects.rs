@@ -155,6 +155,7 @@ impl<D: Disk> Replica<D> {
         self.manage_space(now);
         self.slowness.check(now, &mut self.raft, &self.space);
         self.report_to_peers(now, transport);
+        self.check_integrity(now, transport);
         self.work_on_snapshots(now, clock, transport)?;
         self.maintain_log_and_memory(now)?;
         self.end_turn(now);
@@ -163,7 +164,7 @@ impl<D: Disk> Replica<D> {
 
     /// Measures the free space, fits the storage limits to it, and prepares the log's next segment.
     fn manage_space(&mut self, now: Instant) {
-        if self.has_state() {
+        if self.snapshots.has_state() {
             self.check_disk_space(now);
         }
         self.space.propose_limits(now, &self.clock, &mut self.raft, &self.state);
@@ -175,7 +176,8 @@ impl<D: Disk> Replica<D> {
     fn report_to_peers(&mut self, now: Instant, transport: &mut impl Transport) {
         self.membership.note_acknowledged(&self.raft);
         self.membership.forward_join_requests(&self.raft, transport);
-        self.membership.send_status(now, &self.space, self.pacer.is_lagging(), &self.raft, transport);
+        let is_lagging = self.pacer.is_lagging() && !self.raft.is_quarantined();
+        self.membership.send_status(now, &self.space, is_lagging, &self.raft, transport);
     }
 
     /// Drops the entries that a snapshot covers, reads back those that Raft needs again, and frees old history.

@@ -20,13 +20,14 @@
 //! | `slowness.rs` | warnings about slow members; making a slow leader step aside |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
+//! | `integrity/` | comparing digests with the other members, and scanning memory |
 //! | `snapshots/` | taking, sending and receiving snapshots; backups and exports |
 //! | `space/` | the free disk space and memory of this node and its peers; proposing the quota |
 //! | `time/` | timers, the cluster clock and session expiry |
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
 //!
 //! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects, `dispatch.rs`
-//! routes client requests, and `queries.rs` has its read-only views.
+//! routes client requests, `quarantine.rs` handles a wrong state, and `queries.rs` has its read-only views.
 
 mod budget;
 mod counters;
@@ -34,8 +35,10 @@ mod defragmentation;
 mod dispatch;
 mod effects;
 mod event_log;
+mod integrity;
 mod leases;
 mod membership;
+mod quarantine;
 mod queries;
 mod recovered;
 mod relay;
@@ -52,6 +55,7 @@ pub use budget::{Budget, QueueLimit};
 pub use counters::Counters;
 use defragmentation::Defragmentation;
 use event_log::EventLog;
+use integrity::Integrity;
 use kvstore_core::raft::{self, Envelope, Message, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::identity::Identity;
@@ -112,7 +116,7 @@ pub struct ReplicaOptions {
 /// - The state machine's index equals the log's applied index. An entry that takes several turns to apply
 ///   counts in neither until it is complete, and reads and snapshots wait for it.
 /// - While a snapshot is being loaded, the state machine is empty except for its index, revision and time. Nothing is
-///   then applied to it or read from it ([`Replica::has_state`]).
+///   then applied to it or read from it ([`Replica::has_state`]), and neither while it is quarantined.
 /// - Every response is queued in `responses`, and is sent only after the state that it reports is durable on
 ///   a majority.
 pub struct Replica<D: Disk> {
@@ -131,6 +135,7 @@ pub struct Replica<D: Disk> {
     membership: Membership,
     leadership_transfer: LeadershipTransfers,
     snapshots: Snapshots<D>,
+    integrity: Integrity,
     space: Space,
     slowness: Slowness,
 
@@ -206,6 +211,7 @@ impl<D: Disk> Replica<D> {
             membership: Membership::new(now, local, join_record, peers, options.upgrade_after),
             leadership_transfer: LeadershipTransfers::default(),
             snapshots,
+            integrity: Integrity::new(now),
             space,
             slowness: Slowness::default(),
             timers: Timers::new(now),
@@ -247,8 +253,12 @@ impl<D: Disk> Replica<D> {
                 }
                 self.membership.on_peer_status(from, &status, &self.raft, &mut self.space)
             }
+            PeerMessage::DigestReport(report) => {
+                let state = self.has_state().then_some(&self.state);
+                self.integrity.on_report(from, &report, state, &mut self.raft)
+            }
             // The log must not overtake the snapshot that is being loaded. The leader sends the entries again.
-            PeerMessage::Raft(Message::AppendEntries(_)) if !self.has_state() => {}
+            PeerMessage::Raft(Message::AppendEntries(_)) if !self.snapshots.has_state() => {}
             PeerMessage::Raft(message) => {
                 if let Message::AppendEntries(append) = &message {
                     self.membership.on_append_entries(append.leader_commit);
@@ -381,6 +391,7 @@ impl<D: Disk> Replica<D> {
                 ReplicaTimer::Leases
                 | ReplicaTimer::Pacing
                 | ReplicaTimer::Defragmentation
+                | ReplicaTimer::Integrity
                 | ReplicaTimer::Announcements
                 | ReplicaTimer::Snapshot => {}
             }
@@ -411,7 +422,8 @@ impl<D: Disk> Replica<D> {
     /// and the response to a write does not wait for the watches that the write wakes.
     fn send_to_clients(&mut self, transport: &mut impl Transport) {
         self.send_responses(transport);
-        if self.has_state() {
+        // The watches of a quarantined node have all ended, but some may still have to be notified.
+        if self.snapshots.has_state() {
             self.watches.deliver(self.state.changes(), self.header(), transport);
         }
     }
@@ -426,7 +438,9 @@ impl<D: Disk> Replica<D> {
             is_low_on_memory: self.space.capacity().is_low_on_memory,
         };
         self.retention.end_turn(now, circumstances, &mut self.state, &mut self.storage);
-        let is_cloned = self.snapshots.being_written().is_some() || self.snapshots.downloads.has_clones();
+        let is_cloned = self.snapshots.being_written().is_some()
+            || self.snapshots.downloads.has_clones()
+            || self.integrity.is_scanning();
         self.defragmentation.step(now, is_cloned, &mut self.state);
     }
 
@@ -511,6 +525,7 @@ impl<D: Disk> Replica<D> {
         }
         let entry = self.raft.next_to_apply().expect("the applied entry is the next committed one");
         self.snapshots.on_applied(&entry);
+        self.integrity.on_applied(&entry, &self.state, &self.raft);
         let overwritten = self.requests.writes.take_overwritten(index);
         self.reject_lost(overwritten);
     }
@@ -624,7 +639,7 @@ impl<D: Disk> Replica<D> {
             self.on_storage_event(now, event);
         }
         if !self.is_writing() {
-            self.snapshots.save(&mut self.raft, &mut self.storage)?;
+            self.snapshots.save(self.may_save_unconfirmed(), &mut self.raft, &mut self.storage)?;
         }
         self.snapshots.downloads.limit_memory(now, &self.state, self.space.capacity().is_low_on_memory);
         let responder = &mut self.responses.at(self.header());
@@ -651,7 +666,8 @@ impl<D: Disk> Replica<D> {
             }
             storage::StorageEvent::SnapshotWritten => {
                 if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage) {
-                    self.snapshots.begin_loading(received, &mut self.storage, &mut self.state);
+                    self.integrity.forget_state(now, &mut self.storage);
+                    self.snapshots.begin_loading(received, &self.raft, &mut self.storage, &mut self.state);
                 }
             }
             storage::StorageEvent::EntriesRead(entries) => self.raft.on_entries_read(&entries),
@@ -673,6 +689,7 @@ impl<D: Disk> Replica<D> {
             (ReplicaTimer::Pacing, self.pacer.deadline(now)),
             (ReplicaTimer::Defragmentation, self.defragmentation.deadline()),
             (ReplicaTimer::Announcements, self.membership.status_deadline(&self.space, &self.raft)),
+            (ReplicaTimer::Integrity, Some(self.integrity.deadline())),
             (ReplicaTimer::Snapshot, self.snapshots.deadline(now)),
             (ReplicaTimer::Watches, self.watches.deadline(self.state.changes()).filter(|_| self.has_state())),
         ];

@@ -26,8 +26,9 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Returns `false` while this node has freed its data in order to load a snapshot. Reads and watches then wait.
+    /// Also returns `false` while its data is quarantined.
     pub fn has_state(&self) -> bool {
-        self.snapshots.has_state()
+        self.snapshots.has_state() && !self.raft.is_quarantined()
     }
 
     /// Returns the leader of the current term, if known. It may be this node.
@@ -200,7 +201,12 @@ impl<D: Disk> Replica<D> {
 
     /// Returns the problems that this node currently knows of, with itself or with other members.
     pub fn warnings(&self, now: Instant) -> Vec<Warning> {
-        self.slowness.warnings(now).collect()
+        self.integrity.warnings(&self.raft).chain(self.slowness.warnings(now)).collect()
+    }
+
+    /// Returns whether this node knows of a member, possibly itself, that is quarantined or has different data.
+    pub fn has_corruption_alarm(&self) -> bool {
+        self.integrity.has_alarm(&self.raft)
     }
 
     /// Returns the current usage and maximum of each of the replica's limits.

@@ -18,6 +18,7 @@ mod config_examples;
 mod coordination;
 mod coordination_commands;
 mod damaged_files;
+mod damaged_memory;
 mod demo;
 mod fairness;
 mod following;

@@ -62,7 +62,7 @@ impl Transport for Journal {
         let message = match message {
             PeerMessage::Raft(message) => message,
             // Its position in the order does not matter.
-            PeerMessage::PeerStatus(_) => return,
+            PeerMessage::PeerStatus(_) | PeerMessage::DigestReport(_) => return,
             _ => return self.note(Sent("another")),
         };
         self.note(Sent(match message {

@@ -58,6 +58,10 @@ impl Case {
             plan = plan.with_slowness(rng);
         }
         let Reduction { skipped, clients, turmoil } = &self.reduction;
+        // This stream selects none of the seeds that were kept before the simulator flipped bits.
+        if Rng::new(self.seed, 5_995).chance(150_000) {
+            plan.add_flipped_bits();
+        }
         if !self.is_whole() {
             let kept = faults.iter().filter(|due| !skipped.contains(due.number));
             plan.faults.fixed = Some(kept.cloned().collect());

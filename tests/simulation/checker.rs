@@ -56,6 +56,8 @@ pub(crate) struct Checker {
     pub(crate) membership: Membership,
     pub(crate) reference: Reference,
     pub(crate) transfers: Transfers,
+    /// The only node whose state may be wrong, because the run flips bits in its memory.
+    pub(crate) damaged: Option<Member>,
 }
 
 /// The records of one data directory across all its boots.
@@ -86,6 +88,7 @@ impl Checker {
             membership: Membership::default(),
             reference,
             transfers: Transfers::default(),
+            damaged: None,
         }
     }
 
@@ -494,7 +497,17 @@ impl Checker {
         if index != replica.raft().log().applied().0 {
             violated!("the state follows the log", "node {} is at {index}", node);
         }
-        if replica.has_state() && self.reference.digest_at(index) != replica.state().digest() {
+        let mut quarantined = replica.raft().quarantined().keys();
+        if self.damaged.map_or_else(
+            || replica.has_corruption_alarm(),
+            |damaged| quarantined.any(|other| *other != damaged),
+        ) {
+            violated!("no good member is accused", "node {node} raises a false alarm at {index}");
+        }
+        if replica.has_state()
+            && self.damaged != Some(node)
+            && self.reference.digest_at(index) != replica.state().digest()
+        {
             violated!("same index, same state", "node {} differs at {index}", node);
         }
     }

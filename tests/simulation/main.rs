@@ -165,6 +165,19 @@ fn following_seeds_reach_every_state() {
     }
 }
 
+/// Runs seeds with flipped bits until one has had a repair under deadlines. `SIM_FLIPS=n` asks for n such runs.
+#[test]
+fn flipped_bits_are_noticed_and_repaired() {
+    let mode = if modes() == [Mode::Bytes] { Mode::Bytes } else { Mode::Messages };
+    let wanted = number("SIM_FLIPS").unwrap_or(1) as usize;
+    let seeds =
+        (number("SIM_FROM").unwrap_or(1)..).filter(|seed| Case::whole(mode, *seed).plan(&[]).flips_bits);
+    let runs = seeds
+        .take(5 * wanted)
+        .map(|seed| runner::run(mode, seed, false).unwrap_or_else(|failure| panic!("{failure}")));
+    assert_eq!(runs.filter(|outcome| outcome.stats.repairs > 0).take(wanted).count(), wanted);
+}
+
 /// Parses a line of `kept_seeds.txt`: "SEED reason" for message mode, or "MODE SEED reason".
 fn kept_seed(line: &str) -> (Mode, u64) {
     let named = line.split_once(' ').and_then(|(name, rest)| Some((Mode::named(name)?, rest)));

@@ -19,6 +19,7 @@ use kvstore_core::wire::entry::SnapshotId;
 
 use super::checker::violated;
 use super::reference::Reference;
+use super::world::corruption;
 
 /// A client's request.
 #[derive(Clone, Debug)]
@@ -245,7 +246,7 @@ impl Operations {
     /// most once, and a rejected one never. Every effect must belong to a request.
     pub(crate) fn check_effects(&self, reference: &Reference) {
         let mut counts = BTreeMap::new();
-        for (name, effect) in reference.effects() {
+        for (name, effect) in reference.effects().iter().filter(|(name, _)| name.0 != corruption::writer()) {
             let Some(number) = self.by_name.get(name) else {
                 violated!("no phantoms", "no client requested {name:?}: {effect:?}");
             };

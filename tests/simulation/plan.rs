@@ -265,6 +265,8 @@ pub(crate) struct Plan {
     pub(crate) limits: NodeLimits,
     /// The smallest `--max-data-bytes` with which a process starts, or `None` if the run has no quota.
     pub(crate) quota_bytes: Option<u64>,
+    /// Whether bits flip in the memory of one node.
+    pub(crate) flips_bits: bool,
     /// Whether the cluster begins by following another store.
     pub(crate) follows: bool,
     /// How the run uses slow machines, if it does.
@@ -300,6 +302,7 @@ impl Plan {
             clients: draw_clients(rng),
             limits: draw_node_limits(rng),
             quota_bytes: None,
+            flips_bits: false,
             follows: false,
             slowness: None,
             snapshots: draw_snapshots(rng),

@@ -73,7 +73,10 @@ fn play(world: &mut World, case: &Case) {
     } else if world.plan.slowness == Some(Slowness::Episodes) {
         world.play_slow_episodes(case.seed);
     } else {
-        world.run_until(Instant::ZERO + world.plan.turmoil);
+        match world.plan.flips_bits {
+            true => world.play_corruption(case.seed),
+            false => world.run_until(Instant::ZERO + world.plan.turmoil),
+        }
         world.reach_goals();
         world.check_no_second_bootstrap();
         world.check_liveness();

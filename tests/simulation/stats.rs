@@ -13,8 +13,8 @@ use super::transfers::SnapshotCounts;
 use super::world::gateway::GatewayCounts;
 
 /// The number of peer message types.
-const MESSAGE_TYPES: usize = 18;
-/// The type of `JoinRequest`, which occurs only in runs with member changes. The later types, for relaying, also
+const MESSAGE_TYPES: usize = 19;
+/// The type of `JoinRequest`, which occurs only in runs with member changes. The next two types, for relaying, also
 /// need a long run.
 const JOIN_REQUEST: usize = 16;
 
@@ -46,6 +46,8 @@ pub(crate) struct Stats {
     pub(crate) secured: u64,
     /// The number of writes that the quota rejected.
     pub(crate) quota_rejections: u64,
+    /// Damaged nodes whose detection and repair were timed.
+    pub(crate) repairs: u64,
     pub(crate) simulated: Duration,
     /// The simulated time of the runs that consist of slow episodes. They have few faults and leaders by design.
     pub(crate) in_slow_episodes: Duration,
@@ -115,6 +117,7 @@ impl Stats {
         self.snapshots.add(&run.snapshots);
         self.disks.refusing += run.disks.refusing;
         self.quota_rejections += run.quota_rejections;
+        self.repairs += run.repairs;
         self.faults.add(&run.faults);
         self.coordination.add(&run.coordination);
         self.following.extend(&run.following);

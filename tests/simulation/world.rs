@@ -9,6 +9,7 @@ pub(crate) mod behind;
 mod client_connections;
 mod client_driver;
 mod coordination;
+pub(crate) mod corruption;
 mod faults;
 pub(crate) mod gateway;
 mod images;

@@ -5,9 +5,9 @@
 //! If a crash interrupts a job, the next start removes or finishes its work. Worker
 //! threads and the simulator run the same job code.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use kvstore_core::wire::entry::{Entry, SnapshotId};
@@ -17,7 +17,7 @@ use super::entry_index::EntryRead;
 use super::loading::{self, Decode, Rebuild};
 use super::reading::SnapshotRead;
 use super::wal::{self, LogWrite, Obsolete};
-use super::{Disk, StorageOptions, WriteError, spares};
+use super::{Disk, StorageOptions, WriteError, evidence, spares};
 
 /// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for each freed
 /// block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but only 5 ms with steps
@@ -71,6 +71,8 @@ pub(super) enum JobWork<F> {
     Decode(SnapshotId, Decode),
     /// Rebuilds the state from the current snapshot and the log.
     Reread(Rebuild),
+    /// Copies the snapshot and the log for inspection.
+    CopyFiles(Sender<io::Result<u64>>),
     /// Unlinks a replaced snapshot. The file stays open, so its blocks are not freed yet.
     Unlink(String, Arc<F>),
     /// Frees and closes an unlinked snapshot file.
@@ -108,6 +110,7 @@ impl<F> Job<F> {
             JobWork::Write { .. }
             | JobWork::Discard(_)
             | JobWork::Close(_)
+            | JobWork::CopyFiles(_)
             | JobWork::Decode(..)
             | JobWork::Reread(_) => JobKind::Snapshots,
             JobWork::MakeSpare { .. } | JobWork::Clear(_) | JobWork::Unlink(..) => JobKind::Files,
@@ -135,6 +138,10 @@ impl<F> Job<F> {
                 Ok(JobOutcome::Nothing)
             }
             JobWork::Reread(rebuild) => loading::reread(disk, rebuild).map(|()| JobOutcome::Nothing),
+            JobWork::CopyFiles(result) => {
+                _ = result.send(evidence::replace_copies(disk, options));
+                Ok(JobOutcome::Nothing)
+            }
             JobWork::Unlink(name, _open) => {
                 wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| JobOutcome::Nothing)
             }
@@ -172,6 +179,7 @@ impl<F> fmt::Debug for JobWork<F> {
             Self::ReadEntries(_) => "ReadEntries",
             Self::Decode(..) => "Decode",
             Self::Reread(_) => "Reread",
+            Self::CopyFiles(_) => "CopyFiles",
             Self::Unlink(..) => "Unlink",
             Self::Close(_) => "Close",
             Self::Write { .. } => "Write",

@@ -41,6 +41,7 @@ mod disk;
 mod draft;
 mod entry_index;
 mod error;
+mod evidence;
 mod inspect;
 mod jobs;
 mod loading;

@@ -199,6 +199,18 @@ impl<D: Disk> Storage<D> {
         Ok((id, snapshot))
     }
 
+    /// Does the same as [`Storage::save_snapshot`], but blocks until the record is durable. A received snapshot needs
+    /// this if the log has its last entry, so that the later entries are kept.
+    ///
+    /// # Errors
+    /// The same as for [`Storage::persist`].
+    pub fn install_snapshot_keeping_log(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
+        let (id, snapshot) = self.take_written();
+        let write = self.record_snapshot(id, false)?;
+        self.write_log(write)?;
+        Ok((id, snapshot))
+    }
+
     fn take_written(&mut self) -> (SnapshotId, Snapshot) {
         let Some(SnapshotInProgress { content, draft: Some(draft), .. }) = self.writing.take() else {
             panic!("there is no written snapshot to record");

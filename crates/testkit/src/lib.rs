@@ -5,6 +5,7 @@
 
 #![expect(missing_docs, reason = "this crate is not published")]
 
+pub mod bit_flips;
 pub mod checker;
 pub mod footprint;
 pub mod kubernetes;

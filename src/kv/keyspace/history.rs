@@ -208,11 +208,26 @@ impl History {
 
     /// Returns a hash of the changes, the revisions and the limits.
     pub(crate) fn digest(&self) -> u64 {
-        let Start { compacted, watchable, dropped } = self.start;
+        let Start { compacted, watchable, .. } = self.start;
         let HistoryLimits { max_bytes, max_age_ms } = self.limits;
-        let changes = self.appended.digest.wrapping_sub(dropped.digest);
-        let numbers = [compacted.0, watchable.0, self.newest.0, max_bytes, max_age_ms, changes];
+        let numbers = [compacted.0, watchable.0, self.newest.0, max_bytes, max_age_ms, self.sum_of_hashes()];
         numbers.into_iter().fold(Hash64::new(HISTORY_DOMAIN), Hash64::number).finish()
+    }
+
+    /// Returns the wrapping sum of the hashes of the changes that are not compacted.
+    pub(crate) fn sum_of_hashes(&self) -> u64 {
+        self.appended.digest.wrapping_sub(self.start.dropped.digest)
+    }
+
+    /// Returns the hash of a change, given the hashes of its previous and its new pair.
+    pub(crate) fn hash_change(
+        (revision, nth): Position,
+        timestamp: ClusterTime,
+        pairs: [Option<u64>; 2],
+    ) -> u64 {
+        let [previous, new] = pairs.map(Option::unwrap_or_default);
+        let numbers = [revision.0, u64::from(nth), timestamp.0, previous, new];
+        numbers.into_iter().fold(Hash64::new(CHANGE_DOMAIN), Hash64::number).finish()
     }
 
     /// Returns the revision to which the history would be compacted if its limits were half as large. A watch that would
@@ -298,9 +313,7 @@ impl History {
         chunk.push((revision, timestamp), before, [previous, new]);
         let sizes = previous.into_iter().chain(new.map(Pair::unshared_part)).map(|pair| pair.stored_bytes());
         self.appended.bytes += sizes.sum::<u64>() + if nth == 0 { MARK_BYTES } else { 0 };
-        let [previous, new] = pairs.map(|pair| pair.map_or(0, |hashed| hashed.hash));
-        let numbers = [revision.0, u64::from(nth), timestamp.0, previous, new];
-        let hash = numbers.into_iter().fold(Hash64::new(CHANGE_DOMAIN), Hash64::number).finish();
+        let hash = Self::hash_change(position, timestamp, pairs.map(|pair| pair.map(|hashed| hashed.hash)));
         self.appended.digest = before.digest.wrapping_add(hash);
     }
 

@@ -113,7 +113,7 @@ impl EphemeralId {
 }
 
 impl ClosedId {
-    fn hash(self) -> u64 {
+    pub(crate) fn hash(self) -> u64 {
         self.holder.hash(Hash64::new(CLOSED_DOMAIN)).number(self.id.born.0).number(self.id.nonce).finish()
     }
 }

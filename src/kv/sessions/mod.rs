@@ -514,6 +514,11 @@ impl Sessions {
         digests.into_iter().fold(0, u64::wrapping_add)
     }
 
+    /// Returns the wrapping sum of the hashes of all sessions and closed ids.
+    pub(super) fn sum_of_hashes(&self) -> u64 {
+        self.digest().wrapping_sub(ClosedIds::new(self.ended.forgotten()).digest())
+    }
+
     /// Consumes the table and returns iterators over the leaves of its three trees: ephemeral sessions, named
     /// sessions and closed ids.
     pub(super) fn into_leaves(self) -> [SessionLeaves; 3] {

@@ -207,15 +207,24 @@ impl SessionState {
 
     /// Returns this session's result bytes and hash, which the session table sums over all sessions.
     pub(crate) fn totals(&self) -> Totals {
-        let hash = hash_client(self.holder.hash(Hash64::new(SESSION_DOMAIN)), &self.client)
+        Totals { kept_bytes: self.records_totals.kept_bytes, digest: self.hash(self.records_totals.digest) }
+    }
+
+    /// Returns this session's hash without trusting the stored digest of its results.
+    pub(crate) fn recomputed_hash(&self) -> u64 {
+        self.hash(self.records.iter().map(|record| record.totals().digest).fold(0, u64::wrapping_add))
+    }
+
+    fn hash(&self, records_digest: u64) -> u64 {
+        hash_client(self.holder.hash(Hash64::new(SESSION_DOMAIN)), &self.client)
             .number(self.floor.0)
             .number(self.last_sequence.0)
             .number(self.last_revision.0)
             .number(self.last_timestamp.0)
             // A record's hash does not include the client id. Hashing the records' digest here ensures that
             // moving a record to another session changes the total.
-            .number(self.records_totals.digest);
-        Totals { kept_bytes: self.records_totals.kept_bytes, digest: hash.finish() }
+            .number(records_digest)
+            .finish()
     }
 
     fn position(&self, sequence: Sequence) -> Result<usize, usize> {

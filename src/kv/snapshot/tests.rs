@@ -182,3 +182,45 @@ fn snapshot_size_estimate_is_a_close_upper_bound() {
         state.snapshot_bytes()
     );
 }
+
+#[test]
+fn writer_detects_a_flipped_bit_in_each_part_of_the_state() {
+    use testkit::bit_flips::flip;
+
+    let mut state = example(60);
+    let (client, lease) =
+        (ClientId::Named(ClientName::new(b"other").unwrap()), kvstore_core::types::LeaseId(7));
+    let grant = Operation::GrantLease { id: lease, ttl_ms: 9_000, caller: Default::default() };
+    let short = Operation::Put { key: "short".into(), value: "value".into() };
+    for (sequence, operation) in (1..).zip([grant, short]) {
+        state.apply(state.index().next(), state.cluster_time(), write(&client, sequence, operation));
+    }
+    let is_corrupt = || {
+        let mut writer = SnapshotWriter::new(state.clone());
+        while writer.next_slice(1 << 10).is_some() {}
+        writer.is_corrupt()
+    };
+    let [short, long] = [&b"short"[..], &key(59)].map(|key| state.keyspace.store.pair(key).unwrap());
+    let deleted = state.changes().since(Revision::FIRST, 0).find_map(|change| change.previous()).unwrap();
+    let Command::Write(retry) =
+        write(&client, 2, Operation::Put { key: "short".into(), value: "value".into() })
+    else {
+        unreachable!()
+    };
+    let leases = state.leases.clone().into_leaves().next().unwrap();
+    let parts: [(&str, &dyn Fn()); 7] = [
+        ("key", &|| flip(short.key)),
+        ("short value", &|| flip(short.value)),
+        ("shared value", &|| flip(long.value)),
+        ("deleted key", &|| flip(deleted.key)),
+        ("deleted value", &|| flip(deleted.value)),
+        ("lease", &|| flip(&leases[0].ttl_ms)),
+        ("session", &|| flip(&state.sessions.recorded(&retry).unwrap().revision)),
+    ];
+    for (name, flip) in parts {
+        flip();
+        assert!(is_corrupt(), "{name}");
+        flip();
+        assert!(!is_corrupt(), "{name}");
+    }
+}

@@ -155,6 +155,11 @@ impl<'a> Pair<'a> {
         Hashed { pair: self, hash: hash.bytes(self.key).number(value).finish() }
     }
 
+    /// Returns the pair's hash without trusting the stored hash of a shared value.
+    pub(crate) fn recomputed_hash(self) -> u64 {
+        Self { shared: None, ..self }.hashed().hash
+    }
+
     /// Returns the value for a response, which may outlive later writes. A shared value is not copied.
     pub(crate) fn owned_value(&self) -> Bytes {
         self.shared.cloned().map_or_else(|| Bytes::copy_from_slice(self.value), Bytes::from_owner)

@@ -175,7 +175,9 @@ impl Reads {
 
     /// Takes the reads from all queues.
     pub(crate) fn take_all(&mut self) -> Vec<PendingRequest> {
-        let Self { turn, asked, confirmed, mut scans, .. } = std::mem::take(self);
+        // Batch numbers must not repeat, because Raft may still confirm an earlier batch.
+        let empty = Self { last_batch: self.last_batch, ..Self::new(self.limit) };
+        let Self { turn, asked, confirmed, mut scans, .. } = std::mem::replace(self, empty);
         let asked = asked.into_values().flatten();
         turn.into_iter()
             .chain(asked)

@@ -2,7 +2,7 @@
 //!
 //! The first request is a linearizable read, so the file contains every write that was acknowledged before it. The node
 //! then keeps a clone of the state, and a background thread [encodes](super::encoders) each chunk when the client
-//! requests it. Nothing is written to disk.
+//! requests it. Nothing is written to disk. No chunk is sent until the [`Verification`] allows it.
 //!
 //! A download belongs to an account and not to a connection, because a client can reconnect, and a proxy runs several
 //! exports over one connection.
@@ -11,12 +11,13 @@ use std::ops::Range;
 use std::sync::mpsc::Receiver;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::NodeId;
 use kvstore_core::types::account::Account;
+use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::{ExportId, RequestError};
 use kvstore_core::wire::entry::Snapshot;
 use kvstore_storage::{Disk, Storage};
 
+use super::Verification;
 use super::encoders::{Encoder, FileId};
 use crate::kv::StateMachine;
 use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
@@ -27,6 +28,8 @@ const MAX_DOWNLOADS: usize = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The same for a backup whose connection has closed or whose last chunk was sent. Its client has probably exited.
 const MAX_DISCONNECTED: Duration = Duration::from_secs(3);
+/// A download fails if no majority has confirmed its state after this long.
+const MAX_UNCONFIRMED: Duration = Duration::from_secs(10);
 /// After a pause of this length, a download is the first to be cancelled when memory is short.
 const IDLE: Duration = Duration::from_secs(1);
 
@@ -54,6 +57,8 @@ enum Stage {
 struct Download {
     kind: Kind,
     account: Account,
+    /// The applied index of the clone.
+    index: LogIndex,
     /// The connection of the latest request, until it closes.
     client: Option<ClientConnection>,
     stage: Stage,
@@ -98,6 +103,11 @@ impl Downloads {
         self.running.iter().any(|download| !download.is_complete)
     }
 
+    /// Returns the index of the newest download that still needs its clone.
+    pub(super) fn newest_index(&self) -> Option<LogIndex> {
+        self.running.iter().rfind(|download| download.is_open()).map(|download| download.index)
+    }
+
     /// Returns the name, current use and maximum of the limits on backups and exports.
     pub(crate) fn limits(&self) -> [(&'static str, usize, usize); 2] {
         [Kind::Backup, Kind::Export].map(|kind| (kind.plural(), self.slots(kind).count(), MAX_DOWNLOADS))
@@ -118,6 +128,7 @@ impl Downloads {
         now: Instant,
         waiter: Waiter,
         snapshot: Snapshot,
+        verification: Verification,
         state: &StateMachine,
         storage: &mut Storage<impl Disk>,
     ) -> Result<(), RequestError> {
@@ -128,7 +139,7 @@ impl Downloads {
             }
         }
         let chunk_bytes = self.chunk_bytes;
-        let encode = move |state| Encoder::backup(&snapshot, state, chunk_bytes);
+        let encode = move |state| Encoder::backup(&snapshot, state, chunk_bytes, &verification);
         self.begin(now, waiter, Kind::Backup, state, storage, encode)
     }
 
@@ -138,11 +149,13 @@ impl Downloads {
         now: Instant,
         waiter: Waiter,
         node: NodeId,
+        verification: Verification,
         state: &StateMachine,
         storage: &mut Storage<impl Disk>,
     ) -> Result<(), RequestError> {
         let id = ExportId { node, index: state.index(), number: self.exports_begun };
-        self.begin(now, waiter, Kind::Export, state, storage, move |state| Encoder::export(id, state))?;
+        let encode = move |state| Encoder::export(id, state, &verification);
+        self.begin(now, waiter, Kind::Export, state, storage, encode)?;
         self.exports_begun += 1;
         Ok(())
     }
@@ -173,6 +186,7 @@ impl Downloads {
         self.running.push(Download {
             kind,
             account: waiter.account,
+            index: state.index(),
             client: Some(waiter.client),
             stage: Stage::Encoding(storage.run_in_background(move || encode(clone))),
             position: None,
@@ -215,7 +229,7 @@ impl Downloads {
     }
 
     /// Ends all downloads. Their clones are released by the next calls to [`Self::serve`].
-    pub(super) fn end_all(&mut self) {
+    pub(crate) fn end_all(&mut self) {
         self.running.iter_mut().for_each(|download| download.is_ended = true);
     }
 
@@ -259,8 +273,10 @@ impl Downloads {
     }
 
     /// Returns whether [`Self::serve`] can make progress before a job finishes.
-    pub(super) fn has_work(&self) -> bool {
-        let is_due = |download: &Download| download.request.is_some() || download.is_ended;
+    pub(super) fn has_work(&self, verification: &Verification) -> bool {
+        let is_due = |download: &Download| {
+            download.request.is_some() && verification.allows(download.index) || download.is_ended
+        };
         self.running.iter().any(|download| matches!(download.stage, Stage::Ready(_)) && is_due(download))
     }
 
@@ -269,11 +285,12 @@ impl Downloads {
     pub(super) fn serve(
         &mut self,
         now: Instant,
+        verification: &Verification,
         storage: &mut Storage<impl Disk>,
         responder: &mut Responder<'_>,
     ) {
         for download in std::mem::take(&mut self.running) {
-            self.running.extend(download.advance(now, storage, responder));
+            self.running.extend(download.advance(now, verification, storage, responder));
         }
         let complete = self.running.iter_mut().rev().filter(|download| download.is_complete);
         complete.skip(MAX_DOWNLOADS).for_each(|download| download.is_ended = true);
@@ -313,6 +330,7 @@ impl Download {
     fn advance(
         mut self,
         now: Instant,
+        verification: &Verification,
         storage: &mut Storage<impl Disk>,
         responder: &mut Responder<'_>,
     ) -> Option<Self> {
@@ -320,7 +338,12 @@ impl Download {
         let is_disconnected = self.kind == Kind::Backup && (self.client.is_none() || self.is_complete);
         self.is_ended |= self.pause(now) >= if is_disconnected { MAX_DISCONNECTED } else { MAX_PAUSE };
         if let Some((waiter, _)) = self.request.take_if(|_| self.is_ended) {
-            responder.reject(waiter, busy("the node cancelled this download to free memory: start it again"));
+            responder.reject(
+                waiter,
+                busy(
+                    "the node cancelled this download to free memory or to replace its data: start it again",
+                ),
+            );
         }
         let mut encoder = match self.stage {
             Stage::Ready(encoder) => encoder,
@@ -336,6 +359,14 @@ impl Download {
         if !encoder.is_measured() {
             let stage = Stage::Encoding(storage.run_in_background(move || encoder.advance()));
             return Some(Self { stage, ..self });
+        }
+        if !verification.allows(self.index) {
+            self.is_ended = self.used_at.is_some_and(|began| now.since(began) >= MAX_UNCONFIRMED);
+            if let Some((waiter, _)) = self.request.take_if(|_| self.is_ended) {
+                responder
+                    .reject(waiter, busy("no majority confirms this node's data: see `kv_client status`"));
+            }
+            return Some(Self { stage: Stage::Ready(encoder), ..self });
         }
         self.position = Some((encoder.id, encoder.offset()..encoder.end()));
         match self.request {

@@ -6,12 +6,14 @@ use kvstore_core::wire::client::{ExportId, ResponseBody};
 use kvstore_core::wire::entry::{Snapshot, SnapshotId};
 use kvstore_storage::encode_backup;
 
-use crate::kv::{EtcdSnapshotWriter, SnapshotWriter, StateMachine};
+use super::Verification;
+use crate::kv::{EtcdSnapshotWriter, StateMachine};
 
 /// One job measures this much of a backup. All downloads share a thread, so a longer job would delay their chunks.
 const MEASURED_BYTES_PER_JOB: u64 = 4 << 20;
 
-type Parts = Box<dyn Iterator<Item = Bytes> + Send>;
+/// The consecutive parts of a file, which are encoded on demand.
+pub(crate) type Parts = Box<dyn Iterator<Item = Bytes> + Send>;
 
 /// The name under which a client requests the chunks of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,8 +40,13 @@ impl Encoder {
     /// Starts to measure a backup of `state`, which `snapshot` describes.
     ///
     /// Every chunk names the size and the checksum of the file, so the whole file is first encoded and discarded.
-    pub(super) fn backup(snapshot: &Snapshot, state: StateMachine, chunk_bytes: usize) -> Self {
-        let encode = |state| encode_backup(snapshot, slices(state, chunk_bytes));
+    pub(super) fn backup(
+        snapshot: &Snapshot,
+        state: StateMachine,
+        chunk_bytes: usize,
+        verification: &Verification,
+    ) -> Self {
+        let encode = |state| encode_backup(snapshot, verification.slices(state, chunk_bytes));
         let id = SnapshotId { index: snapshot.index, term: snapshot.term, bytes: 0, checksum: 0 };
         let unmeasured: Parts = Box::new(encode(state.clone()));
         let chunks = in_chunks(encode(state), chunk_bytes);
@@ -47,10 +54,23 @@ impl Encoder {
     }
 
     /// Encodes the first chunk of the export `id` of `state`.
-    pub(super) fn export(id: ExportId, state: StateMachine) -> Self {
+    ///
+    /// etcd's format has no digest, so the state is checked separately: before the first chunk, and again before the
+    /// last one, which is the checksum without which the file is invalid.
+    pub(super) fn export(id: ExportId, state: StateMachine, verification: &Verification) -> Self {
+        let check = || verification.slices(state.without_history(), MAX_SNAPSHOT_CHUNK_BYTES);
+        check().for_each(drop);
+        let mut last_check = check();
         let mut writer = EtcdSnapshotWriter::new(state);
         let total_bytes = writer.total_bytes();
         let chunks = std::iter::from_fn(move || writer.next_slice(MAX_SNAPSHOT_CHUNK_BYTES));
+        let mut remaining_bytes = total_bytes;
+        let chunks = chunks.inspect(move |chunk| {
+            remaining_bytes -= chunk.len() as u64;
+            if remaining_bytes == 0 {
+                last_check.by_ref().for_each(drop);
+            }
+        });
         Self::new(FileId::Export(id), total_bytes, chunks).advance()
     }
 
@@ -109,12 +129,6 @@ impl Encoder {
             FileId::Export(export) => ResponseBody::ExportChunk { export, remaining_bytes, chunk },
         }
     }
-}
-
-/// Serializes `state` lazily, in slices of `slice_bytes`.
-pub(super) fn slices(state: StateMachine, slice_bytes: usize) -> impl Iterator<Item = Bytes> + Send {
-    let mut writer = SnapshotWriter::new(state);
-    std::iter::from_fn(move || writer.next_slice(slice_bytes))
 }
 
 /// Cuts the concatenation of `parts` into chunks of `chunk_bytes`. Only the last may be shorter.

@@ -10,7 +10,7 @@
 //!
 //! While it has no state, the node answers heartbeats and votes. Reads and watches wait. It ignores entries, so that its
 //! log cannot overtake the snapshot. It cannot be elected, because its log lacks the snapshot's last entry, which is
-//! committed.
+//! committed. A quarantined node differs: its log may have that entry, and it has no state to return to.
 
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 
@@ -20,15 +20,15 @@ use kvstore_core::types::LogIndex;
 use kvstore_storage::{Disk, Storage, WriteError};
 
 use super::receiving::ReceivedSnapshot;
-use super::{SnapshotWork, Snapshots};
+use super::{SnapshotWork, Snapshots, Verification};
 use crate::kv::{SnapshotReader, StateMachine};
 use crate::replica::recovered::whole_state;
 
 /// A received snapshot that is becoming the node's state.
 pub(super) struct Loading {
     pub(super) received: ReceivedSnapshot,
-    /// The index of the state that the node has given up.
-    pub(super) applied: LogIndex,
+    /// The index of the state that the node has given up, unless that state was quarantined.
+    pub(super) applied: Option<LogIndex>,
     stage: Stage,
 }
 
@@ -50,13 +50,15 @@ impl<D: Disk> Snapshots<D> {
     pub(crate) fn begin_loading(
         &mut self,
         received: ReceivedSnapshot,
+        raft: &Raft,
         storage: &mut Storage<D>,
         state: &mut StateMachine,
     ) {
         log::info!("loading a snapshot index={} bytes={}", received.id.index, received.id.bytes);
         self.downloads.end_all();
         storage.drop_in_background(state.take_data(self.limits));
-        let (applied, stage) = (state.index(), Stage::EndingDownloads);
+        self.verification = Verification::default();
+        let (applied, stage) = ((!raft.is_quarantined()).then(|| state.index()), Stage::EndingDownloads);
         self.work = SnapshotWork::Loading(Loading { received, applied, stage });
     }
 
@@ -75,6 +77,9 @@ impl<D: Disk> Snapshots<D> {
             log::info!("returned to the state before the unusable snapshot index={}", restored.index());
             (*state, self.work) = (restored, SnapshotWork::None);
         }
+        if raft.is_quarantined() && raft.is_leader() {
+            return Ok(()); // This node is about to resign.
+        }
         let Some((ReceivedSnapshot { id, from }, decoded)) = self.poll_decoded(storage) else {
             return Ok(());
         };
@@ -87,7 +92,13 @@ impl<D: Disk> Snapshots<D> {
             }
             Ok(loaded) => {
                 before_install(storage)?;
-                let (_, snapshot) = storage.install_snapshot()?;
+                let (_, snapshot) = match raft.log().term_at(id.index) == Some(id.term) {
+                    true => storage.install_snapshot_keeping_log()?,
+                    false => storage.install_snapshot()?,
+                };
+                if raft.is_quarantined() {
+                    log::warn!("this node is repaired with a snapshot from node {from}");
+                }
                 raft.on_snapshot_installed(snapshot);
                 (*state, self.work) = (loaded, SnapshotWork::None);
                 (self.last_bytes, self.log_bytes, self.work_bytes, self.no_space_until) =

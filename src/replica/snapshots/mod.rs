@@ -14,12 +14,13 @@ mod encoders;
 mod loading;
 mod receiving;
 mod sending;
+mod verification;
 
 use std::collections::VecDeque;
 use std::sync::mpsc::Receiver;
 
 use downloads::Downloads;
-pub(super) use encoders::FileId;
+pub(super) use encoders::{FileId, Parts};
 use kvstore_core::raft::{InstallSnapshot, Raft, SnapshotInput};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
@@ -30,6 +31,7 @@ use kvstore_storage::{Disk, Storage, WriteError};
 use loading::Loading;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
+pub(super) use verification::Verification;
 
 use super::space::{Space, timeout};
 use super::transport::{ClientConnection, Responder, Transport, Waiter, busy};
@@ -109,6 +111,7 @@ pub(super) struct Snapshots<D: Disk> {
     /// The clients that have requested a snapshot, each with the log index that it must cover.
     waiters: Vec<(Waiter, LogIndex)>,
     pub(super) downloads: Downloads,
+    pub(super) verification: Verification,
 }
 
 /// The snapshot that is being written to disk or loaded. There is at most one at a time.
@@ -168,6 +171,7 @@ impl<D: Disk> Snapshots<D> {
             sender: Sender::new(slice_bytes),
             waiters: Vec::new(),
             downloads: Downloads::new(slice_bytes),
+            verification: Verification::default(),
         }
     }
 
@@ -193,6 +197,16 @@ impl<D: Disk> Snapshots<D> {
         if let SnapshotWork::Writing { index, .. } = self.work { Some(index) } else { None }
     }
 
+    /// Returns whether a background job is encoding a local snapshot.
+    pub(super) fn is_encoding(&self) -> bool {
+        matches!(self.work, SnapshotWork::Writing { is_written: false, .. })
+    }
+
+    /// Returns the highest index of a local snapshot or a download that is in progress.
+    pub(super) fn newest_unreleased(&self) -> Option<LogIndex> {
+        self.being_written().max(self.downloads.newest_index())
+    }
+
     /// Returns whether any snapshot work can be done immediately.
     pub(super) fn has_work(
         &self,
@@ -206,7 +220,7 @@ impl<D: Disk> Snapshots<D> {
             || storage.has_news()
             || self.sender.has_chunk_to_send(raft)
             || self.waiters.iter().any(|(_, index)| covers(storage.snapshot_id(), *index))
-            || self.downloads.has_work()
+            || self.downloads.has_work(&self.verification)
             || self.is_due(now, raft, storage, state, space)
     }
 
@@ -246,7 +260,7 @@ impl<D: Disk> Snapshots<D> {
                 responder.respond(waiter, ResponseBody::SnapshotSaved(saved));
             }
         }
-        self.downloads.serve(now, storage, responder);
+        self.downloads.serve(now, &self.verification, storage, responder);
         if self.is_waiting_for_space(now) {
             self.reject_waiting(responder);
         }
@@ -305,14 +319,18 @@ impl<D: Disk> Snapshots<D> {
         space: &Space,
     ) -> bool {
         let log_bytes = self.log_bytes;
+        let needs_repair =
+            |applied: &LogIndex| *applied < state.index() && !covers(storage.snapshot_id(), applied.next());
         let is_wanted = log_bytes.max(self.work_bytes / WORK_PER_LOG_BYTE)
             >= self.threshold(raft.member().id)
             || self.has_shrunk(state)
+            || raft.is_leader() && raft.quarantined().values().any(needs_repair)
             || space.would_free_space(log_bytes, storage, state)
             || self.waiters.iter().any(|(_, index)| !covers(storage.snapshot_id(), *index));
         matches!(self.work, SnapshotWork::None)
             && self.recording.is_none()
             && is_wanted
+            && !raft.is_quarantined()
             && !state.is_busy()
             && !self.is_waiting_for_space(now)
             && raft.next_snapshot().is_some()
@@ -326,7 +344,11 @@ impl<D: Disk> Snapshots<D> {
         let work_bytes = std::mem::take(&mut self.work_bytes);
         self.work = SnapshotWork::Writing { index: snapshot.index, log_bytes, work_bytes, is_written: false };
         let expected_bytes = state.snapshot_bytes();
-        storage.write_snapshot(snapshot, expected_bytes, encoders::slices(state, self.options.slice_bytes));
+        storage.write_snapshot(
+            snapshot,
+            expected_bytes,
+            self.verification.slices(state, self.options.slice_bytes),
+        );
     }
 
     /// Notes that the file of the local snapshot is durable.
@@ -338,8 +360,18 @@ impl<D: Disk> Snapshots<D> {
 
     /// Records a written snapshot in the log, once the log has the entries that it covers. When that record is durable,
     /// those entries may be discarded. Call this in every turn in which no log write is in flight.
-    pub(super) fn save(&mut self, raft: &mut Raft, storage: &mut Storage<D>) -> Result<(), WriteError> {
-        if matches!(self.work, SnapshotWork::Writing { index, is_written: true, .. } if index <= raft.log().stable())
+    ///
+    /// The snapshot also waits until a majority has confirmed its state, unless it `may_be_unconfirmed`.
+    pub(super) fn save(
+        &mut self,
+        may_be_unconfirmed: bool,
+        raft: &mut Raft,
+        storage: &mut Storage<D>,
+    ) -> Result<(), WriteError> {
+        if let SnapshotWork::Writing { index, is_written: true, .. } = self.work
+            && index <= raft.log().stable()
+            && (index <= self.verification.confirmed || may_be_unconfirmed)
+            && !self.verification.has_found_corruption()
         {
             self.recording = Some(storage.save_snapshot()?);
             self.work = SnapshotWork::None;
@@ -367,7 +399,9 @@ impl<D: Disk> Snapshots<D> {
                 self.log_bytes += log_bytes;
             }
             SnapshotWork::Loading(loading) => {
-                self.begin_restoring(loading.applied, storage);
+                if let Some(applied) = loading.applied {
+                    self.begin_restoring(applied, storage);
+                }
                 storage.drop_in_background(loading);
             }
             restoring @ SnapshotWork::Restoring(_) => self.work = restoring,

@@ -22,6 +22,8 @@ pub(crate) enum ReplicaTimer {
     Defragmentation,
     /// This node's status is due to be sent to its peers.
     Announcements,
+    /// This node's digests are due to be sent to its peers.
+    Integrity,
     /// A snapshot that did not fit on disk can be retried.
     Snapshot,
     /// The watches are due their progress notices, or retained changes may have expired.

@@ -177,7 +177,8 @@ impl Watches {
         }
         self.count.add(account, 1);
         self.key_bytes.add(account, keys.bytes());
-        if self.is_empty() {
+        // A repair can lower the revision while the ended watches of a full connection are still here.
+        if self.is_empty() || self.matched > Position::end_of(history) {
             self.matched = Position::end_of(history);
             self.needed = self.matched.revision;
         }

@@ -66,7 +66,7 @@ impl Pages {
             HttpRoute::Leading => {
                 // A leader that has not heard from a majority recently may already have been replaced.
                 let is_leader = node.replica.raft().is_leader() && node.replica.raft().is_sticky(now);
-                yes_or_no((!is_leader).then_some("not leader"))
+                yes_or_no((!is_leader || node.replica.raft().is_quarantined()).then_some("not leader"))
             }
             HttpRoute::Metrics => HttpResponse::ok(prometheus::CONTENT_TYPE, self.metrics(now, node)),
             HttpRoute::Events(Viewer { origin, seen }) => {
@@ -146,6 +146,7 @@ impl Pages {
         match () {
             () if replica.exit_at().is_some() => Some("leaving"),
             () if replica.join_record().is_none() => Some("not bootstrapped"),
+            () if replica.raft().is_quarantined() => Some("quarantined"),
             () if replica.leader().is_none() => Some("no leader"),
             () if !has_caught_up || !replica.has_state() => Some("catching up"),
             // Check uncommitted configurations too. Until this node's promotion to voter is committed,

@@ -59,6 +59,9 @@ fn consensus<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &Node
     }
     out.gauge("commit_index", "Index of the last log entry known to be committed.", status.commit);
     out.gauge("applied_index", "Index of the last applied log entry.", status.applied);
+    let help = "1 while this node knows of a member that is quarantined or has different data, else 0.";
+    out.gauge("corruption_alarm", help, u8::from(node.replica.has_corruption_alarm()));
+    out.counter("quarantines_total", "Times this node found its data to be wrong.", counters.quarantines);
 }
 
 /// The families have samples only while the cluster follows another store.

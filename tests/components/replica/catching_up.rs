@@ -17,6 +17,8 @@ impl World {
     }
 
     fn snapshot_now(&mut self, node: usize) {
+        // The followers can confirm the snapshot once a heartbeat has carried the commit index to them.
+        self.pass(30);
         self.ask(node, 0, RequestBody::Snapshot);
         self.settle();
         assert!(matches!(self.response(0).unwrap().1.body, ResponseBody::SnapshotSaved(_)));

@@ -35,6 +35,7 @@ mod limited_disk;
 mod loading_snapshots;
 mod pacing;
 mod peer_status;
+mod quarantine;
 mod quorum;
 mod quota;
 mod ranges;
@@ -613,7 +614,10 @@ fn node_bootstrapped_late_does_not_campaign_immediately() {
         world.turn(1);
         world.now += Duration::from_millis(1);
     }
-    let votes = world.sent_by(1).into_iter().filter(|message| !matches!(message, PeerMessage::PeerStatus(_)));
+    let votes = world
+        .sent_by(1)
+        .into_iter()
+        .filter(|message| !matches!(message, PeerMessage::PeerStatus(_) | PeerMessage::DigestReport(_)));
     assert_eq!(votes.collect::<Vec<_>>(), [], "node 2 campaigns against the bootstrapping node");
 }
 

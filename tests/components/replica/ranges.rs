@@ -467,6 +467,7 @@ fn snapshot_installed_during_a_large_delete_replaces_it() {
     for (sequence, bytes) in (sequence + 1..).zip([100_000, 0, 0]) {
         world.call(0, put(sequence, "later", &"x".repeat(bytes)));
     }
+    world.pass(30); // The other follower must apply these writes before it can confirm the snapshot.
     let ResponseBody::SnapshotSaved(snapshot) = world.call(0, RequestBody::Snapshot).body else { panic!() };
     world.pass(50);
     world.nodes[2] = busy;

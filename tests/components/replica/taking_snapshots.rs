@@ -5,6 +5,7 @@ use kvstore::replica::state_of;
 use kvstore_core::raft::{AppendEntries, InstallResult, InstallSnapshot, InstallSnapshotResponse};
 use kvstore_core::types::{ClusterTime, LogIndex};
 use kvstore_core::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
+use kvstore_core::wire::peer::DigestReport;
 use kvstore_storage::{Batch, FileDisk, StorageEvent};
 
 use super::*;
@@ -253,6 +254,7 @@ fn resuming_a_damaged_snapshot_stops_the_sender() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
+    world.pass(60); // Let a pending snapshot be confirmed.
     // The entries of the leadership transfers below must not make another snapshot due.
     world.ask(0, 1, RequestBody::Snapshot);
     world.pass(10);
@@ -380,6 +382,7 @@ fn duplicate_chunk_is_written_once() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);
     world.kill(2);
     world.put_numbers(1..80);
+    world.pass(60); // Let a pending snapshot be confirmed.
     world.restart(2);
     let mut begun = 0;
     for _ in 0..200 {
@@ -492,6 +495,9 @@ fn partly_received_snapshot_is_abandoned_when_the_log_catches_up() {
     world.node(1).on_message(now, member(1), PeerMessage::Raft(Message::AppendEntries(append)));
     world.turn(1);
     world.turn(1);
+    let latest = vec![(LogIndex(6), world.node(1).state().digest())];
+    let confirmation = PeerMessage::DigestReport(DigestReport { latest, ..DigestReport::default() });
+    world.node(1).on_message(now, member(1), confirmation);
     world.ask(1, 1, RequestBody::Snapshot);
     (0..10).for_each(|_| world.turn(1));
     let response = world.response(1).expect("the abandoned transfer does not block the snapshot").1.body;
@@ -510,7 +516,7 @@ fn snapshot_that_the_log_overtakes_while_it_is_synced_is_not_installed() {
         world.cut_off.insert(2);
         world.put_numbers(1..4);
         world.ask(0, 1, RequestBody::Snapshot);
-        world.settle();
+        world.pass(60);
         let ResponseBody::SnapshotSaved(snapshot) = world.response(1).unwrap().1.body else {
             panic!("the leader took no snapshot");
         };

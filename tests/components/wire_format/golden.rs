@@ -201,6 +201,23 @@ fn relayed_request_and_its_response() {
 }
 
 #[test]
+fn digest_report() {
+    let (latest, echoed) = (vec![(LogIndex(9), 0xAB)], vec![(LogIndex(7), 0xCD)]);
+    assert_bytes(
+        &PeerMessage::DigestReport(DigestReport { latest, echoed, is_urgent: true, quarantined_at: None }),
+        "13  type: digest report
+         01 00 00 00  latest digests: 1
+         09 00 00 00 00 00 00 00  index: 9
+         AB 00 00 00 00 00 00 00  digest
+         01 00 00 00  echoed digests: 1
+         07 00 00 00 00 00 00 00  index: 7
+         CD 00 00 00 00 00 00 00  digest
+         01  urgent
+         00  not quarantined",
+    );
+}
+
+#[test]
 fn peer_status_with_a_high_water_mark() {
     let space = DiskSpace { free_bytes: 0x0302, reserve_bytes: 0x0303, level: SpaceLevel::Low };
     let high_water_mark = HighWaterMark { boot: BootNumber(4), before: LogIndex(7), index: LogIndex(258) };

@@ -258,6 +258,9 @@ pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
         2 => (any::<u64>(), response()).prop_map(|(boot, response)| {
             PeerMessage::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
         }),
+        1 => (vec((any::<u64>().prop_map(LogIndex), any::<u64>()), 2..9), any::<bool>(), any::<Option<u64>>()).prop_map(|(mut latest, is_urgent, at)| {
+            PeerMessage::DigestReport(DigestReport { echoed: latest.split_off(2), latest, is_urgent, quarantined_at: at.map(LogIndex) })
+        }),
         1 => (member(), text()).prop_map(|(member, address)| PeerMessage::JoinRequest(JoinRequest { member, address })),
         1 => (disk_space(), vec((member(), high_water_mark()), 0..5), vec(member(), 0..5), text(), any::<bool>(), capacity()).prop_map(
             |(disk_space, high_water_mark, links, version, is_lagging, capacity)| PeerMessage::PeerStatus(PeerStatus { disk_space, high_water_mark, links, version, is_lagging, capacity }),

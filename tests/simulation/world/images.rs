@@ -18,7 +18,8 @@ const IMAGES_ONE_IN: u64 = 8;
 impl World {
     /// Sometimes checks a node's disk after a new snapshot, when older segments may have been released.
     pub(super) fn on_snapshot(&mut self, node: usize) {
-        if self.streams.disks.below(IMAGES_ONE_IN) == 0 {
+        let is_damaged = self.checker.damaged == Some(self.nodes[node].member());
+        if is_damaged || self.streams.disks.below(IMAGES_ONE_IN) == 0 {
             self.check_disk(node);
         }
     }

@@ -1,6 +1,6 @@
 //! The state shared by all roles, and the errors of proposals and leadership transfers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -29,6 +29,8 @@ pub(super) struct Core {
     pub(super) outbox: Outbox,
     /// The peers that this node is currently connected to.
     pub(super) links: BTreeSet<Member>,
+    /// See [`Raft::quarantined`](super::Raft::quarantined).
+    pub(super) quarantined: BTreeMap<Member, LogIndex>,
     pub(super) reads: Vec<ReadState>,
     pub(super) events: Vec<RaftEvent>,
     pub(super) numbers: UniqueCounter,
@@ -112,6 +114,7 @@ impl Core {
             log,
             outbox: Outbox::default(),
             links: BTreeSet::new(),
+            quarantined: BTreeMap::new(),
             reads: Vec::new(),
             events: Vec::new(),
             numbers,
@@ -244,9 +247,12 @@ impl Core {
         }
     }
 
-    /// Returns whether the snapshot covers entries that this log is not known to contain.
+    /// Returns whether the snapshot covers entries that this log is not known to contain, or ends a quarantine.
     pub(super) fn needs_snapshot(&self, id: &SnapshotId) -> bool {
-        id.index > self.log.committed() && self.log.term_at(id.index) != Some(id.term)
+        match self.log.term_at(id.index) == Some(id.term) {
+            true => self.quarantined.contains_key(&self.config.member) && id.index > self.log.applied(),
+            false => id.index > self.log.committed(),
+        }
     }
 
     pub(super) fn violation(&mut self, from: Member, what: &'static str) {

@@ -345,14 +345,20 @@ impl Leader {
 
     /// Returns the followers that need a snapshot.
     pub(super) fn snapshot_receivers(&self, core: &Core) -> impl Iterator<Item = SnapshotReceiver> {
-        self.progress.iter().filter_map(|(id, progress)| match progress.state() {
-            ProgressState::Snapshot { index, .. } => Some(SnapshotReceiver {
+        self.progress.iter().filter_map(|(id, progress)| {
+            let at_least = match progress.state() {
+                ProgressState::Snapshot { index, .. } => index,
+                _ => {
+                    let saved = core.durable.snapshot.as_ref()?.index;
+                    core.quarantined.get(id).filter(|applied| **applied < saved)?.next()
+                }
+            };
+            Some(SnapshotReceiver {
                 id: *id,
-                at_least: index,
+                at_least,
                 is_linked: core.links.contains(id),
                 window_bytes: progress.window.width(),
-            }),
-            _ => None,
+            })
         })
     }
 

@@ -188,6 +188,13 @@ impl Log {
         *self = Self { configuration_version, ..Self::recover_after(Some(snapshot), &[], Vec::new()) };
     }
 
+    /// Counts the entries up to `snapshot` as committed and applied. The log must have the snapshot's last entry.
+    pub(super) fn skip_to(&mut self, snapshot: &Snapshot) {
+        self.commit_to(snapshot.index);
+        (self.applied, self.applied_timestamp) = (snapshot.index, snapshot.timestamp);
+        self.to_apply.advance_to(snapshot.index.next());
+    }
+
     /// Returns the latest configuration, which is in effect even if uncommitted. Returns `None` before the
     /// log has its first entry.
     pub fn configuration(&self) -> Option<&Configuration> {

@@ -78,6 +78,7 @@ mod latency;
 mod log;
 mod membership;
 mod progress;
+mod quarantine;
 mod quorum;
 mod read_back;
 mod read_index;

@@ -20,7 +20,7 @@ pub enum SnapshotInput {
     Response(Member, InstallSnapshotResponse),
 }
 
-/// A follower that needs a snapshot because the entries it lacks have been compacted.
+/// A follower that needs a snapshot because the entries it lacks have been compacted, or because it is quarantined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotReceiver {
     /// The follower's identity.
@@ -94,9 +94,10 @@ impl Raft {
         self.leading().map_or(self.core.log.last_index(), |leader| leader.wanted_after(&self.core, now))
     }
 
-    /// Returns the followers that need a snapshot. Empty if this node is not the leader.
+    /// Returns the followers that need a snapshot. Empty if this node is not the leader, or is quarantined.
     pub fn snapshot_receivers(&self) -> impl Iterator<Item = SnapshotReceiver> {
-        self.leading().into_iter().flat_map(|leader| leader.snapshot_receivers(&self.core))
+        let leader = self.leading().filter(|_| !self.is_quarantined());
+        leader.into_iter().flat_map(|leader| leader.snapshot_receivers(&self.core))
     }
 
     /// Reports that `bytes` bytes of snapshot data are in flight to follower `to`. Flow control needs the
@@ -112,23 +113,29 @@ impl Raft {
         self.core.outbox.take_snapshot_inputs()
     }
 
-    /// Returns whether the snapshot covers entries that this node's log is not known to contain.
+    /// Returns whether the snapshot covers entries that this node's log is not known to contain, or ends this
+    /// node's quarantine.
     pub fn needs_snapshot(&self, id: &SnapshotId) -> bool {
         self.core.needs_snapshot(id)
     }
 
-    /// Reports that a snapshot from the leader is durably installed, and replaces the whole log with it.
+    /// Reports that a snapshot from the leader is durably installed, which ends a quarantine. The snapshot replaces
+    /// the whole log, unless the log has its last entry (Figure 13, step 6).
     ///
     /// # Panics
-    /// If this node is the leader, has already committed the snapshot's index (see [`Raft::needs_snapshot`]),
-    /// or is writing a batch.
+    /// If this node is the leader, is writing a batch, or has committed another entry at the snapshot's index (see
+    /// [`Raft::needs_snapshot`]).
     pub fn on_snapshot_installed(&mut self, snapshot: Snapshot) {
         assert_eq!(
             self.core.durable.in_flight, None,
             "cannot install a snapshot while a batch is being written"
         );
         assert!(!matches!(self.role, Role::Leader(_)), "a leader never installs a snapshot");
-        self.core.log.reset(&snapshot);
+        match self.core.log.term_at(snapshot.index) == Some(snapshot.term) {
+            true => self.core.log.skip_to(&snapshot),
+            false => self.core.log.reset(&snapshot),
+        }
+        self.set_quarantined(self.member(), None);
         self.core.durable.snapshot = Some(snapshot);
     }
 

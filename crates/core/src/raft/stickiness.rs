@@ -30,6 +30,7 @@ impl Raft {
     /// peer's process has died.
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.core.links.remove(&peer);
+        self.core.quarantined.remove(&peer);
         // A wait that includes a lost connection says nothing about the delays on a working one.
         self.core.timeouts.contact_at = None;
         match &mut self.role {

@@ -65,7 +65,9 @@ impl Leader {
     /// Prefers a voter that keeps up with the log and is not leaving the cluster, then the highest match
     /// index, then the most recent heartbeat acknowledged, then the lowest id.
     fn successor(&self, core: &Core, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
-        let may_win = |id: Member, progress: &Progress| progress.is_voter && core.links.contains(&id);
+        let may_win = |id: Member, progress: &Progress| {
+            progress.is_voter && core.links.contains(&id) && !core.quarantined.contains_key(&id)
+        };
         let linked = self.progress.iter().filter(|(id, progress)| may_win(**id, progress) && may_lead(**id));
         let best = linked.max_by_key(|(id, progress)| {
             let stays = progress.is_ready() && !core.is_to_leave(**id);

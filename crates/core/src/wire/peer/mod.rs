@@ -6,12 +6,15 @@
 //! | JoinAccept | a member | a node that does not yet know that it is a member | - |
 //! | JoinRequest | a member | its leader | - |
 //! | PeerStatus | every member | every other member | - |
+//! | DigestReport | every member | every other member | - |
 //! | RelayRequest | follower | leader | RelayResponse, when a client would get its response |
 
+mod digests;
 mod join;
 mod relay;
 mod status;
 
+pub use digests::DigestReport;
 pub use join::{JoinAccept, JoinRequest};
 pub use relay::{RelayRequest, RelayResponse};
 pub use status::{Capacity, DiskSpace, PeerStatus, SpaceLevel};
@@ -35,6 +38,8 @@ pub enum PeerMessage {
     RelayRequest(Box<RelayRequest>),
     /// The response to a relayed request.
     RelayResponse(Box<RelayResponse>),
+    /// Reports digests of the sender's state. It is sent from cluster version 0.2 on.
+    DigestReport(DigestReport),
 }
 
 layout! {
@@ -44,6 +49,7 @@ layout! {
         16 => JoinRequest(fields),
         17 => RelayRequest(fields),
         18 => RelayResponse(fields),
+        19 => DigestReport(fields),
     } else Raft
 }
 formats! { whole PeerMessage }

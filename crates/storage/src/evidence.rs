@@ -1,0 +1,58 @@
+//! Copies the snapshot and the log before a repair replaces them, so that an operator can inspect them later.
+//!
+//! Recovery ignores the copies, so a crash or an error during this work is harmless. Hard links would not do, because
+//! segment files are reused.
+
+use std::io;
+use std::sync::mpsc::{self, Receiver};
+
+use super::disk::{self, Disk};
+use super::jobs::JobWork;
+use super::snapshot_file::is_snapshot_name;
+use super::{Storage, StorageOptions, wal};
+
+/// The end of each copy's name.
+const SUFFIX: &str = ".quarantined";
+/// The copies may take at most one part in this many of the free space. The repair and the log need the rest.
+const FREE_SPACE_DIVISOR: u64 = 4;
+
+impl<D: Disk> Storage<D> {
+    /// Starts to replace any earlier copies with copies of the current files. Returns the channel for their size in
+    /// bytes, or for the reason why there are none. A snapshot that begins later is written after the copies.
+    pub fn copy_for_inspection(&mut self) -> Receiver<io::Result<u64>> {
+        let (sender, result) = mpsc::channel();
+        self.begin(JobWork::CopyFiles(sender));
+        result
+    }
+}
+
+/// Does the work of [`Storage::copy_for_inspection`].
+pub(super) fn replace_copies<D: Disk>(disk: &mut D, options: StorageOptions) -> io::Result<u64> {
+    remove_copies(disk)?;
+    copy_files(disk, options).inspect_err(|_| _ = remove_copies(disk))
+}
+
+fn remove_copies<D: Disk>(disk: &mut D) -> io::Result<()> {
+    disk.list()?.iter().filter(|name| name.ends_with(SUFFIX)).try_for_each(|name| disk.remove(name))
+}
+
+fn copy_files<D: Disk>(disk: &mut D, options: StorageOptions) -> io::Result<u64> {
+    let mut names = disk.list()?;
+    names.retain(|name| is_snapshot_name(name) || wal::segment_number(name).is_some());
+    let sizes = names.iter().map(|name| disk.open(name).and_then(|file| disk.size(&file)));
+    let sizes: Vec<u64> = sizes.collect::<io::Result<_>>()?;
+    let total_bytes = sizes.iter().sum();
+    if disk.free_space().is_ok_and(|free| free / FREE_SPACE_DIVISOR < total_bytes) {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    for (name, size) in names.iter().zip(sizes) {
+        let (original, copy) = (disk.open(name)?, disk.create(&format!("{name}{SUFFIX}"))?);
+        for offset in (0..size).step_by(options.part_bytes() as usize) {
+            let mut part = vec![0; options.part_bytes().min(size - offset) as usize];
+            disk::read_exact(disk, &original, offset, &mut part)?;
+            disk::write_all(disk, &copy, offset, &part)?;
+            wal::sync(disk, options, name, &copy).map_err(io::Error::other)?;
+        }
+    }
+    Ok(total_bytes)
+}

@@ -1,0 +1,138 @@
+//! Compares this node's digests with those of the other members at the same log indexes.
+//!
+//! Members of a busy cluster are rarely at the same index. Each therefore remembers its digest at every *checkpoint*:
+//! the first entry in each 100 ms of the log's timestamps. Checkpoints depend only on the log, so all members choose
+//! the same ones. An idle cluster adds no checkpoints, but there all members reach the same applied index.
+//!
+//! Each member reports its latest digests to all others, which echo theirs at those indexes to all others. In any
+//! group of members, each thus learns all digests at the index of the slowest one.
+//!
+//! A verdict needs equal digests from a majority of the voters at one index. The correct digest at an index never
+//! changes, so a report that is late, repeated or lost can delay a verdict, but cannot make it wrong.
+
+use std::collections::BTreeMap;
+
+use kvstore_core::raft::Raft;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::entry::{Entry, Member};
+use kvstore_core::wire::peer::DigestReport;
+
+use crate::kv::StateMachine;
+
+/// The cluster time between checkpoints, in milliseconds. It must be equal on all members.
+const CHECKPOINT_MS: u64 = 100;
+/// The number of digests to remember, which covers several minutes of a busy cluster. A member that lags by more is
+/// compared once it has caught up that far.
+const MAX_SAMPLES: usize = 4096;
+
+/// The digests at one log index.
+struct Sample {
+    local: u64,
+    /// At most one digest from each other voter.
+    others: Vec<(Member, u64)>,
+}
+
+/// What another member has reported.
+#[derive(Default)]
+struct Peer {
+    /// The indexes to echo.
+    latest: Vec<LogIndex>,
+    /// The highest index at which both digests are known, if they differ there.
+    differs_at: Option<LogIndex>,
+}
+
+/// The recent digests of one local state, and the verdicts on them. A new state needs a new value.
+#[derive(Default)]
+pub(super) struct Comparison {
+    samples: BTreeMap<LogIndex, Sample>,
+    /// The latest checkpoint's index, and its timestamp divided by [`CHECKPOINT_MS`].
+    checkpoint: (LogIndex, u64),
+    peers: BTreeMap<Member, Peer>,
+    /// The highest index at which a majority of the voters has this node's digest.
+    pub(super) confirmed: LogIndex,
+    /// Why the local state is wrong, once that is proven.
+    pub(super) fault: Option<String>,
+}
+
+impl Comparison {
+    /// Remembers the digest of `state` if `entry`, which it has just applied, is a checkpoint.
+    pub(super) fn on_applied(&mut self, entry: &Entry, state: &StateMachine, raft: &Raft) {
+        let interval = entry.timestamp.0 / CHECKPOINT_MS;
+        if interval > self.checkpoint.1 {
+            self.checkpoint = (entry.index, interval);
+            self.sample(state, raft);
+        }
+    }
+
+    /// Remembers the current digest of `state`.
+    pub(super) fn sample(&mut self, state: &StateMachine, raft: &Raft) {
+        let (index, local) = (raft.log().applied(), state.digest());
+        if self.samples.entry(index).or_insert(Sample { local, others: Vec::new() }).local != local {
+            self.fault = Some(format!("its digest at log index {index} has changed"));
+        }
+        self.judge(index, local, raft);
+        if self.samples.len() > MAX_SAMPLES {
+            self.samples.pop_first();
+        }
+    }
+
+    /// Compares the digests in a report of the member `from` with the local ones.
+    pub(super) fn on_report(&mut self, from: Member, report: &DigestReport, raft: &Raft) {
+        let before = self.peers.remove(&from).unwrap_or_default().differs_at;
+        let mut differs_at = before.filter(|_| report.quarantined_at.is_none());
+        let ascending: BTreeMap<_, _> = report.echoed.iter().chain(&report.latest).copied().collect();
+        for (index, digest) in ascending {
+            let Some(sample) = self.samples.get_mut(&index) else { continue };
+            // An agreement from before a known difference says nothing about that difference.
+            if differs_at.is_none_or(|known| index >= known) {
+                differs_at = (digest != sample.local).then_some(index);
+            }
+            sample.others.retain(|(member, _)| *member != from);
+            sample.others.extend(raft.log().voters().contains(from).then_some((from, digest)));
+            self.judge(index, digest, raft);
+        }
+        if let (None, Some(index)) = (before, differs_at) {
+            log::error!("this node's data differs from that of node {from} at log index {index}");
+        }
+        let latest = report.latest.iter().map(|(index, _)| *index).collect();
+        self.peers.insert(from, Peer { latest, differs_at });
+    }
+
+    /// Records a verdict if a majority of the voters has `digest` at `index`, which must have a sample.
+    fn judge(&mut self, index: LogIndex, digest: u64, raft: &Raft) {
+        let (sample, voters) = (&self.samples[&index], raft.log().voters());
+        let all = sample.others.iter().copied().chain([(raft.member(), sample.local)]);
+        let count = all.filter(|(member, theirs)| voters.contains(*member) && *theirs == digest).count();
+        if count < voters.majority() {
+            return;
+        }
+        if digest == sample.local {
+            self.confirmed = self.confirmed.max(index);
+        } else if count > 1 {
+            // A single voter is a majority too, but it is no more likely to be right than its learner.
+            self.fault = Some(format!("its data differs from that of the majority at log index {index}"));
+        }
+    }
+
+    /// Returns the digests to send to the other members.
+    pub(super) fn report(&self, applied: LogIndex) -> DigestReport {
+        let with_digest = |index: &LogIndex| Some((*index, self.samples.get(index)?.local));
+        let echoed: BTreeMap<_, _> =
+            self.peers.values().flat_map(|peer| &peer.latest).filter_map(with_digest).collect();
+        DigestReport {
+            latest: [self.checkpoint.0, applied].iter().filter_map(with_digest).collect(),
+            echoed: echoed.into_iter().collect(),
+            ..DigestReport::default()
+        }
+    }
+
+    /// Returns the members whose digest differed from the local one when they were last compared, with that index.
+    pub(super) fn differences(&self) -> impl Iterator<Item = (Member, LogIndex)> {
+        self.peers.iter().filter_map(|(member, peer)| Some((*member, peer.differs_at?)))
+    }
+
+    /// Forgets the peers that are not in `members`.
+    pub(super) fn retain_peers(&mut self, members: &[Member]) {
+        self.peers.retain(|peer, _| members.contains(peer));
+    }
+}

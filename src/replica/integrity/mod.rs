@@ -1,0 +1,203 @@
+//! Detects that this node's state is wrong, because of bad memory or a bug in applying entries.
+//!
+//! Two checks complement each other. The [comparison] with other members finds entries that were applied differently,
+//! and the [scan] finds data that has changed without a write. `replica/quarantine.rs` acts on their results.
+
+mod comparison;
+mod scan;
+
+use std::io;
+use std::sync::mpsc::Receiver;
+
+use comparison::Comparison;
+use kvstore_core::raft::Raft;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::client::{Warning, WarningKind};
+use kvstore_core::wire::cluster_version;
+use kvstore_core::wire::entry::{Configuration, Entry, Member};
+use kvstore_core::wire::peer::{DigestReport, PeerMessage};
+use kvstore_storage::{Disk, Storage};
+use scan::Scan;
+
+use super::snapshots::Snapshots;
+use super::transport::Transport;
+use crate::kv::StateMachine;
+
+/// The time between reports. A verdict needs a checkpoint, a report and its echoes, and so less than a second.
+const REPORT_PERIOD: Duration = Duration::from_millis(250);
+
+/// The checks of the local state, and their schedule.
+pub(super) struct Integrity {
+    comparison: Comparison,
+    scan: Scan,
+    next_report: Instant,
+    /// The index for whose confirmation a snapshot or a download was waiting in the last turn.
+    awaited: Option<LogIndex>,
+    /// Whether another member waits for a report.
+    is_report_requested: bool,
+    /// The job that copies this node's files for inspection.
+    copying: Option<Receiver<io::Result<u64>>>,
+}
+
+impl Integrity {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            comparison: Comparison::default(),
+            scan: Scan::PausedSince(now),
+            next_report: now,
+            awaited: None,
+            is_report_requested: false,
+            copying: None,
+        }
+    }
+
+    /// Forgets the digests and the scan of a state that this node has given up.
+    pub(super) fn forget_state(&mut self, now: Instant, storage: &mut Storage<impl Disk>) {
+        (self.comparison, self.next_report) = (Comparison::default(), now);
+        if let Scan::Running(job) = std::mem::replace(&mut self.scan, Scan::PausedSince(now)) {
+            storage.drop_in_background(job);
+        }
+    }
+
+    /// Starts to copy this node's files, and later logs the result.
+    pub(super) fn keep_files(&mut self, storage: &mut Storage<impl Disk>) {
+        self.copying = Some(storage.copy_for_inspection());
+    }
+
+    pub(super) fn on_applied(&mut self, entry: &Entry, state: &StateMachine, raft: &Raft) {
+        self.comparison.on_applied(entry, state, raft);
+    }
+
+    /// Handles a report. `state` is `None` while this node has no state to compare.
+    pub(super) fn on_report(
+        &mut self,
+        from: Member,
+        report: &DigestReport,
+        state: Option<&StateMachine>,
+        raft: &mut Raft,
+    ) {
+        if !other_members(raft).contains(&from) {
+            return;
+        }
+        raft.set_quarantined(from, report.quarantined_at);
+        self.is_report_requested |= report.is_urgent;
+        if let Some(state) = state {
+            if report.latest.iter().any(|(index, _)| *index == raft.log().applied()) {
+                self.comparison.sample(state, raft);
+            }
+            self.comparison.on_report(from, report, raft);
+        }
+    }
+
+    /// Advances both checks of `state`, and lets `snapshots` release what is confirmed.
+    ///
+    /// # Errors
+    /// Returns the reason if the state is wrong.
+    pub(super) fn check<D: Disk>(
+        &mut self,
+        now: Instant,
+        state: &StateMachine,
+        raft: &Raft,
+        snapshots: &mut Snapshots<D>,
+        storage: &mut Storage<D>,
+    ) -> Result<(), String> {
+        let awaited = snapshots.newest_unreleased();
+        if awaited > std::mem::replace(&mut self.awaited, awaited) {
+            self.next_report = now;
+        }
+        if now >= self.next_report || self.is_report_requested {
+            self.comparison.sample(state, raft);
+            // Encoding a snapshot checks the memory too, and a second clone would keep more old data alive.
+            if !snapshots.is_encoding() {
+                self.scan.begin_if_due(now, state, &snapshots.verification, storage);
+            }
+        }
+        self.scan.advance(now, storage);
+        // Members of release 0.1 report nothing, so their cluster must do without confirmations.
+        snapshots.verification.confirmed =
+            if is_comparing(raft) { self.comparison.confirmed } else { raft.log().applied() };
+        if snapshots.verification.has_found_corruption() {
+            return Err("the data in its memory does not match its digest".to_owned());
+        }
+        self.comparison.fault.take().map_or(Ok(()), Err)
+    }
+
+    /// Sends a report to all other members if one is due.
+    pub(super) fn report(&mut self, now: Instant, raft: &Raft, transport: &mut impl Transport) {
+        let is_due = now >= self.next_report;
+        if !std::mem::take(&mut self.is_report_requested) && !is_due {
+            return;
+        }
+        self.log_copies();
+        let members = other_members(raft);
+        self.comparison.retain_peers(&members);
+        // A requested report is never urgent, or two members could keep each other busy.
+        let is_urgent = is_due && self.awaited > Some(self.comparison.confirmed) && !self.has_alarm(raft);
+        if is_due {
+            self.next_report =
+                now + if is_urgent { raft.config().heartbeat.min(REPORT_PERIOD) } else { REPORT_PERIOD };
+        }
+        if is_comparing(raft) {
+            let quarantined_at = raft.quarantined().get(&raft.member()).copied();
+            let digests = self.comparison.report(raft.log().applied());
+            let message = PeerMessage::DigestReport(DigestReport { is_urgent, quarantined_at, ..digests });
+            members.into_iter().for_each(|to| transport.send(to, &message));
+            transport.flush();
+        }
+    }
+
+    fn log_copies(&self) {
+        match self.copying.as_ref().and_then(|job| job.try_recv().ok()) {
+            Some(Ok(bytes)) => {
+                log::warn!("kept this node's files for inspection as *.quarantined bytes={bytes}")
+            }
+            Some(Err(error)) => log::warn!("cannot keep this node's files for inspection: {error}"),
+            None => {}
+        }
+    }
+
+    /// Returns when the next report is due.
+    pub(super) fn deadline(&self) -> Instant {
+        self.next_report
+    }
+
+    /// Returns whether a scan holds a clone of the state.
+    pub(super) fn is_scanning(&self) -> bool {
+        matches!(self.scan, Scan::Running(_))
+    }
+
+    /// Returns whether any member is known to be quarantined or to differ from this node.
+    pub(super) fn has_alarm(&self, raft: &Raft) -> bool {
+        self.warnings(raft).next().is_some()
+    }
+
+    /// Returns a warning for each member that is quarantined or differs from this node.
+    pub(super) fn warnings(&self, raft: &Raft) -> impl Iterator<Item = Warning> {
+        let local = raft.member();
+        let quarantined = raft.quarantined().keys().map(|member| {
+            (*member, format!("node {member} has corrupt data, and serves no clients until it is repaired"))
+        });
+        let differences = self.comparison.differences().map(move |(peer, index)| match self.comparison.confirmed >= index {
+            true => (peer, format!("the data of node {peer} differs from that of the majority")),
+            false => (local, format!("the data of node {local} differs from that of node {peer}, and no majority confirms it")),
+        });
+        let kind = WarningKind::Corrupt;
+        quarantined.chain(differences).map(move |(member, message)| Warning {
+            kind,
+            member: member.id,
+            message,
+        })
+    }
+}
+
+/// Returns whether all members understand reports.
+fn is_comparing(raft: &Raft) -> bool {
+    let committed = raft.log().configuration_at(raft.log().committed());
+    committed.is_some_and(|configuration| configuration.cluster_version >= cluster_version::DIGESTS)
+}
+
+fn other_members(raft: &Raft) -> Vec<Member> {
+    let members = raft.configuration().into_iter().flat_map(Configuration::members);
+    members.filter(|member| *member != raft.member()).collect()
+}

@@ -1,0 +1,66 @@
+//! Takes a wrong state out of service, and has it replaced.
+//!
+//! 1. The node dismisses its clients, stops applying entries, cancels its snapshots and downloads, and gives up
+//!    leadership. Its log and its vote do not depend on the state, so it keeps taking part in Raft.
+//! 2. It copies its files for inspection, and reports its applied index to the other members.
+//! 3. The leader takes a snapshot beyond that index. Like any snapshot, it counts only once a majority of the voters
+//!    has confirmed the leader's digest. Without such a majority, nothing is replaced.
+//! 4. The node receives and loads that snapshot as a lagging follower would, but keeps the later entries of its log.
+//!
+//! The repair uses neither the node's old snapshot nor a replay, because either may be the cause. Its only durable
+//! step is the log record for the new snapshot. After an earlier crash, the node starts from its old files, and is
+//! quarantined again if they lead to a wrong state.
+
+use kvstore_core::time::Instant;
+use kvstore_core::wire::client::Command;
+use kvstore_core::wire::peer::SpaceLevel;
+use kvstore_storage::Disk;
+
+use super::{Replica, Transport};
+
+impl<D: Disk> Replica<D> {
+    /// Checks the local state, advances the repair of any member, and reports to the other members.
+    pub(super) fn check_integrity(&mut self, now: Instant, transport: &mut impl Transport) {
+        if self.has_state()
+            && let Err(fault) =
+                self.integrity.check(now, &self.state, &self.raft, &mut self.snapshots, &mut self.storage)
+        {
+            self.quarantine(now, &fault, transport);
+        }
+        if !self.raft.is_quarantined() {
+            self.prepare_repairs(now);
+        } else if self.raft.transferring_to().is_none() {
+            self.raft.resign(now);
+        }
+        self.integrity.report(now, &self.raft, transport);
+    }
+
+    fn quarantine(&mut self, now: Instant, fault: &str, transport: &mut impl Transport) {
+        log::error!("this node is quarantined, because {fault}: it serves no clients until it is repaired");
+        self.counters.quarantines += 1;
+        self.raft.set_quarantined(self.raft.member(), Some(self.raft.log().applied()));
+        // A leader without a running clock proposes no expiries or limits, which it would derive from the state.
+        self.clock.stop();
+        self.dismiss_clients(transport);
+        self.snapshots.stop(&mut self.storage);
+        self.snapshots.downloads.end_all();
+        self.integrity.forget_state(now, &mut self.storage);
+        self.integrity.keep_files(&mut self.storage);
+    }
+
+    /// Appends a harmless entry if a quarantined member has applied the leader's whole log. That member may already
+    /// have a snapshot at the last index, and only a later one can replace it atomically.
+    fn prepare_repairs(&mut self, now: Instant) {
+        if self.raft.quarantined().values().any(|applied| *applied == self.raft.log().last_index()) {
+            let timestamp = self.clock.read(now, self.state.cluster_time());
+            // Only the leader succeeds. If it cannot propose now, the next turn tries again.
+            let _ = self.raft.propose(timestamp, Command::ExpireSessions.to_bytes());
+        }
+    }
+
+    /// Returns whether a snapshot may replace the log although no majority has confirmed it. A node that is short of
+    /// disk space may be unable to reach the next checkpoint before it has done so.
+    pub(super) fn may_save_unconfirmed(&self) -> bool {
+        self.space.disk_space().level != SpaceLevel::Enough && !self.integrity.has_alarm(&self.raft)
+    }
+}

@@ -1,0 +1,42 @@
+//! Keeps a wrong state out of snapshots, backups and exports.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use kvstore_core::types::LogIndex;
+
+use super::Parts;
+use crate::kv::{SnapshotWriter, StateMachine};
+
+/// What is known about the correctness of the local state and its clones. A new state needs a new value.
+///
+/// Invariant: a background job reports corruption before it returns the last slice. The event loop must therefore
+/// take a job's result first, and ask this value afterwards.
+#[derive(Clone, Default)]
+pub(crate) struct Verification {
+    /// The index up to which a majority of the voters has confirmed the state's digest.
+    pub(crate) confirmed: LogIndex,
+    /// Whether a clone's contents have contradicted its digest. Clones of this value share the flag.
+    is_corrupt: Arc<AtomicBool>,
+}
+
+impl Verification {
+    /// Serializes `state` lazily, in slices of `slice_bytes`, and checks its contents against its digest.
+    pub(crate) fn slices(&self, state: StateMachine, slice_bytes: usize) -> Parts {
+        let (mut writer, is_corrupt) = (SnapshotWriter::new(state), Arc::clone(&self.is_corrupt));
+        Box::new(std::iter::from_fn(move || {
+            let slice = writer.next_slice(slice_bytes);
+            is_corrupt.fetch_or(writer.is_corrupt(), Ordering::SeqCst);
+            slice
+        }))
+    }
+
+    pub(crate) fn has_found_corruption(&self) -> bool {
+        self.is_corrupt.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether the bytes that have been encoded from the state at `index` may be used.
+    pub(super) fn allows(&self, index: LogIndex) -> bool {
+        index <= self.confirmed && !self.has_found_corruption()
+    }
+}

@@ -1,0 +1,76 @@
+//! Flips a bit in the memory of a real node.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use kvstore::client::{Compare, Put, Relation, Txn};
+use kvstore_storage::{FileDisk, salvage};
+use kvstore_support::local_cluster::Cluster;
+use rustix::process::Signal;
+use testkit::bit_flips::flip_in_process;
+use testkit::setup::{eventually, kv, running, stop};
+use testkit::writers::{Writers, check_nothing_is_lost};
+
+use crate::http::page;
+
+const VALUE: &str = "0-is-the-first-byte-of-a-value-that-is-long-enough-for-a-separate-allocation";
+
+fn flip_value(cluster: &Cluster, node: usize) -> Result<()> {
+    stop(cluster, node)?;
+    let flipped =
+        flip_in_process(cluster.pid(node)?.as_raw_nonzero().get().cast_unsigned(), &VALUE.as_bytes()[..16]);
+    cluster.signal(node, Signal::CONT)?;
+    ensure!(flipped? > 0, "the value is not in the node's memory");
+    Ok(())
+}
+
+#[test]
+fn leader_with_a_flipped_bit_is_repaired_without_a_failed_call() -> Result<()> {
+    let (mut cluster, leader) = running(3)?;
+    cluster.client()?.put("key", VALUE)?;
+    cluster.wait_until_whole()?;
+    let began = Instant::now();
+    flip_value(&cluster, leader)?;
+    let writers = Writers::start(&cluster, 3, 2, "load", Duration::from_secs(60));
+    writers.wait_for(10)?;
+    // This comparison holds only on the damaged node.
+    let compare = Compare::value("key", Relation::Equal, VALUE.replacen('0', "1", 1));
+    cluster.client()?.txn(Txn::default().when(compare).then(Put::new("key", "wrong")))?;
+    for text in ["this node is quarantined", "this node is repaired", "kept this node's files"] {
+        cluster.wait_for_line(leader, began, |line| line.contains(text))?;
+    }
+    writers.wait_for(10)?;
+    let written = writers.stop();
+    ensure!(written.errors.is_empty(), "{:?}", written.errors);
+    for node in 0..3 {
+        let read = kv(&cluster, node, "get --stale key")?;
+        ensure!(read.text().trim_end() == VALUE, "node {node}: {read:?}");
+        let count = format!("\nkvstore_quarantines_total {}\n", u8::from(node == leader));
+        eventually("the alarm ends", || {
+            let (_, metrics) = page(cluster.port(node), "/metrics").ok()?;
+            (metrics.contains(&count) && metrics.contains("\nkvstore_corruption_alarm 0\n")).then_some(())
+        })?;
+    }
+    let evidence = tempfile::tempdir()?;
+    for file in std::fs::read_dir(cluster.data(leader))? {
+        let file = file?;
+        if let Some(name) = file.file_name().to_string_lossy().strip_suffix(".quarantined") {
+            std::fs::copy(file.path(), evidence.path().join(name))?;
+        }
+    }
+    let kept = salvage(&mut FileDisk::read_only(evidence.path())?)?;
+    ensure!(kept.entries.len() > 10, "the copies hold the log from before the repair");
+    check_nothing_is_lost(&cluster, leader, &written)
+}
+
+#[test]
+fn only_node_with_a_flipped_bit_is_not_ready_and_raises_the_alarm() -> Result<()> {
+    let (mut cluster, _) = running(1)?;
+    cluster.client()?.put("key", VALUE)?;
+    let began = Instant::now();
+    flip_value(&cluster, 0)?;
+    cluster.wait_for_line(0, began, |line| line.contains("does not match its digest"))?;
+    ensure!(page(cluster.port(0), "/readyz")? == (503, "quarantined".to_owned()));
+    ensure!(page(cluster.port(0), "/metrics")?.1.contains("\nkvstore_corruption_alarm 1\n"));
+    Ok(())
+}
