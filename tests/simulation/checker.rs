@@ -56,6 +56,8 @@ pub(crate) struct Checker {
     pub(crate) membership: Membership,
     pub(crate) reference: Reference,
     pub(crate) transfers: Transfers,
+    /// The only node whose state may be wrong, because the run flips bits in its memory.
+    pub(crate) damaged: Option<Member>,
 }
 
 /// The records of one data directory across all its boots.
@@ -86,6 +88,7 @@ impl Checker {
             membership: Membership::default(),
             reference,
             transfers: Transfers::default(),
+            damaged: None,
         }
     }
 
@@ -172,21 +175,7 @@ impl Checker {
             self.note_round(node, message);
             self.note_vote(node, *to, message);
         }
-        self.books(node).mirror.hard_state = raft.hard_state();
-        for sent in effects.sends.iter().filter(|sent| sent.syncs == 0) {
-            self.check_send(node, sent);
-        }
-        // A failed turn may have completed its sync. In that case the synced data must survive.
-        let is_past = effects.sends.iter().any(|sent| sent.syncs > 0)
-            || effects.syncs > 0 && self.nodes[&node].mirror.is_news(raft.log().stable());
-        if effects.failed.is_none() && effects.syncs > 0 || is_past {
-            self.books(node).mirror.on_synced(raft.log().stable());
-        }
-        let log = (!is_past).then_some(raft.log().stable());
-        self.books(node).torn = effects.failed.is_some().then_some(Torn { log });
-        for sent in effects.sends.iter().filter(|sent| sent.syncs > 0) {
-            self.check_send(node, sent);
-        }
+        self.check_promises(node, raft, effects);
         self.membership.on_turn(node, raft.log());
         effects.sends.iter().for_each(|sent| self.membership.check_send(node, raft, &sent.what));
         effects.sends.iter().for_each(|sent| self.transfers.on_send(raft, &sent.what.1));
@@ -218,6 +207,34 @@ impl Checker {
             check_state_limits(node, replica);
         }
         self.note_snapshot(node, raft, is_installed)
+    }
+
+    /// Records what a turn has made durable, and checks each message against the disk at the time when it was sent.
+    fn check_promises(&mut self, node: Member, raft: &Raft, effects: &TurnEffects) {
+        self.books(node).mirror.hard_state = raft.hard_state();
+        for sent in effects.sends.iter().filter(|sent| sent.syncs == 0) {
+            self.check_send(node, sent);
+        }
+        // A failed turn may have completed its sync. In that case the synced data must survive.
+        let is_past = effects.sends.iter().any(|sent| sent.syncs > 0)
+            || effects.syncs > 0 && self.nodes[&node].mirror.is_news(raft.log().stable());
+        if effects.failed.is_none() && effects.syncs > 0 || is_past {
+            self.books(node).mirror.on_synced(test_util::durable_hard_state(raft), raft.log().stable());
+        }
+        let log = (!is_past).then_some(raft.log().stable());
+        self.books(node).torn = effects.failed.is_some().then_some(Torn { log });
+        for sent in effects.sends.iter().filter(|sent| sent.syncs > 0) {
+            self.check_send(node, sent);
+        }
+        match test_util::batch_in_flight(raft).filter(|_| effects.is_writing_log) {
+            Some((hard_state, last)) => {
+                self.books(node).mirror.on_writing(hard_state, raft.log().stable(), last)
+            }
+            None if effects.failed.is_none() && !effects.is_writing_log => {
+                self.books(node).mirror.on_written()
+            }
+            None => {}
+        }
     }
 
     /// Records a node's latest snapshot. Returns whether it is new.
@@ -480,7 +497,17 @@ impl Checker {
         if index != replica.raft().log().applied().0 {
             violated!("the state follows the log", "node {} is at {index}", node);
         }
-        if replica.has_state() && self.reference.digest_at(index) != replica.state().digest() {
+        let mut quarantined = replica.raft().quarantined().keys();
+        if self.damaged.map_or_else(
+            || replica.has_corruption_alarm(),
+            |damaged| quarantined.any(|other| *other != damaged),
+        ) {
+            violated!("no good member is accused", "node {node} raises a false alarm at {index}");
+        }
+        if replica.has_state()
+            && self.damaged != Some(node)
+            && self.reference.digest_at(index) != replica.state().digest()
+        {
             violated!("same index, same state", "node {} differs at {index}", node);
         }
     }

@@ -26,6 +26,7 @@ mod rng;
 mod runner;
 mod settings;
 mod shrinking;
+mod slowness;
 mod sockets;
 mod stats;
 mod trace;
@@ -105,7 +106,8 @@ fn a_few_seeds_with_a_gateway_violate_no_rule() {
 
 /// `SIM_SEEDS=n` runs n seeds and `SIM_SECONDS=n` runs for n seconds, starting at seed `SIM_FROM`. With
 /// `SIM_JUDGE_SPEED=1`, the test also fails if it is slower than expected of a release build.
-/// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories.
+/// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories, and `SIM_SLOW=1` all seeds
+/// without slow machines.
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn many_seeds_violate_no_rule() {
@@ -113,9 +115,11 @@ fn many_seeds_violate_no_rule() {
     let count = number("SIM_SEEDS");
     let seconds = number("SIM_SECONDS").unwrap_or(if count.is_some() { 1 << 20 } else { 15 });
     let only_impostors = number("SIM_IMPOSTORS") == Some(1);
+    let only_slow = number("SIM_SLOW") == Some(1);
     for mode in modes().into_iter().filter(|mode| !only_impostors || *mode == Mode::Bytes) {
         let seeds = (0..count.unwrap_or(u64::MAX)).map(|offset| from.wrapping_add(offset));
         let seeds = seeds.filter(|seed| !only_impostors || Plan::draw(*seed, mode).has(Fault::Clone));
+        let seeds = seeds.filter(|seed| !only_slow || Case::whole(mode, *seed).plan(&[]).slowness.is_some());
         let began = std::time::Instant::now();
         let (stats, failures) = runner::run_many(mode, seeds, Duration::from_secs(seconds));
         let took = began.elapsed();
@@ -159,6 +163,19 @@ fn following_seeds_reach_every_state() {
         }
         assert!(stats.runs < min_runs + MAX_EXTRA_RUNS, "the runs reached only {:?}", stats.following);
     }
+}
+
+/// Runs seeds with flipped bits until one has had a repair under deadlines. `SIM_FLIPS=n` asks for n such runs.
+#[test]
+fn flipped_bits_are_noticed_and_repaired() {
+    let mode = if modes() == [Mode::Bytes] { Mode::Bytes } else { Mode::Messages };
+    let wanted = number("SIM_FLIPS").unwrap_or(1) as usize;
+    let seeds =
+        (number("SIM_FROM").unwrap_or(1)..).filter(|seed| Case::whole(mode, *seed).plan(&[]).flips_bits);
+    let runs = seeds
+        .take(5 * wanted)
+        .map(|seed| runner::run(mode, seed, false).unwrap_or_else(|failure| panic!("{failure}")));
+    assert_eq!(runs.filter(|outcome| outcome.stats.repairs > 0).take(wanted).count(), wanted);
 }
 
 /// Parses a line of `kept_seeds.txt`: "SEED reason" for message mode, or "MODE SEED reason".
