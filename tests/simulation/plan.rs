@@ -382,7 +382,7 @@ impl Plan {
         self.clients = ClientPlan {
             count: 3,
             asking: 3,
-            think: self.clients.think.max(ms(40)),
+            think: ms(100),
             min_timeout: ms(120_000),
             timeout: ms(120_000),
             mix: [1, 0, 0, 1, 0, 0, 0, 0],

@@ -101,7 +101,7 @@ impl Reference {
         if was_following || self.source.is_followed() {
             self.source.check_state(&self.state, &mut self.model);
         }
-        self.model.follow(&self.state);
+        self.model.follow(&self.state, entry);
         let revision = self.model.revision();
         if self.state.revision() != revision {
             violated!("each change adds one revision", "expected revision {revision}: {:?}", self.state);

@@ -8,10 +8,11 @@ use kvstore::kv::StateMachine;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterTime, LeaseId, Revision};
 use kvstore_core::wire::client::{
-    Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult, Operation,
-    Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody, SortTarget, StoreError, Txn,
-    TxnResult,
+    Command, Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult,
+    Operation, Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody, SortTarget, StoreError,
+    Txn, TxnResult,
 };
+use kvstore_core::wire::entry::{Entry, Payload};
 
 type Pairs = BTreeMap<Bytes, KeyValue>;
 
@@ -64,7 +65,7 @@ impl Model {
         self.ended_at.get(&lease).is_some_and(|ended_at| *ended_at <= index)
     }
 
-    /// Returns the most that an entry which expired a lease has advanced cluster time.
+    /// Returns the most that an entry which expired a lease has advanced cluster time, less its grace period.
     pub(crate) fn longest_step(&self) -> Duration {
         self.longest_step
     }
@@ -136,14 +137,14 @@ impl Model {
         }
     }
 
-    /// Adopts the expiries and the compaction that `state` has just applied.
-    pub(crate) fn follow(&mut self, state: &StateMachine) {
+    /// Adopts the expiries and the compaction that `state` has just applied with `entry`.
+    pub(crate) fn follow(&mut self, state: &StateMachine, entry: &Entry) {
         (self.oldest, self.watchable) = (state.oldest_revision(), state.changes().watchable());
-        let step = state.cluster_time().since(std::mem::replace(&mut self.time, state.cluster_time()));
+        let before = std::mem::replace(&mut self.time, state.cluster_time());
         for id in Vec::from_iter(self.leases.iter().copied().filter(|id| !state.leases().contains(*id))) {
             self.end_lease(state.index().0, id);
             self.expired.push(id);
-            self.longest_step = self.longest_step.max(step);
+            self.longest_step = self.longest_step.max(expiry_cutoff(entry).since(before));
         }
     }
 
@@ -248,6 +249,15 @@ impl Model {
             self.events.push(Event::new(EventKind::Delete, pair, self.pairs.remove(key)));
         }
         deleted
+    }
+}
+
+/// Returns the cluster time up to which `entry` may expire leases.
+fn expiry_cutoff(entry: &Entry) -> ClusterTime {
+    let Payload::Command(command) = &entry.payload else { return entry.timestamp };
+    match Command::decode(command.clone()) {
+        Ok(Command::ExpireLeasesBefore(cutoff)) => cutoff,
+        _ => entry.timestamp,
     }
 }
 

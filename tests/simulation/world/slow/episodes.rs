@@ -147,7 +147,8 @@ impl World {
         self.serve(FAULT_LENGTH, stalls.length * 2 + SLACK);
         // A leader that alone is paused cannot be told from a frozen one, so it is replaced each time.
         if stalls.part == Stalled::Disk || !stalls.is_staggered {
-            self.check_elections(leaders, ADAPTING_ELECTIONS);
+            // Each node adapts for itself, and one that keeps running notices a pause of the majority only as the leader.
+            self.check_elections(leaders, ADAPTING_ELECTIONS * (self.plan.nodes / 2));
         }
         self.check_kept(lease);
     }

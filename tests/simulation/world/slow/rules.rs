@@ -27,7 +27,7 @@ pub(super) const STEP_ASIDE: Duration = Duration::from_secs(10);
 const SLOW_LEADER_SYNC: Duration = Duration::from_millis(100);
 const SLOW_LEADER_STEPS: u32 = 10;
 /// The time without a fault after which the timeouts must be at their minimum again.
-const RECOVERY: Duration = Duration::from_secs(60);
+const RECOVERY: Duration = Duration::from_secs(25);
 const ABANDONED_TTL: Duration = Duration::from_secs(5);
 /// The interval at which the rules are checked.
 const TICK: Duration = Duration::from_millis(10);

@@ -12,8 +12,7 @@ use crate::world::World;
 
 /// Returns a healthy cluster in byte mode that serves its clients.
 fn cluster(nodes: usize) -> World {
-    let mut plan = Plan::draw(1, Mode::Bytes).healthy();
-    (plan.nodes, plan.clients.think) = (nodes, Duration::from_millis(100));
+    let plan = Plan { nodes, ..Plan::draw(1, Mode::Bytes).healthy() };
     let mut world = World::new(1, plan, number("SIM_TRACE").is_some());
     world.start_serving();
     world
