@@ -126,6 +126,11 @@ impl Candidate {
         self.retry_deadline
     }
 
+    /// Starts no further pre-vote before `until`.
+    pub(super) fn postpone(&mut self, until: Instant) {
+        self.retry_deadline = self.retry_deadline.max(until);
+    }
+
     /// Starts a new pre-vote if the deadline has passed. "If election timeout elapses: start new election"
     /// (Figure 2).
     pub(super) fn tick(&mut self, now: Instant) -> Transition {

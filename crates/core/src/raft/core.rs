@@ -12,6 +12,7 @@ use super::log::{Log, Position};
 use super::membership::Voters;
 use super::ready::StepDown;
 use super::ready::{Mark, Outbox, RaftEvent, ReadState};
+use super::rivals::Rivals;
 use super::timeouts::Timeouts;
 use crate::time::Duration;
 use crate::types::{LogIndex, Term};
@@ -33,6 +34,7 @@ pub(super) struct Core {
     pub(super) events: Vec<RaftEvent>,
     pub(super) numbers: UniqueCounter,
     pub(super) timeouts: Timeouts,
+    pub(super) rivals: Rivals,
     /// The speed of this node's disk.
     pub(super) latency: WriteLatency,
 }
@@ -116,6 +118,7 @@ impl Core {
             events: Vec::new(),
             numbers,
             timeouts: Timeouts::default(),
+            rivals: Rivals::default(),
             latency: WriteLatency::default(),
         }
     }
@@ -187,7 +190,7 @@ impl Core {
         self.random_between(self.config.election_min / 4, self.config.election_min / 2)
     }
 
-    fn random_between(&mut self, low: Duration, high: Duration) -> Duration {
+    pub(super) fn random_between(&mut self, low: Duration, high: Duration) -> Duration {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(self.rng.random_range(nanos(low)..=nanos(high)))
     }

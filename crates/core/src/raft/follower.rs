@@ -129,6 +129,12 @@ impl Follower {
         self.cause = cause;
     }
 
+    /// Gives up on the leader, but starts no pre-vote before `until`.
+    pub(super) fn postpone(&mut self, core: &mut Core, until: Instant) {
+        self.forget_leader(core);
+        self.election_deadline = self.election_deadline.max(until);
+    }
+
     /// Takes the pre-votes whose responses were delayed. Returns none while the attempt to reconnect to the
     /// leader is still pending and `Config::HOLD` has not elapsed.
     pub(super) fn take_decided(&mut self, now: Instant) -> Vec<(Member, PreVote)> {

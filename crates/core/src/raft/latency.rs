@@ -40,6 +40,11 @@ impl WriteLatency {
         self.timed.map_or(Duration::ZERO, |(began, _)| now.since(began))
     }
 
+    /// Returns the duration of the last write, or of the one in flight if that is longer.
+    pub(super) fn latest(&self, now: Instant) -> Duration {
+        self.recent[2].max(self.pending(now))
+    }
+
     /// Returns the [typical](Self::typical) duration, or the [pending](Self::pending) one if that is longer.
     pub fn current(&self, now: Instant) -> Duration {
         self.typical().max(self.pending(now))

@@ -28,6 +28,7 @@
 //! | `read_index.rs` | linearizable reads without a log entry |
 //! | `stickiness.rs` | leader stickiness and detection of a dead leader |
 //! | `timeouts.rs` `latency.rs` | election timeouts that follow stalls; the speed of each member's log |
+//! | `rivals.rs` | avoiding split votes on slow disks |
 //! | `transfer.rs` | leadership transfer |
 //! | `snapshots.rs` | log compaction, and which followers need a snapshot |
 //! | `ready.rs` | outputs, and when the caller may act on them |
@@ -82,6 +83,7 @@ mod quorum;
 mod read_back;
 mod read_index;
 mod ready;
+mod rivals;
 mod snapshots;
 mod timeouts;
 mod transfer;

@@ -331,6 +331,9 @@ impl Raft {
             _ => Transition::Stay,
         };
         self.transition(now, transition);
+        if before != mark.hard_state && mark.hard_state.voted_for.is_some() {
+            self.wait_for_winner(now);
+        }
         if let Role::Leader(leader) = &mut self.role {
             leader.advance_commit(&mut self.core, now);
             leader.send_commit(&mut self.core, now);

@@ -99,8 +99,11 @@ impl Raft {
     }
 
     /// Responds to a pre-vote with whether this node would vote for the sender (thesis 9.6). The response
-    /// changes neither the term, the vote nor the election timer.
+    /// changes neither the term nor the vote, and the election timer only on a [slow disk](super::rivals).
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: Member, message: PreVote) {
+        if self.ignores_pre_votes(now) {
+            return;
+        }
         let is_sticky = self.is_sticky(now);
         if let Role::Follower(follower) = &mut self.role
             && is_sticky
@@ -120,5 +123,8 @@ impl Raft {
         let term = if vote_granted { message.term } else { self.core.term() };
         let response = PreVoteResponse { term, round: message.round, vote_granted };
         self.core.send_in_term(from, Message::PreVoteResponse(response));
+        if vote_granted {
+            self.wait_for_rival(now);
+        }
     }
 }

@@ -15,8 +15,8 @@ use crate::world::World;
 /// The steps that a call may take under a stable leader. A write waits for the sync in flight and then for its own,
 /// and the client may first have to find the leader.
 const CALL_STEPS: u32 = 4;
-/// The steps that a call may take if it has to wait for an election, whose vote may split.
-pub(super) const ELECTION_STEPS: u32 = 12;
+/// The steps that a call may take if it has to wait for an election, whose vote may split twice.
+pub(super) const ELECTION_STEPS: u32 = 16;
 /// The steps by which an abandoned lease may outlast its TTL.
 const EXPIRY_STEPS: u32 = 5;
 /// The time that a limit allows in addition to its steps, for timeouts and the pauses between retries.

@@ -1,9 +1,10 @@
 //! Single episodes that replay reports from etcd's users. `SIM_TRACE=1` prints their logs.
 
-use kvstore_core::time::Duration;
+use kvstore_core::time::{Duration, Instant};
 use testkit::sim_disk::End;
 
 use super::episodes::{Crash, Episode};
+use super::rules::ELECTION_STEPS;
 use super::{Stalled, Stalls};
 use crate::pipe_plan::Mode;
 use crate::plan::Plan;
@@ -42,6 +43,15 @@ fn fast_leader_with_slow_followers_serves() {
 #[test]
 fn slowest_disks_elect_a_leader_and_serve() {
     cluster(3).play_episode(&slow_disks([5_000; 3], Crash::LeaderFirst(End::Kill)));
+}
+
+#[test]
+fn restarted_nodes_with_slow_disks_do_not_split_the_vote_forever() {
+    let (mut world, sync) = (cluster(5), Duration::from_secs(2));
+    world.slow_down_disks(&[0, 1, 2, 3, 4], &[sync; 5], Instant::MAX);
+    (0..5).for_each(|node| world.end_process(node, End::Kill));
+    (0..5).for_each(|node| world.start(node));
+    world.serve(Duration::ZERO, sync * ELECTION_STEPS);
 }
 
 #[test]
