@@ -144,7 +144,7 @@ impl World {
     fn play_stalling(&mut self, nodes: &[usize], stalls: Stalls) {
         let (lease, leaders) = (self.keep_lease(RENEWED_TTL), self.checker.leader_count());
         self.schedule_stalls(nodes, stalls, self.now + FAULT_LENGTH);
-        self.serve(FAULT_LENGTH, stalls.length * 2 + SLACK);
+        self.serve(FAULT_LENGTH, self.longest_timeout() + stalls.length * 2 + SLACK);
         // A leader that alone is paused cannot be told from a frozen one, so it is replaced each time.
         if stalls.part == Stalled::Disk || !stalls.is_staggered {
             // Each node adapts for itself, and one that keeps running notices a pause of the majority only as the leader.
@@ -165,12 +165,17 @@ impl World {
         self.check_elections(leaders, 0);
     }
 
+    /// Returns the longest election timeout of any node, which an earlier episode may have extended.
+    fn longest_timeout(&self) -> Duration {
+        let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        processes.map(|process| process.replica().raft().election_max()).max().expect("a node is running")
+    }
+
     /// Stops the leader, waits until the other nodes serve, and starts it again.
     fn serve_without_leader(&mut self, how: End, longest_call: Duration) {
         let leader = self.await_leader(SLACK);
         self.end_process(leader, how);
-        // The timeouts may still be those of an earlier, slower episode.
-        let detection = if how == End::Kill { Duration::ZERO } else { SLOWEST_SYNC };
+        let detection = if how == End::Kill { Duration::ZERO } else { self.longest_timeout() };
         self.serve(Duration::ZERO, detection + longest_call);
         self.start(leader);
     }
