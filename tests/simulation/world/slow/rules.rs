@@ -15,8 +15,8 @@ use crate::world::World;
 /// The steps that a call may take under a stable leader. A write waits for the sync in flight and then for its own,
 /// and the client may first have to find the leader.
 const CALL_STEPS: u32 = 4;
-/// The steps that a call may take if it has to wait for an election, whose vote may split.
-pub(super) const ELECTION_STEPS: u32 = 12;
+/// The steps that a call may take if it has to wait for an election, whose vote may split twice.
+pub(super) const ELECTION_STEPS: u32 = 16;
 /// The steps by which an abandoned lease may outlast its TTL.
 const EXPIRY_STEPS: u32 = 5;
 /// The time that a limit allows in addition to its steps, for timeouts and the pauses between retries.
@@ -27,7 +27,7 @@ pub(super) const STEP_ASIDE: Duration = Duration::from_secs(10);
 const SLOW_LEADER_SYNC: Duration = Duration::from_millis(100);
 const SLOW_LEADER_STEPS: u32 = 10;
 /// The time without a fault after which the timeouts must be at their minimum again.
-const RECOVERY: Duration = Duration::from_secs(60);
+const RECOVERY: Duration = Duration::from_secs(25);
 const ABANDONED_TTL: Duration = Duration::from_secs(5);
 /// The interval at which the rules are checked.
 const TICK: Duration = Duration::from_millis(10);
