@@ -13,6 +13,7 @@ pub mod memory_network;
 pub mod percentile;
 pub mod setup;
 pub mod sim_disk;
+pub mod slow_disks;
 pub mod stalls;
 pub mod writers;
 
