@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
 
-.PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity conformance moves ci clean
+.PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity slow conformance moves ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/internals/testing.md).
 SOAK_SECONDS ?= 600
@@ -64,6 +64,12 @@ compare:
 capacity:
 	cargo build --release --bin kv_gateway --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- capacity $(OPTIONS)
+
+# Compares kvstore with etcd, which it downloads, on slow disks, paused hosts and slow links.
+# `make slow OPTIONS=--help` lists the rows. See docs/performance.md.
+slow:
+	cargo build --release --bin kv_gateway --bench system
+	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- slow $(OPTIONS)
 
 # Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client against kv_gateway.
 # Without NAME, it then moves 100,000 keys from etcd and back.

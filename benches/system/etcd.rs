@@ -1,13 +1,16 @@
-//! Runs a three-node etcd cluster.
+//! Runs an etcd cluster.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvstore_support::local_cluster::proxy::Mesh;
 use kvstore_support::local_cluster::{Port, free_ports};
 use rustix::process::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
+
+use crate::hosts::Hosts;
 
 const PROGRAM: &str = "etcd";
 
@@ -17,28 +20,36 @@ pub(crate) fn version() -> Option<String> {
     Some(format!("etcd {}", testkit::ETCD_VERSION))
 }
 
-/// Three etcd processes, which are killed on drop.
+/// The processes of an etcd cluster, which are killed on drop.
 pub(crate) struct Etcd {
     processes: Vec<Child>,
-    /// The three client ports, followed by the three peer ports.
+    /// The client ports, followed by the peer ports.
     ports: Vec<Port>,
     /// The index of the leader.
     leader: usize,
     directory: TempDir,
     /// The options that differ from the defaults.
     options: Vec<String>,
+    hosts: Hosts,
+    mesh: Option<Mesh>,
 }
 
 impl Etcd {
     pub(crate) fn start() -> Result<Self> {
-        Self::start_with(Vec::new())
+        Self::start_on(Hosts::default(), Vec::new())
     }
 
-    /// Starts a cluster whose nodes have the additional `options`.
-    pub(crate) fn start_with(options: Vec<String>) -> Result<Self> {
-        let (ports, directory) = (free_ports(6)?, TempDir::with_prefix("kvstore-compare-etcd-")?);
-        let mut etcd = Self { processes: Vec::new(), ports, leader: 0, directory, options };
-        for node in 0..3 {
+    /// Starts a cluster on `hosts`, whose nodes have the additional `options`.
+    pub(crate) fn start_on(hosts: Hosts, options: Vec<String>) -> Result<Self> {
+        let (nodes, mesh) = (hosts.nodes, hosts.mesh()?);
+        let (ports, directory) = (free_ports(2 * nodes)?, TempDir::with_prefix("kvstore-compare-etcd-")?);
+        if let Some(mesh) = &mesh {
+            mesh.connect(|node| format!("127.0.0.1:{}", ports[nodes + node].number()))?;
+            // The proxies recognise only kvstore's nodes, and treat etcd's as clients.
+            (0..nodes).for_each(|node| mesh.set_for_clients(node, hosts.link(), hosts.link()));
+        }
+        let mut etcd = Self { processes: Vec::new(), ports, leader: 0, directory, options, hosts, mesh };
+        for node in 0..nodes {
             etcd.processes.push(etcd.spawn(node)?);
         }
         etcd.settle()?;
@@ -69,21 +80,27 @@ impl Etcd {
     }
 
     /// Returns the nodes' client ports, with the leader first.
-    pub(crate) fn ports(&self) -> [u16; 3] {
-        [0, 1, 2].map(|offset| self.port((self.leader + offset) % 3))
+    pub(crate) fn ports(&self) -> Vec<u16> {
+        (0..self.hosts.nodes).map(|offset| self.port((self.leader + offset) % self.hosts.nodes)).collect()
     }
 
     fn spawn(&self, node: usize) -> Result<Child> {
         let url = |place: usize| format!("http://127.0.0.1:{}", self.ports[place].number());
-        let cluster = [0, 1, 2].map(|node| format!("n{node}={}", url(3 + node))).join(",");
-        let (client, peer) = (url(node), url(3 + node));
+        let nodes = self.hosts.nodes;
+        let advertised = |node| match &self.mesh {
+            Some(mesh) => format!("http://{}", mesh.listener(node)),
+            None => url(nodes + node),
+        };
+        let cluster =
+            (0..nodes).map(|node| format!("n{node}={}", advertised(node))).collect::<Vec<_>>().join(",");
+        let (client, peer) = (url(node), url(nodes + node));
         let mut command = Command::new(PROGRAM);
         command.args(["--name", &format!("n{node}"), "--log-level", "error"]);
         command.arg("--data-dir").arg(self.directory.path().join(node.to_string()));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &advertised(node)]);
         command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]).args(&self.options);
-        command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().context(PROGRAM)
+        self.hosts.command(node, command).stdout(Stdio::null()).stderr(Stdio::null()).spawn().context(PROGRAM)
     }
 
     fn wait_for_leader(&self) -> Result<usize> {
@@ -92,14 +109,15 @@ impl Etcd {
             if let Ok(Some(leader)) = self.find_leader() {
                 return Ok(leader);
             }
-            ensure!(Instant::now() < deadline, "{PROGRAM} has no leader that all three know");
+            ensure!(Instant::now() < deadline, "{PROGRAM} has no leader that all nodes know");
             // Poll; this wait is not part of any measurement.
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
     fn find_leader(&self) -> Result<Option<usize>> {
-        let endpoints = [0, 1, 2].map(|node| format!("127.0.0.1:{}", self.ports[node].number()));
+        let endpoints: Vec<_> =
+            (0..self.hosts.nodes).map(|node| format!("127.0.0.1:{}", self.port(node))).collect();
         let mut command = Command::new("etcdctl");
         command.args(["--endpoints", &endpoints.join(",")]);
         let output = command.args(["endpoint", "status", "-w", "json"]).output().context("etcdctl")?;
@@ -109,7 +127,7 @@ impl Etcd {
             let first = &views[0]["Status"][field];
             first.is_u64() && views.iter().all(|view| view["Status"][field] == *first)
         };
-        let agree = views.len() == 3 && is_shared("leader") && is_shared("raftIndex");
+        let agree = views.len() == endpoints.len() && is_shared("leader") && is_shared("raftIndex");
         let leader = views.iter().find(|view| leads(view)).filter(|_| agree);
         Ok(leader.and_then(|view| endpoints.iter().position(|endpoint| view["Endpoint"] == **endpoint)))
     }

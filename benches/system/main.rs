@@ -7,8 +7,10 @@ mod capacity;
 mod etcd;
 mod failover;
 mod gateway;
+mod hosts;
 mod machine;
 mod rounds;
+mod slow;
 mod table;
 
 use anyhow::{Result, bail};
@@ -16,8 +18,12 @@ use anyhow::{Result, bail};
 /// Runs one benchmark with the arguments that follow its name.
 type Bench = fn(&[String]) -> Result<()>;
 
-const BENCHES: [(&str, Bench); 3] =
-    [("failover", failover::run), ("gateway", gateway::run), ("capacity", capacity::run)];
+const BENCHES: [(&str, Bench); 4] = [
+    ("failover", failover::run),
+    ("gateway", gateway::run),
+    ("capacity", capacity::run),
+    ("slow", slow::run),
+];
 
 fn main() -> Result<()> {
     // Cargo appends `--bench` to the arguments.

@@ -14,6 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::System;
 use crate::etcd::Etcd;
 use crate::gateway::servers::{FIRST_GATEWAY, Kvstore, NODES, Servers, memory_mib};
+use crate::hosts::Hosts;
 
 /// The number of entries after which etcd takes a snapshot, which is the default of etcd 3.6. It keeps those entries in
 /// memory, so the 100,000 of etcd 3.5 would let transactions cost it gigabytes that single puts do not.
@@ -77,10 +78,13 @@ impl Deployment {
     pub(super) fn start(system: System, deadline: Instant) -> Result<Self> {
         let processes = match system {
             System::Kvstore => Processes::Kvstore(Kvstore::start(1)?),
-            System::Etcd => Processes::Etcd(Etcd::start_with(vec![
-                format!("--quota-backend-bytes={}", 32_u64 << 30),
-                format!("--snapshot-count={ETCD_SNAPSHOT_ENTRIES}"),
-            ])?),
+            System::Etcd => Processes::Etcd(Etcd::start_on(
+                Hosts::default(),
+                vec![
+                    format!("--quota-backend-bytes={}", 32_u64 << 30),
+                    format!("--snapshot-count={ETCD_SNAPSHOT_ENTRIES}"),
+                ],
+            )?),
         };
         Ok(Self { processes, deadline, leader: Default::default(), stored_values: 0 })
     }

@@ -2,17 +2,20 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use kv_gateway::api::StatusRequest;
+use kv_gateway::grpc_client::GrpcClient;
 use kvstore_support::local_cluster::{Cluster, Port, free_ports, list_of_others};
 use rustix::process::Pid;
+use testkit::setup::program;
 
 use crate::etcd::Etcd;
+use crate::hosts::Hosts;
 
 pub(crate) const NODES: usize = 3;
-/// The index of kvstore's first gateway in [`Servers::processes`].
+/// The index of kvstore's first gateway in [`Servers::processes`], on the default [`Hosts`].
 pub(crate) const FIRST_GATEWAY: usize = NODES;
 /// The unit of CPU time in `/proc`, which Linux fixes at a hundredth of a second.
 const SECONDS_PER_TICK: f64 = 0.01;
@@ -24,11 +27,14 @@ pub(crate) trait Servers {
     /// Returns the ports that serve etcd's API.
     fn endpoints(&self) -> Vec<u16>;
 
-    /// Returns the three nodes, followed by any gateways.
+    /// Returns the nodes, followed by any gateways.
     fn processes(&self) -> Result<Vec<Pid>>;
 
     /// Waits until all nodes have caught up with one leader, and returns the leader's index.
     fn leader(&mut self) -> Result<usize>;
+
+    /// Returns the term of `node`, or `None` if it does not respond or is not the leader.
+    fn term_as_leader(&self, node: usize) -> Option<u64>;
 
     /// Starts the process with the index `process` again after it has been killed.
     fn revive(&mut self, process: usize) -> Result<()>;
@@ -65,7 +71,7 @@ impl Servers for Etcd {
     }
 
     fn endpoints(&self) -> Vec<u16> {
-        self.ports().to_vec()
+        self.ports()
     }
 
     fn processes(&self) -> Result<Vec<Pid>> {
@@ -76,26 +82,47 @@ impl Servers for Etcd {
         self.settle()
     }
 
+    fn term_as_leader(&self, node: usize) -> Option<u64> {
+        let mut client = GrpcClient::connect(&format!("http://127.0.0.1:{}", self.port(node)), None).ok()?;
+        let status = client.call(&StatusRequest {}).ok()?;
+        (status.header?.member_id == status.leader).then_some(status.raft_term)
+    }
+
     fn revive(&mut self, process: usize) -> Result<()> {
         self.restart(process)
     }
 }
 
-/// Three nodes and their gateways.
+/// The nodes and their gateways.
 pub(crate) struct Kvstore {
     gateways: Vec<Gateway>,
     ports: Vec<Port>,
     pub(crate) cluster: Cluster,
+    hosts: Hosts,
 }
 
 impl Kvstore {
     pub(crate) fn start(gateways: usize) -> Result<Self> {
-        let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_kvstore").into(), NODES, list_of_others)?;
-        (0..NODES).try_for_each(|node| cluster.start(node))?;
+        Self::start_on(Hosts::default(), gateways)
+    }
+
+    pub(crate) fn start_on(hosts: Hosts, gateways: usize) -> Result<Self> {
+        let mesh = hosts.mesh()?;
+        let mut cluster = Cluster::new(program(), hosts.nodes, |node, ports| match &mesh {
+            Some(mesh) => mesh.options(node),
+            None => list_of_others(node, ports),
+        })?;
+        if let Some(mesh) = mesh {
+            mesh.connect(|node| cluster.endpoint(node))?;
+            (0..hosts.nodes).for_each(|node| mesh.set_around(node, hosts.link()));
+        }
+        for node in 0..hosts.nodes {
+            cluster.start_as(node, hosts.command(node, cluster.command(node)))?;
+        }
         cluster.wait_until_whole()?;
         let ports = free_ports(gateways)?;
-        let gateways = ports.iter().map(|port| Gateway::start(&cluster, port.number()));
-        Ok(Self { gateways: gateways.collect::<Result<_>>()?, ports, cluster })
+        let gateways = ports.iter().map(|port| Gateway::start(&cluster, hosts.nodes, port.number()));
+        Ok(Self { gateways: gateways.collect::<Result<_>>()?, ports, cluster, hosts })
     }
 }
 
@@ -110,21 +137,27 @@ impl Servers for Kvstore {
 
     fn processes(&self) -> Result<Vec<Pid>> {
         let gateways = self.gateways.iter().map(|gateway| Ok(Pid::from_child(&gateway.0)));
-        (0..NODES).map(|node| self.cluster.pid(node)).chain(gateways).collect()
+        (0..self.hosts.nodes).map(|node| self.cluster.pid(node)).chain(gateways).collect()
     }
 
     fn leader(&mut self) -> Result<usize> {
         self.cluster.wait_until_whole()
     }
 
+    fn term_as_leader(&self, node: usize) -> Option<u64> {
+        let status = self.cluster.status(node).ok()?;
+        (status.leader == Some(status.id)).then_some(status.term.0)
+    }
+
     fn revive(&mut self, process: usize) -> Result<()> {
-        if let Some(place) = process.checked_sub(FIRST_GATEWAY) {
+        if let Some(place) = process.checked_sub(self.hosts.nodes) {
             self.gateways[place].0.wait()?;
-            self.gateways[place] = Gateway::start(&self.cluster, self.ports[place].number())?;
+            self.gateways[place] =
+                Gateway::start(&self.cluster, self.hosts.nodes, self.ports[place].number())?;
             return Ok(());
         }
         self.cluster.wait_for_exit(process)?;
-        self.cluster.start(process)
+        self.cluster.start_as(process, self.hosts.command(process, self.cluster.command(process)))
     }
 }
 
@@ -133,10 +166,10 @@ struct Gateway(Child);
 
 impl Gateway {
     /// Starts a gateway on `port`, and waits until it listens.
-    fn start(cluster: &Cluster, port: u16) -> Result<Self> {
-        let program = Path::new(env!("CARGO_BIN_EXE_kvstore")).with_file_name("kv_gateway");
+    fn start(cluster: &Cluster, nodes: usize, port: u16) -> Result<Self> {
+        let program = program().with_file_name("kv_gateway");
         ensure!(program.is_file(), "{} is missing; run `cargo build --release` first", program.display());
-        let nodes: Vec<String> = (0..NODES).map(|node| cluster.port(node).to_string()).collect();
+        let nodes: Vec<String> = (0..nodes).map(|node| cluster.port(node).to_string()).collect();
         let mut command = Command::new(&program);
         command.args(["--port", &nodes.join(","), "--listen", &format!("127.0.0.1:{port}")]);
         let mut gateway = Self(command.env("RUST_LOG", "error").stdout(Stdio::piped()).spawn()?);
