@@ -1,5 +1,5 @@
-//! Tests rolling upgrades under load: from the previous release to this build, and from this build to the simulated
-//! release in `next_release.patch`, which raises the cluster version. `.ci/fetch releases` builds both.
+//! Tests rolling upgrades under load from the previous release to this build, which raises the cluster version.
+//! `.ci/fetch releases` builds the previous release.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -20,10 +20,10 @@ use crate::scenario::{Scenario, ScenarioConfig};
 /// Delays the automatic upgrade of the cluster version long enough to inspect the cluster first.
 const OPTIONS: [&str; 2] = ["--upgrade-after-secs", "2"];
 
-/// Returns the node of the `previous` or the `next` release. Skips the test if it has not been built.
-fn release(name: &str) -> PathBuf {
-    testkit::find_program(&format!("kvstore-{name}")).unwrap_or_else(|| {
-        testkit::skip(&format!("kvstore-{name} is not in PATH (run `PATH=$(.ci/fetch releases)/bin:$PATH`)"))
+/// Returns the node of the previous release. Skips the test if it has not been built.
+fn previous_release() -> PathBuf {
+    testkit::find_program("kvstore-previous").unwrap_or_else(|| {
+        testkit::skip("kvstore-previous is not in PATH (run `PATH=$(.ci/fetch releases)/bin:$PATH`)")
     })
 }
 
@@ -55,15 +55,19 @@ fn wait_for_cluster_version(cluster: &Cluster, said: &str) -> Result<()> {
     })
 }
 
+/// Returns a scenario that starts on the previous release, and in which no call may fail.
+fn on_previous_release(name: &'static str) -> ScenarioConfig {
+    ScenarioConfig {
+        first_command: |cluster, node| command_of(cluster, node, &previous_release()),
+        all_respond: true,
+        ..ScenarioConfig::new(name)
+    }
+}
+
 #[test]
 fn cluster_of_the_previous_release_upgrades_and_goes_back_under_load_and_fails_no_request() -> Result<()> {
-    let config = ScenarioConfig {
-        first_command: |cluster, node| command_of(cluster, node, &release("previous")),
-        all_respond: true,
-        ..ScenarioConfig::new("upgrade-from-previous")
-    };
-    config.play(|scenario| {
-        for program in [program(), release("previous")] {
+    on_previous_release("upgrade-from-previous").play(|scenario| {
+        for program in [program(), previous_release()] {
             for node in 0..3 {
                 // The other release then has to read both a snapshot and a log.
                 ensure!(kv(&scenario.cluster, node, "snapshot")?.status == 0);
@@ -83,37 +87,36 @@ fn cluster_of_the_previous_release_upgrades_and_goes_back_under_load_and_fails_n
 
 #[test]
 fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<()> {
-    let next = release("next");
+    let (old, new) = (previous_release(), program());
+    let config = ScenarioConfig { options: &OPTIONS, ..on_previous_release("upgrade") };
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-        ScenarioConfig { options: &OPTIONS, all_respond: true, ..ScenarioConfig::new("upgrade") }.play(
-            |scenario| {
-                let [first, second, last] = order;
-                wait_for_cluster_version(&scenario.cluster, "Cluster version 0.1\n")?;
-                change_program(scenario, first, &next)?;
-                wait_for_cluster_version(
-                    &scenario.cluster,
-                    "to upgrade to 0.2, install kvstore 0.2 or later on nodes",
-                )?;
-                // Until the cluster version is raised, the old release can read everything that the new one
-                // writes.
-                ensure!(kv(&scenario.cluster, first, "snapshot")?.status == 0);
-                change_program(scenario, first, &program())?;
-                change_program(scenario, first, &next)?;
-                change_program(scenario, second, &next)?;
-                let leader = scenario.leader()?;
-                scenario.kill(leader)?;
-                scenario.leader_other_than(leader)?;
-                scenario.load.wait_for(20)?;
-                let again = if leader == last { program() } else { next.clone() };
-                scenario.cluster.start_as(leader, command_of(&scenario.cluster, leader, &again))?;
-                change_program(scenario, last, &next)?;
-                wait_for_cluster_version(&scenario.cluster, "Cluster version 0.2\n")?;
-                scenario.load.wait_for(50)?;
-                let leader = scenario.leader()?;
-                change_program(scenario, leader, &next)?;
-                scenario.load.wait_for(50)
-            },
-        )?;
+        config.play(|scenario| {
+            let [first, second, last] = order;
+            wait_for_cluster_version(&scenario.cluster, "Cluster version 0.1\n")?;
+            change_program(scenario, first, &new)?;
+            wait_for_cluster_version(
+                &scenario.cluster,
+                "to upgrade to 0.2, install kvstore 0.2 or later on nodes",
+            )?;
+            // Until the cluster version is raised, the old release can read everything that the new one
+            // writes.
+            ensure!(kv(&scenario.cluster, first, "snapshot")?.status == 0);
+            change_program(scenario, first, &old)?;
+            change_program(scenario, first, &new)?;
+            change_program(scenario, second, &new)?;
+            let leader = scenario.leader()?;
+            scenario.kill(leader)?;
+            scenario.leader_other_than(leader)?;
+            scenario.load.wait_for(20)?;
+            let again = if leader == last { &old } else { &new };
+            scenario.cluster.start_as(leader, command_of(&scenario.cluster, leader, again))?;
+            change_program(scenario, last, &new)?;
+            wait_for_cluster_version(&scenario.cluster, "Cluster version 0.2\n")?;
+            scenario.load.wait_for(50)?;
+            let leader = scenario.leader()?;
+            change_program(scenario, leader, &new)?;
+            scenario.load.wait_for(50)
+        })?;
     }
     Ok(())
 }
@@ -139,15 +142,15 @@ const TOO_OLD: &str =
 
 #[test]
 fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_install() -> Result<()> {
-    let next = release("next");
-    let mut cluster = bootstrapped_by([&next; 3])?;
+    let (old, new) = (previous_release(), program());
+    let mut cluster = bootstrapped_by([&new; 3])?;
     wait_for_cluster_version(&cluster, "Cluster version 0.2\n")?;
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
 
     // First, the old binary detects the newer version in its local log.
     end(&mut cluster, 2)?;
     let before = files_of(&cluster.data(2))?;
-    let rejected = run(cluster.command(2), b"")?;
+    let rejected = run(command_of(&cluster, 2, &old), b"")?;
     ensure!(rejected.status == 1 && rejected.stderr.contains(TOO_OLD), "{rejected:?}");
     ensure!(files_of(&cluster.data(2))? == before, "it has changed the directory");
 
@@ -155,12 +158,12 @@ fn program_that_is_too_old_for_its_cluster_changes_nothing_and_names_the_one_to_
     fs::remove_dir_all(cluster.data(2))?;
     ensure!(kv(&cluster, 0, "member replace 3")?.status == 0);
     let since = Instant::now();
-    cluster.start(2)?;
+    cluster.start_as(2, command_of(&cluster, 2, &old))?;
     cluster.wait_for_line(2, since, |line| line.contains(TOO_OLD))?;
     cluster.wait_for(since, |line| line.node != 2 && line.text.contains("node 3 cannot take part"))?;
     end(&mut cluster, 2)?;
 
-    cluster.start_as(2, command_of(&cluster, 2, &next))?;
+    cluster.start_as(2, command_of(&cluster, 2, &new))?;
     cluster.wait_until_whole()?;
     ensure!(kv(&cluster, 2, "get key")?.text() == "value\n");
     Ok(())
@@ -174,8 +177,8 @@ fn files_of(directory: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
     files.into_keys().map(|name| Ok((name.clone(), fs::read(directory.join(name))?))).collect()
 }
 
-/// Makes a compare-and-set fail in a named session. The session caches part of the current value, and caches
-/// less of it from version 0.2 on.
+/// Makes a compare-and-set fail in a named session. The session caches part of the current value, so the
+/// response becomes part of the state.
 fn compare_with_a_long_value(cluster: &Cluster, sequence: u64) -> Result<()> {
     let command = format!("--client-id upgrade --seq {sequence} cas long other new");
     let compared = kv(cluster, 0, &command)?;
@@ -185,8 +188,8 @@ fn compare_with_a_long_value(cluster: &Cluster, sequence: u64) -> Result<()> {
 
 #[test]
 fn log_replay_across_a_version_upgrade_gives_the_same_state() -> Result<()> {
-    let next = release("next");
-    let mut cluster = bootstrapped_by([&program(), &next, &next])?;
+    let (old, new) = (previous_release(), program());
+    let mut cluster = bootstrapped_by([&old, &new, &new])?;
     wait_for_cluster_version(
         &cluster,
         "Cluster version 0.1; to upgrade to 0.2, install kvstore 0.2 or later on node 1",
@@ -195,7 +198,7 @@ fn log_replay_across_a_version_upgrade_gives_the_same_state() -> Result<()> {
     compare_with_a_long_value(&cluster, 1)?;
     for node in 0..3 {
         end(&mut cluster, node)?;
-        cluster.start_as(node, command_of(&cluster, node, &next))?;
+        cluster.start_as(node, command_of(&cluster, node, &new))?;
         cluster.wait_until_whole()?;
     }
     wait_for_cluster_version(&cluster, "Cluster version 0.2\n")?;
@@ -204,7 +207,7 @@ fn log_replay_across_a_version_upgrade_gives_the_same_state() -> Result<()> {
     let (again, other) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.signal(again, Signal::KILL)?;
     cluster.wait_for_exit(again)?;
-    cluster.start_as(again, command_of(&cluster, again, &next))?;
+    cluster.start_as(again, command_of(&cluster, again, &new))?;
     cluster.wait_until_whole()?;
     let snapshots = eventually("snapshots of one moment", || {
         let of_node = |node| {

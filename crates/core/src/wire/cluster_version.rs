@@ -16,7 +16,7 @@
 //! * Never change data that is decoded before the version is known: peer hellos, rejections, the snapshot
 //!   header, and a configuration up to its version field.
 //!
-//! `tests/faults/next_release.patch` is a complete example of a release that adds a version.
+//! The uses of [`DIGESTS`] show how code waits for a version.
 
 use std::fmt;
 
