@@ -29,6 +29,7 @@ mod overload;
 mod pauses;
 mod record;
 mod scenario;
+mod slow_machines;
 mod syscalls;
 mod upgrades;
 mod verdict;

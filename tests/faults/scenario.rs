@@ -15,6 +15,8 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use testkit::setup::{client_of, eventually, prepared_with, program, with_options};
+use testkit::skip;
+use testkit::slow_disks::SlowDisks;
 use testkit::stalls::StallWatch;
 
 use crate::load::{Load, REST, read_for_the_record};
@@ -32,6 +34,8 @@ pub(crate) struct ScenarioConfig {
     pub(crate) clients: usize,
     /// Whether nodes connect through proxies that can inject network faults.
     pub(crate) links: bool,
+    /// Whether nodes run under a launcher that can delay their syncs.
+    pub(crate) slow_disks: bool,
     /// Whether every call must succeed, except those of clients with a short timeout.
     pub(crate) all_respond: bool,
     /// Extra command-line options for all nodes.
@@ -48,6 +52,7 @@ impl ScenarioConfig {
             nodes: 3,
             clients: 6,
             links: false,
+            slow_disks: false,
             all_respond: false,
             options: &[],
             first_command: Cluster::command,
@@ -69,6 +74,7 @@ pub(crate) struct Scenario {
     pub(crate) rng: StdRng,
     config: ScenarioConfig,
     mesh: Option<Mesh>,
+    disks: Option<SlowDisks>,
     began: Instant,
     until: Instant,
     stalls: Option<StallWatch>,
@@ -85,8 +91,10 @@ impl Scenario {
         let (seed, seconds) = (number_from("FAULT_SEED", 1)?, number_from("FAULT_SECONDS", 3)?);
         let began = Instant::now();
         let (mut cluster, mesh) = cluster_of(config)?;
+        let disks = config.slow_disks.then(|| SlowDisks::new(cluster.directory())).transpose();
+        let disks = disks.unwrap_or_else(|error| skip(&format!("{error:#}")));
         for node in 0..config.nodes {
-            cluster.start_as(node, (config.first_command)(&cluster, node))?;
+            cluster.start_as(node, on_disk(disks.as_ref(), node, (config.first_command)(&cluster, node)))?;
         }
         cluster.wait_until_whole()?;
         // Wait for the bootstrap election's log line, so that a scenario cannot mistake it for a later
@@ -99,7 +107,7 @@ impl Scenario {
         load.wait_for(20)?;
         let until = Instant::now() + Duration::from_secs(seconds);
         let (rng, stalls) = (StdRng::seed_from_u64(seed), Some(StallWatch::start()));
-        Ok(Self { cluster, load, rng, config, mesh, began, until, stalls, proven: 0 })
+        Ok(Self { cluster, load, rng, config, mesh, disks, began, until, stalls, proven: 0 })
     }
 
     pub(crate) fn nodes(&self) -> usize {
@@ -181,6 +189,11 @@ impl Scenario {
         self.mesh.as_ref().expect("the scenario must set `links`")
     }
 
+    /// Returns the nodes' disks. Panics unless the scenario has `slow_disks` set.
+    pub(crate) fn disks(&self) -> &SlowDisks {
+        self.disks.as_ref().expect("the scenario must set `slow_disks`")
+    }
+
     /// Removes all network faults.
     pub(crate) fn mend(&self) {
         (0..self.nodes()).for_each(|node| self.mesh().set_around(node, LinkConditions::default()));
@@ -197,7 +210,7 @@ impl Scenario {
     /// Restarts a node.
     pub(crate) fn start(&mut self, node: usize) -> Result<()> {
         self.note(&format!("start of node {}", node + 1));
-        self.cluster.start(node)
+        self.cluster.start_as(node, on_disk(self.disks.as_ref(), node, self.cluster.command(node)))
     }
 
     /// Removes all faults, stops the load and runs the final checks.
@@ -283,6 +296,11 @@ impl Scenario {
         fs::rename(directory, &kept)?;
         Ok(kept)
     }
+}
+
+/// Returns `command`, under the launcher of `disks` if there is one.
+fn on_disk(disks: Option<&SlowDisks>, node: usize, command: Command) -> Command {
+    disks.map(|disks| disks.wrap(node, &command)).unwrap_or(command)
 }
 
 fn cluster_of(config: ScenarioConfig) -> Result<(Cluster, Option<Mesh>)> {
