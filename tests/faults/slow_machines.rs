@@ -9,20 +9,20 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use kvstore_support::local_cluster::TIMEOUT;
 use rustix::process::Signal;
-use testkit::setup::{PATIENT, eventually, kv, prepared_with, stop};
+use testkit::setup::{CALM, PATIENT, eventually, kv, prepared_with, stop};
 
 use crate::scenario::{Scenario, ScenarioConfig};
 
 /// A time well above the default election timeout of 150 to 250 ms.
 const STALL: Duration = Duration::from_millis(400);
-/// The time between the resumptions of two processes on one host. It is well below the default election timeout.
-const RESUME_GAP: Duration = Duration::from_millis(80);
+/// The processes of a paused host stop and resume this far apart.
+const SKEW: Duration = Duration::from_millis(20);
 /// The number of consecutive faults that one leader must outlast.
 const SERIES: usize = 4;
 
-/// Runs `script` on three nodes with the default timeouts, and then makes their disks fast again.
-fn play(name: &'static str, script: impl FnOnce(&mut Scenario) -> Result<()>) -> Result<()> {
-    ScenarioConfig { slow_disks: true, ..ScenarioConfig::new(name) }.play(|scenario| {
+/// Runs `script` on three nodes whose syncs can be delayed, and then makes their disks fast again.
+fn play(config: ScenarioConfig, script: impl FnOnce(&mut Scenario) -> Result<()>) -> Result<()> {
+    ScenarioConfig { slow_disks: true, ..config }.play(|scenario| {
         script(scenario)?;
         delay_syncs(scenario, &[0, 1, 2], Duration::ZERO)?;
         // The checks of the history need more calls than slow disks complete.
@@ -68,9 +68,15 @@ fn wait_for_stable_leader(
     }
 }
 
-/// Waits until the log and `kv_client status` of `node` both say that the disk of `slow` is slow.
-fn wait_until_reported(scenario: &mut Scenario, node: usize, slow: usize, since: Instant) -> Result<()> {
-    let names_it = |line: &str| line.contains(&format!("node {}", slow + 1)) && line.contains("sync");
+/// Waits until the log and `kv_client status` of `node` both say that `slow` is slow, and mention `reason`.
+fn wait_until_reported(
+    scenario: &mut Scenario,
+    node: usize,
+    slow: usize,
+    reason: &str,
+    since: Instant,
+) -> Result<()> {
+    let names_it = |line: &str| line.contains(&format!("node {} is slow", slow + 1)) && line.contains(reason);
     scenario.cluster.wait_for_line(node, since, names_it)?;
     eventually("a status that names the slow member", || {
         kv(&scenario.cluster, node, "status").ok()?.text().lines().any(names_it).then_some(())
@@ -79,12 +85,18 @@ fn wait_until_reported(scenario: &mut Scenario, node: usize, slow: usize, since:
 
 #[test]
 fn cluster_with_two_slow_followers_serves_and_names_them() -> Result<()> {
-    play("followers-slow", |scenario| {
+    play(ScenarioConfig::new("followers-slow"), |scenario| {
         let (since, followers) = (Instant::now(), followers_of(scenario.leader()?));
         delay_syncs(scenario, &followers, STALL)?;
         wait_for_stable_leader(scenario, |_, _| Ok(()))?;
-        let leader = scenario.leader()?;
-        followers.into_iter().try_for_each(|slow| wait_until_reported(scenario, leader, slow, since))
+        for slow in followers {
+            wait_until_reported(scenario, slow, slow, "syncing its log", since)?;
+            let leader = scenario.leader()?;
+            if leader != slow {
+                wait_until_reported(scenario, leader, slow, "acknowledging entries", since)?;
+            }
+        }
+        Ok(())
     })
 }
 
@@ -94,7 +106,7 @@ fn abandoned_lease_ends_within_its_ttl_and_a_few_slow_syncs() -> Result<()> {
     const TTL_SYNCS: u32 = 5;
     /// The expiry and the read that finds it can each wait for a sync in flight, and then for the leader and a follower.
     const EXTRA_SYNCS: u32 = 6;
-    play("lease-slow", |scenario| {
+    play(ScenarioConfig::new("lease-slow"), |scenario| {
         delay_syncs(scenario, &[0, 1, 2], SYNC)?;
         let (client, began) = (scenario.cluster.client()?, Instant::now());
         loop {
@@ -119,7 +131,7 @@ fn abandoned_lease_ends_within_its_ttl_and_a_few_slow_syncs() -> Result<()> {
 
 #[test]
 fn rare_slow_syncs_do_not_keep_causing_elections() -> Result<()> {
-    play("sync-rarely-slow", |scenario| {
+    play(ScenarioConfig::new("sync-rarely-slow"), |scenario| {
         wait_for_stable_leader(scenario, |scenario, leader| {
             delay_syncs(scenario, &[leader], STALL)?;
             thread::sleep(STALL);
@@ -129,47 +141,52 @@ fn rare_slow_syncs_do_not_keep_causing_elections() -> Result<()> {
     })
 }
 
-/// Stops `nodes` for [`STALL`], and resumes them in the same order.
+/// Stops `nodes` for [`STALL`], and resumes them in the reverse order.
 fn pause(scenario: &mut Scenario, nodes: &[usize]) -> Result<()> {
     for node in nodes {
         scenario.note(&format!("SIGSTOP to node {}", node + 1));
         stop(&scenario.cluster, *node)?;
+        thread::sleep(SKEW);
     }
     scenario.prove();
     thread::sleep(STALL);
-    for node in nodes {
+    for node in nodes.iter().rev() {
         scenario.cluster.signal(*node, Signal::CONT)?;
-        thread::sleep(RESUME_GAP);
+        thread::sleep(SKEW);
     }
     scenario.load.wait_for(20)
 }
 
-/// The followers resume first, and find that their leader has been unresponsive for longer than their timeout.
+/// The leader stops first and resumes last, so the followers wake up to an expired timer and no waiting heartbeat.
 #[test]
 fn pauses_of_the_whole_host_do_not_keep_causing_elections() -> Result<()> {
-    play("host-paused", |scenario| {
+    play(ScenarioConfig::new("host-paused"), |scenario| {
         wait_for_stable_leader(scenario, |scenario, leader| {
             let [first, second] = followers_of(leader);
-            pause(scenario, &[first, second, leader])
+            pause(scenario, &[leader, first, second])
         })
     })
 }
 
 #[test]
 fn pauses_of_each_leader_do_not_keep_causing_elections() -> Result<()> {
-    play("leaders-paused", |scenario| {
+    play(ScenarioConfig::new("leaders-paused"), |scenario| {
         wait_for_stable_leader(scenario, |scenario, leader| pause(scenario, &[leader]))
     })
 }
 
 #[test]
 fn slow_leader_steps_aside_and_says_why() -> Result<()> {
-    play("leader-slow", |scenario| {
+    // With these timeouts, only a transfer can change the leader.
+    play(ScenarioConfig { options: &CALM, ..ScenarioConfig::new("leader-slow") }, |scenario| {
         let (since, slow) = (Instant::now(), scenario.leader()?);
-        delay_syncs(scenario, &[slow], Duration::from_millis(100))?;
+        // The delay exceeds the followers' syncs many times over, even if other tests share their disk.
+        delay_syncs(scenario, &[slow], STALL)?;
         scenario.leader_other_than(slow)?;
-        wait_until_reported(scenario, slow, slow, since)?;
-        wait_for_stable_leader(scenario, |scenario, _| scenario.load.wait_for(100))
+        wait_until_reported(scenario, slow, slow, "transfers leadership", since)?;
+        scenario.load.wait_for(400)?;
+        ensure!(scenario.leader()? != slow, "the slow node leads again");
+        Ok(())
     })
 }
 
