@@ -168,10 +168,16 @@ fn pauses_of_the_whole_host_do_not_keep_causing_elections() -> Result<()> {
     })
 }
 
+/// The leader keeps running, so it loses its quorum in each pause until its timeout has grown.
 #[test]
-fn pauses_of_each_leader_do_not_keep_causing_elections() -> Result<()> {
-    play(ScenarioConfig::new("leaders-paused"), |scenario| {
-        wait_for_stable_leader(scenario, |scenario, leader| pause(scenario, &[leader]))
+fn recurring_pauses_of_both_followers_raise_the_timeouts() -> Result<()> {
+    play(ScenarioConfig::new("followers-paused"), |scenario| {
+        let since = Instant::now();
+        wait_for_stable_leader(scenario, |scenario, leader| pause(scenario, &followers_of(leader)))?;
+        scenario
+            .cluster
+            .wait_for(since, |line| line.text.contains("has raised its election timeout"))
+            .map(drop)
     })
 }
 
