@@ -288,6 +288,8 @@ impl Store {
             RequestBody::Get { key, .. } => ResponseBody::Value(self.pairs.get(key).cloned()),
             RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => self.range(range),
             RequestBody::Status => ResponseBody::Status(Box::new(self.status())),
+            // This is how version 0.1.0 responds.
+            RequestBody::Warnings => return reject(RequestError::Malformed("unknown request type".into())),
             RequestBody::Members | RequestBody::ChangeMembers { .. } => {
                 return reject(RequestError::Members("this node has no cluster to change".to_owned()));
             }

@@ -1,13 +1,13 @@
 //! Renders a node's status as JSON, so that its HTTP pages, `kv_client` and `kvstore inspect` use the same fields.
 
 use kvstore_core::types::{ClusterTime, LogIndex};
-use kvstore_core::wire::client::{Following, NodeStatus};
+use kvstore_core::wire::client::{Following, NodeStatus, Warning, WarningKind};
 use serde_json::{Map, Value, json};
 
 /// Returns a node's status as an element of `nodes` in `kv_client status --json`. `address` is where the node
 /// was reached, and its lag is measured against `commit`.
 #[must_use]
-pub fn node(status: &NodeStatus, address: &str, commit: LogIndex) -> Value {
+pub fn node(status: &NodeStatus, warnings: &[Warning], address: &str, commit: LogIndex) -> Value {
     let resources = status.resources.iter();
     let resources = resources
         .map(|resource| (resource.name.clone(), json!({ "used": resource.used, "cap": resource.limit })));
@@ -31,6 +31,7 @@ pub fn node(status: &NodeStatus, address: &str, commit: LogIndex) -> Value {
         "stored_bytes": status.quota.stored_bytes,
         "quota_bytes": status.quota.quota_bytes,
         "alarm": status.quota.alarm,
+        "warnings": warnings.iter().map(warning).collect::<Value>(),
         "following": status.following.as_ref().map(|state| following(state, status.cluster_time)),
         "insecure": status.security.insecure,
         "certificate_expires": status.security.certificate_expires,
@@ -39,6 +40,16 @@ pub fn node(status: &NodeStatus, address: &str, commit: LogIndex) -> Value {
         "version": status.version,
         "bounds": resources.collect::<Map<_, _>>(),
     })
+}
+
+/// Returns a warning as a JSON object.
+#[must_use]
+pub fn warning(warning: &Warning) -> Value {
+    let kind = match warning.kind {
+        WarningKind::Slow => "slow",
+        WarningKind::Corrupt => "corrupt",
+    };
+    json!({ "kind": kind, "member": warning.member.0, "message": warning.message })
 }
 
 /// Returns a following state at the cluster time `now` as a JSON object. The id is a string, because many parsers round

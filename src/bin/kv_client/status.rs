@@ -56,6 +56,7 @@ impl<'a> ClusterStatus<'a> {
             false => print_error(format_args!("kv_client: {}", self.sentence())),
         }
         write_table(out, &HEAD, self.nodes.iter().map(|node| self.row(node)))?;
+        warning_lines(self.nodes).iter().try_for_each(|line| writeln!(out, "{line}"))?;
         // The node that has applied the most has the most recent view.
         if let Some(status) =
             self.statuses().max_by_key(|status| (status.applied, status.role == RoleName::Leader))
@@ -152,7 +153,7 @@ impl<'a> ClusterStatus<'a> {
 
     /// Returns a description of the node's problem, or `None` if it has none.
     fn remark(&self, node: &NodeView) -> Option<String> {
-        let NodeView { id, address, status, misdirected } = node;
+        let NodeView { id, address, status, misdirected, .. } = node;
         let seat = |node: &NodeView| Some((node.status.as_ref().ok()?.cluster.clone().ok()?, node.id?));
         if let Some((cluster, id)) = seat(node)
             && let Some(first) = self.nodes.iter().find(|other| seat(other) == Some((cluster, id)))
@@ -221,7 +222,7 @@ impl<'a> ClusterStatus<'a> {
     fn node_json(&self, node: &NodeView) -> Value {
         let NodeView { id, address, status, .. } = node;
         match status {
-            Ok(status) => status_json::node(status, address, self.commit(status)),
+            Ok(status) => status_json::node(status, &node.warnings, address, self.commit(status)),
             Err(why) => {
                 let id = id.map(|id| id.0);
                 let who = json!({ "id": id, "addr": address, "reachable": false, "message": why });
@@ -230,6 +231,12 @@ impl<'a> ClusterStatus<'a> {
             }
         }
     }
+}
+
+/// Returns one line for each different warning of `nodes`, without terminal escapes.
+pub(crate) fn warning_lines(nodes: &[NodeView]) -> BTreeSet<String> {
+    let warnings = nodes.iter().flat_map(|node| &node.warnings);
+    warnings.map(|warning| format!("WARNING: {}", warning.message.replace(char::is_control, " "))).collect()
 }
 
 /// Returns the leader of the newest term, if any of these nodes knows it.

@@ -6,6 +6,7 @@ use kvstore_core::wire::client::{NodeStatus, ResourceUsage, RoleName};
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_core::wire::hello::MemberAddress;
 use kvstore_storage::Disk;
+use kvstore_support::status_json;
 use serde_json::{Value, json};
 
 use crate::server::metrics::NodeRef;
@@ -47,6 +48,7 @@ pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
         "commits_up_to_us": classes.collect::<Vec<_>>(),
         "members": members(node, &status),
         "following": following.map(|following| following.describe(status.cluster_time)),
+        "warnings": node.replica.warnings(node.network.now()).iter().map(status_json::warning).collect::<Value>(),
         "bounds": fullest(status.resources),
     })
 }

@@ -92,7 +92,7 @@ impl Pages {
                 let status = node.status();
                 let local = status.members.iter().find(|member| member.id == status.id);
                 let address = local.map_or("", |local| local.address.as_str());
-                let json = status_json::node(&status, address, status.commit);
+                let json = status_json::node(&status, &node.replica.warnings(now), address, status.commit);
                 HttpResponse::ok("application/json", format!("{json}\n"))
             }
         }

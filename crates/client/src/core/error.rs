@@ -59,7 +59,7 @@ pub enum Error {
         message: String,
     },
     /// Nodes responded, but none of them knew a leader before the deadline.
-    #[error("no leader found: a majority of the nodes must be running with their data")]
+    #[error("no leader found: a majority of the nodes must be running with their data, and respond in time")]
     NoLeader,
     /// The cluster has a leader, but this client cannot reach it at its advertised address.
     #[error(

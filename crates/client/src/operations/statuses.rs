@@ -5,7 +5,7 @@ use std::io;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, NodeId};
-use kvstore_core::wire::client::{NodeStatus, RequestBody, ResponseBody};
+use kvstore_core::wire::client::{NodeStatus, RequestBody, ResponseBody, Warning};
 
 use super::{AsyncClient, Options, reply};
 use crate::core::{Error, LastError, none_reachable};
@@ -26,6 +26,8 @@ pub struct NodeView {
     /// Set if the node responded at `address` but not at the address it advertises. Holds the advertised
     /// address and the reason it failed.
     pub misdirected: Option<(String, String)>,
+    /// The problems that the node knows of. Empty if it is unreachable or runs version 0.1.0.
+    pub warnings: Vec<Warning>,
 }
 
 /// The status or the error from each address that was queried.
@@ -35,10 +37,10 @@ impl AsyncClient {
     /// Queries the endpoints, and then the members that their responses list.
     pub(crate) async fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
         let deadline = self.now() + self.timeout;
-        let mut responses = StatusResults::new();
+        let (mut responses, mut warnings) = (StatusResults::new(), BTreeMap::new());
         let mut unasked = self.shared().lock().driver.dispatcher().endpoints();
         while !unasked.is_empty() && self.now() < deadline {
-            responses.extend(self.ask_for_statuses(unasked, deadline).await);
+            responses.extend(self.ask_for_statuses(unasked, deadline, &mut warnings).await);
             // Next, query the members that the responses list and that have not been queried yet.
             let members = responses.values().flatten().flat_map(|status| &status.members);
             let addresses = members.map(|member| &member.address);
@@ -50,10 +52,20 @@ impl AsyncClient {
                 responses.iter().filter_map(|(address, response)| Some((address, response.as_ref().err()?)));
             return Err(none_reachable(troubles));
         }
-        Ok(views(&responses))
+        let mut views = views(&responses);
+        for view in views.iter_mut().filter(|view| view.status.is_ok()) {
+            view.warnings = warnings.remove(&view.address).unwrap_or_default();
+        }
+        Ok(views)
     }
 
-    async fn ask_for_statuses(&self, addresses: BTreeSet<String>, deadline: Instant) -> StatusResults {
+    /// Returns the status of the node at each address, and adds its warnings to `warnings`.
+    async fn ask_for_statuses(
+        &self,
+        addresses: BTreeSet<String>,
+        deadline: Instant,
+        warnings: &mut BTreeMap<String, Vec<Warning>>,
+    ) -> StatusResults {
         let timeout = (self.timeout / 2).min(STATUS_LIMIT).min(deadline.since(self.now()));
         let tls = self.shared().lock().driver.tls().cloned();
         let connect =
@@ -63,13 +75,19 @@ impl AsyncClient {
         let mut calls = Vec::new();
         for client in &clients {
             calls.push(client.as_ref().map_err(Error::clone).and_then(|client| {
-                client.begin(|driver, now, deadline| driver.request(now, deadline, RequestBody::Status))
+                let begin = |body| client.begin(|driver, now, deadline| driver.request(now, deadline, body));
+                Ok((begin(RequestBody::Status)?, begin(RequestBody::Warnings)?))
             }));
         }
         let mut responses = StatusResults::new();
         for (address, call) in addresses.into_iter().zip(calls) {
             let response = match call {
-                Ok(call) => {
+                Ok((call, warnings_call)) => {
+                    if let Ok(ResponseBody::Warnings(list)) =
+                        warnings_call.result().await.map(|reply| reply.value)
+                    {
+                        warnings.insert(address.clone(), list);
+                    }
                     let shared = call.client.shared();
                     call.result().await.map_err(|_| shared.lock().driver.dispatcher().first_error())
                 }
@@ -113,14 +131,15 @@ fn views(responses: &StatusResults) -> Vec<NodeView> {
             address: address.clone(),
             status: response.clone().map_err(|last_error| last_error.why),
             misdirected: None,
+            warnings: Vec::new(),
         }),
     });
     let mut views: Vec<NodeView> = members.chain(others).collect();
     for (address, response) in responses {
         let Some(status) = response.as_ref().ok().filter(|status| status.cluster.is_ok()) else { continue };
         if !views.iter().flat_map(|view| &view.status).any(|shown| is_same_process(shown, status)) {
-            let (id, address) = (Some(status.id), address.clone());
-            views.push(NodeView { id, address, status: Ok(status.clone()), misdirected: None });
+            let (id, address, status) = (Some(status.id), address.clone(), Ok(status.clone()));
+            views.push(NodeView { id, address, status, misdirected: None, warnings: Vec::new() });
         }
     }
     views.sort_by_key(|view| (view.id.is_none(), view.id));
@@ -160,11 +179,11 @@ fn member_view(
     if let Some((address, status)) = local.first() {
         let misdirected = elsewhere.filter(|_| !reported.contains(address.as_str()));
         let (address, status) = ((*address).clone(), Ok((*status).clone()));
-        return Some(NodeView { id: Some(id), address, status, misdirected });
+        return Some(NodeView { id: Some(id), address, status, misdirected, warnings: Vec::new() });
     }
     if responses.values().flatten().any(|status| status.cluster.is_err() && status.id == id) {
         return None;
     }
     let (address, why) = elsewhere.unwrap_or_else(|| (String::new(), "its address is unknown".to_owned()));
-    Some(NodeView { id: Some(id), address, status: Err(why), misdirected: None })
+    Some(NodeView { id: Some(id), address, status: Err(why), misdirected: None, warnings: Vec::new() })
 }

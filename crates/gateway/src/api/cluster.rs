@@ -23,7 +23,7 @@ enumeration! {
         None = 0 as "NONE",
         /// The data has reached the quota, or a voter is nearly out of memory.
         NoSpace = 1 as "NOSPACE",
-        /// etcd rejects all writes. A gateway never reports it.
+        /// A member's data is damaged or differs from that of the others. etcd then rejects all writes.
         Corrupt = 2 as "CORRUPT",
     }
 }

@@ -280,6 +280,9 @@ impl Server {
     }
 
     fn render(&self, page: Page, now: Instant) -> http1::Response {
+        if page == Page::Health && self.service.has_corrupt_member() {
+            return http1::Response::json(503, r#"{"health":"false","reason":"ALARM CORRUPT"}"#);
+        }
         page.render(self.service.is_ready(now), || {
             self.metrics_page.get_or_init(|| self.metrics(now).into()).clone()
         })

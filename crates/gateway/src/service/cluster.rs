@@ -9,7 +9,7 @@ use kvstore_client::nonblocking::{
 };
 use kvstore_client::{Error, NodeId, Rejection, Revision, Term};
 use kvstore_core::types::ClusterId;
-use kvstore_core::wire::client::QuotaStatus;
+use kvstore_core::wire::client::{QuotaStatus, Warning, WarningKind};
 use kvstore_net::Readiness;
 use kvstore_support::terminal::with_hint;
 use mio::Token;
@@ -21,6 +21,8 @@ use crate::api::ResponseHeader;
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
 /// The pause between probes until the cluster id is known. It is short because all calls are waiting.
 const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
+/// The pause between two requests for the warnings of a node.
+const WARNINGS_PAUSE: Duration = Duration::from_secs(1);
 /// How long a probe waits for its response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again after that
@@ -61,7 +63,7 @@ impl NodeRequest {
             Self::Other(RequestBody::Limited { .. } | RequestBody::Export(_)) => Route::Reader,
             // A driver belongs to the first cluster that it reaches. The first probe asks for the status and the
             // second does not, so both drivers connect before a restore can come between them.
-            Self::Other(RequestBody::Status) => Route::Reader,
+            Self::Other(RequestBody::Status | RequestBody::Warnings) => Route::Reader,
             Self::Other(_) | Self::Write(_) => Route::Main,
         }
     }
@@ -86,11 +88,16 @@ pub(super) struct Started {
     is_for_leader: bool,
 }
 
-/// The state of the periodic request that shows whether the cluster is available.
+/// The state of a periodic request.
 enum Probe {
     Due(Instant, RequestBody),
     Running(Started),
 }
+
+/// The index in `Cluster::probes` of the probe that shows whether the cluster is available.
+const AVAILABILITY: usize = 0;
+/// The index of the probe for warnings. It runs separately, because they matter most while the other probe is stuck.
+const WARNINGS: usize = 1;
 
 /// One cluster, as seen through two drivers. After a restore, the service creates a new `Cluster`.
 ///
@@ -115,7 +122,9 @@ pub(super) struct Cluster {
     /// The writes that `driver` is working on.
     writes: BTreeSet<CallId>,
     failed_writes: u64,
-    probe: Probe,
+    probes: [Probe; 2],
+    /// What one of the configured nodes reported to the last probe for warnings.
+    warnings: Vec<Warning>,
     /// When the leader was last known to be reachable and to have a majority.
     last_success: Option<Instant>,
     /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
@@ -139,7 +148,8 @@ impl Cluster {
             leader_changes: 0,
             writes: BTreeSet::new(),
             failed_writes: 0,
-            probe: Probe::Due(now, RequestBody::Status),
+            probes: [Probe::Due(now, RequestBody::Status), Probe::Due(now, RequestBody::Warnings)],
+            warnings: Vec::new(),
             last_success: None,
             failing_since: None,
         }
@@ -155,6 +165,11 @@ impl Cluster {
         })
     }
 
+    /// Returns the member that the gateway claims to be.
+    pub(super) fn member(&self) -> NodeId {
+        self.member
+    }
+
     /// Returns the highest revision that any response has reported.
     pub(super) fn revision(&self) -> Revision {
         self.revision
@@ -163,6 +178,18 @@ impl Cluster {
     /// Returns the size of the data and the quota at the last successful probe. Both are 0 before the first.
     pub(super) fn quota(&self) -> &QuotaStatus {
         &self.quota
+    }
+
+    /// Returns the members whose data is reported to be damaged or different.
+    pub(super) fn corrupt_members(&self) -> BTreeSet<NodeId> {
+        let corrupt = self.warnings.iter().filter(|warning| warning.kind == WarningKind::Corrupt);
+        corrupt.map(|warning| warning.member).collect()
+    }
+
+    /// Returns the current warnings as a part of a log line, or `None` if there are none.
+    pub(super) fn diagnosis(&self) -> Option<String> {
+        let messages: Vec<_> = self.warnings.iter().map(|warning| warning.message.as_str()).collect();
+        (!messages.is_empty()).then(|| messages.join("; ").replace(char::is_control, " "))
     }
 
     /// Returns the number of terms in which a leader has responded. As in etcd, the first leader counts.
@@ -303,45 +330,66 @@ impl Cluster {
         }
     }
 
-    /// Starts a probe if one is due.
-    pub(super) fn start_probe(&mut self, now: Instant) {
-        if let Probe::Due(at, body) = &self.probe
-            && *at <= now
-        {
-            let body = body.clone();
-            let started = self.start(now, now + PROBE_TIMEOUT, None, NodeRequest::Other(body));
-            self.probe = Probe::Running(started.expect("a probe has no arguments that could be invalid"));
+    /// Starts the probes that are due.
+    pub(super) fn start_probes(&mut self, now: Instant) {
+        for index in [AVAILABILITY, WARNINGS] {
+            if let Probe::Due(at, body) = &self.probes[index]
+                && *at <= now
+            {
+                let started = self.start(now, now + PROBE_TIMEOUT, None, NodeRequest::Other(body.clone()));
+                self.probes[index] = Probe::Running(started.expect("a probe has no arguments to reject"));
+            }
         }
     }
 
     /// Returns when the next probe is due.
     pub(super) fn next_probe(&self) -> Instant {
-        match self.probe {
-            Probe::Due(at, _) => at,
-            Probe::Running(_) => Instant::MAX,
-        }
+        self.probes.iter().fold(Instant::MAX, |next, probe| match probe {
+            Probe::Due(at, _) => next.min(*at),
+            Probe::Running(_) => next,
+        })
     }
 
-    /// Returns the running probe, if `id` identifies it.
-    pub(super) fn probe(&self, id: RequestId) -> Option<Started> {
-        match self.probe {
-            Probe::Running(probe) if probe.id == id => Some(probe),
-            _ => None,
+    /// Records `result` if the request `id` is a probe, and returns whether it is.
+    pub(super) fn finish_probe(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        result: &Result<Completion, Error>,
+    ) -> bool {
+        match (&self.probes[AVAILABILITY], &self.probes[WARNINGS]) {
+            (&Probe::Running(probe), _) if probe.id == id => self.on_probed(now, probe, result),
+            (_, Probe::Running(probe)) if probe.id == id => self.on_warnings(now, result),
+            _ => return false,
         }
+        true
     }
 
-    /// Records the result of the probe, and schedules the next one.
+    /// Replaces the warnings, and logs them if one is about a new problem.
+    fn on_warnings(&mut self, now: Instant, result: &Result<Completion, Error>) {
+        let known: Vec<_> = self.warnings.drain(..).map(|warning| (warning.kind, warning.member)).collect();
+        // An error says nothing about the cluster's health: a node of version 0.1.0 rejects the request.
+        if let Ok(Completion { value: ResponseBody::Warnings(warnings), .. }) = result {
+            self.warnings.clone_from(warnings);
+        }
+        if self.warnings.iter().any(|warning| !known.contains(&(warning.kind, warning.member))) {
+            log::warn!("the cluster reports: {}", self.diagnosis().unwrap_or_default());
+        }
+        self.probes[WARNINGS] = Probe::Due(now + WARNINGS_PAUSE, RequestBody::Warnings);
+    }
+
+    /// Records the result of the probe for availability, and schedules the next one.
     ///
     /// Probes ask for the cluster id until that is known. After that they come in pairs, and need no permission. A
     /// request for the members shows that the leader can be reached. A linearizable read of the history's size then
     /// shows that it has a majority.
-    pub(super) fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
+    fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
         let was_identified = self.is_identified();
         match result {
             Ok(reply) => self.on_success(now, probe, reply),
             Err(error) => self.on_probe_failed(now, error),
         }
-        self.probe = match (was_identified, self.is_identified()) {
+        self.probes[AVAILABILITY] = match (was_identified, self.is_identified()) {
             (true, _) if probe.is_for_leader && result.is_ok() => Probe::Due(now, RequestBody::History),
             (true, _) => {
                 if result.is_ok() {
@@ -359,7 +407,9 @@ impl Cluster {
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
         if self.failing_since.is_none() {
-            log::warn!("the cluster is unavailable: {}", with_hint(error));
+            // The client's text for these errors can only guess at the cause.
+            let cause = self.diagnosis().filter(|_| matches!(error, Error::NoLeader | Error::TimedOut));
+            log::warn!("the cluster is unavailable: {}", cause.unwrap_or_else(|| with_hint(error)));
             self.failing_since = Some(now);
         }
     }

@@ -259,8 +259,8 @@ impl Handler {
             (Self::Status, ResponseBody::Status(status)) => {
                 members::status_response(cluster, status.leader, revision, index).into()
             }
-            (Self::ListAlarms, ResponseBody::History(_, quota, _)) => {
-                AlarmResponse { alarms: members::alarms(header.as_ref(), &quota), header }.into()
+            (Self::ListAlarms, ResponseBody::History(..)) => {
+                AlarmResponse { alarms: members::alarms(cluster), header }.into()
             }
             (Self::Disarm, ResponseBody::History(..)) => AlarmResponse { header, alarms: Vec::new() }.into(),
             (Self::Defragment, ResponseBody::History(..)) => DefragmentResponse {}.into(),

@@ -1,12 +1,12 @@
 //! Translates the results of the Cluster and Maintenance services.
 
 use kvstore_client::{LogIndex, NodeId, Revision};
-use kvstore_core::wire::client::{MemberList, NodeStatus, QuotaStatus};
+use kvstore_core::wire::client::{MemberList, NodeStatus};
 use kvstore_core::wire::entry::MemberRole;
 
 use super::cluster::Cluster;
 use super::convert::signed;
-use crate::api::{API_VERSION, AlarmMember, AlarmType, Member, ResponseHeader, Status, StatusResponse};
+use crate::api::{API_VERSION, AlarmMember, AlarmType, Member, Status, StatusResponse};
 
 /// Translates the leader's list of the members. Each gets the URLs of all gateways, because clients replace
 /// their endpoints with the members' client URLs.
@@ -42,12 +42,12 @@ pub(super) fn is_voter(list: &MemberList, id: NodeId) -> bool {
     list.members.iter().any(|member| member.record.id == id && member.record.role == MemberRole::Voter)
 }
 
-/// Returns the active alarms. They belong to the member that the gateway claims to be in `header`.
-pub(super) fn alarms(header: Option<&ResponseHeader>, quota: &QuotaStatus) -> Vec<AlarmMember> {
-    let member_id = header.map_or(0, |header| header.member_id);
-    Vec::from_iter(
-        (!quota.alarm.is_empty()).then_some(AlarmMember { member_id, alarm: AlarmType::NoSpace as i32 }),
-    )
+/// Returns the active alarms. `NOSPACE` belongs to the member that the gateway claims to be.
+pub(super) fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
+    let alarm = |member: NodeId, kind: AlarmType| AlarmMember { member_id: member.0, alarm: kind as i32 };
+    let no_space = (!cluster.quota().alarm.is_empty()).then(|| alarm(cluster.member(), AlarmType::NoSpace));
+    let corrupt = cluster.corrupt_members().into_iter().map(|member| alarm(member, AlarmType::Corrupt));
+    no_space.into_iter().chain(corrupt).collect()
 }
 
 /// Returns the status of the gateway, given the state of the node that was asked.
@@ -61,8 +61,11 @@ pub(super) fn status_response(
     // The history is left out: it fills what the live data leaves of the quota, so the store would always look full.
     let db_size = signed(cluster.quota().live_bytes).max(1);
     let no_leader = leader.is_none().then(|| Status::NO_LEADER.message.into_owned());
-    let alarms = alarms(header.as_ref(), cluster.quota());
-    let alarms = alarms.iter().map(|alarm| format!("memberID:{} alarm:NOSPACE ", alarm.member_id));
+    // A slow member is not listed, because tools take any error here to mean that the endpoint is unhealthy.
+    let alarms = alarms(cluster).into_iter().map(|AlarmMember { member_id, alarm }| {
+        let name = if alarm == AlarmType::Corrupt as i32 { "CORRUPT" } else { "NOSPACE" };
+        format!("memberID:{member_id} alarm:{name} ")
+    });
     StatusResponse {
         raft_term: header.as_ref().map_or(0, |header| header.raft_term),
         header,

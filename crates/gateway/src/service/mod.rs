@@ -221,7 +221,7 @@ impl Service {
             self.snapshots.expire(&mut Turn { now, cluster: &mut self.cluster, out });
             self.next_expiry = now + EXPIRY_INTERVAL;
         }
-        self.cluster.start_probe(now);
+        self.cluster.start_probes(now);
         if self.cluster.is_identified() {
             self.keep_alives.start_queued(now, &mut self.cluster);
             self.unary.start_queued(now, &mut self.cluster, &mut self.locks.intercept(now, out));
@@ -261,9 +261,7 @@ impl Service {
                 self.unary.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
             } else if let Some(call) = self.snapshots.owner(id) {
                 self.snapshots.on_finished(call, result, &mut Turn { now, cluster: &mut self.cluster, out });
-            } else if let Some(probe) = self.cluster.probe(id) {
-                self.cluster.on_probed(now, probe, &result);
-            } else {
+            } else if !self.cluster.finish_probe(now, id, &result) {
                 self.keep_alives.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
             }
         }
@@ -315,6 +313,11 @@ impl Service {
     /// service makes such a request itself several times per second.
     pub fn is_ready(&self, now: Instant) -> bool {
         self.cluster.is_ready(now) && !self.is_shutting_down
+    }
+
+    /// Returns whether a member has the `CORRUPT` alarm. It does not affect readiness, because the others may serve.
+    pub fn has_corrupt_member(&self) -> bool {
+        !self.cluster.corrupt_members().is_empty()
     }
 
     /// Returns the header for a response that needs no request to the nodes.

@@ -28,13 +28,16 @@ use crate::arguments::{
 };
 use crate::backup::{self, Target, retention};
 use crate::output::Output;
-use crate::status::ClusterStatus;
+use crate::status::{ClusterStatus, warning_lines};
 use crate::{Failure, bench, goal, members, view};
 
 /// The exit status for a negative result, such as a missing key or a mismatch.
 const NO: u8 = 1;
 const DONE: u8 = 0;
 const NOT_DONE: u8 = 4;
+
+/// The longest time for which a command that has timed out asks the nodes for their warnings.
+const MAX_DIAGNOSIS_TIME: Duration = Duration::from_millis(500);
 
 /// Runs the command in `arguments`, and returns its exit status.
 pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
@@ -60,7 +63,16 @@ pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Fail
             print_error(format_args!("kv_client: {}; still trying", with_hint(error)));
         });
     }
-    Runner { arguments, client, output }.run()
+    let mut runner = Runner { arguments, client, output };
+    let result = runner.run();
+    if let Err(Failure::Client(error) | Failure::Preparation { error, .. }) = &result
+        && matches!(error, Error::NoLeader | Error::TimedOut | Error::Unknown { .. })
+    {
+        // A slow member looks like a stopped one from here. Only the nodes know the difference.
+        runner.client.set_timeout((arguments.options().timeout / 10).min(MAX_DIAGNOSIS_TIME));
+        warning_lines(&runner.client.cluster_status().unwrap_or_default()).iter().for_each(print_error);
+    }
+    result
 }
 
 /// Everything a command needs: its arguments, the client, and the output.
