@@ -403,6 +403,14 @@ impl StateMachine {
         self.sessions.resources(self.quota_bytes()).into_iter().chain([self.leases.resource()]).collect()
     }
 
+    /// Returns a hash of all pairs as they were at `revision`, where 0 means now. Adds the work to `work_bytes`.
+    ///
+    /// # Errors
+    /// If the revision is compacted or in the future.
+    pub fn hash_at(&self, revision: Revision, work_bytes: &mut u64) -> Result<u64, StoreError> {
+        Ok(Hash64::new(STATE_DOMAIN).number(self.keyspace.digest_at(revision, work_bytes)?).finish())
+    }
+
     /// Returns the cluster time at which the leader should next propose an `ExpireSessions` entry. That
     /// time may be in the past.
     ///

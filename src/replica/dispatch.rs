@@ -124,6 +124,7 @@ impl<D: Disk> Replica<D> {
             R::Status => ResponseBody::Status(Box::new(self.status())),
             R::Warnings => ResponseBody::Warnings(self.warnings(now)),
             R::History => self.history_response(),
+            R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),
             R::ChangeMembers { seen, change } => {
                 let index =
@@ -462,6 +463,11 @@ impl<D: Disk> Replica<D> {
             self.retention.hold_for_page(now, kv::oldest_read(txn, self.state.revision()));
         }
         Ok(body)
+    }
+
+    fn hash_response(&self, revision: Revision, work_bytes: &mut u64) -> Result<ResponseBody, RequestError> {
+        let hash = self.state.hash_at(revision, work_bytes).map_err(RequestError::Store)?;
+        Ok(ResponseBody::Hash { hash, compacted: self.state.changes().compacted() })
     }
 
     fn history_response(&self) -> ResponseBody {

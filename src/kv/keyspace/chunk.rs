@@ -13,7 +13,7 @@ use crate::kv::store::{KeyValues, Leaf, Pair, shrink};
 /// make inserting into the index slow.
 const MAX_CHANGES: usize = 4096;
 /// A chunk is also full at this size without its shared values. An append copies that much if a clone shares the chunk.
-const MAX_PACKED_BYTES: usize = 512 << 10;
+pub(super) const MAX_PACKED_BYTES: usize = 512 << 10;
 /// A chunk is also full at this size as stored. A compaction frees only whole chunks.
 const MAX_BYTES: u64 = 8 << 20;
 
@@ -54,6 +54,8 @@ pub(super) struct Mark {
 #[derive(Clone)]
 pub(super) struct Chunk {
     pub(super) first: Position,
+    /// What the changes have added to the store's digest, as a wrapping sum.
+    pub(super) digest_change: u64,
     pairs: KeyValues,
     /// Each change is identified by the position of its first pair in `pairs`.
     changes: Vec<(u16, Kind)>,
@@ -120,8 +122,8 @@ impl std::fmt::Debug for Change<'_> {
 impl Chunk {
     /// Creates a chunk whose first change must be pushed next.
     pub(super) fn new(first: Position) -> Self {
-        let (changes, marks) = (Vec::new(), Vec::new());
-        Self { first, pairs: KeyValues::default(), changes, by_key: Default::default(), marks }
+        let (pairs, changes, marks) = (KeyValues::default(), Vec::new(), Vec::new());
+        Self { first, digest_change: 0, pairs, changes, by_key: Default::default(), marks }
     }
 
     /// Returns whether the chunk does not take the change at `next`, given the sums of the whole history.
@@ -205,6 +207,16 @@ impl<'a> Tail<'a> {
             let (at, kind) = changes[change];
             Change { mark: &marks[mark], pairs, at: at.into(), kind }
         })
+    }
+
+    /// Returns what the changes have added to the store's digest.
+    pub(super) fn digest_change(self) -> u64 {
+        if self.change == 0 {
+            return self.chunk.digest_change;
+        }
+        let hash = |pair: Option<Pair<'_>>| pair.map_or(0, |pair| pair.hashed().hash);
+        let added = self.changes().map(|change| hash(change.pair()).wrapping_sub(hash(change.previous())));
+        added.fold(0, u64::wrapping_add)
     }
 
     /// Returns the number of steps in a search of the index.

@@ -299,6 +299,7 @@ impl History {
         let sizes = previous.into_iter().chain(new.map(Pair::unshared_part)).map(|pair| pair.stored_bytes());
         self.appended.bytes += sizes.sum::<u64>() + if nth == 0 { MARK_BYTES } else { 0 };
         let [previous, new] = pairs.map(|pair| pair.map_or(0, |hashed| hashed.hash));
+        chunk.digest_change = chunk.digest_change.wrapping_add(new).wrapping_sub(previous);
         let numbers = [revision.0, u64::from(nth), timestamp.0, previous, new];
         let hash = numbers.into_iter().fold(Hash64::new(CHANGE_DOMAIN), Hash64::number).finish();
         self.appended.digest = before.digest.wrapping_add(hash);

@@ -89,6 +89,16 @@ impl Keyspace {
         self.view(revision, self.history.oldest())
     }
 
+    /// Returns the digest that the store had at `revision`, where 0 means now. The digest is a sum, so it is enough
+    /// to subtract what later changes added. That reads the pairs of at most one chunk, which it adds to `work_bytes`.
+    pub(super) fn digest_at(&self, revision: Revision, work_bytes: &mut u64) -> Result<u64, StoreError> {
+        let revision = if revision == Revision(0) { self.revision() } else { revision };
+        self.at(revision)?;
+        *work_bytes += chunk::MAX_PACKED_BYTES as u64;
+        let later = self.history.tails((revision.next(), 0));
+        Ok(later.map(chunk::Tail::digest_change).fold(self.store.digest(), u64::wrapping_sub))
+    }
+
     fn view(&self, revision: Revision, readable: Revision) -> Result<View<'_>, StoreError> {
         let current = self.revision();
         let revision = if revision == Revision(0) { current } else { revision };

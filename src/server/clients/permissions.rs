@@ -212,6 +212,8 @@ mod tests {
         let id = LeaseId(7);
         vec![
             (0, RequestBody::History),
+            (0, RequestBody::Warnings),
+            (4, RequestBody::Hash { revision: Revision(0), stale: false }),
             (0, RequestBody::WatchCredit { watch: 1, bytes: 1 }),
             (0, RequestBody::CancelWatch { watch: 1 }),
             (0, RequestBody::WatchProgress),

@@ -87,6 +87,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         | RequestBody::RecordBackup
         | RequestBody::Members
         | RequestBody::History
+        | RequestBody::Hash { .. }
         | RequestBody::RenewLease { .. }
         | RequestBody::LeaseInfo { .. }
         | RequestBody::ListLeases => Ok(()),

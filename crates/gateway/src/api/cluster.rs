@@ -151,6 +151,42 @@ messages! {
         pub alarms: Vec<AlarmMember>,
     }
 
+    /// Requests a hash of a member's current data.
+    pub struct HashRequest {}
+
+    /// Requests a hash of a member's pairs at one revision.
+    pub struct HashKvRequest {
+        /// The revision, or 0 for the current one.
+        #[prost(int64, tag = 1)]
+        pub revision: i64,
+    }
+
+    /// The hash of a member's current data.
+    pub struct HashResponse {
+        /// The state of the member that computed the hash.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+        /// The hash.
+        #[prost(uint32, tag = 2)]
+        pub hash: u32,
+    }
+
+    /// The hash of a member's pairs at one revision.
+    pub struct HashKvResponse {
+        /// The state of the member that computed the hash.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+        /// The hash.
+        #[prost(uint32, tag = 2)]
+        pub hash: u32,
+        /// The revision of the last compaction, or -1 if there was none.
+        #[prost(int64, tag = 3)]
+        pub compact_revision: i64,
+        /// The revision that was hashed.
+        #[prost(int64, tag = 4)]
+        pub hash_revision: i64,
+    }
+
     /// Transfers leadership.
     pub struct MoveLeaderRequest {
         /// The id of the new leader.

@@ -85,6 +85,7 @@ pub(super) trait Field: Sized {
 pub(super) trait Plain: Serialize + DeserializeOwned {}
 
 impl Plain for bool {}
+impl Plain for u32 {}
 impl Plain for String {}
 impl<T: Plain> Plain for Box<T> {}
 

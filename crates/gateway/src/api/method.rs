@@ -168,6 +168,8 @@ methods! {
     Defragment(DefragmentRequest) -> DefragmentResponse, "etcdserverpb.Maintenance/Defragment",
         ["maintenance/defragment"];
     Snapshot(SnapshotRequest) -> SnapshotResponse, "etcdserverpb.Maintenance/Snapshot", ["maintenance/snapshot"];
+    Hash(HashRequest) -> HashResponse, "etcdserverpb.Maintenance/Hash", ["maintenance/hash"];
+    HashKv(HashKvRequest) -> HashKvResponse, "etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"];
 }
 
 impl Method {

@@ -23,11 +23,6 @@ const UNSERVED: &[Unserved] = &[
         hint: "change the members with `kv_client member`",
     },
     Unserved {
-        grpc: &["/etcdserverpb.Maintenance/Hash"],
-        json: &["maintenance/hash"],
-        hint: "verify a backup or a data directory with `kvstore inspect`",
-    },
-    Unserved {
         grpc: &["/etcdserverpb.Maintenance/Downgrade"],
         json: &["maintenance/downgrade"],
         hint: "see docs/operating/operations.md for how to change the version of the nodes",

@@ -49,6 +49,8 @@ pub(super) enum Handler {
     },
     Status,
     ListAlarms,
+    /// `HashKV` with its revision, or `Hash`, which has none.
+    Hash(Option<Revision>),
     /// An alarm ends by itself, so there is nothing to disarm. The call makes a read, so that it fails if the cluster
     /// is unavailable.
     Disarm,
@@ -116,6 +118,8 @@ impl Handler {
             Request::LeaseLeases(_) => Self::LeaseLeases,
             Request::MemberList(request) => Self::MemberList { is_serializable: !request.linearizable },
             Request::Status(_) => Self::Status,
+            Request::Hash(_) => Self::Hash(None),
+            Request::HashKv(request) => Self::Hash(Some(Revision(convert::unsigned(request.revision)))),
             Request::Alarm(request) => match AlarmAction::from_number(request.action) {
                 Some(AlarmAction::Get) => Self::ListAlarms,
                 Some(AlarmAction::Deactivate) => Self::Disarm,
@@ -141,6 +145,7 @@ impl Handler {
             Self::MemberList { .. } | Self::Status if stale => RequestBody::Status,
             Self::MemberList { .. } | Self::Status | Self::CheckTransferee(_) => RequestBody::Members,
             Self::ListAlarms | Self::Disarm | Self::Defragment => RequestBody::History,
+            Self::Hash(revision) => RequestBody::Hash { revision: revision.unwrap_or(Revision(0)), stale },
             &Self::Transfer(to) => RequestBody::Transfer { to },
         })
     }
@@ -149,7 +154,7 @@ impl Handler {
     pub(super) fn is_serializable(&self) -> bool {
         match self {
             Self::Read { is_serializable, .. } | Self::MemberList { is_serializable } => *is_serializable,
-            Self::Status => true,
+            Self::Status | Self::Hash(_) => true,
             _ => false,
         }
     }
@@ -261,6 +266,9 @@ impl Handler {
             }
             (Self::ListAlarms, ResponseBody::History(..)) => {
                 AlarmResponse { alarms: members::alarms(cluster), header }.into()
+            }
+            (Self::Hash(requested), ResponseBody::Hash { hash, compacted }) => {
+                members::hash_response(header, node, *requested, hash, compacted)
             }
             (Self::Disarm, ResponseBody::History(..)) => AlarmResponse { header, alarms: Vec::new() }.into(),
             (Self::Defragment, ResponseBody::History(..)) => DefragmentResponse {}.into(),

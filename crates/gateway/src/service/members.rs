@@ -6,7 +6,10 @@ use kvstore_core::wire::entry::MemberRole;
 
 use super::cluster::Cluster;
 use super::convert::signed;
-use crate::api::{API_VERSION, AlarmMember, AlarmType, Member, Status, StatusResponse};
+use crate::api::{
+    API_VERSION, AlarmMember, AlarmType, HashKvResponse, HashResponse, Member, Response, ResponseHeader,
+    Status, StatusResponse,
+};
 
 /// Translates the leader's list of the members. Each gets the URLs of all gateways, because clients replace
 /// their endpoints with the members' client URLs.
@@ -79,4 +82,23 @@ pub(super) fn status_response(
         is_learner: false,
         db_size_quota: signed(cluster.quota().quota_bytes),
     }
+}
+
+/// Returns the response to `HashKV` for the `requested` revision, or to `Hash` if there is none. Unlike other
+/// responses, its header names the `node` that served it.
+pub(super) fn hash_response(
+    header: Option<ResponseHeader>,
+    node: NodeId,
+    requested: Option<Revision>,
+    hash: u64,
+    compacted: Revision,
+) -> Response {
+    let (header, hash) = (ResponseHeader { member_id: node.0, ..header.unwrap_or_default() }, hash as u32);
+    let hash_revision = match requested {
+        None => return HashResponse { header: Some(header), hash }.into(),
+        Some(Revision(0)) => header.revision,
+        Some(revision) => signed(revision.0),
+    };
+    let compact_revision = if compacted == Revision(0) { -1 } else { signed(compacted.0) };
+    HashKvResponse { header: Some(header), hash, compact_revision, hash_revision }.into()
 }

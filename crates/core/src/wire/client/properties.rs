@@ -134,6 +134,8 @@ impl RequestBody {
             R::ChangeMembers { .. }                   => (Leader, Now,   &[Changes],          Admin),
             R::Transfer { .. }                        => (Leader, Now,   &[Changes],          Admin),
             R::ListSessions                           => (Any,    Read,  &[],                 Admin),
+            R::Hash { stale: false, .. }              => (Given,  Read,  &[Keys],             Admin),
+            R::Hash { stale: true, .. }               => (Given,  Stale, &[Keys],             Admin),
             R::Snapshot                               => (Given,  Now,   &[Slow],             Admin),
             // A download begins with a linearizable read, so that it contains every acknowledged write.
             R::Backup { snapshot: None, .. }          => (Any,    Read,  &[Keys, Slow],       Admin),
@@ -167,6 +169,7 @@ impl RequestBody {
             Self::Status => matches!(response, Status(_)),
             Self::Warnings => matches!(response, Warnings(_)),
             Self::History => matches!(response, History(..)),
+            Self::Hash { .. } => matches!(response, Hash { .. }),
             Self::Members => matches!(response, Members(_)),
             Self::ChangeMembers { .. } => matches!(response, MembersChanged(_)),
             Self::Transfer { .. } => matches!(response, Transferred),

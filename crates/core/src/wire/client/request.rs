@@ -115,6 +115,13 @@ pub enum RequestBody {
     },
     /// Requests the size, limit and oldest revision of the history.
     History,
+    /// Requests a hash of the receiving node's key-value pairs. The read is linearizable unless `stale` is set.
+    Hash {
+        /// The revision whose pairs are hashed, or 0 for the current one.
+        revision: Revision,
+        /// Whether to respond immediately from the node's local state, which may be out of date.
+        stale: bool,
+    },
     /// Restarts a lease's TTL. Only the leader accepts it. It needs no session, because repeating it is
     /// harmless.
     RenewLease {
@@ -241,6 +248,7 @@ impl RequestBody {
             | RequestBody::Members
             | RequestBody::ChangeMembers { .. }
             | RequestBody::History
+            | RequestBody::Hash { .. }
             | RequestBody::RenewLease { .. }
             | RequestBody::ListLeases
             | RequestBody::WatchCredit { .. }
@@ -287,6 +295,7 @@ layout! {
         26 => Export(step),
         27 => RecordBackup,
         28 => Warnings,
+        29 => Hash { revision, stale },
     }
 }
 

@@ -97,6 +97,13 @@ pub enum ResponseBody {
     Outline(TxnResult),
     /// The state of the history, of the quota that it shares with the live data, and of the following of another store.
     History(HistoryInfo, QuotaStatus, Option<Box<Following>>),
+    /// The hash of the responding node's key-value pairs.
+    Hash {
+        /// A hash of the keys, values and metadata at the requested revision. It is not cryptographic.
+        hash: u64,
+        /// The revision of the last compaction, or 0 if there was none.
+        compacted: Revision,
+    },
     /// The renewal is committed.
     LeaseRenewed {
         /// The lease's TTL. The lease lives at least this long after the request was sent.
@@ -303,6 +310,7 @@ layout! {
         24 => ExportEnded,
         25 => BackupRecorded,
         26 => Warnings(warnings),
+        27 => Hash { hash, compacted },
     }
 }
 

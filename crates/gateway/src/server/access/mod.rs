@@ -67,6 +67,8 @@ fn needs_admin(method: Method) -> bool {
         method,
         Method::Snapshot
             | Method::Defragment
+            | Method::Hash
+            | Method::HashKv
             | Method::MoveLeader
             | Method::AuthDisable
             | Method::UserList
