@@ -15,6 +15,17 @@ scrape_configs:
         regex: kvstore_log_sync_duration_seconds_(.+)
         target_label: __name__
         replacement: etcd_disk_wal_fsync_duration_seconds_$1
+      - source_labels: [__name__]
+        regex: kvstore_peer_(.+)
+        target_label: __name__
+        replacement: etcd_network_peer_$1
+      - source_labels: [member]
+        target_label: To
+      # etcd's dashboard shows one job at a time, so these series join the gateways' job.
+      - source_labels: [__name__]
+        regex: etcd_.+
+        target_label: job
+        replacement: etcd
       # The job `kvstore` collects the rest, and a second series would trigger kvstore's alerts twice.
       - source_labels: [__name__]
         regex: etcd_.+|process_.+

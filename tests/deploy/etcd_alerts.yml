@@ -21,6 +21,16 @@ groups:
         expr: increase(etcd_server_leader_changes_seen_total{job=~".*etcd.*"}[5m]) > 1000
       - alert: EtcdSlowFsync
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 60
+      - alert: EtcdSlowPeers
+        expr: histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job="etcd", To!=""}[5m])) > 60
+      - alert: EtcdPeerTrafficIn
+        expr: rate(etcd_network_peer_received_bytes_total{job="etcd"}[5m]) > 1000000000000
+      - alert: EtcdPeerTrafficOut
+        expr: rate(etcd_network_peer_sent_bytes_total{job="etcd"}[5m]) > 1000000000000
+      - alert: EtcdClientTrafficIn
+        expr: rate(etcd_network_client_grpc_received_bytes_total{job="etcd"}[5m]) > 1000000000000
+      - alert: EtcdClientTrafficOut
+        expr: rate(etcd_network_client_grpc_sent_bytes_total{job="etcd"}[5m]) > 1000000000000
       - alert: EtcdQuotaLowSpace
         expr: etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"} / etcd_server_quota_backend_bytes{job=~".*etcd.*"} > 0.95
       - alert: EtcdOutOfDescriptors

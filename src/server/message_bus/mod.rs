@@ -42,7 +42,7 @@ use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES};
 pub use super::inbound::Inbound;
 use super::inbound::Inbox;
 use super::metrics::{
-    ElectionSteps, HandshakeCounts, HandshakeEnd, NetworkMetrics, RequestCounts, RoundTrips,
+    ElectionSteps, HandshakeCounts, HandshakeEnd, NetworkMetrics, PeerTraffic, RequestCounts,
 };
 use super::peers::{Links, MembershipView, Peers};
 use crate::replica::{ClientConnection, Transport, resource_usage};
@@ -687,8 +687,8 @@ impl<S: Socket> NetworkMetrics for MessageBus<S> {
         self.connections.handshake_counts()
     }
 
-    fn round_trips(&self) -> &RoundTrips {
-        self.links.round_trips()
+    fn peer_traffic(&self) -> &PeerTraffic {
+        self.links.peer_traffic()
     }
 
     fn steps(&self) -> &ElectionSteps {

@@ -9,5 +9,5 @@ mod traffic;
 mod view;
 
 pub(super) use self::election_steps::{Direction, ElectionSteps, StepKind};
-pub(super) use self::traffic::{HandshakeCounts, HandshakeEnd, RequestCounts, RoundTrips};
+pub(super) use self::traffic::{HandshakeCounts, HandshakeEnd, PeerTraffic, RequestCounts};
 pub(super) use self::view::{NetworkMetrics, NodeRef, is_joining};

@@ -123,11 +123,24 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     for member in &others {
         out.sample_of("member", member.id, u8::from(node.network.hears(*member)));
     }
+    let traffic = node.network.peer_traffic();
+    out.counter("peer_sent_bytes_total", "Size of the messages to other nodes.", traffic.sent_bytes);
+    out.counter(
+        "peer_received_bytes_total",
+        "Size of the messages from other nodes.",
+        traffic.received_bytes,
+    );
+    out.family("histogram", "peer_round_trip_time_seconds", "Heartbeat round trips while this node led.");
+    for member in &others {
+        if let Some(samples) = traffic.round_trips(member.id) {
+            out.histogram(&format!("member=\"{}\"", member.id), samples);
+        }
+    }
     let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
     let help = "Smoothed heartbeat round-trip time to the member, reported by the leader.";
     out.family("gauge", "round_trip_seconds", help);
     for (member, _) in &acknowledged {
-        if let Some(took) = node.network.round_trips().get(member.id) {
+        if let Some(took) = traffic.round_trip(member.id) {
             out.sample_of("member", member.id, took.as_secs_f64());
         }
     }

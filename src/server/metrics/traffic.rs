@@ -1,4 +1,4 @@
-//! Metrics about network traffic: client requests, TLS handshakes and heartbeat round trips.
+//! Metrics about network traffic: client requests, TLS handshakes, and the bytes and round trips between nodes.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +9,7 @@ use kvstore_core::wire::client::properties::{Effect, Subject};
 use kvstore_core::wire::client::{
     Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, Write,
 };
+use kvstore_support::histogram::Histogram;
 
 /// The values of the `kind` label on requests.
 const KINDS: [&str; 7] = ["write", "get", "scan", "txn", "lease", "watch", "other"];
@@ -106,9 +107,13 @@ impl HandshakeCounts {
     }
 }
 
-/// The heartbeat round-trip time to each follower.
+/// The bytes exchanged with other nodes, and the heartbeat round-trip time to each follower.
 #[derive(Debug, Default)]
-pub(crate) struct RoundTrips {
+pub(crate) struct PeerTraffic {
+    /// The size of all messages that were queued for other nodes, without frame headers and TLS.
+    pub(crate) sent_bytes: u64,
+    /// The same for the messages that were received.
+    pub(crate) received_bytes: u64,
     by_member: BTreeMap<NodeId, RoundTrip>,
 }
 
@@ -120,9 +125,10 @@ struct RoundTrip {
     asked: Option<(u64, Instant)>,
     /// The round-trip time, smoothed as in TCP: each new sample has a weight of 1/8.
     took: Option<Duration>,
+    samples: Histogram,
 }
 
-impl RoundTrips {
+impl PeerTraffic {
     /// Starts timing a heartbeat sent to follower `to`, unless an earlier one is still being timed.
     pub(crate) fn on_heartbeat(&mut self, now: Instant, to: NodeId, heartbeat: &Heartbeat) {
         let trip = self.by_member.entry(to).or_default();
@@ -137,13 +143,19 @@ impl RoundTrips {
         let Some(trip) = self.by_member.get_mut(&from) else { return };
         if let Some((_, then)) = trip.asked.take_if(|(round, _)| response.round >= *round) {
             let took = now.since(then);
+            trip.samples.record(took, 1);
             trip.took = Some(trip.took.map_or(took, |before| (before * 7 + took) / 8));
         }
     }
 
     /// Returns the smoothed round-trip time to `member`, or `None` if it has not been measured.
-    pub(crate) fn get(&self, member: NodeId) -> Option<Duration> {
+    pub(crate) fn round_trip(&self, member: NodeId) -> Option<Duration> {
         self.by_member.get(&member)?.took
+    }
+
+    /// Returns all measured round trips to `member`, or `None` if this node has never sent it a heartbeat.
+    pub(crate) fn round_trips(&self, member: NodeId) -> Option<&Histogram> {
+        Some(&self.by_member.get(&member)?.samples)
     }
 }
 
@@ -155,20 +167,22 @@ mod tests {
 
     #[test]
     fn round_trip_times_one_heartbeat_round_at_a_time() {
-        let mut trips = RoundTrips::default();
+        let mut trips = PeerTraffic::default();
         let (member, at) = (NodeId(2), Instant::from_millis);
         let beat = |round| Heartbeat { term: Term(1), commit: LogIndex(1), round };
         let response = |round| HeartbeatResponse { term: Term(1), round };
         trips.on_heartbeat(at(0), member, &beat(5));
         trips.on_heartbeat(at(1), member, &beat(6));
         trips.on_heartbeat_answered(at(2), member, &response(4));
-        assert_eq!(trips.get(member), None);
+        assert_eq!(trips.round_trip(member), None);
         trips.on_heartbeat_answered(at(8), member, &response(6));
-        assert_eq!(trips.get(member), Some(Duration::from_millis(8)));
+        assert_eq!(trips.round_trip(member), Some(Duration::from_millis(8)));
         trips.on_heartbeat_answered(at(9), member, &response(6));
         trips.on_heartbeat(at(10), member, &beat(7));
         trips.on_heartbeat(at(2_000), member, &beat(8));
         trips.on_heartbeat_answered(at(2_016), member, &response(8));
-        assert_eq!(trips.get(member), Some(Duration::from_millis(9)), "round 7 was lost");
+        assert_eq!(trips.round_trip(member), Some(Duration::from_millis(9)), "round 7 was lost");
+        let samples = trips.round_trips(member).unwrap();
+        assert_eq!((samples.count(), samples.sum()), (2, Duration::from_millis(24)));
     }
 }

@@ -6,7 +6,7 @@ use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
 use kvstore_storage::Disk;
 use kvstore_support::histogram::Histogram;
 
-use super::{ElectionSteps, HandshakeCounts, RequestCounts, RoundTrips};
+use super::{ElectionSteps, HandshakeCounts, PeerTraffic, RequestCounts};
 use crate::replica::{Replica, Transport};
 
 /// The network measurements that the message bus provides. The bus depends on this module, so using it
@@ -19,7 +19,7 @@ pub(crate) trait NetworkMetrics: Transport {
     fn hears(&self, member: Member) -> bool;
     fn request_counts(&self) -> &RequestCounts;
     fn handshake_counts(&self) -> &HandshakeCounts;
-    fn round_trips(&self) -> &RoundTrips;
+    fn peer_traffic(&self) -> &PeerTraffic;
     fn steps(&self) -> &ElectionSteps;
 }
 

@@ -26,7 +26,7 @@ use crate::server::conn::{
     malformed,
 };
 use crate::server::inbound::{Inbound, Inbox};
-use crate::server::metrics::{Direction, ElectionSteps, RoundTrips, StepKind};
+use crate::server::metrics::{Direction, ElectionSteps, PeerTraffic, StepKind};
 
 /// The minimum time without input before a member counts as unresponsive, however short the heartbeat
 /// interval is.
@@ -53,7 +53,7 @@ pub(crate) struct Links {
     /// When this node last logged why it has no cluster yet.
     bootstrap_logged_at: Instant,
     plain_fallback: PlainFallback,
-    round_trips: RoundTrips,
+    peer_traffic: PeerTraffic,
 }
 
 impl Links {
@@ -68,7 +68,7 @@ impl Links {
             has_bootstrap_timer: false,
             bootstrap_logged_at: now,
             plain_fallback: PlainFallback::new(connections.encryption().takes_plain()),
-            round_trips: RoundTrips::default(),
+            peer_traffic: PeerTraffic::default(),
         };
         links.drive_bootstrap(connections);
         links.peers.start(now);
@@ -91,8 +91,8 @@ impl Links {
         self.drive_bootstrap(connections);
     }
 
-    pub(crate) fn round_trips(&self) -> &RoundTrips {
-        &self.round_trips
+    pub(crate) fn peer_traffic(&self) -> &PeerTraffic {
+        &self.peer_traffic
     }
 
     /// Describes what this node is waiting for before it can join or bootstrap a cluster.
@@ -418,6 +418,7 @@ impl Links {
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Reject> {
+        self.peer_traffic.received_bytes += payload.len() as u64;
         let decoded = PeerMessage::decode(payload);
         if let Some(hint) = upgrade_hint(&decoded) {
             // The message contains a log entry that this binary cannot read. If a current member sent it,
@@ -433,7 +434,7 @@ impl Links {
         let Some(from) = self.peers.node_behind(id) else { return Ok(()) };
         steps.on_message(connections.now(), Direction::In, from.id, &message);
         if let PeerMessage::Raft(Message::HeartbeatResponse(response)) = &message {
-            self.round_trips.on_heartbeat_answered(connections.now(), from.id, response);
+            self.peer_traffic.on_heartbeat_answered(connections.now(), from.id, response);
         }
         inbox.push_back(Inbound::Message(from, message));
         Ok(())
@@ -450,14 +451,18 @@ impl Links {
         let Some(id) = self.peers.link(to) else { return };
         steps.on_message(connections.now(), Direction::Out, to.id, message);
         if let PeerMessage::Raft(Message::Heartbeat(heartbeat)) = message {
-            self.round_trips.on_heartbeat(connections.now(), to.id, heartbeat);
+            self.peer_traffic.on_heartbeat(connections.now(), to.id, heartbeat);
         }
         if matches!(message, PeerMessage::Raft(Message::Heartbeat(_) | Message::HeartbeatResponse(_)))
             && let Some(link) = connections.get_mut(id)
         {
             link.expect_input_every(self.idle_timeout());
         }
-        connections.queue(id, FrameKind::Message, |out| message.encode(out));
+        connections.queue(id, FrameKind::Message, |out| {
+            let start = out.len();
+            message.encode(out);
+            self.peer_traffic.sent_bytes += (out.len() - start) as u64;
+        });
     }
 
     /// Returns whether `node` is connected and has sent input recently. An open connection alone proves

@@ -11,6 +11,7 @@ use kvstore_net::tls::Tls;
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 
 use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
+use super::metrics::Traffic;
 use super::protocol::{self, Protocol, Shared};
 use super::tls::{Certified, ListenerTls};
 
@@ -48,6 +49,8 @@ pub(super) struct Connection {
     /// Whether the caller has shown a certificate that was accepted.
     is_authenticated: bool,
     is_accepted: bool,
+    /// The traffic since the last call of `report_traffic`.
+    traffic: Traffic,
 }
 
 impl Connection {
@@ -67,6 +70,7 @@ impl Connection {
             reading: (now, 0),
             is_authenticated: false,
             is_accepted: false,
+            traffic: Traffic::default(),
         }
     }
 
@@ -77,6 +81,12 @@ impl Connection {
     /// Returns the caller's address, unless it has reset the connection.
     pub(super) fn address(&self) -> Option<IpAddr> {
         Some(self.stream.socket().peer_address()?.ip().to_canonical())
+    }
+
+    /// Adds the traffic since the last call to `total`.
+    pub(super) fn report_traffic(&mut self, total: &mut Traffic) {
+        total.received += std::mem::take(&mut self.traffic.received);
+        total.sent += std::mem::take(&mut self.traffic.sent);
     }
 
     pub(super) fn is_authenticated(&self) -> bool {
@@ -147,6 +157,7 @@ impl Connection {
             self.phase = Phase::Open(protocol);
         }
         let bytes = std::mem::take(&mut self.stream.input);
+        self.traffic.received += bytes.len() as u64;
         match &mut self.phase {
             Phase::Open(protocol) => protocol.receive(now, bytes),
             Phase::Closing { quiet_since: Some(since), .. } => *since = now,
@@ -181,6 +192,7 @@ impl Connection {
                 break;
             }
             written += output.len();
+            self.traffic.sent += output.len() as u64;
             self.stream.output().put(&output);
             self.stream.flush()?;
         }

@@ -15,7 +15,7 @@ use super::limits::{
     CONNECTION_UNSENT_BYTES, HANDSHAKE_STEPS_PER_TURN, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
     OVER_BUDGET_GRACE, READING_BYTES, READING_TIME, STALL_TIMEOUT,
 };
-use super::metrics::ConnectionMetrics;
+use super::metrics::{ConnectionMetrics, Traffic};
 use super::protocol::{Protocol, Shared};
 use super::tls::{self, ListenerTls, TrustChange};
 use crate::api::{Method, Response, Status};
@@ -90,6 +90,7 @@ pub(super) struct Connections {
     /// The calls of closed connections, which have not been reported to the service yet.
     cancelled: VecDeque<CallKey>,
     evicted: u64,
+    traffic: Traffic,
     log: RateLimitedLog,
     read_buffer: Vec<u8>,
 }
@@ -113,6 +114,7 @@ impl Connections {
             starved: BTreeSet::new(),
             cancelled: VecDeque::new(),
             evicted: 0,
+            traffic: Traffic::default(),
             log: RateLimitedLog::default(),
             read_buffer: vec![0; READ_BYTES],
         }
@@ -304,6 +306,10 @@ impl Connections {
             entry.is_scheduled = false;
             let mut cancelled = Vec::new();
             let result = entry.connection.write(now, &mut cancelled);
+            // Connections that only probe or scrape the gateway are not client traffic.
+            if entry.has_been_busy {
+                entry.connection.report_traffic(&mut self.traffic);
+            }
             self.cancel(id, cancelled);
             self.close_after_error(now, id, result);
             self.update(now, id);
@@ -496,7 +502,8 @@ impl Connections {
     }
 
     pub(super) fn metrics(&self) -> ConnectionMetrics {
-        ConnectionMetrics { open: self.entries.len(), held_bytes: self.held_bytes, evicted: self.evicted }
+        let Self { held_bytes, evicted, traffic, .. } = *self;
+        ConnectionMetrics { open: self.entries.len(), held_bytes, evicted, traffic }
     }
 }
 

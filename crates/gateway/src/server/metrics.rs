@@ -159,12 +159,20 @@ fn labels(method: Method) -> String {
     format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
 }
 
+/// The bytes exchanged with callers, including HTTP's framing but not that of TLS.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Traffic {
+    pub(super) received: u64,
+    pub(super) sent: u64,
+}
+
 /// The metrics of the connection table.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionMetrics {
     pub(super) open: usize,
     pub(super) held_bytes: usize,
     pub(super) evicted: u64,
+    pub(super) traffic: Traffic,
 }
 
 /// Returns the `/metrics` page. `certificates` has the label of each kind of certificate, and the Unix time at which
@@ -190,6 +198,9 @@ pub(super) fn render(
     out.gauge("etcd_server_has_leader", help, usize::from(service.has_leader));
     let help = "Connections closed to stay within a limit.";
     out.counter("kv_gateway_evicted_connections_total", help, connections.evicted);
+    let Traffic { received, sent } = connections.traffic;
+    out.counter("etcd_network_client_grpc_received_bytes_total", "Bytes received from callers.", received);
+    out.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to callers.", sent);
     let help = "Terms in which a leader has responded.";
     out.counter("etcd_server_leader_changes_seen_total", help, service.leader_changes);
     let help = "Writes that were not confirmed in time.";
