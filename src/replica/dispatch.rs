@@ -21,7 +21,7 @@ use kvstore_storage::Disk;
 use super::membership::is_joining;
 use super::requests::{Pacer, PendingRequest};
 use super::snapshots::FileId;
-use super::transport::{Header, Transport, Waiter, busy};
+use super::transport::{Header, Progress, Transport, Waiter, busy};
 use super::watches::NewWatch;
 use super::{Replica, leases};
 use crate::kv::{self, Recorded};
@@ -69,8 +69,8 @@ impl<D: Disk> Replica<D> {
         }
         match timing {
             Timing::Now => self.execute(now, waiter, pending, &mut 0)?,
-            Timing::Read => self.on_read(pending)?,
-            Timing::Stale => self.on_stale_read(pending)?,
+            Timing::Read => self.on_read(now, pending)?,
+            Timing::Stale => self.on_stale_read(now, pending)?,
             Timing::Clock => self.leases.push(pending),
         }
         Ok(())
@@ -219,15 +219,17 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Starts a linearizable read.
-    fn on_read(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
+    fn on_read(&mut self, now: Instant, mut pending: PendingRequest) -> Result<(), RequestError> {
         if is_joining(&self.raft) {
             return Err(self.not_leader());
         }
+        pending.trace.start(now, Progress::Waiting);
         self.requests.reads.push(self.with_estimate(pending))
     }
 
     /// Starts a read that needs no read index.
-    fn on_stale_read(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
+    fn on_stale_read(&mut self, now: Instant, mut pending: PendingRequest) -> Result<(), RequestError> {
+        pending.trace.start(now, Progress::Confirmed(now));
         self.requests.reads.push_stale(self.raft.log().applied(), self.with_estimate(pending))
     }
 
@@ -248,7 +250,7 @@ impl<D: Disk> Replica<D> {
     fn on_write(
         &mut self,
         now: Instant,
-        waiter: Waiter,
+        mut waiter: Waiter,
         write: Write,
         mut pending: PendingRequest,
         has_turn: bool,
@@ -256,18 +258,19 @@ impl<D: Disk> Replica<D> {
         kv::check_write(&write)?;
         if self.state.is_recorded(&write) {
             if let ClientId::Named(_) = write.client {
-                return self.on_read(pending);
+                return self.on_read(now, pending);
             }
             // Computing a transaction's results again can take long, so it counts towards the limit on reads.
             // Reads also wait for an entry in progress, which may be this write.
             if pending.is_scan() || self.state.is_busy() {
-                return self.on_stale_read(pending);
+                return self.on_stale_read(now, pending);
             }
             self.respond_with_recorded(now, &write, pending);
             return Ok(());
         }
         self.requests.check_write_limit(waiter.account)?;
         if let Some(index) = self.requests.writes.find_in_flight(self.raft.log(), &write) {
+            waiter.trace.start(now, Progress::Proposed(index));
             self.requests.wait_for_entry(waiter, index, self.raft.log());
             return Ok(());
         }
@@ -282,6 +285,7 @@ impl<D: Disk> Replica<D> {
         let new_keys = if let Operation::Txn(txn) = &write.operation { txn.item_count() as u64 } else { 0 };
         let command = Command::write_from(waiter.account, pending.identities(), write);
         let timestamp = self.clock.read(now, self.state.cluster_time());
+        waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
         match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
             Ok(index) => {
                 self.pacer.on_proposed(now, index, work_bytes, new_keys);
@@ -328,7 +332,9 @@ impl<D: Disk> Replica<D> {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
         self.space.check_renewal(&self.raft, &self.state)?;
-        self.leases.add_renewal(pending.waiter(), id)
+        let mut waiter = pending.waiter();
+        waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
+        self.leases.add_renewal(waiter, id)
     }
 
     /// Rejects a request that has waited too long for a usable leader.
@@ -353,7 +359,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
             self.watches.on_read_state(&state);
-            for read in self.requests.reads.on_read_state(state) {
+            for read in self.requests.reads.on_read_state(now, state) {
                 self.serve(now, read);
             }
         }

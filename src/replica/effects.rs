@@ -34,7 +34,7 @@ impl<D: Disk> Replica<D> {
     ) -> Result<(), WriteError> {
         let mut turn = self.begin_turn(now, &mut clock);
         self.send_entries_and_heartbeats(&mut turn, transport);
-        self.apply_already_committed(&mut turn, transport);
+        self.apply_already_committed(&mut turn, &mut clock, transport);
         self.write_and_sync_log(&mut turn, &mut clock, transport)?;
         self.send_votes_and_acknowledgements(&turn, transport);
         self.apply_newly_committed(&mut turn, &mut clock, transport);
@@ -62,7 +62,12 @@ impl<D: Disk> Replica<D> {
 
     /// Step 2: applies the committed entries and responds. They are durable on a majority, so they need not wait
     /// for this turn's sync. If no client is waiting, the sync goes first, because the leader may be waiting for it.
-    fn apply_already_committed(&mut self, turn: &mut Turn, transport: &mut impl Transport) {
+    fn apply_already_committed(
+        &mut self,
+        turn: &mut Turn,
+        clock: impl FnMut() -> Instant,
+        transport: &mut impl Transport,
+    ) {
         let has_clients =
             self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty();
         if std::mem::take(&mut self.is_scan_due) && self.has_state() {
@@ -71,7 +76,7 @@ impl<D: Disk> Replica<D> {
         if has_clients {
             self.apply_committed(turn.now, MAX_APPLY_ENTRIES, &mut turn.work_bytes);
         }
-        self.send_to_clients(transport);
+        self.send_to_clients(clock, transport);
     }
 
     /// Step 3: stores any new term, vote and entries, with one write and one sync.
@@ -106,6 +111,7 @@ impl<D: Disk> Replica<D> {
     /// them only when it is notified of the sync.
     fn send_votes_and_acknowledgements(&mut self, turn: &Turn, transport: &mut impl Transport) {
         let promised = self.raft.advance(turn.now, turn.ready.mark);
+        self.slow_calls.observe(turn.now, self.raft.log());
         send(transport, promised);
         transport.flush();
     }
@@ -114,7 +120,7 @@ impl<D: Disk> Replica<D> {
     fn apply_newly_committed(
         &mut self,
         turn: &mut Turn,
-        clock: impl FnMut() -> Instant,
+        mut clock: impl FnMut() -> Instant,
         transport: &mut impl Transport,
     ) {
         self.check_leader_change(turn.now);
@@ -122,7 +128,7 @@ impl<D: Disk> Replica<D> {
             let most = MAX_APPLY_ENTRIES.max(2 * turn.ready.entries.len());
             self.apply_committed(turn.now, most, &mut turn.work_bytes);
         }
-        self.send_to_clients(transport);
+        self.send_to_clients(&mut clock, transport);
         let applied_bytes = self.state.work_bytes() - turn.work_before;
         // An entry that takes several turns is no sign of lag by itself.
         let finished_bytes = if self.state.is_busy() { 0 } else { applied_bytes };

@@ -17,6 +17,7 @@
 //! | `requests/` | reads, writes and parked requests that wait for a response; the pace of expensive writes |
 //! | `defragmentation.rs` | copying the remaining data together after most of it is gone |
 //! | `retention.rs` | how long compacted changes are kept for scans and watches |
+//! | `slow_calls.rs` | the log of slow calls, and the times at which entries became durable and committed |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
 //! | `snapshots/` | taking, sending and receiving snapshots; backups and exports |
@@ -40,6 +41,7 @@ mod recovered;
 mod relay;
 mod requests;
 mod retention;
+mod slow_calls;
 mod snapshots;
 mod space;
 mod time;
@@ -65,6 +67,7 @@ pub use recovered::{StateError, check_commands, state_of, whole_state};
 use relay::Relay;
 use requests::{Pacer, Requests};
 use retention::{Circumstances, Retention};
+use slow_calls::SlowCalls;
 pub use snapshots::SnapshotOptions;
 use snapshots::Snapshots;
 use space::Space;
@@ -90,6 +93,8 @@ pub struct ReplicaOptions {
     pub versions: VersionRange,
     /// How long all members must have run a new release before the cluster version is raised.
     pub upgrade_after: Duration,
+    /// The duration from which a call is logged as slow, or zero to log none.
+    pub slow_call: Duration,
     /// The maximum number of watches on this node.
     pub max_watches: usize,
     /// The memory that this node may use, in bytes.
@@ -120,6 +125,7 @@ pub struct Replica<D: Disk> {
     requests: Requests,
     pacer: Pacer,
     responses: Responses,
+    slow_calls: SlowCalls,
     relay: Relay,
     retention: Retention,
     defragmentation: Defragmentation,
@@ -193,6 +199,7 @@ impl<D: Disk> Replica<D> {
             requests: Requests::new(&budget),
             pacer: Pacer::new(budget.paced),
             responses: Responses::default(),
+            slow_calls: SlowCalls::new(options.slow_call),
             relay: Relay::new(recovered.boot, budget.relayed),
             retention: Retention::default(),
             defragmentation: Defragmentation::default(),
@@ -392,7 +399,8 @@ impl<D: Disk> Replica<D> {
 
     /// Sends the queued responses, and then events. In this order, `WatchCreated` precedes a watch's events,
     /// and the response to a write does not wait for the watches that the write wakes.
-    fn send_to_clients(&mut self, transport: &mut impl Transport) {
+    fn send_to_clients(&mut self, clock: impl FnOnce() -> Instant, transport: &mut impl Transport) {
+        self.slow_calls.report(&mut self.responses.finished, self.raft.log().applied(), clock, transport);
         self.send_responses(transport);
         if self.has_state() {
             self.watches.deliver(self.state.changes(), self.header(), transport);
@@ -425,6 +433,7 @@ impl<D: Disk> Replica<D> {
         if !self.has_state() {
             return;
         }
+        self.slow_calls.observe(now, self.raft.log());
         let start = self.state.work_bytes();
         let end = start + MAX_APPLY_BYTES.min(LONG_TURN_BYTES.saturating_sub(*turn_bytes));
         let was_busy = self.state.is_busy();

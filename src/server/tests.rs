@@ -31,6 +31,7 @@ fn open() -> (Server<FileDisk>, String, TempDir) {
         snapshot_log_kib: config::DEFAULT_SNAPSHOT_LOG_KIB,
         http: None,
         upgrade_after_secs: config::DEFAULT_UPGRADE_AFTER_SECS,
+        slow_call_ms: 0,
         max_watches: None,
         max_memory_bytes: 8 << 30,
         max_data_bytes: None,

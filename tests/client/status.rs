@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term};
-use kvstore_core::wire::client::{NodeStatus, RequestBody, RequestError, ResponseBody, RoleName};
+use kvstore_core::wire::client::{
+    NodeStatus, RequestBody, RequestError, ResponseBody, RoleName, Warning, WarningKind,
+};
 use kvstore_core::wire::hello::MemberAddress;
 use testkit::stalls::StallWatch;
 
@@ -174,4 +176,19 @@ fn status_of_a_node_that_does_not_sync_warns() {
     assert!(stdout.contains("runs with --unsafe-no-fsync"), "{stdout}");
     let sound = Store::node();
     assert!(!line(&sound.address, "status").1.contains("WARNING"));
+}
+
+#[test]
+fn status_shows_warnings_and_still_succeeds() {
+    let warning = Warning { kind: WarningKind::Slow, member: NodeId(2), message: "node 2\nis slow".into() };
+    let mut store = Store::default();
+    let node = FakeNode::alone(Box::new(move |request| match &request.body {
+        RequestBody::Warnings => Reaction::Respond(1, ResponseBody::Warnings(vec![warning.clone()])),
+        other => store.react(other),
+    }));
+    let (status, stdout, _) = line(&node.address, "status");
+    assert_eq!((status, stdout.lines().last()), (0, Some("WARNING: node 2 is slow")));
+    let json: serde_json::Value = serde_json::from_str(&line(&node.address, "--json status").1).unwrap();
+    let expected = serde_json::json!([{ "kind": "slow", "member": 2, "message": "node 2\nis slow" }]);
+    assert_eq!(json["nodes"][0]["warnings"], expected);
 }

@@ -180,6 +180,7 @@ impl Node {
             sessions: SessionLimits::STANDARD,
             versions: VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
+            slow_call: Duration::from_millis(300),
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
             max_data_bytes: u64::MAX,

@@ -22,7 +22,7 @@ groups:
       - alert: EtcdSlowFsync
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*etcd.*"}[5m])) > 60
       - alert: EtcdSlowPeers
-        expr: histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job="etcd", To!=""}[5m])) > 60
+        expr: histogram_quantile(0.99, rate(etcd_network_peer_round_trip_time_seconds_bucket{job="etcd", To=~".+"}[5m])) > 60
       - alert: EtcdPeerTrafficIn
         expr: rate(etcd_network_peer_received_bytes_total{job="etcd"}[5m]) > 1000000000000
       - alert: EtcdPeerTrafficOut

@@ -36,7 +36,10 @@ const LAYERS: &[(&str, &str)] = &[
     ("kvstore_net::tls", "kvstore_core::types"),
     ("kvstore_storage", "kvstore_core::wire kvstore_core::time kvstore_core::types kvstore_core::worker"),
     ("kvstore::kv", "kvstore_core::wire kvstore_core::time kvstore_core::types"),
-    ("kvstore::replica", "kvstore::kv kvstore_core kvstore_storage kvstore_support::histogram"),
+    (
+        "kvstore::replica",
+        "kvstore::kv kvstore_core kvstore_storage kvstore_support::histogram kvstore_support::slow_log",
+    ),
     (
         "kvstore::server",
         "kvstore::replica kvstore::kv kvstore_core kvstore_net kvstore_storage kvstore_support",

@@ -283,6 +283,7 @@ impl SimNode {
             sessions: start.limits.sessions,
             versions,
             upgrade_after: election_max * 2,
+            slow_call: Duration::from_millis(300),
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
             max_data_bytes: start.max_data_bytes,

@@ -3,6 +3,7 @@
 //! A *call* is one gRPC stream or one HTTP request. A unary call has one request and one response. A streaming
 //! call (a watch or keep-alive stream) has any number of each.
 
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -43,8 +44,11 @@ pub struct CallHead {
     /// The permissions to which the nodes limit the call, or `None` for all of the gateway's. A transport sets those of
     /// the caller's certificate, under `--listen-tls`. With `--access`, the service gets only those that the user has too.
     pub identity: Option<Arc<Identity>>,
-    /// The common name in the caller's verified certificate, under `--client-cert-auth`. It is never empty.
+    /// The common name in the caller's verified certificate, under `--client-cert-auth`. It is never empty. With
+    /// `--access`, the service gets the name of the call's user here.
     pub common_name: Option<Arc<str>>,
+    /// The caller's address, for the log. It is set before the call reaches the service.
+    pub address: Option<SocketAddr>,
     /// The token from the `token` or `authorization` header, which has not been verified. It must not be logged, and is
     /// removed before the call reaches the service.
     pub token: Option<String>,

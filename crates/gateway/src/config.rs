@@ -13,6 +13,7 @@ use kvstore_core::wire::address;
 use kvstore_core::wire::client::MAX_TXN_ITEMS;
 use kvstore_net as net;
 use kvstore_net::tls::Credential;
+use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_support::terminal::{ENDPOINTS_VARIABLE, TLS_VARIABLE, VariableError, find_nodes};
 use thiserror::Error;
 
@@ -83,6 +84,9 @@ pub struct Flags {
     /// The most compares in a transaction, and operations in each of its branches, from 2 to 4096 [default: 128]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(2..=MAX_TXN_ITEMS as i64 / 3))]
     max_txn_ops: Option<u16>,
+    /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none
+    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
+    slow_call_ms: u32,
     /// Change limits that all callers share: connections, calls, request-bytes, result-bytes, watches,
     /// watch-key-bytes, event-bytes, keep-alive-streams, waiters, snapshots or buffer-bytes
     #[arg(long, value_name = "NAME=N[,...]")]
@@ -163,6 +167,7 @@ impl Flags {
         let tuning = Tuning {
             max_txn_ops: self.max_txn_ops.map_or(default.max_txn_ops, usize::from),
             progress_interval: self.watch_progress_notify_interval.unwrap_or(default.progress_interval),
+            slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };
         let service = ServiceConfig { endpoints, tls: self.cluster.credential()?, advertise, limits, tuning };
         // With TLS, a browser checks the name itself.

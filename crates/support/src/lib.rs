@@ -17,6 +17,7 @@ pub mod process;
 mod rate_limited_log;
 mod reloader;
 mod renewal;
+pub mod slow_log;
 pub mod status_json;
 pub mod terminal;
 

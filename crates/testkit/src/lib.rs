@@ -8,6 +8,7 @@
 pub mod checker;
 pub mod footprint;
 pub mod kubernetes;
+pub mod logged;
 pub mod memory_disk;
 pub mod memory_network;
 pub mod percentile;

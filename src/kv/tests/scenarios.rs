@@ -254,3 +254,37 @@ fn range_in_a_transaction_is_filtered_sorted_and_limited() {
     let txn = txn.then(Put::new("lock/a", "lock/a")).then(owner).then(predecessor).then(newest);
     assert_eq!(values(driver.txn(txn)), [["lock/c"], ["lock/d"], ["lock/a"]]);
 }
+
+#[test]
+fn hash_of_a_revision_stays_the_same_until_it_is_compacted() {
+    let mut driver = Driver::new();
+    let hash = |driver: &Driver, revision| driver.state.hash_at(Revision(revision), &mut 0);
+    let mut hashes = vec![hash(&driver, 0)];
+    // The long keys fill several chunks of the history, and some revisions span two of them.
+    for round in 0..12 {
+        let puts = (0..30).map(|key| Put::new(format!("{key:04000}"), vec![b'v'; 200 * round]));
+        driver.txn(match round % 4 {
+            2 => Txn::default().then(DeleteRange::new(KeyRange::prefix("0".repeat(3999)))),
+            _ => puts.fold(Txn::default(), Txn::then),
+        });
+        assert!(!hashes.contains(&hash(&driver, 0)));
+        hashes.push(hash(&driver, 0));
+    }
+    assert!(driver.state.changes().chunks_after(Revision(1)) > 2);
+    assert_eq!(Vec::from_iter((1..=13).map(|revision| hash(&driver, revision))), hashes);
+    driver.compact(Revision(5));
+    driver.restart();
+    assert_eq!(Vec::from_iter((5..=13).map(|revision| hash(&driver, revision))), hashes[4..]);
+    assert_eq!(hash(&driver, 4), Err(StoreError::Compacted { oldest: Revision(5) }));
+    assert_eq!(hash(&driver, u64::MAX), Err(StoreError::FutureRevision { current: Revision(13) }));
+}
+
+#[test]
+fn hashes_differ_if_one_bit_of_a_value_does() {
+    let [one, same, other] = ["0", "0", "1"].map(|value| {
+        let mut driver = Driver::new();
+        let revision = driver.put("key", value);
+        driver.state.hash_at(revision, &mut 0).unwrap()
+    });
+    assert!(one == same && one != other);
+}

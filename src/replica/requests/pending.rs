@@ -11,7 +11,7 @@ use kvstore_core::wire::client::{Operation, RangeEnd, Request, RequestBody};
 
 use super::fair_queue::EXPENSIVE_BYTES;
 use crate::replica::QueueLimit;
-use crate::replica::transport::{ClientConnection, Waiter};
+use crate::replica::transport::{ClientConnection, Trace, Waiter};
 
 /// The maximum time that a request waits for a leader. After that, the client is better off trying another
 /// node.
@@ -34,8 +34,8 @@ pub(crate) struct PendingRequest {
     pub(crate) max_result_bytes: usize,
     /// Invariant: the body is neither [`RequestBody::Forwarded`] nor [`RequestBody::Limited`].
     pub(crate) request: Request,
-    /// All timeouts count from the arrival, so waiting a second time does not extend them.
-    arrived_at: Instant,
+    /// All timeouts count from the arrival in this trace, so waiting a second time does not extend them.
+    pub(crate) trace: Trace,
     /// The estimated work of a scan or a paced write, in the unit of `StateMachine::work_bytes`. Otherwise 0.
     pub(crate) work_bytes: u64,
 }
@@ -58,7 +58,8 @@ impl PendingRequest {
             }
             _ => (usize::MAX, request),
         };
-        Self { client, account, identity, caller, max_result_bytes, request, arrived_at: now, work_bytes: 0 }
+        let trace = Trace::new(now, &request.body);
+        Self { client, account, identity, caller, max_result_bytes, request, trace, work_bytes: 0 }
     }
 
     /// Returns the time until which the request may wait for a leader.
@@ -74,7 +75,7 @@ impl PendingRequest {
     fn timeout(&self, longest: Duration) -> Instant {
         // Wait for at most three quarters of the client's remaining timeout, so that a rejection arrives in
         // time. A client that times out cannot know that its request had no effect.
-        self.arrived_at + (self.time_left() - self.time_left() / 4).min(longest)
+        self.trace.arrived_at + (self.time_left() - self.time_left() / 4).min(longest)
     }
 
     fn time_left(&self) -> Duration {
@@ -83,7 +84,7 @@ impl PendingRequest {
 
     /// Returns whether this is an expensive scan whose client has stopped waiting for it.
     pub(crate) fn is_abandoned_scan(&self, now: Instant) -> bool {
-        self.work_bytes >= EXPENSIVE_BYTES && now.since(self.arrived_at) > self.time_left()
+        self.work_bytes >= EXPENSIVE_BYTES && now.since(self.trace.arrived_at) > self.time_left()
     }
 
     /// Returns the sender's identity, and the request as the sender sent it.
@@ -122,7 +123,13 @@ impl PendingRequest {
     /// Returns the information needed to respond to this request.
     pub(crate) fn waiter(&self) -> Waiter {
         let bytes = self.request.body.payload_bytes();
-        Waiter { client: self.client, account: self.account, request: self.request.id, bytes }
+        Waiter {
+            client: self.client,
+            account: self.account,
+            request: self.request.id,
+            bytes,
+            trace: self.trace,
+        }
     }
 }
 

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore_core::raft::ReadState;
+use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::client::RequestError;
 
 use super::fair_queue::FairQueue;
 use super::pending::{Backlog, PendingRequest};
 use crate::replica::QueueLimit;
-use crate::replica::transport::{ClientConnection, busy};
+use crate::replica::transport::{ClientConnection, Progress, busy};
 
 /// The pending reads. Retried transactions, and all retried writes of named sessions, also wait here before
 /// their recorded result is returned.
@@ -96,11 +97,14 @@ impl Reads {
 
     /// Records the read index that Raft confirmed for a batch of reads. If Raft could not confirm one,
     /// returns the batch's reads so that they can be routed again.
-    pub(crate) fn on_read_state(&mut self, state: ReadState) -> Vec<PendingRequest> {
+    pub(crate) fn on_read_state(&mut self, now: Instant, state: ReadState) -> Vec<PendingRequest> {
         let batch = self.asked.remove(&state.batch).unwrap_or_default();
         match state.read_index {
             Some(index) => {
-                batch.into_iter().for_each(|read| self.confirm(index, read));
+                for mut read in batch {
+                    read.trace.progress = Progress::Confirmed(now);
+                    self.confirm(index, read);
+                }
                 Vec::new()
             }
             None => {

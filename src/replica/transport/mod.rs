@@ -1,12 +1,14 @@
 //! The replica's outputs: the [`Transport`] trait, and the queue of responses that feeds it.
 
 mod responses;
+mod trace;
 
 use kvstore_core::time::Instant;
 use kvstore_core::wire::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::peer::PeerMessage;
-pub(super) use responses::{Header, Responder, Responses, Waiter, busy};
+pub(super) use responses::{FinishedCall, Header, Responder, Responses, Waiter, busy};
+pub(super) use trace::{Progress, Trace};
 
 /// An opaque id for a client connection, assigned by the server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -49,6 +51,10 @@ pub trait Transport {
     /// Returns the transport's encryption and authentication settings, for `status`.
     fn security(&self) -> SecurityStatus {
         SecurityStatus::default()
+    }
+    /// Returns the name and address of a client for the log, if they are known.
+    fn describe_client(&self, _client: ClientConnection) -> Option<String> {
+        None
     }
     /// Describes what this node is waiting for while it is not in a cluster.
     fn waiting_for(&self) -> String {

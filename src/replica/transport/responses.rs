@@ -4,7 +4,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, Revision, Term};
 use kvstore_core::wire::client::{RequestError, Response, ResponseBody};
 
-use super::{ClientConnection, Transport};
+use super::{ClientConnection, Trace, Transport};
 
 /// Identifies a request that is waiting for its response, and the account (client identity) whose limits it
 /// counts towards.
@@ -15,6 +15,16 @@ pub(crate) struct Waiter {
     pub(crate) request: u64,
     /// The total size of the keys and values in the request, in bytes.
     pub(crate) bytes: usize,
+    pub(crate) trace: Trace,
+}
+
+/// A request that has its response, and may have been slow.
+#[derive(Debug)]
+pub(crate) struct FinishedCall {
+    pub(crate) waiter: Waiter,
+    pub(crate) kind: &'static str,
+    pub(crate) result_bytes: usize,
+    pub(crate) has_failed: bool,
 }
 
 /// The state of the node that a response reports. See the fields of [`Response`].
@@ -37,6 +47,8 @@ impl Header {
 #[derive(Debug, Default)]
 pub(crate) struct Responses {
     queue: Vec<(ClientConnection, Response)>,
+    /// The calls that the log of slow calls has not examined yet. It does so in every turn.
+    pub(crate) finished: Vec<FinishedCall>,
 }
 
 impl Responses {
@@ -46,10 +58,10 @@ impl Responses {
 
     /// Returns a handle for queueing responses that carry `header`.
     pub(crate) fn at(&mut self, header: Header) -> Responder<'_> {
-        Responder { queue: &mut self.queue, header }
+        Responder { responses: self, header }
     }
 
-    /// Queues a response that another node produced.
+    /// Queues a complete response, such as one that another node produced.
     pub(crate) fn push(&mut self, client: ClientConnection, response: Response) {
         self.queue.push((client, response));
     }
@@ -87,13 +99,17 @@ impl Responses {
 
 /// Queues responses that all carry the same header.
 pub(crate) struct Responder<'a> {
-    queue: &'a mut Vec<(ClientConnection, Response)>,
+    responses: &'a mut Responses,
     header: Header,
 }
 
 impl Responder<'_> {
     pub(crate) fn respond(&mut self, waiter: Waiter, body: ResponseBody) {
-        self.queue.push((waiter.client, self.header.response(waiter.request, body)));
+        if let Some(kind) = waiter.trace.kind {
+            let (result_bytes, has_failed) = (body.payload_bytes(), matches!(body, ResponseBody::Error(_)));
+            self.responses.finished.push(FinishedCall { waiter, kind, result_bytes, has_failed });
+        }
+        self.responses.push(waiter.client, self.header.response(waiter.request, body));
     }
 
     pub(crate) fn reject(&mut self, waiter: Waiter, error: RequestError) {

@@ -24,6 +24,7 @@ mod stream_window;
 mod wait_queue;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::net::SocketAddr;
 
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
@@ -40,6 +41,7 @@ use kvstore_core::wire::layout::to_bytes;
 use kvstore_core::wire::{DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES};
 use kvstore_net::tls::MAX_RECORD_BYTES;
 use kvstore_net::{ConnectionId, Socket, Stream};
+use kvstore_support::slow_log::describe_caller;
 
 use self::shares::AccountShares;
 use self::stream_window::StreamWindow;
@@ -83,6 +85,8 @@ const LARGE_RESPONSE_BYTES: usize = 16 << 10;
 const FLUSH_BYTES: u64 = 4 << 20;
 /// The minimum that one socket write counts towards `FLUSH_BYTES`, because many small writes also take time.
 const LEAST_WRITE_BYTES: u64 = 4 << 10;
+/// The most clients in `Clients::departed`.
+const MAX_DEPARTED: usize = 256;
 
 /// The smallest possible connection id, used as the start of a range query.
 const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
@@ -92,6 +96,7 @@ const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
 struct ClientState {
     /// The identity in the client's certificate, or `None` on a plain-text connection.
     identity: Option<Identity>,
+    address: Option<SocketAddr>,
     account: Account,
     /// When the client last sent a request or was sent a frame of a watch.
     active_at: Instant,
@@ -121,6 +126,10 @@ impl ClientState {
             input_since: now,
             ..Self::default()
         }
+    }
+
+    fn describe(&self) -> String {
+        describe_caller(self.identity.as_ref().map(Identity::who), self.address)
     }
 
     /// Returns how many more requests may be read from the client, or 0 if it has too much unsent output.
@@ -234,6 +243,9 @@ pub(super) struct Clients {
     /// turn. A client is added when a flush has used up `FLUSH_BYTES`, or has just encoded more of that
     /// client's queued responses.
     postponed: VecDeque<ConnectionId>,
+    /// The descriptions of the last clients that left with a request in flight, newest first. The slowest writes
+    /// finish after their clients have given up.
+    departed: VecDeque<(ConnectionId, String)>,
     counts: RequestCounts,
 }
 
@@ -253,6 +265,7 @@ impl Clients {
             output: AccountShares::default(),
             in_flight: InFlightHistogram::new(),
             postponed: VecDeque::new(),
+            departed: VecDeque::new(),
             counts: RequestCounts::default(),
         }
     }
@@ -260,6 +273,12 @@ impl Clients {
     /// Returns whether any client is waiting for the next flush.
     pub(super) fn has_work(&self) -> bool {
         !self.postponed.is_empty()
+    }
+
+    /// Returns the name and address of a client that is connected or has recently left.
+    pub(super) fn describe(&self, id: ConnectionId) -> Option<String> {
+        let departed = || self.departed.iter().find(|(gone, _)| *gone == id).map(|(_, name)| name.clone());
+        self.clients.get(id).map(ClientState::describe).or_else(departed)
     }
 
     pub(super) fn counts(&self) -> &RequestCounts {
@@ -338,7 +357,8 @@ impl Clients {
     ) -> Result<(), Reject> {
         let identity = connections.identify(id)?;
         decode_all("client hello", payload, ClientHello::decode)?;
-        let client = ClientState::new(identity.clone(), connections.now());
+        let address = connections.get(id).and_then(|connection| connection.stream.socket().peer_address());
+        let client = ClientState { address, ..ClientState::new(identity.clone(), connections.now()) };
         let account = client.account;
         connections.recognise_client(id, account)?;
         self.clients.insert(id, client);
@@ -398,6 +418,10 @@ impl Clients {
         inbox: &mut Inbox,
         id: ConnectionId,
     ) {
+        if let Some(client) = self.clients.get(id).filter(|client| client.unanswered > 0) {
+            self.departed.push_front((id, client.describe()));
+            self.departed.truncate(MAX_DEPARTED);
+        }
         self.forget(id);
         let Some(client) = self.clients.remove(id) else { return };
         connections.release_client(client.account);

@@ -220,6 +220,7 @@ mod tests {
             sessions: SessionLimits::STANDARD,
             versions: kvstore_core::wire::cluster_version::VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
+            slow_call: Duration::from_millis(300),
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
             max_data_bytes: u64::MAX,

@@ -661,6 +661,10 @@ impl<S: Socket> Transport for MessageBus<S> {
         all.map(resource_usage).collect()
     }
 
+    fn describe_client(&self, client: ClientConnection) -> Option<String> {
+        self.clients.describe(ConnectionId::from_u64(client.0))
+    }
+
     fn security(&self) -> SecurityStatus {
         self.connections.encryption().status()
     }

@@ -10,6 +10,7 @@ use kvstore_core::time::Duration;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::{MAX_MEMBERS, address};
 use kvstore_support::process::memory_limit_bytes;
+use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use thiserror::Error;
 
 use crate::replica::Budget;
@@ -90,6 +91,9 @@ pub struct Flags {
     /// can roll back.
     #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS)]
     pub upgrade_after_secs: u32,
+    /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none.
+    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
+    pub slow_call_ms: u32,
     /// The maximum number of watches on this node. Their keys may take 512 bytes per watch on average
     /// [default: 7 per MiB of memory, up to 65536].
     #[arg(long, value_name = "N")]
@@ -156,6 +160,8 @@ pub struct ServerConfig {
     pub http: Option<String>,
     /// How long all members must run a new release before the cluster enables its features.
     pub upgrade_after: Duration,
+    /// The duration from which a call is logged as slow, or zero to log none.
+    pub slow_call: Duration,
     /// The maximum number of watches.
     pub max_watches: usize,
     /// The memory that the process may use, in bytes.
@@ -326,6 +332,7 @@ impl ServerConfig {
             snapshot_log_bytes: snapshot_log_kib << 10,
             http,
             upgrade_after: Duration::from_secs(flags.upgrade_after_secs.into()),
+            slow_call: Duration::from_millis(flags.slow_call_ms.into()),
             max_watches: flags
                 .max_watches
                 .map_or(Budget::for_memory(flags.max_memory_bytes).watches, |count| count as usize),
@@ -491,6 +498,7 @@ mod tests {
             snapshot_log_kib: DEFAULT_SNAPSHOT_LOG_KIB,
             http: None,
             upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
+            slow_call_ms: DEFAULT_SLOW_CALL_MS,
             max_watches: None,
             max_memory_bytes: 8 << 30,
             max_data_bytes: None,

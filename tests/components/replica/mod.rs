@@ -40,6 +40,7 @@ mod quota;
 mod ranges;
 mod rejoining;
 mod relay;
+mod slow_calls;
 mod space;
 mod taking_snapshots;
 mod waiting;
@@ -134,6 +135,7 @@ fn open_with(
         sessions: SessionLimits::STANDARD,
         versions: VersionRange::SUPPORTED,
         upgrade_after: Duration::ZERO,
+        slow_call: Duration::from_millis(100),
         max_watches: 1 << 16,
         memory_bytes,
         max_data_bytes,

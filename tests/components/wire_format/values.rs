@@ -284,6 +284,8 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         1 => Just(RequestBody::ListSessions),
         1 => Just(RequestBody::Snapshot),
         1 => Just(RequestBody::RecordBackup),
+        1 => Just(RequestBody::Warnings),
+        1 => any::<(u64, bool)>().prop_map(|(at, stale)| RequestBody::Hash { revision: Revision(at), stale }),
         1 => (option::of(snapshot_id()), any::<u64>())
             .prop_map(|(snapshot, offset)| RequestBody::Backup { snapshot, offset }),
         1 => (export_id(), any::<u64>(), 0..3_usize).prop_map(|(export, offset, step)| {
@@ -400,6 +402,8 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         node_status().prop_map(|status| ResponseBody::Status(Box::new(status))),
         Just(ResponseBody::Transferred),
         Just(ResponseBody::BackupRecorded),
+        any::<(u64, u64)>().prop_map(|(hash, at)| ResponseBody::Hash { hash, compacted: Revision(at) }),
+        vec(warning(), 0..3).prop_map(ResponseBody::Warnings),
         vec(session_info(), 0..4).prop_map(ResponseBody::Sessions),
         rejected().prop_map(ResponseBody::Error),
         snapshot_id().prop_map(ResponseBody::SnapshotSaved),
@@ -492,4 +496,13 @@ pub(super) fn rejection() -> impl Strategy<Value = Reject> {
             _ => Reject::new(reason, message),
         },
     )
+}
+
+fn warning() -> impl Strategy<Value = Warning> {
+    let kind = prop_oneof![Just(WarningKind::Slow), Just(WarningKind::Corrupt)];
+    (kind, any::<u64>(), "[a-z ]{0,9}").prop_map(|(kind, id, message)| Warning {
+        kind,
+        member: NodeId(id),
+        message,
+    })
 }

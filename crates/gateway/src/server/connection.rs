@@ -1,7 +1,7 @@
 //! One caller's connection: moves bytes between its socket and its protocol.
 
 use std::io;
-use std::net::{IpAddr, Shutdown, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::os::fd::AsFd;
 use std::rc::Rc;
 
@@ -40,6 +40,8 @@ pub(super) struct Connection {
     id: u64,
     /// The caller, once the protocol is known. Until then, all connections count as one caller.
     caller: Caller,
+    /// The caller's address and port, unless it reset the connection before it was accepted.
+    pub(super) peer: Option<SocketAddr>,
     stream: Stream<TcpSocket>,
     phase: Phase,
     /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
@@ -64,6 +66,7 @@ impl Connection {
         Self {
             id,
             caller: Caller::NONE,
+            peer: stream.socket().peer_address(),
             stream,
             phase,
             has_more_output: false,
@@ -78,9 +81,9 @@ impl Connection {
         self.caller
     }
 
-    /// Returns the caller's address, unless it has reset the connection.
+    /// Returns the caller's host, if it is known.
     pub(super) fn address(&self) -> Option<IpAddr> {
-        Some(self.stream.socket().peer_address()?.ip().to_canonical())
+        Some(self.peer?.ip().to_canonical())
     }
 
     /// Adds the traffic since the last call to `total`.
@@ -147,7 +150,7 @@ impl Connection {
             };
             self.is_accepted = authentication.is_ok();
             let account = authentication.as_ref().ok().and_then(|certified| certified.account);
-            let address = self.stream.socket().peer_address().ok_or(io::ErrorKind::NotConnected)?;
+            let address = self.peer.ok_or(io::ErrorKind::NotConnected)?;
             (self.is_authenticated, self.caller) =
                 (account.is_some(), Caller::new(account, address, self.id));
             let Some(protocol) = protocol::detect(&self.stream.input, shared, self.caller, authentication)

@@ -33,6 +33,7 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{Driver, Instant, Registration, TOKENS_PER_DRIVER};
 use kvstore_client::{Credential, Error};
 use kvstore_net::Readiness;
+use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use mio::Token;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -70,18 +71,21 @@ pub struct ServiceConfig {
     pub tuning: Tuning,
 }
 
-/// The options of etcd that change what its API does.
+/// The options that have a counterpart in etcd.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
     /// The most compares in a transaction, and operations in each of its branches.
     pub max_txn_ops: usize,
     /// How often an idle watch with `progress_notify` is sent its progress. It must not be zero.
     pub progress_interval: Duration,
+    /// The duration from which a unary call is logged as slow, or zero to log none.
+    pub slow_call: Duration,
 }
 
 impl Default for Tuning {
     fn default() -> Self {
-        Self { max_txn_ops: 128, progress_interval: Duration::from_secs(5) }
+        let slow_call = Duration::from_millis(DEFAULT_SLOW_CALL_MS.into());
+        Self { max_txn_ops: 128, progress_interval: Duration::from_secs(5), slow_call }
     }
 }
 

@@ -37,13 +37,14 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{Completion, Instant};
 use kvstore_client::{Error, StoreError};
 use kvstore_core::types::account::Caller;
+use kvstore_support::slow_log::{KeyPrefix, SlowLog, describe_caller};
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::cost::Cost;
 use super::handler::Handler;
 use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, ServiceConfig, Turn, convert, timeout_status};
-use crate::api::Status;
+use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
 use crate::shares::{Limit, Permit, Quota};
 
@@ -144,6 +145,10 @@ struct Call {
     deadline: Instant,
     /// Whether the next request is served from one node's local state.
     is_stale: bool,
+    key_prefix: KeyPrefix,
+    arrived_at: Instant,
+    /// When the first request to the nodes was started. Until then, it is [`Instant::MAX`].
+    started_at: Instant,
     request_bytes: usize,
     /// The call's shares of [`Limit::Calls`] and [`Limit::RequestBytes`].
     _permits: [Permit; 2],
@@ -176,6 +181,7 @@ pub(super) struct UnaryCalls {
     /// The URLs of all gateways.
     advertise: Vec<String>,
     max_txn_ops: usize,
+    slow_log: SlowLog,
 }
 
 impl UnaryCalls {
@@ -191,6 +197,7 @@ impl UnaryCalls {
             result_quota: limits.quota(Limit::ResultBytes),
             advertise: advertise.clone(),
             max_txn_ops: tuning.max_txn_ops,
+            slow_log: SlowLog::new(tuning.slow_call),
         }
     }
 
@@ -222,10 +229,7 @@ impl UnaryCalls {
             Input::Request(request) => {
                 let Some((head, _)) = self.opened.remove(&key) else { return };
                 let is_leaderless = turn.cluster.is_leaderless(turn.now);
-                let cost = Cost::of(&request);
-                if let Err(status) = Handler::new(request, head.caller, self.max_txn_ops)
-                    .and_then(|handler| self.accept(turn.now, key, head, handler, cost, is_leaderless))
-                {
+                if let Err(status) = self.accept(turn.now, key, head, request, is_leaderless) {
                     turn.out.finish(key, Err(status));
                 }
             }
@@ -237,7 +241,7 @@ impl UnaryCalls {
                 }
             }
             Input::RequestsEnded => {}
-            Input::Cancelled => self.remove(key, turn.cluster),
+            Input::Cancelled => self.remove(turn.now, key, turn.cluster),
         }
     }
 
@@ -246,10 +250,11 @@ impl UnaryCalls {
         now: Instant,
         key: CallKey,
         head: CallHead,
-        handler: Handler,
-        cost: Cost,
+        request: Request,
         is_leaderless: bool,
     ) -> Result<(), Status> {
+        let (cost, key_prefix) = (Cost::of(&request), KeyPrefix::of(first_key(&request).unwrap_or_default()));
+        let handler = Handler::new(request, head.caller, self.max_txn_ops)?;
         let request_bytes = handler.request_bytes();
         if head.requires_leader && is_leaderless {
             return Err(Status::NO_LEADER);
@@ -267,6 +272,9 @@ impl UnaryCalls {
             own_class: None,
             deadline,
             is_stale,
+            key_prefix,
+            arrived_at: now,
+            started_at: Instant::MAX,
             request_bytes,
             _permits,
             result_permit,
@@ -290,6 +298,7 @@ impl UnaryCalls {
             let mut call = self.take(key);
             self.lanes[call.class as usize].pass_turn(call.head.caller);
             if call.deadline <= now {
+                self.log_if_slow(now, &call, false, cluster);
                 out.finish(key, Err(call.handler.failure(timeout_status(cluster.is_leaderless(now)))));
                 continue;
             }
@@ -312,6 +321,7 @@ impl UnaryCalls {
             match cluster.start(now, deadline, call.head.identity.clone(), call.request()) {
                 Ok(started) => {
                     call.stage = Stage::Started(started);
+                    call.started_at = call.started_at.min(now);
                     self.put(key, call);
                 }
                 Err(error) => out.finish(key, Err(call.handler.failure(convert::status(&error)))),
@@ -358,7 +368,11 @@ impl UnaryCalls {
             }
             Err(_) => {}
         }
-        match call.handler.on_result(result, turn.cluster, &self.advertise) {
+        let response = call.handler.on_result(result, turn.cluster, &self.advertise);
+        if !matches!(response, Ok(None)) {
+            self.log_if_slow(turn.now, &call, response.is_ok(), turn.cluster);
+        }
+        match response {
             Ok(Some(response)) => turn.out.respond(key, response, call.result_permit),
             Ok(None) => {
                 if let Some(part) = call.handler.take_part() {
@@ -439,20 +453,41 @@ impl UnaryCalls {
             Some(call) => call.handler.failure(status),
             None => status,
         };
-        self.remove(key, turn.cluster);
+        self.remove(turn.now, key, turn.cluster);
         turn.out.finish(key, Err(status));
     }
 
     /// Forgets a call, and stops retrying its request.
-    fn remove(&mut self, key: CallKey, cluster: &mut Cluster) {
+    fn remove(&mut self, now: Instant, key: CallKey, cluster: &mut Cluster) {
         if self.opened.remove(&key).is_some() {
             return;
         }
         let call = self.take(key);
+        self.log_if_slow(now, &call, false, cluster);
         if let Stage::Started(started) = call.stage {
             cluster.cancel(started.id);
             self.abandon(started.id, &call);
         }
+    }
+
+    /// Logs a call that has ended, if it was slow. The nodes know where its time went, but only the gateway knows its
+    /// caller. The line also names any slow member, which the call's status cannot: etcd's clients compare that text.
+    fn log_if_slow(&mut self, now: Instant, call: &Call, is_ok: bool, cluster: &Cluster) {
+        let Call { head, key_prefix, arrived_at, started_at, request_bytes, .. } = call;
+        if !self.slow_log.is_slow(now.since(*arrived_at)) {
+            return;
+        }
+        self.slow_log.record(now, || {
+            let certified = head.identity.as_ref().map(|identity| identity.who().to_string());
+            let caller = describe_caller(head.common_name.as_deref().or(certified.as_deref()), head.address);
+            let [total, at_nodes] = [arrived_at, started_at].map(|at| now.since(*at).as_millis());
+            let (method, queue, took) = (head.method, total - at_nodes, if is_ok { "took" } else { "failed after" });
+            let cause = cluster.diagnosis().map(|cause| format!("; {cause}")).unwrap_or_default();
+            format!(
+                "{method:?} {key_prefix} from {caller} {took} {total} ms (queue {queue}, cluster {at_nodes}), \
+                 request {request_bytes} bytes{cause}"
+            )
+        });
     }
 
     /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned) finds it finished.
@@ -523,4 +558,20 @@ impl Call {
 
 fn deadline(head: &CallHead, now: Instant) -> Instant {
     head.deadline.unwrap_or(now + DEFAULT_TIMEOUT)
+}
+
+/// Returns the key under which a request is logged. For a transaction, that is the key of its first compare or operation.
+fn first_key(request: &Request) -> Option<&[u8]> {
+    Some(match request {
+        Request::Range(range) | Request::RangeStream(RangeStreamRequest(range)) => &range.key,
+        Request::Put(put) => &put.key,
+        Request::DeleteRange(delete) => &delete.key,
+        Request::Txn(txn) => match (txn.compare.first(), txn.success.first()) {
+            (Some(compare), _) => &compare.key,
+            (_, Some(RequestOp { request_put: Some(put), .. })) => &put.key,
+            (_, Some(RequestOp { request_range: Some(range), .. })) => &range.key,
+            (_, op) => &op?.request_delete_range.as_ref()?.key,
+        },
+        _ => return None,
+    })
 }

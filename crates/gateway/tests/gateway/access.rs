@@ -10,9 +10,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use kv_gateway::api::{
     AuthDisableRequest, AuthStatusRequest, AuthUserListRequest, AuthenticateRequest, Code, CompactionRequest,
-    DefragmentRequest, HealthCheckRequest, HealthWatchRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
-    LeaseRevokeRequest, Method, MoveLeaderRequest, PutRequest, RangeRequest, Rpc, SnapshotRequest, Status,
-    WatchCreateRequest, WatchRequest,
+    DefragmentRequest, HashKvRequest, HashRequest, HealthCheckRequest, HealthWatchRequest, LeaseGrantRequest,
+    LeaseKeepAliveRequest, LeaseRevokeRequest, Method, MoveLeaderRequest, PutRequest, RangeRequest, Rpc,
+    SnapshotRequest, Status, WatchCreateRequest, WatchRequest,
 };
 use kv_gateway::grpc_client::{GrpcClient, Stream};
 use rustix::process::{Signal, kill_process};
@@ -201,6 +201,8 @@ fn user_can_do_only_what_the_file_permits_through_any_gateway() -> Result<()> {
         );
         assert_eq!(session.call(&SnapshotRequest {}).map(drop), expected);
         assert_eq!(session.call(&DefragmentRequest {}).map(drop), expected);
+        assert_eq!(session.call(&HashRequest {}).map(drop), expected);
+        assert_eq!(session.call(&HashKvRequest::default()).map(drop), expected);
         assert_eq!(session.call(&MoveLeaderRequest { target_id: 1 }).map(drop), expected);
         assert_eq!(session.call(&AuthUserListRequest {}).map(drop), expected);
     }

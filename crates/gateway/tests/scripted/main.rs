@@ -2,6 +2,7 @@
 //! place any message between any two turns.
 
 mod node;
+mod warnings;
 mod watches;
 
 use std::collections::BTreeMap;
@@ -128,6 +129,7 @@ impl Script {
             encoding: Encoding::Grpc,
             identity: None,
             common_name: None,
+            address: None,
             token: None,
             caller: Caller::new(None, ([127, 0, 0, 1], 0).into(), 0),
             deadline: None,

@@ -9,8 +9,8 @@ use bytes::BytesMut;
 use kvstore_client::nonblocking::{ClientSocket, Network};
 use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, NodeId, Revision, Term};
 use kvstore_core::wire::client::{
-    DiskStatus, NodeStatus, QuotaStatus, Request, RequestBody, Response, ResponseBody, RoleName,
-    SecurityStatus,
+    DiskStatus, NodeStatus, QuotaStatus, Request, RequestBody, RequestError, Response, ResponseBody,
+    RoleName, SecurityStatus, Warning,
 };
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::hello::{MemberAddress, Reject, ServerHello};
@@ -43,6 +43,8 @@ pub(crate) struct Node {
     /// The requests for watches and renewals that the test has not taken yet.
     pub(crate) requests: Vec<Received>,
     pub(crate) revision: Revision,
+    /// The node's warnings, or `None` to reject the request for them as version 0.1.0 does.
+    pub(crate) warnings: Option<Vec<Warning>>,
     /// The response to new connections in place of a server hello.
     pub(crate) rejection: Option<Reject>,
     /// Whether a socket has been opened, read or written since this was last reset.
@@ -93,6 +95,10 @@ impl Node {
         let request = Received { connection, id, body };
         match request.body {
             RequestBody::Status => self.respond(&request, ResponseBody::Status(status().into())),
+            RequestBody::Warnings => {
+                let unknown = ResponseBody::Error(RequestError::Malformed("unknown request type".into()));
+                self.respond(&request, self.warnings.clone().map_or(unknown, ResponseBody::Warnings));
+            }
             RequestBody::Watch { .. } | RequestBody::RenewLease { .. } => self.requests.push(request),
             _ => {}
         }

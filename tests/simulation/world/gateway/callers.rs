@@ -298,6 +298,7 @@ impl Run<'_> {
             encoding: Encoding::Grpc,
             identity: None,
             common_name: None,
+            address: None,
             token: None,
             caller: account::Caller::new(None, ([10, 1, 0, caller as u8], 1).into(), key.connection),
             deadline: timeout.map(|timeout| now + timeout),

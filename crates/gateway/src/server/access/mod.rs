@@ -149,6 +149,7 @@ impl Gate {
     fn open(&mut self, call: CallKey, mut head: CallHead, service: &mut Service, out: &mut TurnOutput) {
         // The memory budget does not count tokens, so no open call may keep one.
         let token = head.token.take();
+        head.address = out.connection(call).and_then(|connection| connection.peer);
         let authorized = self
             .access
             .as_mut()
@@ -295,6 +296,7 @@ impl Access {
             status
         })?;
         (head.identity, head.caller) = (Some(identity), user.caller(head.caller));
+        head.common_name = Some(user.entry.name.as_str().into());
         self.calls.push((call, Rc::clone(user)));
         if self.calls.len() >= self.prune_at {
             self.calls.retain(|(call, _)| out.is_open(*call));

@@ -76,6 +76,7 @@ pub(super) fn read_head(
         encoding: Encoding::Grpc,
         identity,
         common_name,
+        address: None,
         token: token.map(|token| access::read_token(token.as_bytes())),
         caller,
         deadline: timeout.transpose()?.map(|timeout| now + timeout),

@@ -121,6 +121,7 @@ impl JsonProtocol {
                 encoding: Encoding::Json,
                 identity: certified.identity.clone(),
                 common_name: certified.common_name.clone(),
+                address: None,
                 token: token(&head),
                 caller: self.caller,
                 deadline: None,

@@ -238,6 +238,7 @@ mod tests {
             encoding: Encoding::Grpc,
             identity: None,
             common_name: None,
+            address: None,
             token: None,
             caller: Caller::NONE,
             deadline: None,

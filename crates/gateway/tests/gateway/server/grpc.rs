@@ -120,7 +120,7 @@ fn methods_that_are_not_served_name_their_equivalent() {
     }
     for (path, equivalent) in [
         ("/etcdserverpb.Cluster/MemberAdd", "kv_client member"),
-        ("/etcdserverpb.Maintenance/Hash", "kvstore inspect"),
+        ("/etcdserverpb.Maintenance/Downgrade", "operations.md"),
         ("/etcdserverpb.Auth/UserAdd", "--access FILE"),
     ] {
         let (status, _) = call(path, &[], prefixed(&[]));

@@ -160,6 +160,7 @@ impl Fixture {
             encoding: Encoding::Grpc,
             identity: None,
             common_name: None,
+            address: None,
             token: None,
             caller: Caller::new(None, ([127, 0, 0, 1], 0).into(), self.connection),
             deadline,

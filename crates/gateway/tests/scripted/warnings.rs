@@ -1,0 +1,52 @@
+//! Tests what the gateway does with a node's warnings.
+
+use kv_gateway::api::{PutRequest, StatusRequest};
+use kvstore_client::NodeId;
+use kvstore_core::wire::client::{Warning, WarningKind};
+use testkit::logged::logged;
+
+use super::*;
+
+impl Script {
+    fn warn(&mut self, kind: WarningKind, message: &str) {
+        self.node.lock().warnings = Some(vec![Warning { kind, member: NodeId(2), message: message.into() }]);
+    }
+
+    fn call(&mut self, request: Request) -> CallKey {
+        let call = self.open(request.method());
+        self.request(call, request);
+        self.wait_until(|script| script.callers.ended.contains_key(&call));
+        call
+    }
+
+    fn status_errors(&mut self) -> Vec<String> {
+        let call = self.call(StatusRequest {}.into());
+        let [Response::Status(status)] = &self.callers.responses[&call][..] else { panic!("no status") };
+        status.errors.clone()
+    }
+}
+
+#[test]
+fn slow_member_is_named_in_the_log_but_is_no_error_of_the_endpoint() {
+    let mut script = Script::start();
+    script.warn(WarningKind::Slow, "node 2 is slow");
+    let put = PutRequest { key: "colour".into(), value: "secret".into(), ..PutRequest::default() };
+    let lines = logged("", || _ = script.call(put.into()));
+    let count = |expected: &str| lines.iter().filter(|line| *line == expected).count();
+    assert_eq!(count("the cluster reports: node 2 is slow"), 1, "{lines:?}");
+    let slow_call = "slow call: Put \"colour\" from an unknown address failed after 7000 ms (queue 0, cluster 7000), \
+                     request 12 bytes; node 2 is slow";
+    assert_eq!(count(slow_call), 1, "{lines:?}");
+    assert!(script.status_errors().is_empty() && !script.service.has_corrupt_member());
+}
+
+#[test]
+fn corrupt_member_has_an_alarm_until_its_warning_ends() {
+    let mut script = Script::start();
+    script.warn(WarningKind::Corrupt, "node 2 differs");
+    script.wait_until(|script| script.service.has_corrupt_member());
+    assert_eq!(script.status_errors(), ["memberID:2 alarm:CORRUPT "]);
+    script.node.lock().warnings = Some(Vec::new());
+    script.wait_until(|script| !script.service.has_corrupt_member());
+    assert!(script.status_errors().is_empty());
+}

@@ -1,0 +1,74 @@
+//! What a request carries until its response, for the log of slow calls.
+
+use kvstore_core::time::Instant;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::client::properties::{Effect, Subject};
+use kvstore_core::wire::client::{DeleteRange, Op, Operation, Range, RequestBody, Txn};
+use kvstore_support::slow_log::KeyPrefix;
+
+/// The description and the progress of one request. It has no field that could hold a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Trace {
+    /// The kind of request, or `None` if it is never logged.
+    pub(crate) kind: Option<&'static str>,
+    pub(crate) key: KeyPrefix,
+    pub(crate) arrived_at: Instant,
+    /// When the request was proposed or began to wait for a read index. Until then, it is [`Instant::MAX`].
+    pub(crate) started_at: Instant,
+    pub(crate) progress: Progress,
+}
+
+/// How far a request has come towards a majority.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// It has neither a log entry nor a read index.
+    Waiting,
+    /// It waits for the log entry with this index.
+    Proposed(LogIndex),
+    /// It is a read that got its read index, or needed none, at this time.
+    Confirmed(Instant),
+}
+
+impl Trace {
+    pub(crate) fn new(now: Instant, body: &RequestBody) -> Self {
+        let (kind, key) = kind_and_key(body.properties().subject).unzip();
+        let key = KeyPrefix::of(key.unwrap_or_default());
+        Self { kind, key, arrived_at: now, started_at: Instant::MAX, progress: Progress::Waiting }
+    }
+
+    /// Records that the request has left the queue.
+    pub(crate) fn start(&mut self, now: Instant, progress: Progress) {
+        (self.started_at, self.progress) = (now, progress);
+    }
+}
+
+fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])> {
+    Some(match subject {
+        Subject::Write(write) => match &write.operation {
+            Operation::Put { key, .. } => ("put", key),
+            Operation::Delete { key } => ("delete", key),
+            Operation::CompareAndSet { key, .. } => ("cas", key),
+            Operation::Txn(txn) => ("txn", first_key(txn)),
+            Operation::Compact { .. } => ("compact", &[]),
+            // Every client closes its session when it exits, and does not wait for the response.
+            Operation::CloseSession { .. } => return None,
+            other => (if other.has(Effect::ManagesLease) { "lease" } else { "write" }, &[]),
+        },
+        Subject::Key(key) => ("get", key),
+        Subject::Range(range) | Subject::Page(range) => ("range", &range.keys.start),
+        Subject::Txn(txn) => ("txn", first_key(txn)),
+        Subject::Watch(keys) => ("watch", &keys.start),
+        Subject::Lease(..) | Subject::Leases | Subject::Renewal => ("lease", &[]),
+        // Probes would crowd out the calls of users, and backups are slow by nature.
+        Subject::Status | Subject::Admin => return None,
+    })
+}
+
+fn first_key(txn: &Txn) -> &[u8] {
+    match txn.ops().next() {
+        Some(Op::Put(put)) => &put.key,
+        Some(Op::Range(Range { keys, .. }) | Op::Delete(DeleteRange { keys, .. })) => &keys.start,
+        Some(Op::Txn(nested)) => first_key(nested),
+        None => txn.compares.first().map_or(&[], |compare| &compare.keys.start),
+    }
+}
