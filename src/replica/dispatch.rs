@@ -122,7 +122,7 @@ impl<D: Disk> Replica<D> {
             }
             R::ListLeases => leases::list_leases(self.state.leases()),
             R::Status => ResponseBody::Status(Box::new(self.status())),
-            R::Warnings => ResponseBody::Warnings(self.warnings(now)),
+            R::Warnings | R::LeaderWarnings => ResponseBody::Warnings(self.warnings(now)),
             R::History => self.history_response(),
             R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),
@@ -166,6 +166,8 @@ impl<D: Disk> Replica<D> {
                 && !self.raft.is_leader()
                 && self.membership.is_linked(*leader)
                 && pending.request.body.is_for_leader()
+                // A leader of version 0.1.0 would close the link, because it cannot decode this request.
+                && pending.request.body != RequestBody::LeaderWarnings
         })
     }
 

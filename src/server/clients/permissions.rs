@@ -213,6 +213,7 @@ mod tests {
         vec![
             (0, RequestBody::History),
             (0, RequestBody::Warnings),
+            (0, RequestBody::LeaderWarnings),
             (4, RequestBody::Hash { revision: Revision(0), stale: false }),
             (0, RequestBody::WatchCredit { watch: 1, bytes: 1 }),
             (0, RequestBody::CancelWatch { watch: 1 }),

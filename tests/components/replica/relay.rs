@@ -207,3 +207,22 @@ fn large_responses_wait_for_the_link_and_the_excess_is_in_doubt() {
     world.settle();
     assert!(matches!(world.body_from_follower(16), ResponseBody::Written { .. }));
 }
+
+#[test]
+fn request_that_an_old_leader_cannot_decode_is_not_relayed() {
+    let mut world = World::bootstrapped(3);
+    let (now, term) = (world.now, world.node(0).raft().term());
+    for node in [0, 1] {
+        let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term, relay: true });
+        let request = Request {
+            id: node as u64,
+            time_left_ms: 40,
+            unresponsive_leader,
+            body: RequestBody::LeaderWarnings,
+        };
+        world.node(node).on_request(now, CLIENT, request);
+    }
+    world.pass(40);
+    assert_eq!(world.response(0).unwrap().1.body, ResponseBody::Warnings(Vec::new()));
+    assert!(matches!(world.response(1).unwrap().1.body, ResponseBody::Error(RequestError::NotLeader { .. })));
+}

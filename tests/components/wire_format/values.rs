@@ -285,6 +285,7 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         1 => Just(RequestBody::Snapshot),
         1 => Just(RequestBody::RecordBackup),
         1 => Just(RequestBody::Warnings),
+        1 => Just(RequestBody::LeaderWarnings),
         1 => any::<(u64, bool)>().prop_map(|(at, stale)| RequestBody::Hash { revision: Revision(at), stale }),
         1 => (option::of(snapshot_id()), any::<u64>())
             .prop_map(|(snapshot, offset)| RequestBody::Backup { snapshot, offset }),

@@ -79,6 +79,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         }
         RequestBody::Status
         | RequestBody::Warnings
+        | RequestBody::LeaderWarnings
         | RequestBody::Transfer { .. }
         | RequestBody::ListSessions
         | RequestBody::Snapshot

@@ -123,7 +123,7 @@ pub(super) struct Cluster {
     writes: BTreeSet<CallId>,
     failed_writes: u64,
     probes: [Probe; 2],
-    /// What one of the configured nodes reported to the last probe for warnings.
+    /// The leader's warnings or, if it does not respond, those of one of the configured nodes.
     warnings: Vec<Warning>,
     /// When the leader was last known to be reachable and to have a majority.
     last_success: Option<Instant>,
@@ -359,14 +359,18 @@ impl Cluster {
     ) -> bool {
         match (&self.probes[AVAILABILITY], &self.probes[WARNINGS]) {
             (&Probe::Running(probe), _) if probe.id == id => self.on_probed(now, probe, result),
-            (_, Probe::Running(probe)) if probe.id == id => self.on_warnings(now, result),
+            (_, &Probe::Running(probe)) if probe.id == id => self.on_warnings(now, probe, result),
             _ => return false,
         }
         true
     }
 
     /// Replaces the warnings, and logs them if one is about a new problem.
-    fn on_warnings(&mut self, now: Instant, result: &Result<Completion, Error>) {
+    fn on_warnings(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
+        if probe.is_for_leader && result.is_err() {
+            self.probes[WARNINGS] = Probe::Due(now, RequestBody::Warnings);
+            return;
+        }
         let known: Vec<_> = self.warnings.drain(..).map(|warning| (warning.kind, warning.member)).collect();
         // An error says nothing about the cluster's health: a node of version 0.1.0 rejects the request.
         if let Ok(Completion { value: ResponseBody::Warnings(warnings), .. }) = result {
@@ -375,7 +379,7 @@ impl Cluster {
         if self.warnings.iter().any(|warning| !known.contains(&(warning.kind, warning.member))) {
             log::warn!("the cluster reports: {}", self.diagnosis().unwrap_or_default());
         }
-        self.probes[WARNINGS] = Probe::Due(now + WARNINGS_PAUSE, RequestBody::Warnings);
+        self.probes[WARNINGS] = Probe::Due(now + WARNINGS_PAUSE, RequestBody::LeaderWarnings);
     }
 
     /// Records the result of the probe for availability, and schedules the next one.

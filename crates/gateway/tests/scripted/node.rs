@@ -95,6 +95,7 @@ impl Node {
         let request = Received { connection, id, body };
         match request.body {
             RequestBody::Status => self.respond(&request, ResponseBody::Status(status().into())),
+            // Like the other requests for the leader, `LeaderWarnings` gets no response.
             RequestBody::Warnings => {
                 let unknown = ResponseBody::Error(RequestError::Malformed("unknown request type".into()));
                 self.respond(&request, self.warnings.clone().map_or(unknown, ResponseBody::Warnings));

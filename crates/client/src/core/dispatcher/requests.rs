@@ -123,7 +123,8 @@ impl Dispatcher {
                 _ => self.wait(pending, now),
             };
         }
-        let is_status_request = matches!(pending.asked, Call::Other(RequestBody::Status));
+        let is_status_request =
+            matches!(pending.asked, Call::Other(RequestBody::Status | RequestBody::Warnings));
         let is_worth_a_round = |node: &KnownNode| pending.can_use(node) && !node.is_blocked(now, true);
         match self.known.lost(pending.asked.route(), is_status_request) {
             Some(error) if !self.known.is_dialling() => return Step::Fail(pending.early_error(error)),

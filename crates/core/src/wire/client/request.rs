@@ -56,6 +56,8 @@ pub enum RequestBody {
     Status,
     /// Requests the [warnings](super::Warning) of the receiving node. A node of version 0.1.0 responds with `Malformed`.
     Warnings,
+    /// Requests the warnings of the leader, which is the only node that measures all members. It is never relayed.
+    LeaderWarnings,
     /// Transfers leadership to another node. Only the leader accepts it.
     Transfer {
         /// The node that should become the leader.
@@ -239,6 +241,7 @@ impl RequestBody {
             RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => body.detach(),
             RequestBody::Status
             | RequestBody::Warnings
+            | RequestBody::LeaderWarnings
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
             | RequestBody::Snapshot
@@ -296,6 +299,7 @@ layout! {
         27 => RecordBackup,
         28 => Warnings,
         29 => Hash { revision, stale },
+        30 => LeaderWarnings,
     }
 }
 
