@@ -101,10 +101,7 @@ impl<D: Disk> Replica<D> {
             }
             R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
             R::Watch { keys, from, previous, credit, resumed } => {
-                let watch = NewWatch { keys, from, previous, credit, resumed };
-                let started = self.watches.start(waiter, watch, self.state.changes());
-                let oldest = self.state.changes().oldest();
-                started.map_or_else(ResponseBody::Error, |()| ResponseBody::WatchCreated { oldest })
+                self.start_watch(waiter, NewWatch { keys, from, previous, credit, resumed })
             }
             R::WatchCredit { watch, bytes } => {
                 self.watches.add_credit(waiter.client, watch, bytes);
@@ -205,6 +202,12 @@ impl<D: Disk> Replica<D> {
                     || self.raft.hears_leader(now))
         };
         self.raft.is_leader() || unresponsive.is_none_or(is_news)
+    }
+
+    fn start_watch(&mut self, waiter: Waiter, watch: NewWatch) -> ResponseBody {
+        let started = self.watches.start(waiter, watch, self.state.changes());
+        let oldest = self.state.changes().oldest();
+        started.map_or_else(ResponseBody::Error, |()| ResponseBody::WatchCreated { oldest })
     }
 
     /// Reports the progress of a connection's watches: after their events, or immediately if it has none.
