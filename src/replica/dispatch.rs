@@ -21,7 +21,7 @@ use kvstore_storage::Disk;
 use super::membership::is_joining;
 use super::requests::{Pacer, PendingRequest};
 use super::snapshots::FileId;
-use super::transport::{Header, Transport, Waiter, busy};
+use super::transport::{Header, Progress, Transport, Waiter, busy};
 use super::watches::NewWatch;
 use super::{Replica, leases};
 use crate::kv::{self, Recorded};
@@ -72,8 +72,8 @@ impl<D: Disk> Replica<D> {
         }
         match timing {
             Timing::Now => self.execute(now, waiter, pending, &mut 0)?,
-            Timing::Read => self.on_read(pending)?,
-            Timing::Stale => self.on_stale_read(pending)?,
+            Timing::Read => self.on_read(now, pending)?,
+            Timing::Stale => self.on_stale_read(now, pending)?,
             Timing::Clock => self.leases.push(pending),
         }
         Ok(())
@@ -104,10 +104,7 @@ impl<D: Disk> Replica<D> {
             }
             R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
             R::Watch { keys, from, previous, credit, resumed } => {
-                let watch = NewWatch { keys, from, previous, credit, resumed };
-                let started = self.watches.start(waiter, watch, self.state.changes());
-                let oldest = self.state.changes().oldest();
-                started.map_or_else(ResponseBody::Error, |()| ResponseBody::WatchCreated { oldest })
+                self.start_watch(waiter, NewWatch { keys, from, previous, credit, resumed })
             }
             R::WatchCredit { watch, bytes } => {
                 self.watches.add_credit(waiter.client, watch, bytes);
@@ -125,8 +122,9 @@ impl<D: Disk> Replica<D> {
             }
             R::ListLeases => leases::list_leases(self.state.leases()),
             R::Status => ResponseBody::Status(Box::new(self.status())),
-            R::Warnings => ResponseBody::Warnings(self.warnings(now)),
+            R::Warnings | R::LeaderWarnings => ResponseBody::Warnings(self.warnings(now)),
             R::History => self.history_response(),
+            R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),
             R::ChangeMembers { seen, change } => {
                 let index =
@@ -168,6 +166,8 @@ impl<D: Disk> Replica<D> {
                 && !self.raft.is_leader()
                 && self.membership.is_linked(*leader)
                 && pending.request.body.is_for_leader()
+                // A leader of version 0.1.0 would close the link, because it cannot decode this request.
+                && pending.request.body != RequestBody::LeaderWarnings
         })
     }
 
@@ -207,6 +207,12 @@ impl<D: Disk> Replica<D> {
         self.raft.is_leader() || unresponsive.is_none_or(is_news)
     }
 
+    fn start_watch(&mut self, waiter: Waiter, watch: NewWatch) -> ResponseBody {
+        let started = self.watches.start(waiter, watch, self.state.changes());
+        let oldest = self.state.changes().oldest();
+        started.map_or_else(ResponseBody::Error, |()| ResponseBody::WatchCreated { oldest })
+    }
+
     /// Reports the progress of a connection's watches: after their events, or immediately if it has none.
     fn on_watch_progress(&mut self, waiter: Waiter) -> Result<(), RequestError> {
         if self.watches.request_progress(waiter) {
@@ -221,15 +227,17 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Starts a linearizable read.
-    fn on_read(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
+    fn on_read(&mut self, now: Instant, mut pending: PendingRequest) -> Result<(), RequestError> {
         if is_joining(&self.raft) {
             return Err(self.not_leader());
         }
+        pending.trace.start(now, Progress::Waiting);
         self.requests.reads.push(self.with_estimate(pending))
     }
 
     /// Starts a read that needs no read index.
-    fn on_stale_read(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
+    fn on_stale_read(&mut self, now: Instant, mut pending: PendingRequest) -> Result<(), RequestError> {
+        pending.trace.start(now, Progress::Confirmed(now));
         self.requests.reads.push_stale(self.raft.log().applied(), self.with_estimate(pending))
     }
 
@@ -250,7 +258,7 @@ impl<D: Disk> Replica<D> {
     fn on_write(
         &mut self,
         now: Instant,
-        waiter: Waiter,
+        mut waiter: Waiter,
         write: Write,
         mut pending: PendingRequest,
         has_turn: bool,
@@ -258,18 +266,19 @@ impl<D: Disk> Replica<D> {
         kv::check_write(&write)?;
         if self.state.is_recorded(&write) {
             if let ClientId::Named(_) = write.client {
-                return self.on_read(pending);
+                return self.on_read(now, pending);
             }
             // Computing a transaction's results again can take long, so it counts towards the limit on reads.
             // Reads also wait for an entry in progress, which may be this write.
             if pending.is_scan() || self.state.is_busy() {
-                return self.on_stale_read(pending);
+                return self.on_stale_read(now, pending);
             }
             self.respond_with_recorded(now, &write, pending);
             return Ok(());
         }
         self.requests.check_write_limit(waiter.account)?;
         if let Some(index) = self.requests.writes.find_in_flight(self.raft.log(), &write) {
+            waiter.trace.start(now, Progress::Proposed(index));
             self.requests.wait_for_entry(waiter, index, self.raft.log());
             return Ok(());
         }
@@ -284,6 +293,7 @@ impl<D: Disk> Replica<D> {
         let new_keys = if let Operation::Txn(txn) = &write.operation { txn.item_count() as u64 } else { 0 };
         let command = Command::write_from(waiter.account, pending.identities(), write);
         let timestamp = self.clock.read(now, self.state.cluster_time());
+        waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
         match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
             Ok(index) => {
                 self.pacer.on_proposed(now, index, work_bytes, new_keys);
@@ -330,7 +340,9 @@ impl<D: Disk> Replica<D> {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
         self.space.check_renewal(&self.raft, &self.state)?;
-        self.leases.add_renewal(pending.waiter(), id)
+        let mut waiter = pending.waiter();
+        waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
+        self.leases.add_renewal(waiter, id)
     }
 
     /// Rejects a request that has waited too long for a usable leader.
@@ -355,7 +367,7 @@ impl<D: Disk> Replica<D> {
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
             self.watches.on_read_state(&state);
-            for read in self.requests.reads.on_read_state(state) {
+            for read in self.requests.reads.on_read_state(now, state) {
                 self.serve(now, read);
             }
         }
@@ -474,6 +486,11 @@ impl<D: Disk> Replica<D> {
             self.retention.hold_for_page(now, kv::oldest_read(txn, self.state.revision()));
         }
         Ok(body)
+    }
+
+    fn hash_response(&self, revision: Revision, work_bytes: &mut u64) -> Result<ResponseBody, RequestError> {
+        let hash = self.state.hash_at(revision, work_bytes).map_err(RequestError::Store)?;
+        Ok(ResponseBody::Hash { hash, compacted: self.state.changes().compacted() })
     }
 
     fn history_response(&self) -> ResponseBody {

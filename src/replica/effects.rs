@@ -43,7 +43,7 @@ impl<D: Disk> Replica<D> {
     ) -> Result<(), WriteError> {
         let mut turn = self.begin_turn(now, &mut clock);
         self.send_entries_and_heartbeats(&mut turn, transport);
-        self.apply_already_committed(&mut turn, transport);
+        self.apply_already_committed(&mut turn, &mut clock, transport);
         self.write_and_sync_log(&turn, &mut clock)?;
         self.send_votes_and_acknowledgements(&mut turn, &mut clock, transport);
         self.apply_newly_committed(&mut turn, &mut clock, transport);
@@ -75,7 +75,12 @@ impl<D: Disk> Replica<D> {
 
     /// Step 2: applies the committed entries and responds. They are durable on a majority, so they need not wait
     /// for this turn's sync. If no client is waiting, the sync goes first, because the leader may be waiting for it.
-    fn apply_already_committed(&mut self, turn: &mut Turn, transport: &mut impl Transport) {
+    fn apply_already_committed(
+        &mut self,
+        turn: &mut Turn,
+        clock: impl FnMut() -> Instant,
+        transport: &mut impl Transport,
+    ) {
         let has_clients =
             self.requests.has_reads_or_writes() || self.leases.has_waiters() || !self.watches.is_empty();
         if std::mem::take(&mut self.is_scan_due) && self.has_state() {
@@ -84,7 +89,7 @@ impl<D: Disk> Replica<D> {
         if has_clients {
             self.apply_committed(turn.now, MAX_APPLY_ENTRIES, &mut turn.work_bytes);
         }
-        self.send_to_clients(transport);
+        self.send_to_clients(clock, transport);
     }
 
     /// Step 3: stores any new term, vote and entries, with one write and one sync. On a slow disk, the write is still
@@ -120,6 +125,7 @@ impl<D: Disk> Replica<D> {
             transport.on_synced(turn.now);
         }
         let promised = self.raft.advance(turn.now, batch.mark);
+        self.slow_calls.observe(turn.now, self.raft.log());
         send(transport, promised);
         transport.flush();
     }
@@ -128,7 +134,7 @@ impl<D: Disk> Replica<D> {
     fn apply_newly_committed(
         &mut self,
         turn: &mut Turn,
-        clock: impl FnMut() -> Instant,
+        mut clock: impl FnMut() -> Instant,
         transport: &mut impl Transport,
     ) {
         self.check_leader_change(turn.now);
@@ -136,7 +142,7 @@ impl<D: Disk> Replica<D> {
             let most = MAX_APPLY_ENTRIES.max(2 * turn.ready.as_ref().map_or(0, |ready| ready.entries.len()));
             self.apply_committed(turn.now, most, &mut turn.work_bytes);
         }
-        self.send_to_clients(transport);
+        self.send_to_clients(&mut clock, transport);
         let applied_bytes = self.state.work_bytes() - turn.work_before;
         // An entry that takes several turns is no sign of lag by itself.
         let finished_bytes = if self.state.is_busy() { 0 } else { applied_bytes };

@@ -313,6 +313,8 @@ impl History {
         chunk.push((revision, timestamp), before, [previous, new]);
         let sizes = previous.into_iter().chain(new.map(Pair::unshared_part)).map(|pair| pair.stored_bytes());
         self.appended.bytes += sizes.sum::<u64>() + if nth == 0 { MARK_BYTES } else { 0 };
+        let [previous, new] = pairs.map(|pair| pair.map_or(0, |hashed| hashed.hash));
+        chunk.digest_change = chunk.digest_change.wrapping_add(new).wrapping_sub(previous);
         let hash = Self::hash_change(position, timestamp, pairs.map(|pair| pair.map(|hashed| hashed.hash)));
         self.appended.digest = before.digest.wrapping_add(hash);
     }

@@ -92,7 +92,7 @@ impl Pages {
                 let status = node.status();
                 let local = status.members.iter().find(|member| member.id == status.id);
                 let address = local.map_or("", |local| local.address.as_str());
-                let json = status_json::node(&status, address, status.commit);
+                let json = status_json::node(&status, &node.replica.warnings(now), address, status.commit);
                 HttpResponse::ok("application/json", format!("{json}\n"))
             }
         }
@@ -221,6 +221,7 @@ mod tests {
             sessions: SessionLimits::STANDARD,
             versions: kvstore_core::wire::cluster_version::VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
+            slow_call: Duration::from_millis(300),
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
             max_data_bytes: u64::MAX,

@@ -79,6 +79,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         }
         RequestBody::Status
         | RequestBody::Warnings
+        | RequestBody::LeaderWarnings
         | RequestBody::Transfer { .. }
         | RequestBody::ListSessions
         | RequestBody::Snapshot
@@ -87,6 +88,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         | RequestBody::RecordBackup
         | RequestBody::Members
         | RequestBody::History
+        | RequestBody::Hash { .. }
         | RequestBody::RenewLease { .. }
         | RequestBody::LeaseInfo { .. }
         | RequestBody::ListLeases => Ok(()),

@@ -23,7 +23,7 @@ enumeration! {
         None = 0 as "NONE",
         /// The data has reached the quota, or a voter is nearly out of memory.
         NoSpace = 1 as "NOSPACE",
-        /// etcd rejects all writes. A gateway never reports it.
+        /// A member's data is damaged or differs from that of the others. etcd then rejects all writes.
         Corrupt = 2 as "CORRUPT",
     }
 }
@@ -149,6 +149,42 @@ messages! {
         /// The alarms.
         #[prost(message, repeated, tag = 2)]
         pub alarms: Vec<AlarmMember>,
+    }
+
+    /// Requests a hash of a member's current data.
+    pub struct HashRequest {}
+
+    /// Requests a hash of a member's pairs at one revision.
+    pub struct HashKvRequest {
+        /// The revision, or 0 for the current one.
+        #[prost(int64, tag = 1)]
+        pub revision: i64,
+    }
+
+    /// The hash of a member's current data.
+    pub struct HashResponse {
+        /// The state of the member that computed the hash.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+        /// The hash.
+        #[prost(uint32, tag = 2)]
+        pub hash: u32,
+    }
+
+    /// The hash of a member's pairs at one revision.
+    pub struct HashKvResponse {
+        /// The state of the member that computed the hash.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+        /// The hash.
+        #[prost(uint32, tag = 2)]
+        pub hash: u32,
+        /// The revision of the last compaction, or -1 if there was none.
+        #[prost(int64, tag = 3)]
+        pub compact_revision: i64,
+        /// The revision that was hashed.
+        #[prost(int64, tag = 4)]
+        pub hash_revision: i64,
     }
 
     /// Transfers leadership.

@@ -1,7 +1,7 @@
 //! One caller's connection: moves bytes between its socket and its protocol.
 
 use std::io;
-use std::net::{IpAddr, Shutdown, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::os::fd::AsFd;
 use std::rc::Rc;
 
@@ -11,6 +11,7 @@ use kvstore_net::tls::Tls;
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 
 use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
+use super::metrics::Traffic;
 use super::protocol::{self, Protocol, Shared};
 use super::tls::{Certified, ListenerTls};
 
@@ -39,6 +40,8 @@ pub(super) struct Connection {
     id: u64,
     /// The caller, once the protocol is known. Until then, all connections count as one caller.
     caller: Caller,
+    /// The caller's address and port, unless it reset the connection before it was accepted.
+    pub(super) peer: Option<SocketAddr>,
     stream: Stream<TcpSocket>,
     phase: Phase,
     /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
@@ -48,6 +51,8 @@ pub(super) struct Connection {
     /// Whether the caller has shown a certificate that was accepted.
     is_authenticated: bool,
     is_accepted: bool,
+    /// The traffic since the last call of `report_traffic`.
+    traffic: Traffic,
 }
 
 impl Connection {
@@ -61,12 +66,14 @@ impl Connection {
         Self {
             id,
             caller: Caller::NONE,
+            peer: stream.socket().peer_address(),
             stream,
             phase,
             has_more_output: false,
             reading: (now, 0),
             is_authenticated: false,
             is_accepted: false,
+            traffic: Traffic::default(),
         }
     }
 
@@ -74,9 +81,15 @@ impl Connection {
         self.caller
     }
 
-    /// Returns the caller's address, unless it has reset the connection.
+    /// Returns the caller's host, if it is known.
     pub(super) fn address(&self) -> Option<IpAddr> {
-        Some(self.stream.socket().peer_address()?.ip().to_canonical())
+        Some(self.peer?.ip().to_canonical())
+    }
+
+    /// Adds the traffic since the last call to `total`.
+    pub(super) fn report_traffic(&mut self, total: &mut Traffic) {
+        total.received += std::mem::take(&mut self.traffic.received);
+        total.sent += std::mem::take(&mut self.traffic.sent);
     }
 
     pub(super) fn is_authenticated(&self) -> bool {
@@ -137,7 +150,7 @@ impl Connection {
             };
             self.is_accepted = authentication.is_ok();
             let account = authentication.as_ref().ok().and_then(|certified| certified.account);
-            let address = self.stream.socket().peer_address().ok_or(io::ErrorKind::NotConnected)?;
+            let address = self.peer.ok_or(io::ErrorKind::NotConnected)?;
             (self.is_authenticated, self.caller) =
                 (account.is_some(), Caller::new(account, address, self.id));
             let Some(protocol) = protocol::detect(&self.stream.input, shared, self.caller, authentication)
@@ -147,6 +160,7 @@ impl Connection {
             self.phase = Phase::Open(protocol);
         }
         let bytes = std::mem::take(&mut self.stream.input);
+        self.traffic.received += bytes.len() as u64;
         match &mut self.phase {
             Phase::Open(protocol) => protocol.receive(now, bytes),
             Phase::Closing { quiet_since: Some(since), .. } => *since = now,
@@ -181,6 +195,7 @@ impl Connection {
                 break;
             }
             written += output.len();
+            self.traffic.sent += output.len() as u64;
             self.stream.output().put(&output);
             self.stream.flush()?;
         }

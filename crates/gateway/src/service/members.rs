@@ -1,12 +1,15 @@
 //! Translates the results of the Cluster and Maintenance services.
 
 use kvstore_client::{LogIndex, NodeId, Revision};
-use kvstore_core::wire::client::{MemberList, NodeStatus, QuotaStatus};
+use kvstore_core::wire::client::{MemberList, NodeStatus};
 use kvstore_core::wire::entry::MemberRole;
 
 use super::cluster::Cluster;
 use super::convert::signed;
-use crate::api::{API_VERSION, AlarmMember, AlarmType, Member, ResponseHeader, Status, StatusResponse};
+use crate::api::{
+    API_VERSION, AlarmMember, AlarmType, HashKvResponse, HashResponse, Member, Response, ResponseHeader,
+    Status, StatusResponse,
+};
 
 /// Translates the leader's list of the members. Each gets the URLs of all gateways, because clients replace
 /// their endpoints with the members' client URLs.
@@ -42,12 +45,12 @@ pub(super) fn is_voter(list: &MemberList, id: NodeId) -> bool {
     list.members.iter().any(|member| member.record.id == id && member.record.role == MemberRole::Voter)
 }
 
-/// Returns the active alarms. They belong to the member that the gateway claims to be in `header`.
-pub(super) fn alarms(header: Option<&ResponseHeader>, quota: &QuotaStatus) -> Vec<AlarmMember> {
-    let member_id = header.map_or(0, |header| header.member_id);
-    Vec::from_iter(
-        (!quota.alarm.is_empty()).then_some(AlarmMember { member_id, alarm: AlarmType::NoSpace as i32 }),
-    )
+/// Returns the active alarms. `NOSPACE` belongs to the member that the gateway claims to be.
+pub(super) fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
+    let alarm = |member: NodeId, kind: AlarmType| AlarmMember { member_id: member.0, alarm: kind as i32 };
+    let no_space = (!cluster.quota().alarm.is_empty()).then(|| alarm(cluster.member(), AlarmType::NoSpace));
+    let corrupt = cluster.corrupt_members().into_iter().map(|member| alarm(member, AlarmType::Corrupt));
+    no_space.into_iter().chain(corrupt).collect()
 }
 
 /// Returns the status of the gateway, given the state of the node that was asked.
@@ -61,8 +64,11 @@ pub(super) fn status_response(
     // The history is left out: it fills what the live data leaves of the quota, so the store would always look full.
     let db_size = signed(cluster.quota().live_bytes).max(1);
     let no_leader = leader.is_none().then(|| Status::NO_LEADER.message.into_owned());
-    let alarms = alarms(header.as_ref(), cluster.quota());
-    let alarms = alarms.iter().map(|alarm| format!("memberID:{} alarm:NOSPACE ", alarm.member_id));
+    // A slow member is not listed, because tools take any error here to mean that the endpoint is unhealthy.
+    let alarms = alarms(cluster).into_iter().map(|AlarmMember { member_id, alarm }| {
+        let name = if alarm == AlarmType::Corrupt as i32 { "CORRUPT" } else { "NOSPACE" };
+        format!("memberID:{member_id} alarm:{name} ")
+    });
     StatusResponse {
         raft_term: header.as_ref().map_or(0, |header| header.raft_term),
         header,
@@ -76,4 +82,23 @@ pub(super) fn status_response(
         is_learner: false,
         db_size_quota: signed(cluster.quota().quota_bytes),
     }
+}
+
+/// Returns the response to `HashKV` for the `requested` revision, or to `Hash` if there is none. Unlike other
+/// responses, its header names the `node` that served it.
+pub(super) fn hash_response(
+    header: Option<ResponseHeader>,
+    node: NodeId,
+    requested: Option<Revision>,
+    hash: u64,
+    compacted: Revision,
+) -> Response {
+    let (header, hash) = (ResponseHeader { member_id: node.0, ..header.unwrap_or_default() }, hash as u32);
+    let hash_revision = match requested {
+        None => return HashResponse { header: Some(header), hash }.into(),
+        Some(Revision(0)) => header.revision,
+        Some(revision) => signed(revision.0),
+    };
+    let compact_revision = if compacted == Revision(0) { -1 } else { signed(compacted.0) };
+    HashKvResponse { header: Some(header), hash, compact_revision, hash_revision }.into()
 }

@@ -33,6 +33,7 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{Driver, Instant, Registration, TOKENS_PER_DRIVER};
 use kvstore_client::{Credential, Error};
 use kvstore_net::Readiness;
+use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use mio::Token;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -70,18 +71,21 @@ pub struct ServiceConfig {
     pub tuning: Tuning,
 }
 
-/// The options of etcd that change what its API does.
+/// The options that have a counterpart in etcd.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
     /// The most compares in a transaction, and operations in each of its branches.
     pub max_txn_ops: usize,
     /// How often an idle watch with `progress_notify` is sent its progress. It must not be zero.
     pub progress_interval: Duration,
+    /// The duration from which a unary call is logged as slow, or zero to log none.
+    pub slow_call: Duration,
 }
 
 impl Default for Tuning {
     fn default() -> Self {
-        Self { max_txn_ops: 128, progress_interval: Duration::from_secs(5) }
+        let slow_call = Duration::from_millis(DEFAULT_SLOW_CALL_MS.into());
+        Self { max_txn_ops: 128, progress_interval: Duration::from_secs(5), slow_call }
     }
 }
 
@@ -221,7 +225,7 @@ impl Service {
             self.snapshots.expire(&mut Turn { now, cluster: &mut self.cluster, out });
             self.next_expiry = now + EXPIRY_INTERVAL;
         }
-        self.cluster.start_probe(now);
+        self.cluster.start_probes(now);
         if self.cluster.is_identified() {
             self.keep_alives.start_queued(now, &mut self.cluster);
             self.unary.start_queued(now, &mut self.cluster, &mut self.locks.intercept(now, out));
@@ -261,9 +265,7 @@ impl Service {
                 self.unary.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
             } else if let Some(call) = self.snapshots.owner(id) {
                 self.snapshots.on_finished(call, result, &mut Turn { now, cluster: &mut self.cluster, out });
-            } else if let Some(probe) = self.cluster.probe(id) {
-                self.cluster.on_probed(now, probe, &result);
-            } else {
+            } else if !self.cluster.finish_probe(now, id, &result) {
                 self.keep_alives.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
             }
         }
@@ -315,6 +317,11 @@ impl Service {
     /// service makes such a request itself several times per second.
     pub fn is_ready(&self, now: Instant) -> bool {
         self.cluster.is_ready(now) && !self.is_shutting_down
+    }
+
+    /// Returns whether a member has the `CORRUPT` alarm. It does not affect readiness, because the others may serve.
+    pub fn has_corrupt_member(&self) -> bool {
+        !self.cluster.corrupt_members().is_empty()
     }
 
     /// Returns the header for a response that needs no request to the nodes.

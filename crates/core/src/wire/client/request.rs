@@ -56,6 +56,8 @@ pub enum RequestBody {
     Status,
     /// Requests the [warnings](super::Warning) of the receiving node. A node of version 0.1.0 responds with `Malformed`.
     Warnings,
+    /// Requests the warnings of the leader, which is the only node that measures all members. It is never relayed.
+    LeaderWarnings,
     /// Transfers leadership to another node. Only the leader accepts it.
     Transfer {
         /// The node that should become the leader.
@@ -115,6 +117,13 @@ pub enum RequestBody {
     },
     /// Requests the size, limit and oldest revision of the history.
     History,
+    /// Requests a hash of the receiving node's key-value pairs. The read is linearizable unless `stale` is set.
+    Hash {
+        /// The revision whose pairs are hashed, or 0 for the current one.
+        revision: Revision,
+        /// Whether to respond immediately from the node's local state, which may be out of date.
+        stale: bool,
+    },
     /// Restarts a lease's TTL. Only the leader accepts it. It needs no session, because repeating it is
     /// harmless.
     RenewLease {
@@ -232,6 +241,7 @@ impl RequestBody {
             RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => body.detach(),
             RequestBody::Status
             | RequestBody::Warnings
+            | RequestBody::LeaderWarnings
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
             | RequestBody::Snapshot
@@ -241,6 +251,7 @@ impl RequestBody {
             | RequestBody::Members
             | RequestBody::ChangeMembers { .. }
             | RequestBody::History
+            | RequestBody::Hash { .. }
             | RequestBody::RenewLease { .. }
             | RequestBody::ListLeases
             | RequestBody::WatchCredit { .. }
@@ -287,6 +298,8 @@ layout! {
         26 => Export(step),
         27 => RecordBackup,
         28 => Warnings,
+        29 => Hash { revision, stale },
+        30 => LeaderWarnings,
     }
 }
 
