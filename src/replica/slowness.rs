@@ -170,9 +170,12 @@ impl Slowness {
         let (local, voters) = (raft.write_latency().current(now), raft.log().voters());
         let is_faster = |member: Member| {
             raft.progress_of(member).is_some_and(|progress| {
+                // A new leader has timed too few writes for a median, which is then zero.
+                let typical = Some(progress.latency.typical()).filter(|typical| !typical.is_zero());
                 // A brief delay of one write must not restart the wait.
-                let latency =
-                    progress.latency.typical().max(progress.latency.pending(now).saturating_sub(LONG_WAIT));
+                let latency = typical
+                    .unwrap_or(progress.latency.latest(now))
+                    .max(progress.latency.pending(now).saturating_sub(LONG_WAIT));
                 now.since(progress.heard_at) < raft.election_min() && latency * SLOWER_FACTOR <= local
             })
         };

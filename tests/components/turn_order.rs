@@ -150,8 +150,9 @@ impl Disk for NotedDisk {
         self.disk.path_of(name)
     }
 
-    fn begin(&mut self, _: Job<File>) -> Option<FinishedJob<File>> {
-        None // no turn waits for a job's result
+    fn begin(&mut self, job: Job<File>) -> Option<FinishedJob<File>> {
+        // No turn waits for the result of any other job.
+        (job.kind() == storage::JobKind::Log).then(|| job.run(self))
     }
 }
 

@@ -72,7 +72,7 @@ impl LeadershipTransfers {
         let may_leave = if raft.is_leader() {
             // A leader waits until it has transferred leadership, unless it is the only voter and so has no
             // successor.
-            raft.log().voters().len() == 1
+            raft.log().voters().len() == 1 && is_idle
         } else {
             is_idle
         };

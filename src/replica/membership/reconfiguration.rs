@@ -22,7 +22,7 @@ use super::upgrade::{Program, Upgrade};
 use crate::replica::space::Space;
 use crate::replica::transport::{ClientConnection, Transport, Waiter};
 
-/// A member counts as up to date if it has every log entry that the leader appended more than this long ago.
+/// A member counts as up to date if it has every log entry that the leader committed more than this long ago.
 const CURRENT: Duration = Duration::from_secs(1);
 /// A join request is dropped if it is not repeated within this time.
 const JOIN_REQUEST_TTL: Duration = Duration::from_secs(2);
@@ -45,9 +45,9 @@ pub(super) struct Reconfiguration {
     leads_since: Option<Instant>,
     /// When to check for the next membership step.
     look_at: Instant,
-    /// Samples of the leader's last log index over the past second, used to decide which members are up to
+    /// Samples of the leader's commit index over the past second, used to decide which members are up to
     /// date.
-    lengths: VecDeque<(Instant, LogIndex)>,
+    commits: VecDeque<(Instant, LogIndex)>,
     /// The earliest time for the next leadership transfer attempt, and the delay to use after it.
     leadership_transfer: Option<(Instant, Duration)>,
     /// The clients whose changes are not applied yet, each with the message to send on success.
@@ -63,7 +63,7 @@ impl Reconfiguration {
             join_requests: BTreeMap::new(),
             leads_since: None,
             look_at: Instant::ZERO,
-            lengths: VecDeque::new(),
+            commits: VecDeque::new(),
             leadership_transfer: None,
             awaited: Vec::new(),
         }
@@ -141,7 +141,7 @@ impl Reconfiguration {
     pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, members: &Members, space: &Space) {
         if !raft.is_leader() {
             (self.leads_since, self.leadership_transfer) = (None, None);
-            self.lengths.clear();
+            self.commits.clear();
             return;
         }
         let since = *self.leads_since.get_or_insert(now);
@@ -149,9 +149,9 @@ impl Reconfiguration {
             return;
         }
         self.look_at = now + raft.config().heartbeat;
-        self.lengths.push_back((now, raft.log().last_index()));
-        while self.lengths.get(1).is_some_and(|(at, _)| now.since(*at) >= CURRENT) {
-            self.lengths.pop_front();
+        self.commits.push_back((now, raft.log().committed()));
+        while self.commits.get(1).is_some_and(|(at, _)| now.since(*at) >= CURRENT) {
+            self.commits.pop_front();
         }
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
         // A new leader's last-contact times are not reliable yet, so wait one election timeout.
@@ -210,7 +210,7 @@ impl Reconfiguration {
             next: raft.configuration().and_then(|known| after(known.cluster_version)),
             after: self.upgrade_after,
         };
-        let second_ago = self.lengths.front().map_or(LogIndex::ZERO, |(_, length)| *length);
+        let second_ago = self.commits.front().map_or(LogIndex::ZERO, |(_, length)| *length);
         let fact = |member: Member| {
             let progress = raft.progress_of(member)?;
             let has_space = space.peer_space(member).level == SpaceLevel::Enough

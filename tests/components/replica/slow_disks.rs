@@ -177,6 +177,17 @@ fn leader_stays_unless_a_majority_is_much_faster() {
 }
 
 #[test]
+fn new_leader_stays_on_equally_slow_disks_with_sparse_writes() {
+    let mut world = World::with_syncs(&[100; 3]);
+    world.call_within(1_000, RequestBody::Transfer { to: NodeId(2) });
+    for number in 1..=3 {
+        world.wait(4_000);
+        assert_eq!(world.call_within(200, put(number, "key", "value")), written(false));
+    }
+    assert_eq!(world.node(1).raft().term(), Term(2));
+}
+
+#[test]
 fn leader_with_a_hung_disk_limits_its_unsynced_entries() {
     let mut world = World::with_syncs(&[u64::MAX, 0, 0]);
     let value = "x".repeat(1 << 20);

@@ -41,7 +41,7 @@ impl WriteLatency {
     }
 
     /// Returns the duration of the last write, or of the one in flight if that is longer.
-    pub(super) fn latest(&self, now: Instant) -> Duration {
+    pub fn latest(&self, now: Instant) -> Duration {
         self.recent[2].max(self.pending(now))
     }
 

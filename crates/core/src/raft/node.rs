@@ -83,7 +83,8 @@ impl Raft {
         let is_empty = core.log.last_index() == LogIndex::ZERO;
         assert!(is_empty || core.log.configuration().is_some(), "the first log entry is not a configuration");
         let mut follower = Follower::new(&mut core, now, now);
-        if core.is_voter() && core.voters().len() == 1 {
+        // Learners get one timeout to reject this node, in case its data directory has been rolled back.
+        if core.is_voter() && core.log.members().len() == 1 {
             follower.campaign_at(now, Cause::OnlyVoter);
         }
         Self { core, role: Role::Follower(follower) }
