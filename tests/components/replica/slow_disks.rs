@@ -229,6 +229,7 @@ fn only_voter_leads_as_soon_as_it_starts() {
     let mut world = World::bootstrapped(1);
     world.kill(0);
     world.restart(0);
+    world.settle(); // The first turn sets the timers.
     world.pass(1);
     assert_eq!(world.leader(), Some(0));
 }
