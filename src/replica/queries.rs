@@ -85,7 +85,7 @@ impl<D: Disk> Replica<D> {
     ///
     /// A leader waits until it has transferred leadership, even if no follower is connected at the moment,
     /// and until all waiting clients have a response or a redirect. It waits at most one maximum election
-    /// timeout. Requests still pending then get no response, because their outcome is unknown.
+    /// timeout and five syncs. Requests still pending then get no response, because their outcome is unknown.
     pub fn may_exit(&self, now: Instant) -> bool {
         self.leadership_transfer.may_exit(
             now,

@@ -23,7 +23,7 @@ const LONG_WAIT: Duration = Duration::from_millis(250);
 /// A leader steps aside if a majority is this many times faster. Its successor therefore has no reason to step aside
 /// in its turn.
 const SLOWER_FACTOR: u32 = 4;
-/// How long a leader must be that much slower without interruption. This is also the pause between attempts.
+/// How long a leader must be that much slower. This is also the pause between attempts.
 const SLOWER_FOR: Duration = Duration::from_secs(3);
 /// How long a warning is shown after its cause has ended, and how often a lasting one is logged.
 const WARNING_TTL: Duration = Duration::from_secs(30);
@@ -49,9 +49,10 @@ struct Observation {
 #[derive(Debug, Default)]
 pub(super) struct Slowness {
     observations: BTreeMap<(NodeId, Topic), Observation>,
-    check_at: Instant,
-    /// Since when this leader has been much slower than a majority.
-    slower_since: Option<Instant>,
+    checked_at: Instant,
+    /// The time for which this leader has been much slower than a majority, less the time for which it has not. A brief
+    /// delay on a follower therefore does not restart the wait.
+    slower_for: Duration,
     /// The leader that this node followed last, unless it has been elected since.
     followed: Option<Member>,
 }
@@ -80,12 +81,8 @@ impl Slowness {
     /// Records that this process was paused or blocked for `length`.
     pub(super) fn on_stalled(&mut self, now: Instant, local: Member, length: Duration) {
         if length >= LONG_WAIT {
-            self.observe(
-                now,
-                local,
-                Topic::Pause,
-                format!("its process stalled for {} ms", length.as_millis()),
-            );
+            let reason = format!("its process stalled for {} ms", length.as_millis());
+            self.observe(now, local, Topic::Pause, reason);
         }
     }
 
@@ -95,14 +92,13 @@ impl Slowness {
         let (member, reason) = match event {
             RaftEvent::NewLeader { leader, .. } => return self.followed = Some(leader),
             RaftEvent::Elected { timeline, .. } => {
-                let Some(leader) = self.followed.take().filter(|_| timeline.cause == Cause::Timeout) else {
-                    return;
-                };
+                // If this node was paused, the old leader may have stepped down for lack of its responses.
+                let pause = self.observations.get(&(local.id, Topic::Pause));
+                let was_paused = pause.is_some_and(|pause| pause.seen_at + LONG_WAIT >= timeline.last_heard);
+                let is_to_blame = timeline.cause == Cause::Timeout && !was_paused;
+                let Some(leader) = self.followed.take().filter(|_| is_to_blame) else { return };
                 let ms = timeline.noticed.since(timeline.last_heard).as_millis();
-                (
-                    leader,
-                    format!("it sent no heartbeat for {ms} ms, so node {local} replaced it as the leader"),
-                )
+                (leader, format!("node {local} replaced it as the leader after {ms} ms without a heartbeat"))
             }
             RaftEvent::SteppingDown { cause: StepDown::NoQuorum { missing, waited }, .. } => (
                 missing,
@@ -121,10 +117,11 @@ impl Slowness {
 
     /// Updates the warnings, and starts a leadership transfer if this leader is slow. Call this in every turn.
     pub(super) fn check(&mut self, now: Instant, raft: &mut Raft, space: &Space) {
-        if now < self.check_at {
+        let elapsed = now.since(self.checked_at);
+        if elapsed < CHECK_INTERVAL {
             return;
         }
-        self.check_at = now + CHECK_INTERVAL;
+        self.checked_at = now;
         self.observations.retain(|_, observation| now.since(observation.seen_at) < WARNING_TTL);
         self.check_writes(now, raft.member(), raft.write_latency(), SLOW_SYNC, "syncing its log");
         for member in raft.log().members() {
@@ -136,11 +133,12 @@ impl Slowness {
             let (local, ms, timeout_ms) =
                 (raft.member(), length.as_millis(), raft.election_min().as_millis());
             let reason = format!(
-                "node {local} has repeatedly waited {ms} ms for it, and has raised its election timeout to {timeout_ms} ms"
+                "it was repeatedly {ms} ms late, so node {local} has raised its election timeout to {timeout_ms} ms"
             );
             self.observe(now, member, Topic::Timeouts, reason);
         }
-        self.step_aside(now, raft, space);
+        // A pause of this process is no evidence about its disk.
+        self.step_aside(now, elapsed.min(raft.config().election_min), raft, space);
     }
 
     /// Observes a slow write in flight. Earlier writes alone do not count, because an idle disk may have recovered.
@@ -154,42 +152,37 @@ impl Slowness {
     ) {
         let (typical, pending) = (latency.typical(), latency.pending(now));
         if pending >= LONG_WAIT.max(typical * 2) {
-            self.observe(
-                now,
-                member,
-                Topic::OneWrite,
-                format!("{work} took more than {} ms", pending.as_millis()),
-            );
+            let reason = format!("{work} took more than {} ms", pending.as_millis());
+            self.observe(now, member, Topic::OneWrite, reason);
         } else if typical >= limit && pending >= limit / 2 {
             self.observations.remove(&(member.id, Topic::OneWrite));
             self.observe(now, member, Topic::Writes, format!("{work} takes {} ms", typical.as_millis()));
         }
     }
 
-    fn step_aside(&mut self, now: Instant, raft: &mut Raft, space: &Space) {
+    fn step_aside(&mut self, now: Instant, elapsed: Duration, raft: &mut Raft, space: &Space) {
         let (local, voters) = (raft.write_latency().current(now), raft.log().voters());
         let is_faster = |member: Member| {
             raft.progress_of(member).is_some_and(|progress| {
                 // A new leader has timed too few writes for a median, which is then zero.
                 let typical = Some(progress.latency.typical()).filter(|typical| !typical.is_zero());
-                // A brief delay of one write must not restart the wait.
-                let latency = typical
-                    .unwrap_or(progress.latency.latest(now))
-                    .max(progress.latency.pending(now).saturating_sub(LONG_WAIT));
+                let latency =
+                    typical.unwrap_or(progress.latency.latest(now)).max(progress.latency.pending(now));
                 now.since(progress.heard_at) < raft.election_min() && latency * SLOWER_FACTOR <= local
             })
         };
         if local < SLOW_SYNC || voters.iter().filter(|voter| is_faster(*voter)).count() < voters.majority() {
-            self.slower_since = None;
+            self.slower_for = self.slower_for.saturating_sub(elapsed);
             return;
         }
+        self.slower_for = SLOWER_FOR.min(self.slower_for + elapsed);
         // A successor that is low on space would transfer leadership back.
-        if now.since(*self.slower_since.get_or_insert(now)) >= SLOWER_FOR
+        if self.slower_for == SLOWER_FOR
             && raft.write_latency().pending(now) >= SLOW_SYNC / 2
             && let Some(to) = raft.successor(|member| is_faster(member) && space.peer_has_space(member))
             && raft.transfer_leadership(now, to).is_ok()
         {
-            self.slower_since = None;
+            self.slower_for = Duration::ZERO;
             let reason = format!(
                 "syncing its log takes {} ms, so it transfers leadership to node {to}",
                 local.as_millis()

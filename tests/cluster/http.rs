@@ -10,8 +10,9 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, ensure};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, free_ports};
 use rustix::process::Signal;
-use testkit::require_program;
 use testkit::setup::{PATIENT, bootstrapped, eventually, kv, prepared, prepared_with, run, stop};
+use testkit::slow_disks::SlowDisks;
+use testkit::{require_program, skip};
 
 /// Sends `request`, and returns everything that the node sends until it closes the connection.
 pub(crate) fn exchange(port: u16, request: &str) -> Result<String> {
@@ -395,4 +396,16 @@ fn events_reject_a_foreign_origin_and_a_seventeenth_viewer() -> Result<()> {
     let response = exchange(cluster.port(0), &request(&own))?;
     ensure!(response.starts_with("HTTP/1.1 503 "), "{response}");
     Ok(())
+}
+
+#[test]
+fn probes_fail_while_the_disk_hangs() -> Result<()> {
+    let mut cluster = prepared(1)?;
+    let disks = SlowDisks::new(cluster.directory()).unwrap_or_else(|error| skip(&format!("{error:#}")));
+    cluster.start_as(0, disks.wrap(0, &cluster.command(0)))?;
+    wait_for(&cluster, 0, "/readyz", (200, "ok"))?;
+    disks.set_delay(0, TIMEOUT * 2)?;
+    ensure!(kv(&cluster, 0, "put key value")?.status != 0);
+    wait_for(&cluster, 0, "/livez", (503, "disk hangs"))?;
+    wait_for(&cluster, 0, "/readyz", (503, "disk hangs"))
 }

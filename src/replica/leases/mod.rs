@@ -38,6 +38,8 @@ const MAX_TIMESTAMP_INTERVAL: Duration = Duration::from_secs(1);
 const TENURE_DIVISOR: u32 = 10;
 /// The maximum number of `ExpireLeases` entries, one per lease, that are in the log but not yet applied.
 const MAX_PENDING_EXPIRIES: usize = 256;
+/// The same limit while commits are slow, unless disk space is low. Many leases would otherwise need many commits to end.
+const MAX_SLOW_EXPIRIES: usize = 16_384;
 
 /// The grants and renewals that this node is handling as the leader, and its pending expiry entry.
 #[derive(Debug, Default)]
@@ -95,11 +97,16 @@ impl LeaseKeeper {
         self.renewals.propose(timestamp, raft);
         if self.next_expiry_entry(clock, raft, state, space).is_some_and(|due| due <= timestamp) {
             let cutoff = ClusterTime(timestamp.0.saturating_sub(clock.grace(timestamp).as_millis() as u64));
-            let command =
-                if cutoff == timestamp { Command::ExpireLeases } else { Command::ExpireLeasesBefore(cutoff) };
+            let is_slow = cutoff < timestamp;
+            let command = if is_slow { Command::ExpireLeasesBefore(cutoff) } else { Command::ExpireLeases };
+            let limit = if is_slow && space.has_space_for_all(raft) {
+                MAX_SLOW_EXPIRIES
+            } else {
+                MAX_PENDING_EXPIRIES
+            };
             // Leases with many keys expire in small batches, so that other entries are applied in between.
             let mut work_bytes = 0;
-            let expired = state.leases().expired(cutoff).take(MAX_PENDING_EXPIRIES).take_while(|id| {
+            let expired = state.leases().expired(cutoff).take(limit).take_while(|id| {
                 work_bytes += state.estimate_lease_end(*id);
                 work_bytes <= MAX_UNAPPLIED_BYTES && !state.is_following()
             });

@@ -1,6 +1,6 @@
 //! Leadership transfer (Raft thesis 3.10), at a client's request or because this node is shutting down.
 
-use kvstore_core::raft::{Raft, TransferError};
+use kvstore_core::raft::{Config, Raft, TransferError};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{NodeId, Term};
 use kvstore_core::wire::client::{RequestError, ResponseBody};
@@ -48,7 +48,12 @@ impl LeadershipTransfers {
     /// Starts a graceful shutdown. A leader transfers leadership first, so that clients do not have to wait
     /// for an election.
     pub(crate) fn begin_shutdown(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
-        self.exit_at = Some(now + raft.config().election_max);
+        // The last writes may need five syncs: two for the entries, two for the successor's votes, and one for its no-op.
+        let followers = raft.log().voters().iter().filter_map(|voter| raft.progress_of(voter));
+        let sync = followers
+            .map(|progress| progress.latency.typical())
+            .fold(raft.write_latency().latest(now), Ord::max);
+        self.exit_at = Some(now + raft.election_max() + sync.min(Config::SLOWEST_SYNC) * 5);
         self.resign(now, raft, membership);
     }
 

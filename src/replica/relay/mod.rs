@@ -16,6 +16,7 @@ mod outbox;
 
 use std::collections::BTreeMap;
 
+use kvstore_core::raft::Config;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::BootNumber;
 use kvstore_core::types::account::{Account, Usage};
@@ -29,7 +30,7 @@ use super::requests::PendingRequest;
 use super::transport::{ClientConnection, Responses, Transport, Waiter, busy};
 
 /// How long a follower awaits the leader's response. The client has sent other attempts long before that.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Config::SLOWEST_COMMIT;
 
 /// A request that this node has relayed.
 #[derive(Debug)]

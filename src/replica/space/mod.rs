@@ -58,7 +58,7 @@ pub(super) struct Space {
     peers: PeerReports,
     looked_at: Option<Instant>,
     /// The bytes of writes that this leader accepted in the current and the previous measurement period. The
-    /// peers' disk space reports may not reflect these writes yet.
+    /// peers' disk space reports may not reflect these writes yet. Older writes count while they wait for slow disks.
     taken_bytes: [usize; 2],
     /// The same for the entries that renew and expire leases.
     lease_bytes: [usize; 2],
@@ -132,8 +132,10 @@ impl Space {
             return false;
         }
         self.looked_at = Some(now);
-        self.taken_bytes = [0, self.taken_bytes[0]];
-        self.lease_bytes = [0, self.lease_bytes[0]];
+        for [current, earlier] in [&mut self.taken_bytes, &mut self.lease_bytes] {
+            let unwritten = raft.log().pending_bytes().min(*current + *earlier);
+            *earlier = std::mem::take(current).max(unwritten);
+        }
         self.peers.forget_disconnected(now, raft.config().election_max);
         let before = self.disk_space.level;
         // Reserve space for the leader's snapshot if it is larger than a local one would be.
@@ -255,7 +257,7 @@ impl Space {
             )));
         }
         // Limit bursts of writes, so that a disk cannot fill up between two measurements. The byte count
-        // resets within two measurement periods, so a rejected client can retry soon.
+        // resets within two measurement periods of the commit, so a rejected client can retry soon.
         let bytes = (bytes + self.taken_bytes.iter().sum::<usize>()) as u64;
         let overrun = self.blocking_disk(raft, |space| {
             let surplus_bytes = space.free_bytes.saturating_sub(space.reserve_bytes);
@@ -265,6 +267,11 @@ impl Space {
         Err(RequestError::Busy(format!(
             "writes are slowed down because node {id} has little disk space left"
         )))
+    }
+
+    /// Returns whether this leader and a majority of the voters have the disk space for all writes.
+    pub(super) fn has_space_for_all(&self, raft: &Raft) -> bool {
+        self.blocking_disk(raft, |space| space.level == SpaceLevel::Enough).is_none()
     }
 
     /// Returns whether this leader and a majority of the voters have the disk space to renew and expire leases.

@@ -1,13 +1,9 @@
 //! Cluster time: the clock that expires sessions and leases. It stops while the cluster cannot commit.
 
-use kvstore_core::raft::Raft;
+use kvstore_core::raft::{Config, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterTime;
 use kvstore_core::wire::cluster_version;
-
-/// How long the clock keeps running while an entry waits for slow disks: three syncs of 5 seconds. A longer wait is an
-/// outage.
-const MAX_COMMIT_TIME: Duration = Duration::from_secs(15);
 
 /// The leader's source of cluster time: the timestamp of its no-op entry, plus the time elapsed since it
 /// applied that entry, except for the time during which it was stalled.
@@ -71,12 +67,13 @@ impl ClusterClock {
 
     /// Lets the clock run on after the turn that ends at `now`.
     ///
-    /// The clock stalls [`MAX_COMMIT_TIME`] after the timestamp of the oldest unapplied entry, or one minimum election
+    /// The clock stalls [`Config::SLOWEST_COMMIT`] after the timestamp of the oldest unapplied entry, or one minimum election
     /// timeout after it if the quorum is unresponsive. While leases may exist, it also stalls that timeout after
     /// `now`: a leader runs a turn for every heartbeat, so a longer gap means that its process was paused.
     pub(crate) fn extend(&mut self, now: Instant, raft: &Raft, leases: LeaseState) {
         let (oldest, slack) = (oldest_unapplied(raft), raft.config().election_min);
-        let commit_time = if allows_grace(raft) && raft.is_sticky(now) { MAX_COMMIT_TIME } else { slack };
+        let commit_time =
+            if allows_grace(raft) && raft.is_sticky(now) { Config::SLOWEST_COMMIT } else { slack };
         let longest = match leases {
             LeaseState::None if oldest.is_none() => Duration::MAX,
             LeaseState::None | LeaseState::Renewable => slack,
@@ -99,7 +96,7 @@ impl ClusterClock {
         };
         let time = self.read(now, raft.log().last_timestamp());
         // Entries that a node replays after a restart are old, but have not waited for a commit.
-        let waited = time.since(oldest).min(now.since(self.caught_up_at)).min(MAX_COMMIT_TIME);
+        let waited = time.since(oldest).min(now.since(self.caught_up_at)).min(Config::SLOWEST_COMMIT);
         let grace = waited.saturating_sub(raft.config().election_min);
         if grace > self.grace(time) {
             self.peak_grace = (grace, time);

@@ -61,6 +61,9 @@ impl Pages {
     ) -> HttpResponse {
         match page {
             HttpRoute::View => HttpResponse::ok("text/html; charset=utf-8", VIEW),
+            HttpRoute::Alive | HttpRoute::Ready if node.replica.raft().write_latency().is_hung(now) => {
+                yes_or_no(Some("disk hangs"))
+            }
             HttpRoute::Alive => yes_or_no(None),
             HttpRoute::Ready => yes_or_no(self.not_ready_reason(node.replica)),
             HttpRoute::Leading => {

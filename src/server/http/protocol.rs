@@ -20,7 +20,7 @@ const RECONNECT: &[u8] = b"retry: 500\n\n";
 pub enum HttpRoute {
     /// `/`: the live view of the cluster, for a browser.
     View,
-    /// `/livez`: whether the event loop is running.
+    /// `/livez`: whether the event loop is running and the disk responds.
     Alive,
     /// `/readyz`: whether this node is ready to serve clients.
     Ready,

@@ -79,7 +79,7 @@ fn relayed_write_is_in_doubt_if_the_link_the_leader_or_the_response_is_lost() {
             world.cut_off.insert(0);
             world.pass(1_000);
         },
-        |world| world.pass(5_000),
+        |world| world.pass(15_000),
     ];
     for fault in faults {
         let mut world = World::bootstrapped(3);

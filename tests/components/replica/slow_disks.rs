@@ -1,6 +1,8 @@
 //! Tests replicas whose log writes take many turns, and whose processes pause.
 
 use kvstore_core::types::LeaseId;
+use kvstore_core::wire::client::MemberChange;
+use kvstore_core::wire::peer::JoinRequest;
 
 use super::*;
 
@@ -218,6 +220,7 @@ fn repeated_pauses_of_the_host_extend_the_timeouts_for_a_while() {
     }
     assert!(world.node(1).raft().election_min() >= Duration::from_millis(600));
     world.assert_warns(1, "node 2 is slow: its process stalled for 400 ms");
+    world.assert_warns(1, "node 2 is slow: it was repeatedly ");
     world.wait(20_000);
     assert_eq!(world.node(1).raft().term(), Term(1));
     world.cut_off.insert(0);
@@ -232,4 +235,69 @@ fn only_voter_leads_as_soon_as_it_starts() {
     world.settle(); // The first turn sets the timers.
     world.pass(1);
     assert_eq!(world.leader(), Some(0));
+}
+
+#[test]
+fn only_voter_gives_its_other_members_time_to_reject_a_rolled_back_directory() {
+    let mut world = World::with_syncs(&[0]);
+    let (seen, change) = (world.node(0).seen_members(), MemberChange::Add { id: NodeId(2), read_only: true });
+    world.call_within(1_000, RequestBody::ChangeMembers { seen, change });
+    let (now, request) = (world.now, JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() });
+    world.node(0).on_join_request(now, request);
+    world.cut_off.insert(1);
+    world.time_until(1_000, |world| world.node(0).raft().log().members().len() == 2);
+    world.kill(0);
+    world.restart(0);
+    assert!(world.time_until(300, |world| world.leader().is_some()) >= 150);
+}
+
+#[test]
+fn voter_can_be_removed_under_load_on_slow_disks() {
+    let mut world = World::with_syncs(&[1_500; 4]);
+    world.write_for(6_000);
+    let (seen, change) =
+        (world.node(0).seen_members(), MemberChange::Remove { ids: vec![NodeId(4)], force: false });
+    world.ask(0, 1, RequestBody::ChangeMembers { seen, change });
+    world.write_for(12_000);
+    assert_eq!(world.node(0).raft().log().voters().len(), 3, "{:?}", world.response(1));
+}
+
+#[test]
+fn leader_that_shuts_down_first_completes_its_slow_writes() {
+    for syncs in [&[600][..], &[600; 3], &[0, 600, 600]] {
+        let mut world = World::with_syncs(syncs);
+        world.write_for(2_000);
+        world.ask(0, 1, ephemeral_put(1, "key", "value"));
+        let now = world.now;
+        world.node(0).begin_leadership_transfer(now);
+        world.time_until(4_000, |world| world.nodes[0].as_ref().unwrap().may_exit(world.now));
+        assert_eq!(world.response(1).map(|(_, response)| response.body), Some(written(false)), "{syncs:?}");
+    }
+}
+
+#[test]
+fn many_abandoned_leases_end_within_a_few_slow_syncs() {
+    let mut world = World::with_syncs(&[0; 3]);
+    for number in 1..=2_000 {
+        let client = ClientId::Ephemeral { born: ClusterTime(0), nonce: number };
+        let operation = Operation::grant_lease(LeaseId(number as i64), 3_000);
+        let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
+        world.ask(0, number, RequestBody::Write(write));
+        if number % 100 == 0 {
+            world.settle();
+        }
+    }
+    assert_eq!(world.node(0).state().leases().len(), 2_000);
+    world.set_syncs(&[600; 3]);
+    world.time_until(3_000 + 5 * 600, |world| world.node(0).state().leases().is_empty());
+}
+
+#[test]
+fn slow_leader_steps_aside_although_a_follower_stalls_every_two_seconds() {
+    let mut world = World::with_syncs(&[0; 3]);
+    for (follower_ms, for_ms) in [(0, 1_700), (60, 300)].repeat(5) {
+        world.set_syncs(&[100, 0, follower_ms]);
+        world.write_for(for_ms);
+    }
+    assert_eq!(world.node(1).raft().term(), Term(2));
 }

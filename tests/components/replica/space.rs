@@ -140,6 +140,20 @@ fn burst_that_could_overrun_the_reserve_is_slowed_down() {
 }
 
 #[test]
+fn writes_that_wait_for_a_slow_disk_count_against_the_free_space() {
+    let mut world = World::bootstrapped(1);
+    let free = world.low(0) + 4_000;
+    world.set_free(&[(0, free)]);
+    world.free[0].sync_ms.set(5_000);
+    for sequence in 1..=6 {
+        world.ask(0, sequence, put(sequence, "key", &"x".repeat(1 << 20)));
+        world.pass(300);
+    }
+    let response = world.response(6).expect("the put is rejected").1.body;
+    assert!(matches!(response, ResponseBody::Error(RequestError::Busy(_))), "{response:?}");
+}
+
+#[test]
 fn learner_that_is_low_on_space_gets_no_vote_until_it_has_space() {
     let disks = vec![Free::default(), Free::default()];
     let mut world = World::linked(TempDir::new().unwrap(), disks, SnapshotOptions::default());

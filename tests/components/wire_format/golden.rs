@@ -501,6 +501,16 @@ fn named_write(operation: Operation) -> (Write, &'static str) {
 }
 
 #[test]
+fn commands_that_expire_a_lease() {
+    assert_bytes(&Command::ExpireLeases, "07  type: expire a lease");
+    assert_bytes(
+        &Command::ExpireLeasesBefore(ClusterTime(0x1234)),
+        "0A  type: expire a lease whose deadline is before a given time
+         34 12 00 00 00 00 00 00  cluster time",
+    );
+}
+
+#[test]
 fn commands_of_a_client_with_a_certificate() {
     let (write, head) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
     let rest = format!("{head}\n0A 09 00 00 00 00 00 00 00  operation: set the lease limit to 9");

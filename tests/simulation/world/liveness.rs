@@ -89,19 +89,25 @@ impl World {
             // The new leader may be a faulty node.
             self.run_until(self.now + self.plan.timing.election_max * SETTLING_TIMEOUTS);
         }
-        // A leader's slow disk shows only at the next write, which may come late; then that leader is rightly
-        // deposed.
-        let has_slow_disk = |leader: usize| self.nodes[leader].slow_until.0 == Instant::MAX;
-        if self.leader().is_some_and(has_slow_disk) {
-            self.run_until(self.now + STABLE + self.plan.timing.election_max * SETTLING_TIMEOUTS);
-        }
-        let terms = (self.led_term(), self.highest_term(&core));
-        if terms.0.is_none() {
-            violated!("a healed majority elects", "no leader for {:?}: {terms:?}", shown(&core));
+        self.check_term_is_stable(&core, true);
+    }
+
+    /// Checks that there is a leader, and that it stays for [`STABLE`]. A slow disk shows only after some writes, which may
+    /// come late. If `may_step_aside`, the check therefore starts again when a leader with such a disk is replaced.
+    fn check_term_is_stable(&mut self, core: &[usize], may_step_aside: bool) {
+        let is_slow = |node: usize| self.nodes[node].slow_until.0 == Instant::MAX;
+        // Without a leader, the slow node may be stepping aside right now.
+        let may_change = may_step_aside && self.leader().map_or((0..self.plan.nodes).any(is_slow), is_slow);
+        let terms = (self.led_term(), self.highest_term(core));
+        if terms.0.is_none() && !may_change {
+            violated!("a healed majority elects", "no leader for {:?}: {terms:?}", shown(core));
         }
         self.run_until(self.now + STABLE);
-        let after = (self.led_term(), self.highest_term(&core));
-        if after != terms {
+        let after = (self.led_term(), self.highest_term(core));
+        if may_change && (after != terms || terms.0.is_none()) {
+            self.run_until(self.now + self.plan.timing.election_max * SETTLING_TIMEOUTS);
+            self.check_term_is_stable(core, false);
+        } else if after != terms {
             violated!("terms stabilize", "led and highest term {terms:?}, after {STABLE:?} {after:?}");
         }
     }

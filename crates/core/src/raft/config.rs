@@ -82,9 +82,11 @@ impl Config {
     /// to find out whether the leader is dead.
     pub(super) const HOLD: Duration = Duration::from_millis(10);
 
-    /// A leader steps down if one write of its log takes this long. Syncs of 5 seconds stay below it, even though a
-    /// write that starts a segment needs two.
-    pub(super) const HUNG_WRITE: Duration = Duration::from_secs(20);
+    /// The longest sync with which a cluster is designed to serve.
+    pub const SLOWEST_SYNC: Duration = Duration::from_secs(5);
+
+    /// The longest commit on such disks: the sync in flight, and then two for a write that starts a segment.
+    pub const SLOWEST_COMMIT: Duration = Self::SLOWEST_SYNC.saturating_mul(3);
 
     /// For this long after a follower requests a read index, the leader sends it each commit without the
     /// commit delay. A follower with watches requests one several times within this period.

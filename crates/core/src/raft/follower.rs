@@ -215,7 +215,8 @@ impl Follower {
                 core.events.push(RaftEvent::NewLeader { leader: from, term: core.term() });
             }
         }
-        core.timeouts.on_contact(&core.config, from, now);
+        let late = if self.stalled.is_zero() { from } else { core.config.member };
+        core.timeouts.on_contact(&core.config, late, now);
         core.timeouts.contact_at = Some(now);
         (self.heard_at, self.stalled) = (now, Duration::ZERO);
         self.election_deadline = now + core.election_timeout();

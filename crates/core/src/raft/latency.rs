@@ -1,5 +1,6 @@
 //! Measures how long a member takes to store entries.
 
+use super::Config;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 
@@ -38,6 +39,11 @@ impl WriteLatency {
     /// Returns how long the write in flight has taken so far, or zero if there is none.
     pub fn pending(&self, now: Instant) -> Duration {
         self.timed.map_or(Duration::ZERO, |(began, _)| now.since(began))
+    }
+
+    /// Returns whether the write in flight has taken 20 seconds, which is too long even for the slowest disk.
+    pub fn is_hung(&self, now: Instant) -> bool {
+        self.pending(now) >= Config::SLOWEST_SYNC * 4
     }
 
     /// Returns the duration of the last write, or of the one in flight if that is longer.

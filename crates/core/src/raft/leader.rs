@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::config::Config;
 use super::core::{Core, ProposeError};
 use super::log::Position;
 use super::node::Transition;
@@ -126,7 +125,7 @@ impl Leader {
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
         self.tick_transfer(core, now);
         // A follower that lags may need entries from the hung disk. With two voters, no other leader could commit either.
-        let is_hung = core.latency.pending(now) >= Config::HUNG_WRITE && core.voters().len() > 2;
+        let is_hung = core.latency.is_hung(now) && core.voters().len() > 2;
         if self.has_fresh_quorum(now, core.election_max()) && !is_hung {
             Transition::Stay
         } else {
@@ -525,9 +524,7 @@ impl Leader {
         let voters = self.progress.iter().filter(|(_, progress)| progress.is_voter);
         let waits = voters.map(|(member, progress)| (now.since(progress.heard_at), *member));
         match waits.filter(|(waited, _)| *waited >= core.election_max()).min() {
-            Some((waited, missing)) if core.latency.pending(now) < Config::HUNG_WRITE => {
-                StepDown::NoQuorum { missing, waited }
-            }
+            Some((waited, missing)) if !core.latency.is_hung(now) => StepDown::NoQuorum { missing, waited },
             _ => StepDown::HungDisk(core.latency.pending(now)),
         }
     }

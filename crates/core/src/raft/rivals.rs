@@ -12,11 +12,9 @@
 //!
 //! The rules only delay elections, so safety does not depend on them.
 
+use super::Config;
 use super::node::{Raft, Role};
 use crate::time::{Duration, Instant};
-
-/// The longest write for which a node waits. A longer one was a hang, which says nothing about the next write.
-const MAX_WRITE: Duration = Duration::from_secs(5);
 
 /// The deadlines of the rules for slow votes.
 #[derive(Debug, Default)]
@@ -30,7 +28,9 @@ pub(super) struct Rivals {
 impl Raft {
     /// Returns how long this node's latest write has taken, if it is slow.
     fn slow_write(&self, now: Instant) -> Option<Duration> {
-        Some(self.core.latency.latest(now).min(MAX_WRITE)).filter(|took| *took > self.core.config.heartbeat)
+        // A longer write was a hang, which says nothing about the next write.
+        let took = self.core.latency.latest(now).min(Config::SLOWEST_SYNC);
+        (took > self.core.config.heartbeat).then_some(took)
     }
 
     /// Applies rule 1 after this node has granted a pre-vote.

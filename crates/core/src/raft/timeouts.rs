@@ -22,7 +22,7 @@ const OUTAGE_TIMEOUTS: u32 = 6;
 /// A long wait for a message from another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
-    /// The member whose message ended the wait.
+    /// The member whose message ended the wait, or this node if its process was stalled meanwhile.
     pub member: Member,
     /// How long the wait lasted.
     pub length: Duration,
