@@ -387,7 +387,7 @@ impl Dispatcher {
                 attempt.check_at = attempt.hedge_at.max(progress_at) + GIVE_UP / 2;
                 if attempt.check_at <= now {
                     attempt.check_at = now + GIVE_UP / 2;
-                    if delivery.is_zero() && self.known.take_check(index, now) {
+                    if delivery.is_zero() && self.known.take_check(index, now, attempt.check_at) {
                         self.check_node(index, RequestBody::Status, now);
                     }
                 }

@@ -96,8 +96,8 @@ pub(super) struct KnownNode {
     pub(super) last_response: (u64, Instant),
     /// When a response or part of a message last arrived from the node, or blocked output was last written.
     pub(super) progress_at: Instant,
-    /// When the node was last asked for a sign of life because a response was overdue.
-    checked_at: Instant,
+    /// When the node may next be asked for a sign of life because a response is overdue.
+    next_check: Instant,
     /// When bytes of a request or of its response last moved. The frames of a watch do not count, because a node
     /// sends them even if no request reaches it.
     pub(super) call_progress_at: Instant,
@@ -449,10 +449,13 @@ impl KnownNodes {
         self.leaders().find_map(up)
     }
 
-    /// Returns whether to ask node `index` for a sign of life, which is done once per period without progress.
-    pub(super) fn take_check(&mut self, index: usize, now: Instant) -> bool {
-        let node = &mut self.nodes[index];
-        std::mem::replace(&mut node.checked_at, now) <= node.progress_at
+    /// Returns whether to ask node `index` for a sign of life, and if so, allows no other check before `next`.
+    pub(super) fn take_check(&mut self, index: usize, now: Instant, next: Instant) -> bool {
+        let is_due = self.nodes[index].next_check <= now;
+        if is_due {
+            self.nodes[index].next_check = next;
+        }
+        is_due
     }
 
     /// Records that a call has sent an attempt to the node.

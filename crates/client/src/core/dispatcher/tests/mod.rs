@@ -19,6 +19,7 @@ mod many_calls;
 mod nodes;
 mod outcomes;
 mod replacement;
+mod slow_commits;
 mod slow_link;
 
 /// Drives a dispatcher step by step and renders its actions as text. Times are in milliseconds since the
