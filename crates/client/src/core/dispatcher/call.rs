@@ -168,6 +168,12 @@ impl Pending {
         self.attempts.in_flight().iter().any(|attempt| node.link.id() == Some(attempt.link))
     }
 
+    /// Returns whether the node has an attempt of the call, and has responded to a later request.
+    fn is_held_by(&self, node: &KnownNode) -> bool {
+        let mut attempts = self.attempts.in_flight().iter();
+        attempts.any(|attempt| node.link.id() == Some(attempt.link) && attempt.request < node.last_response.0)
+    }
+
     /// Returns the index of the preferred node among those that the call may still try in this round.
     pub(super) fn next_node(&self, known: &KnownNodes, now: Instant, skip_dialling: bool) -> Option<usize> {
         let is_usable = |node: &KnownNode| self.may_try(node) && !node.is_blocked(now, skip_dialling);
@@ -216,6 +222,8 @@ impl Pending {
     /// Returns the error that is delaying the call, or `None` if the cause is unknown.
     pub(super) fn blocking_error(&self, known: &KnownNodes) -> Option<Error> {
         match &self.rejection {
+            // Followers redirect the hedged attempts of a call that only waits for a slow commit.
+            Some(Error::NoLeader) if known.leaders().any(|leader| self.is_held_by(leader)) => None,
             Some(Error::NoLeader) => Some(known.unreachable_leader().unwrap_or(Error::NoLeader)),
             Some(rejection) => Some(rejection.clone()),
             None if 0 < self.attempts.sent() => None,

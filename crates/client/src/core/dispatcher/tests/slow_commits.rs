@@ -36,3 +36,22 @@ fn overdue_calls_share_one_check_and_keep_their_connection_while_the_node_respon
         assert!(script.pull().starts_with("close a, dial a"));
     }
 }
+
+#[test]
+fn call_that_a_responsive_leader_holds_does_not_report_a_missing_leader() {
+    let mut script = Script::new(&[A]);
+    let call =
+        script.dispatcher.begin_write(script.now, Instant::from_millis(5_000), Script::operation(), None);
+    script.pull();
+    script.server_hello_of(A, &[A, B]);
+    script.pull();
+    script.advance(100);
+    script.pull();
+    script.server_hello_of(B, &[A, B]);
+    script.pull();
+    script.redirect(B, 5, Some(A));
+    script.pull();
+    assert_eq!(script.dispatcher.blocking_error(call), Some(Error::NoLeader));
+    respond_to_check(&mut script);
+    assert_eq!(script.dispatcher.blocking_error(call), None);
+}
