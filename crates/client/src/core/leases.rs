@@ -37,6 +37,7 @@ pub struct LeaseStatus {
 #[derive(Debug)]
 struct KeptLease {
     id: LeaseId,
+    ttl: Duration,
     next_renewal: Instant,
     status: LeaseStatus,
 }
@@ -58,7 +59,7 @@ impl Leases {
     pub(super) fn insert(&mut self, call: CallId, id: LeaseId, ttl: Duration, sent: Instant) {
         let status = LeaseStatus { deadline: deadline(sent, ttl), is_stopped: false, error: None };
         let next_renewal = sent + ttl / RENEWALS_PER_TTL;
-        self.all.insert(call, KeptLease { id, next_renewal, status });
+        self.all.insert(call, KeptLease { id, ttl, next_renewal, status });
         self.due.insert((next_renewal, call));
     }
 
@@ -79,6 +80,10 @@ impl Leases {
 
     pub(super) fn status(&self, call: CallId) -> &LeaseStatus {
         &self.all[&call].status
+    }
+
+    pub(super) fn ttl(&self, call: CallId) -> Duration {
+        self.all[&call].ttl
     }
 
     pub(super) fn next_updated(&mut self) -> Option<CallId> {

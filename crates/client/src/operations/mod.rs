@@ -39,7 +39,7 @@ pub use self::locks::{AsyncLock, AsyncObserver};
 pub use self::ranges::AsyncScan;
 pub use self::statuses::NodeView;
 pub use self::watches::AsyncWatcher;
-use super::core::dispatcher::{CallId, Completion};
+use super::core::dispatcher::{CallId, Completion, DEFAULT_TIMEOUT};
 use super::core::{Error, Pager, Reply, WriteId};
 use super::driver::Driver;
 use super::shared::{Handle, Mode, Shared};
@@ -59,10 +59,11 @@ pub struct Options {
 }
 
 impl Options {
-    /// Creates options for these `HOST:PORT` endpoints, with a timeout of 5 seconds and no TLS.
+    /// Creates options for these `HOST:PORT` endpoints, with a timeout of 20 seconds and no TLS. That is enough
+    /// for a write to disks whose syncs take 5 seconds.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        Self { endpoints, timeout: Duration::from_secs(5), tls: None }
+        Self { endpoints, timeout: DEFAULT_TIMEOUT, tls: None }
     }
 
     /// Sets the time limit for each call, including retries and failover.

@@ -4,14 +4,13 @@
 //! Callers take turns, and so do the streams of each caller, so that one with many leases does not delay one with few.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
 use kvstore_client::nonblocking::{Completion, Instant, RequestBody, ResponseBody};
 use kvstore_client::{Error, LeaseId, StoreError};
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::lane::Lane;
-use super::{Turn, convert, lease, timeout_status};
+use super::{DEFAULT_TIMEOUT, Turn, convert, lease, timeout_status};
 use crate::api::{LeaseKeepAliveResponse, Request, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
 use crate::shares::{Limit, Limits, Permit, Quota};
@@ -20,8 +19,6 @@ use crate::shares::{Limit, Limits, Permit, Quota};
 const MAX_STARTED: usize = 256;
 /// A stream's requests are paused while it has this many renewals that are unanswered or may be unread.
 const MAX_OUTSTANDING: usize = 128;
-/// How long a renewal may wait, and then run. Unlike in etcd it needs a commit, which can take three syncs of 5 seconds.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A stream's place in the lane. The number rises with each turn, so the streams of one connection take turns.
 type Ticket = (u64, CallKey);
@@ -87,7 +84,7 @@ impl KeepAlives {
             }
             (Input::Opened(head), _) => return self.open(key, head, turn.out),
             (Input::Request(Request::LeaseKeepAlive(request)), Some(stream)) => {
-                stream.waiting.push_back((LeaseId(request.id), turn.now + RENEWAL_TIMEOUT));
+                stream.waiting.push_back((LeaseId(request.id), turn.now + DEFAULT_TIMEOUT));
                 self.enqueue(key);
             }
             (Input::RequestsEnded, Some(stream)) => stream.has_more_requests = false,
@@ -138,7 +135,7 @@ impl KeepAlives {
             let caller = stream.head.caller;
             stream.ticket = None;
             let request = NodeRequest::Other(RequestBody::RenewLease { id });
-            let started = cluster.start(now, now + RENEWAL_TIMEOUT, stream.head.identity.clone(), request);
+            let started = cluster.start(now, now + DEFAULT_TIMEOUT, stream.head.identity.clone(), request);
             let started = started.expect("the driver accepts a renewal of any lease");
             stream.started.push_back(Renewal::Running(id, started));
             self.running.insert(started.id, key);

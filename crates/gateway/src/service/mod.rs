@@ -30,7 +30,7 @@ mod watch;
 
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{Driver, Instant, Registration, TOKENS_PER_DRIVER};
+use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Driver, Instant, Registration, TOKENS_PER_DRIVER};
 use kvstore_client::{Credential, Error};
 use kvstore_net::Readiness;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
@@ -49,8 +49,6 @@ use crate::api::{Method, ResponseHeader, Status};
 use crate::call::{CallKey, Input, Output};
 use crate::shares::Limits;
 
-/// How long a request waits for the cluster if its caller gave no deadline. It is the same as in etcd.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(7);
 /// How often the open calls are checked for a deadline that has passed while they were waiting in the gateway.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of successive pairs of drivers that get different poll tokens, so that none sees a late event of another.

@@ -15,6 +15,7 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments};
+use kvstore::client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore::client::{Error, Options, Rejection, WriteId};
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore_core::wire::client::Txn;
@@ -73,7 +74,7 @@ pub(crate) struct Arguments {
     tls: Option<PathBuf>,
     /// Timeout in milliseconds for the whole command, including retries and failover. It applies to each
     /// request of a command that sends several, and does not limit a watch or the wait for a lock [default:
-    /// 5000; 60000 for `snapshot` and `backup`]
+    /// 20000; 60000 for `snapshot` and `backup`]
     #[arg(long, value_name = "T", global = true, help_heading = COMMON)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400_000))]
     timeout_ms: Option<u64>,
@@ -228,11 +229,11 @@ fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
 }
 
 impl ClientCommand {
-    fn default_timeout_ms(&self) -> u64 {
+    fn default_timeout(&self) -> Duration {
         match self {
             // A snapshot of a large store takes a while.
-            ClientCommand::Snapshot | ClientCommand::Backup { .. } => 60_000,
-            _ => 5_000,
+            ClientCommand::Snapshot | ClientCommand::Backup { .. } => Duration::from_secs(60),
+            _ => DEFAULT_TIMEOUT,
         }
     }
 
@@ -421,10 +422,8 @@ impl Arguments {
 
     /// Returns the client options: endpoints, timeout and credential.
     pub(crate) fn options(&self) -> Options {
-        let timeout = self.timeout_ms.unwrap_or(self.command.default_timeout_ms());
-        Options::new(&self.nodes)
-            .with_timeout(Duration::from_millis(timeout))
-            .with_tls(self.credential.clone())
+        let timeout = self.limit().unwrap_or(self.command.default_timeout());
+        Options::new(&self.nodes).with_timeout(timeout).with_tls(self.credential.clone())
     }
 
     /// Returns the value of `--timeout-ms`, or `None` if it was not given.

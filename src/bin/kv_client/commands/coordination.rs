@@ -157,8 +157,9 @@ impl Runner<'_> {
         if once {
             return Ok(DONE);
         }
-        // A longer timeout would only delay the report, since a failed renewal is repeated.
-        self.client.set_timeout(self.arguments.options().timeout.min(REPORT_AFTER));
+        // A failed renewal is repeated, so a long timeout only delays the report. But slow disks can delay every
+        // renewal, which does no harm up to half of the TTL.
+        self.client.set_timeout(self.arguments.options().timeout.min(REPORT_AFTER.max(reply.value / 2)));
         // Report an outage once, not once per renewal.
         self.client.on_retryable_error(|_| {});
         let mut contact = Contact::default();

@@ -7,8 +7,7 @@ use std::ffi::OsString;
 use std::io::{self, ErrorKind, IsTerminal, Read};
 use std::path::Path;
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::CommandFactory;
 use coordination::is_closed;

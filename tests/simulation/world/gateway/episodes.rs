@@ -21,7 +21,7 @@ const SLOW_LINKS: [u64; 2] = [3_125_000, 12_500_000];
 const GREEDY_BYTES: u64 = 40 << 20;
 /// The greedy caller asks for this many times the bandwidth of the link.
 const OVERLOAD: u32 = 4;
-/// The longest sync with which an election and a write still fit into a call's default timeout.
+/// The longest sync with which the writes that are in flight at the end of the fault finish within [`RECOVERY`].
 const SLOWEST_SYNC: Duration = Duration::from_millis(600);
 
 /// The fault of an episode. The *victims* are a minority of the nodes, which usually includes the leader.

@@ -20,7 +20,7 @@ use crate::coordination::Model;
 /// The most bytes that a gateway may hold for the nodes.
 const MAX_UNSENT_BYTES: usize = 32 << 20;
 /// The time by which a unary call has ended: the gateway's default timeout, and the interval at which it is checked.
-const LONGEST_CALL: Duration = Duration::from_millis(7_200);
+const LONGEST_CALL: Duration = Duration::from_millis(20_200);
 
 /// What the rules must remember.
 #[derive(Default)]

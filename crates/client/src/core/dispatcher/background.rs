@@ -6,13 +6,11 @@ use kvstore_core::types::LeaseId;
 use kvstore_core::wire::client::{RequestBody, ResponseBody};
 
 use super::call::{Call, CallId, Pending};
-use super::{Dispatcher, LEADER_HEDGE_DELAY};
+use super::{DEFAULT_TIMEOUT, Dispatcher, LEADER_HEDGE_DELAY};
 use crate::core::leases::LeaseStatus;
 
-/// The timeout of each renewal, refresh and probe. Another one follows if it fails.
+/// The timeout of each refresh and probe, and the shortest of a renewal. Another one follows if it fails.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A renewal may take up to this long if its lease lasts that long, because slow disks can delay every response.
-const SLOW_RENEWAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The schedule for asking a node for the current members.
 ///
@@ -95,8 +93,8 @@ impl Dispatcher {
     /// Starts the renewals and the refresh that are due.
     pub(super) fn begin_background_calls(&mut self, now: Instant) {
         while let Some((call, id)) = self.leases.next_call(now) {
-            let deadline =
-                self.leases.status(call).deadline.clamp(now + CALL_TIMEOUT, now + SLOW_RENEWAL_TIMEOUT);
+            // Slow disks can delay every renewal. One that takes half of the TTL still leaves time for the next.
+            let deadline = now + (self.leases.ttl(call) / 2).clamp(CALL_TIMEOUT, DEFAULT_TIMEOUT);
             self.begin_as(call, now, deadline, RequestBody::RenewLease { id });
         }
         if self.member_refresh.next_due() <= now {

@@ -174,6 +174,9 @@ pub const SPARE_PAUSE_MIN: Duration = Duration::from_millis(500);
 /// The maximum delay between two dials that open a connection in advance of a failover. The delay doubles
 /// after each dial, because a node may be down permanently.
 pub const SPARE_PAUSE_MAX: Duration = Duration::from_secs(64);
+/// The time limit of a call whose caller has chosen none. A cluster serves with syncs of up to 5 seconds, and a write
+/// can wait for three of them.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A snapshot or backup request fails before its deadline if no node has been working on it for this long.
 pub const TAKEN_WITHIN: Duration = Duration::from_secs(5);
 /// The factor by which the pause before a retry is multiplied after a `Busy` error. The node's full queue

@@ -1,5 +1,7 @@
 //! Tests of calls that wait for slow disks at the leader, node `a`.
 
+use kvstore_core::types::LeaseId;
+
 use super::*;
 
 /// Delivers a server hello from `a`, and lets the calls that are then sent to it become overdue.
@@ -54,4 +56,14 @@ fn call_that_a_responsive_leader_holds_does_not_report_a_missing_leader() {
     assert_eq!(script.dispatcher.blocking_error(call), Some(Error::NoLeader));
     respond_to_check(&mut script);
     assert_eq!(script.dispatcher.blocking_error(call), None);
+}
+
+#[test]
+fn renewal_after_a_long_outage_has_time_for_a_slow_commit() {
+    let mut script = Script::new(&[A]);
+    script.dispatcher.keep_lease(LeaseId(7), Duration::from_secs(30), script.now);
+    script.advance(60_000);
+    script.pull();
+    connect_and_wait(&mut script);
+    assert_eq!(script.sent[A].as_ref().unwrap().time_left_ms, 15_000);
 }
