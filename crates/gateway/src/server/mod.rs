@@ -280,7 +280,7 @@ impl Server {
     }
 
     fn render(&self, page: Page, now: Instant) -> http1::Response {
-        if page == Page::Health && self.service.has_corrupt_member() {
+        if page == Page::Health && self.service.is_corrupt(now) {
             return http1::Response::json(503, r#"{"health":"false","reason":"ALARM CORRUPT"}"#);
         }
         page.render(self.service.is_ready(now), || {

@@ -10,7 +10,7 @@ use crate::api::{API_VERSION, CLUSTER_VERSION};
 pub enum Page {
     /// `/version`: the version of etcd's API.
     Version,
-    /// `/health`: whether the cluster serves requests and has no `CORRUPT` alarm, as JSON.
+    /// `/health`: whether the cluster serves requests and its leader has no `CORRUPT` alarm, as JSON.
     Health,
     /// `/health?serializable=true`: whether the gateway runs, as JSON. kubeadm uses it as the liveness probe.
     LocalHealth,

@@ -142,7 +142,7 @@ impl Handler {
                 pager.request(stale)
             }
             Self::LeaseLeases => RequestBody::ListLeases,
-            Self::MemberList { .. } | Self::Status if stale => RequestBody::Status,
+            Self::MemberList { .. } | Self::Status | Self::ListAlarms if stale => RequestBody::Status,
             Self::MemberList { .. } | Self::Status | Self::CheckTransferee(_) => RequestBody::Members,
             Self::ListAlarms | Self::Disarm | Self::Defragment => RequestBody::History,
             Self::Hash(revision) => RequestBody::Hash { revision: revision.unwrap_or(Revision(0)), stale },
@@ -154,7 +154,7 @@ impl Handler {
     pub(super) fn is_serializable(&self) -> bool {
         match self {
             Self::Read { is_serializable, .. } | Self::MemberList { is_serializable } => *is_serializable,
-            Self::Status | Self::Hash(_) => true,
+            Self::Status | Self::ListAlarms | Self::Hash(_) => true,
             _ => false,
         }
     }
@@ -264,7 +264,7 @@ impl Handler {
             (Self::Status, ResponseBody::Status(status)) => {
                 members::status_response(cluster, status.leader, revision, index).into()
             }
-            (Self::ListAlarms, ResponseBody::History(..)) => {
+            (Self::ListAlarms, ResponseBody::History(..) | ResponseBody::Status(_)) => {
                 AlarmResponse { alarms: members::alarms(cluster), header }.into()
             }
             (Self::Hash(requested), ResponseBody::Hash { hash, compacted }) => {

@@ -317,9 +317,11 @@ impl Service {
         self.cluster.is_ready(now) && !self.is_shutting_down
     }
 
-    /// Returns whether a member has the `CORRUPT` alarm. It does not affect readiness, because the others may serve.
-    pub fn has_corrupt_member(&self) -> bool {
-        !self.cluster.corrupt_members().is_empty()
+    /// Returns whether a `CORRUPT` alarm affects callers: the leader has one, or the cluster does not serve. Any other
+    /// member is being repaired, while a majority that agrees serves in its place.
+    pub fn is_corrupt(&self, now: Instant) -> bool {
+        let is_ready = self.cluster.is_ready(now);
+        self.cluster.corrupt_members().iter().any(|member| *member == self.cluster.member() || !is_ready)
     }
 
     /// Returns the header for a response that needs no request to the nodes.

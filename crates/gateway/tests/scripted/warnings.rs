@@ -1,6 +1,6 @@
 //! Tests what the gateway does with a node's warnings.
 
-use kv_gateway::api::{PutRequest, StatusRequest};
+use kv_gateway::api::{AlarmMember, AlarmRequest, AlarmType, PutRequest, StatusRequest};
 use kvstore_client::NodeId;
 use kvstore_core::wire::client::{Warning, WarningKind};
 use testkit::logged::logged;
@@ -8,8 +8,9 @@ use testkit::logged::logged;
 use super::*;
 
 impl Script {
-    fn warn(&mut self, kind: WarningKind, message: &str) {
-        self.node.lock().warnings = Some(vec![Warning { kind, member: NodeId(2), message: message.into() }]);
+    fn warn(&mut self, kind: WarningKind, member: u64, message: &str) {
+        self.node.lock().warnings =
+            Some(vec![Warning { kind, member: NodeId(member), message: message.into() }]);
     }
 
     fn call(&mut self, request: Request) -> CallKey {
@@ -29,7 +30,7 @@ impl Script {
 #[test]
 fn slow_member_is_named_in_the_log_but_is_no_error_of_the_endpoint() {
     let mut script = Script::start();
-    script.warn(WarningKind::Slow, "node 2 is slow");
+    script.warn(WarningKind::Slow, 2, "node 2 is slow");
     let put = PutRequest { key: "colour".into(), value: "secret".into(), ..PutRequest::default() };
     let lines = logged("", || _ = script.call(put.into()));
     let count = |expected: &str| lines.iter().filter(|line| *line == expected).count();
@@ -37,16 +38,34 @@ fn slow_member_is_named_in_the_log_but_is_no_error_of_the_endpoint() {
     let slow_call = "slow call: Put \"colour\" from an unknown address failed after 20000 ms (queue 0, cluster 20000), \
                      request 12 bytes; node 2 is slow";
     assert_eq!(count(slow_call), 1, "{lines:?}");
-    assert!(script.status_errors().is_empty() && !script.service.has_corrupt_member());
+    assert!(script.status_errors().is_empty() && !script.service.is_corrupt(script.now));
 }
 
 #[test]
 fn corrupt_member_has_an_alarm_until_its_warning_ends() {
     let mut script = Script::start();
-    script.warn(WarningKind::Corrupt, "node 2 differs");
-    script.wait_until(|script| script.service.has_corrupt_member());
+    script.warn(WarningKind::Corrupt, 2, "node 2 differs");
+    script.wait_until(|script| script.service.is_corrupt(script.now));
     assert_eq!(script.status_errors(), ["memberID:2 alarm:CORRUPT "]);
+    // Like a quarantined node, this one serves no reads.
+    let call = script.call(AlarmRequest::default().into());
+    let [Response::Alarm(list)] = script.responses(call) else { panic!("no alarms") };
+    assert_eq!(list.alarms, [AlarmMember { member_id: 2, alarm: AlarmType::Corrupt as i32 }]);
     script.node.lock().warnings = Some(Vec::new());
-    script.wait_until(|script| !script.service.has_corrupt_member());
+    script.wait_until(|script| !script.service.is_corrupt(script.now));
     assert!(script.status_errors().is_empty());
+}
+
+#[test]
+fn cluster_that_serves_is_unhealthy_only_if_its_leader_is_corrupt() {
+    for (member, is_leader) in [(1, true), (2, false)] {
+        let mut script = Script::start();
+        script.warn(WarningKind::Corrupt, member, "it differs");
+        script.wait_until(|script| script.service.is_corrupt(script.now));
+        let stream = script.open(Method::LeaseKeepAlive);
+        script.request(stream, LeaseKeepAliveRequest { id: 1 });
+        let [renewal] = script.received();
+        script.respond(&renewal, ResponseBody::LeaseRenewed { ttl_ms: 10_000 });
+        assert_eq!(script.service.is_corrupt(script.now), is_leader);
+    }
 }
