@@ -186,10 +186,10 @@ impl Cluster {
         corrupt.map(|warning| warning.member).collect()
     }
 
-    /// Returns the current warnings as a part of a log line, or `None` if there are none.
-    pub(super) fn diagnosis(&self) -> Option<String> {
-        let messages: Vec<_> = self.warnings.iter().map(|warning| warning.message.as_str()).collect();
-        (!messages.is_empty()).then(|| messages.join("; ").replace(char::is_control, " "))
+    /// Returns the current warnings as the end of a log line, each after a semicolon.
+    pub(super) fn diagnosis(&self) -> String {
+        let parts = self.warnings.iter().flat_map(|warning| ["; ", &warning.message]);
+        parts.collect::<String>().replace(char::is_control, " ")
     }
 
     /// Returns the number of terms in which a leader has responded. As in etcd, the first leader counts.
@@ -377,7 +377,7 @@ impl Cluster {
             self.warnings.clone_from(warnings);
         }
         if self.warnings.iter().any(|warning| !known.contains(&(warning.kind, warning.member))) {
-            log::warn!("the cluster reports: {}", self.diagnosis().unwrap_or_default());
+            log::warn!("the cluster reports: {}", self.diagnosis().trim_start_matches("; "));
         }
         self.probes[WARNINGS] = Probe::Due(now + WARNINGS_PAUSE, RequestBody::LeaderWarnings);
     }
@@ -411,9 +411,8 @@ impl Cluster {
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
         if self.failing_since.is_none() {
-            // The client's text for these errors can only guess at the cause.
-            let cause = self.diagnosis().filter(|_| matches!(error, Error::NoLeader | Error::TimedOut));
-            log::warn!("the cluster is unavailable: {}", cause.unwrap_or_else(|| with_hint(error)));
+            // A warning outlasts its cause, so it must not replace the error.
+            log::warn!("the cluster is unavailable: {}{}", with_hint(error), self.diagnosis());
             self.failing_since = Some(now);
         }
     }

@@ -147,8 +147,12 @@ struct Call {
     is_stale: bool,
     key_prefix: KeyPrefix,
     arrived_at: Instant,
-    /// When the first request to the nodes was started. Until then, it is [`Instant::MAX`].
+    /// When the current request to the nodes was started, or [`Instant::MAX`] if there is none.
     started_at: Instant,
+    /// The total duration of the finished requests. It excludes the waits for a caller that reads slowly.
+    at_nodes: Duration,
+    /// The total size of their results.
+    result_bytes: usize,
     request_bytes: usize,
     /// The call's shares of [`Limit::Calls`] and [`Limit::RequestBytes`].
     _permits: [Permit; 2],
@@ -275,6 +279,8 @@ impl UnaryCalls {
             key_prefix,
             arrived_at: now,
             started_at: Instant::MAX,
+            at_nodes: Duration::ZERO,
+            result_bytes: 0,
             request_bytes,
             _permits,
             result_permit,
@@ -321,7 +327,7 @@ impl UnaryCalls {
             match cluster.start(now, deadline, call.head.identity.clone(), call.request()) {
                 Ok(started) => {
                     call.stage = Stage::Started(started);
-                    call.started_at = call.started_at.min(now);
+                    call.started_at = now;
                     self.put(key, call);
                 }
                 Err(error) => out.finish(key, Err(call.handler.failure(convert::status(&error)))),
@@ -339,6 +345,7 @@ impl UnaryCalls {
         let key = self.started[&id];
         let mut call = self.take(key);
         let Stage::Started(started) = call.stage else { unreachable!("`started` lists only started calls") };
+        call.at_nodes += turn.now.since(std::mem::replace(&mut call.started_at, Instant::MAX));
         if result.is_err() {
             self.abandon(id, &call);
         }
@@ -347,6 +354,7 @@ impl UnaryCalls {
             Ok(reply) => {
                 turn.cluster.on_success(turn.now, started, reply);
                 let result_bytes = reply.value.payload_bytes();
+                call.result_bytes += result_bytes;
                 let is_large_read = call.handler.assembled_bytes() + result_bytes
                     > SMALL_RESULT_BYTES as usize
                     && !call.handler.has_effect();
@@ -473,19 +481,20 @@ impl UnaryCalls {
     /// Logs a call that has ended, if it was slow. The nodes know where its time went, but only the gateway knows its
     /// caller. The line also names any slow member, which the call's status cannot: etcd's clients compare that text.
     fn log_if_slow(&mut self, now: Instant, call: &Call, is_ok: bool, cluster: &Cluster) {
-        let Call { head, key_prefix, arrived_at, started_at, request_bytes, .. } = call;
+        let Call { head, key_prefix, arrived_at, started_at, request_bytes, result_bytes, .. } = call;
         if !self.slow_log.is_slow(now.since(*arrived_at)) {
             return;
         }
         self.slow_log.record(now, || {
             let certified = head.identity.as_ref().map(|identity| identity.who().to_string());
             let caller = describe_caller(head.common_name.as_deref().or(certified.as_deref()), head.address);
-            let [total, at_nodes] = [arrived_at, started_at].map(|at| now.since(*at).as_millis());
+            let total = now.since(*arrived_at).as_millis();
+            let at_nodes = (call.at_nodes + now.since(*started_at)).as_millis().min(total);
             let (method, queue, took) = (head.method, total - at_nodes, if is_ok { "took" } else { "failed after" });
-            let cause = cluster.diagnosis().map(|cause| format!("; {cause}")).unwrap_or_default();
+            let cause = cluster.diagnosis();
             format!(
                 "{method:?} {key_prefix} from {caller} {took} {total} ms (queue {queue}, cluster {at_nodes}), \
-                 request {request_bytes} bytes{cause}"
+                 request {request_bytes} bytes, result {result_bytes} bytes{cause}"
             )
         });
     }

@@ -36,7 +36,7 @@ fn slow_member_is_named_in_the_log_but_is_no_error_of_the_endpoint() {
     let count = |expected: &str| lines.iter().filter(|line| *line == expected).count();
     assert_eq!(count("the cluster reports: node 2 is slow"), 1, "{lines:?}");
     let slow_call = "slow call: Put \"colour\" from an unknown address failed after 20000 ms (queue 0, cluster 20000), \
-                     request 12 bytes; node 2 is slow";
+                     request 12 bytes, result 0 bytes; node 2 is slow";
     assert_eq!(count(slow_call), 1, "{lines:?}");
     assert!(script.status_errors().is_empty() && !script.service.is_corrupt(script.now));
 }
