@@ -114,9 +114,9 @@ impl PendingRequest {
             Subject::Write(write) => matches!(write.operation, Operation::Txn(_)),
             Subject::Lease(_, keys_from) => keys_from.is_some(),
             Subject::Leases | Subject::Txn(_) => true,
-            Subject::Key(_) | Subject::Watch(_) | Subject::Renewal | Subject::Status | Subject::Admin => {
-                false
-            }
+            // A hash of the past reads a chunk of the history.
+            Subject::Admin => matches!(self.request.body, RequestBody::Hash { .. }),
+            Subject::Key(_) | Subject::Watch(_) | Subject::Renewal | Subject::Status => false,
         }
     }
 
