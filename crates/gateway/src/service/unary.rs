@@ -51,6 +51,8 @@ use crate::shares::{Limit, Permit, Quota};
 /// The largest small result, in bytes. It is sent even to a caller that has no capacity, because the transport's
 /// limit on calls also limits such results.
 const SMALL_RESULT_BYTES: u32 = 64 << 10;
+/// How long a call without a deadline waits if it arrives during an outage. It is the same as in etcd.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long a serializable read waits for a linearizable response before it tries a stale one, and vice versa.
 const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
 /// How long a call waits for its caller to read, however late its deadline is. Without this, a few frozen callers
@@ -232,8 +234,7 @@ impl UnaryCalls {
             }
             Input::Request(request) => {
                 let Some((head, _)) = self.opened.remove(&key) else { return };
-                let is_leaderless = turn.cluster.is_leaderless(turn.now);
-                if let Err(status) = self.accept(turn.now, key, head, request, is_leaderless) {
+                if let Err(status) = self.accept(turn.now, key, head, request, turn.cluster) {
                     turn.out.finish(key, Err(status));
                 }
             }
@@ -255,18 +256,20 @@ impl UnaryCalls {
         key: CallKey,
         head: CallHead,
         request: Request,
-        is_leaderless: bool,
+        cluster: &Cluster,
     ) -> Result<(), Status> {
         let (cost, key_prefix) = (Cost::of(&request), KeyPrefix::of(first_key(&request).unwrap_or_default()));
         let handler = Handler::new(request, head.caller, self.max_txn_ops)?;
-        let request_bytes = handler.request_bytes();
+        let (request_bytes, is_leaderless) = (handler.request_bytes(), cluster.is_leaderless(now));
         if head.requires_leader && is_leaderless {
             return Err(Status::NO_LEADER);
         }
         let _permits =
             [self.call_quota.take(head.caller, 1)?, self.request_quota.take(head.caller, request_bytes)?];
         let result_permit = self.result_quota.take(head.caller, 0)?;
-        let (deadline, is_stale) = (deadline(&head, now), is_leaderless && handler.is_serializable());
+        let timeout = if cluster.is_ready(now) { DEFAULT_TIMEOUT } else { OUTAGE_TIMEOUT };
+        let deadline = head.deadline.unwrap_or(now + timeout);
+        let is_stale = is_leaderless && handler.is_serializable();
         let (stage, class) = (Stage::Queued, Class::of(&handler, cost));
         let call = Call {
             head,

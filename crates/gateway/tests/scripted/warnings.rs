@@ -20,6 +20,14 @@ impl Script {
         call
     }
 
+    /// Completes a renewal, which shows that the cluster serves.
+    fn commit(&mut self) {
+        let stream = self.open(Method::LeaseKeepAlive);
+        self.request(stream, LeaseKeepAliveRequest { id: 1 });
+        let [renewal] = self.received();
+        self.respond(&renewal, ResponseBody::LeaseRenewed { ttl_ms: 10_000 });
+    }
+
     fn status_errors(&mut self) -> Vec<String> {
         let call = self.call(StatusRequest {}.into());
         let [Response::Status(status)] = &self.callers.responses[&call][..] else { panic!("no status") };
@@ -35,7 +43,7 @@ fn slow_member_is_named_in_the_log_but_is_no_error_of_the_endpoint() {
     let lines = logged("", || _ = script.call(put.into()));
     let count = |expected: &str| lines.iter().filter(|line| *line == expected).count();
     assert_eq!(count("the cluster reports: node 2 is slow"), 1, "{lines:?}");
-    let slow_call = "slow call: Put \"colour\" from an unknown address failed after 20000 ms (queue 0, cluster 20000), \
+    let slow_call = "slow call: Put \"colour\" from an unknown address failed after 7000 ms (queue 0, cluster 7000), \
                      request 12 bytes, result 0 bytes; node 2 is slow";
     assert_eq!(count(slow_call), 1, "{lines:?}");
     assert!(script.status_errors().is_empty() && !script.service.is_corrupt(script.now));
@@ -62,10 +70,15 @@ fn cluster_that_serves_is_unhealthy_only_if_its_leader_is_corrupt() {
         let mut script = Script::start();
         script.warn(WarningKind::Corrupt, member, "it differs");
         script.wait_until(|script| script.service.is_corrupt(script.now));
-        let stream = script.open(Method::LeaseKeepAlive);
-        script.request(stream, LeaseKeepAliveRequest { id: 1 });
-        let [renewal] = script.received();
-        script.respond(&renewal, ResponseBody::LeaseRenewed { ttl_ms: 10_000 });
+        script.commit();
         assert_eq!(script.service.is_corrupt(script.now), is_leader);
     }
+}
+
+#[test]
+fn write_to_a_cluster_that_serves_waits_for_three_slow_syncs() {
+    let mut script = Script::start();
+    script.commit();
+    script.call(PutRequest { key: "colour".into(), ..PutRequest::default() }.into());
+    assert!(script.now > Instant::from_millis(15_000));
 }

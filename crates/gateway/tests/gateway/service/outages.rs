@@ -132,9 +132,7 @@ fn gateway_that_starts_before_its_cluster_reports_no_leader_and_then_serves() ->
     kill(&mut cluster, 0)?;
     let gateway = Gateway::start(&cluster)?;
     let mut client = gateway.client()?;
-    let mut early = client.open_with(&[("grpc-timeout", "7S")])?;
-    client.send(&mut early, &put("k", "v"))?;
-    assert_eq!(client.receive(&mut early), Err(Status::NO_LEADER));
+    assert_eq!(client.call(&put("k", "v")), Err(Status::NO_LEADER));
     cluster.start(0)?;
     let header = client.call(&put("k", "v"))?.header.unwrap();
     assert!(header.revision == 2 && header.cluster_id != 0, "{header:?}");
