@@ -196,6 +196,8 @@ pub(super) fn render(
     out.gauge("kv_gateway_watches", "Watches on all streams.", service.watches);
     let help = "1 if the cluster has a reachable leader.";
     out.gauge("etcd_server_has_leader", help, usize::from(service.has_leader));
+    out.family("gauge", "kv_gateway_slow_member", "1 for each member that the cluster reports as slow.");
+    service.slow_members.iter().for_each(|member| out.sample_of("member", member, 1));
     let help = "Connections closed to stay within a limit.";
     out.counter("kv_gateway_evicted_connections_total", help, connections.evicted);
     let Traffic { received, sent } = connections.traffic;

@@ -180,10 +180,9 @@ impl Cluster {
         &self.quota
     }
 
-    /// Returns the members whose data is reported to be damaged or different.
-    pub(super) fn corrupt_members(&self) -> BTreeSet<NodeId> {
-        let corrupt = self.warnings.iter().filter(|warning| warning.kind == WarningKind::Corrupt);
-        corrupt.map(|warning| warning.member).collect()
+    /// Returns the members that have a warning of this `kind`.
+    pub(super) fn members_with(&self, kind: WarningKind) -> BTreeSet<NodeId> {
+        self.warnings.iter().filter(|warning| warning.kind == kind).map(|warning| warning.member).collect()
     }
 
     /// Returns the current warnings as the end of a log line, each after a semicolon.

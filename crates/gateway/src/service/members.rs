@@ -1,7 +1,7 @@
 //! Translates the results of the Cluster and Maintenance services.
 
 use kvstore_client::{LogIndex, NodeId, Revision};
-use kvstore_core::wire::client::{MemberList, NodeStatus};
+use kvstore_core::wire::client::{MemberList, NodeStatus, WarningKind};
 use kvstore_core::wire::entry::MemberRole;
 
 use super::cluster::Cluster;
@@ -49,7 +49,10 @@ pub(super) fn is_voter(list: &MemberList, id: NodeId) -> bool {
 pub(super) fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
     let alarm = |member: NodeId, kind: AlarmType| AlarmMember { member_id: member.0, alarm: kind as i32 };
     let no_space = (!cluster.quota().alarm.is_empty()).then(|| alarm(cluster.member(), AlarmType::NoSpace));
-    let corrupt = cluster.corrupt_members().into_iter().map(|member| alarm(member, AlarmType::Corrupt));
+    let corrupt = cluster
+        .members_with(WarningKind::Corrupt)
+        .into_iter()
+        .map(|member| alarm(member, AlarmType::Corrupt));
     no_space.into_iter().chain(corrupt).collect()
 }
 

@@ -28,10 +28,12 @@ mod snapshot;
 mod unary;
 mod watch;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Driver, Instant, Registration, TOKENS_PER_DRIVER};
-use kvstore_client::{Credential, Error};
+use kvstore_client::{Credential, Error, NodeId};
+use kvstore_core::wire::client::WarningKind;
 use kvstore_net::Readiness;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use mio::Token;
@@ -88,7 +90,7 @@ impl Default for Tuning {
 }
 
 /// The state of the service, for the metrics page.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceMetrics {
     /// The number of watches.
     pub watches: usize,
@@ -108,6 +110,8 @@ pub struct ServiceMetrics {
     pub live_bytes: u64,
     /// The cluster's quota in bytes, or 0 until the gateway has learned it.
     pub quota_bytes: u64,
+    /// The members that the cluster reports as slow.
+    pub slow_members: BTreeSet<NodeId>,
 }
 
 /// The handlers of all methods, and the client on which they run.
@@ -320,8 +324,8 @@ impl Service {
     /// Returns whether a `CORRUPT` alarm affects callers: the leader has one, or the cluster does not serve. Any other
     /// member is being repaired, while a majority that agrees serves in its place.
     pub fn is_corrupt(&self, now: Instant) -> bool {
-        let is_ready = self.cluster.is_ready(now);
-        self.cluster.corrupt_members().iter().any(|member| *member == self.cluster.member() || !is_ready)
+        let corrupt = self.cluster.members_with(WarningKind::Corrupt);
+        corrupt.contains(&self.cluster.member()) || !corrupt.is_empty() && !self.cluster.is_ready(now)
     }
 
     /// Returns the header for a response that needs no request to the nodes.
@@ -341,6 +345,7 @@ impl Service {
             failed_writes: self.cluster.failed_writes(),
             live_bytes: self.cluster.quota().live_bytes,
             quota_bytes: self.cluster.quota().quota_bytes,
+            slow_members: self.cluster.members_with(WarningKind::Slow),
         }
     }
 }
