@@ -564,6 +564,15 @@ fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
 }
 
 #[test]
+fn read_of_one_key_waits_for_no_hashes() {
+    let mut world = World::bootstrapped(1);
+    (0..100).for_each(|id| world.ask(0, id, RequestBody::Hash { revision: Revision(0), stale: false }));
+    world.ask(0, 100, get("key"));
+    world.turn(0);
+    assert!(world.response(100).is_some() && world.response(99).is_none());
+}
+
+#[test]
 fn connection_usage_is_computed_once_per_turn() {
     let mut world = World::bootstrapped(1);
     let before = world.network.looked_up.get();
