@@ -97,7 +97,9 @@ fn client_dropped_after_an_unknown_outcome_leaves_its_session_open() {
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
     drop(client);
     node.ends.recv_timeout(PATIENT).expect("the connection ends");
-    assert_eq!(node.requests.try_iter().count(), 1, "the write alone, no close of its session");
+    // The client also checks the overdue connection with a status request.
+    let requests = node.requests.try_iter().filter(|request| request.body != RequestBody::Status);
+    assert_eq!(requests.count(), 1, "the write alone, no close of its session");
 }
 
 #[test]

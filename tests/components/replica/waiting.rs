@@ -1,6 +1,7 @@
 //! Tests requests that wait for a leader or a commit: how long they wait, and that they are cleaned up.
 
 use kvstore_core::raft::{AppendEntries, AppendEntriesResponse, AppendResult};
+use kvstore_core::types::Revision;
 use kvstore_core::wire::client::{KeyRange, NodeStatus, Range};
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_core::wire::hello::MemberAddress;
