@@ -46,8 +46,14 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Decides from a request's properties whether this node serves it, and where it waits.
-    fn route(&mut self, now: Instant, waiter: Waiter, pending: PendingRequest) -> Result<(), RequestError> {
+    fn route(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        mut pending: PendingRequest,
+    ) -> Result<(), RequestError> {
         if let Some(leader) = self.relay_target(&pending) {
+            pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
         }
         let body = &pending.request.body;

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! The four parts add up to the whole call. Followers store an entry while the leader syncs it, so `replication` is
-//! only the wait that remains afterwards. If they commit the entry first, the call has not waited for the local
-//! disk, and the whole wait is `replication`. The same holds for a read, which waits for its read index.
+//! only the wait that remains afterwards. If they commit the entry first, the local disk was the slower one, and
+//! the whole wait is `sync`. The wait for a read index, or for the response to a relayed request, is `replication`.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -91,10 +91,9 @@ fn parts(trace: &Trace, durable: &Timeline, committed: &Timeline, now: Instant) 
         Progress::Proposed(index) => (durable.time_of(index), committed.time_of(index)),
         Progress::Confirmed(at) => (trace.started_at, at),
     };
-    let synced_at = if synced_at > committed_at { trace.started_at } else { synced_at };
     // A failed call has not reached the later steps, and a retry can arrive after its entry has passed the earlier ones.
     let mut start = trace.arrived_at;
-    [trace.started_at, synced_at, committed_at, now].map(|end| {
+    [trace.started_at, synced_at.min(committed_at), committed_at, now].map(|end| {
         let part = end.min(now).since(start);
         start += part;
         part
@@ -136,7 +135,7 @@ mod tests {
             parts(&trace, &durable, &committed, at(200)).map(|part| part.as_millis())
         };
         assert_eq!(split(&[(4, 120), (6, 130), (6, 140)], &[(5, 160)]), [10, 20, 30, 40]);
-        assert_eq!(split(&[(5, 170)], &[(5, 160)]), [10, 0, 50, 40], "the followers were faster");
+        assert_eq!(split(&[(5, 170)], &[(5, 160)]), [10, 50, 0, 40], "the followers were faster");
         assert_eq!(split(&[(5, 50)], &[(5, 160)]), [10, 0, 50, 40], "a retry found its entry synced");
         assert_eq!(split(&[], &[]), [10, 90, 0, 0], "it failed during the sync");
         assert_eq!(split(&[(9, 50), (3, 60), (5, 130)], &[]), [10, 20, 70, 0], "the log was truncated");

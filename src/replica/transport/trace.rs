@@ -13,7 +13,7 @@ pub(crate) struct Trace {
     pub(crate) kind: Option<&'static str>,
     pub(crate) key: KeyPrefix,
     pub(crate) arrived_at: Instant,
-    /// When the request was proposed or began to wait for a read index. Until then, it is [`Instant::MAX`].
+    /// When the request was proposed or relayed, or began to wait for a read index. Until then, it is [`Instant::MAX`].
     pub(crate) started_at: Instant,
     pub(crate) progress: Progress,
 }
