@@ -1,6 +1,7 @@
 //! Tests requests that wait for a leader or a commit: how long they wait, and that they are cleaned up.
 
 use kvstore_core::raft::{AppendEntries, AppendEntriesResponse, AppendResult};
+use kvstore_core::types::Revision;
 use kvstore_core::wire::client::{KeyRange, NodeStatus, Range};
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_core::wire::hello::MemberAddress;
@@ -561,6 +562,15 @@ fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
     world.node(0).on_client_gone(CLIENT);
     world.turn(0);
     assert_eq!(world.used(0, "waiting_reads"), 0);
+}
+
+#[test]
+fn read_of_one_key_waits_for_no_hashes() {
+    let mut world = World::bootstrapped(1);
+    (0..100).for_each(|id| world.ask(0, id, RequestBody::Hash { revision: Revision(0), stale: false }));
+    world.ask(0, 100, get("key"));
+    world.turn(0);
+    assert!(world.response(100).is_some() && world.response(99).is_none());
 }
 
 #[test]

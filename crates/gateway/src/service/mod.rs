@@ -28,10 +28,12 @@ mod snapshot;
 mod unary;
 mod watch;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{Driver, Instant, Registration, TOKENS_PER_DRIVER};
-use kvstore_client::{Credential, Error};
+use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Driver, Instant, Registration, TOKENS_PER_DRIVER};
+use kvstore_client::{Credential, Error, NodeId};
+use kvstore_core::wire::client::WarningKind;
 use kvstore_net::Readiness;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use mio::Token;
@@ -49,8 +51,6 @@ use crate::api::{Method, ResponseHeader, Status};
 use crate::call::{CallKey, Input, Output};
 use crate::shares::Limits;
 
-/// How long a request waits for the cluster if its caller gave no deadline. It is the same as in etcd.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(7);
 /// How often the open calls are checked for a deadline that has passed while they were waiting in the gateway.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of successive pairs of drivers that get different poll tokens, so that none sees a late event of another.
@@ -90,7 +90,7 @@ impl Default for Tuning {
 }
 
 /// The state of the service, for the metrics page.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceMetrics {
     /// The number of watches.
     pub watches: usize,
@@ -110,6 +110,8 @@ pub struct ServiceMetrics {
     pub live_bytes: u64,
     /// The cluster's quota in bytes, or 0 until the gateway has learned it.
     pub quota_bytes: u64,
+    /// The members that the cluster reports as slow.
+    pub slow_members: BTreeSet<NodeId>,
 }
 
 /// The handlers of all methods, and the client on which they run.
@@ -319,9 +321,11 @@ impl Service {
         self.cluster.is_ready(now) && !self.is_shutting_down
     }
 
-    /// Returns whether a member has the `CORRUPT` alarm. It does not affect readiness, because the others may serve.
-    pub fn has_corrupt_member(&self) -> bool {
-        !self.cluster.corrupt_members().is_empty()
+    /// Returns whether a `CORRUPT` alarm affects callers: the leader has one, or the cluster does not serve. Any other
+    /// member is being repaired, while a majority that agrees serves in its place.
+    pub fn is_corrupt(&self, now: Instant) -> bool {
+        let corrupt = self.cluster.members_with(WarningKind::Corrupt);
+        corrupt.contains(&self.cluster.member()) || !corrupt.is_empty() && !self.cluster.is_ready(now)
     }
 
     /// Returns the header for a response that needs no request to the nodes.
@@ -341,6 +345,7 @@ impl Service {
             failed_writes: self.cluster.failed_writes(),
             live_bytes: self.cluster.quota().live_bytes,
             quota_bytes: self.cluster.quota().quota_bytes,
+            slow_members: self.cluster.members_with(WarningKind::Slow),
         }
     }
 }

@@ -51,6 +51,8 @@ use crate::shares::{Limit, Permit, Quota};
 /// The largest small result, in bytes. It is sent even to a caller that has no capacity, because the transport's
 /// limit on calls also limits such results.
 const SMALL_RESULT_BYTES: u32 = 64 << 10;
+/// How long a call without a deadline waits if it arrives during an outage. It is the same as in etcd.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long a serializable read waits for a linearizable response before it tries a stale one, and vice versa.
 const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
 /// How long a call waits for its caller to read, however late its deadline is. Without this, a few frozen callers
@@ -147,8 +149,12 @@ struct Call {
     is_stale: bool,
     key_prefix: KeyPrefix,
     arrived_at: Instant,
-    /// When the first request to the nodes was started. Until then, it is [`Instant::MAX`].
+    /// When the current request to the nodes was started, or [`Instant::MAX`] if there is none.
     started_at: Instant,
+    /// The total duration of the finished requests. It excludes the waits for a caller that reads slowly.
+    at_nodes: Duration,
+    /// The total size of their results.
+    result_bytes: usize,
     request_bytes: usize,
     /// The call's shares of [`Limit::Calls`] and [`Limit::RequestBytes`].
     _permits: [Permit; 2],
@@ -228,8 +234,7 @@ impl UnaryCalls {
             }
             Input::Request(request) => {
                 let Some((head, _)) = self.opened.remove(&key) else { return };
-                let is_leaderless = turn.cluster.is_leaderless(turn.now);
-                if let Err(status) = self.accept(turn.now, key, head, request, is_leaderless) {
+                if let Err(status) = self.accept(turn.now, key, head, request, turn.cluster) {
                     turn.out.finish(key, Err(status));
                 }
             }
@@ -251,18 +256,20 @@ impl UnaryCalls {
         key: CallKey,
         head: CallHead,
         request: Request,
-        is_leaderless: bool,
+        cluster: &Cluster,
     ) -> Result<(), Status> {
         let (cost, key_prefix) = (Cost::of(&request), KeyPrefix::of(first_key(&request).unwrap_or_default()));
         let handler = Handler::new(request, head.caller, self.max_txn_ops)?;
-        let request_bytes = handler.request_bytes();
+        let (request_bytes, is_leaderless) = (handler.request_bytes(), cluster.is_leaderless(now));
         if head.requires_leader && is_leaderless {
             return Err(Status::NO_LEADER);
         }
         let _permits =
             [self.call_quota.take(head.caller, 1)?, self.request_quota.take(head.caller, request_bytes)?];
         let result_permit = self.result_quota.take(head.caller, 0)?;
-        let (deadline, is_stale) = (deadline(&head, now), is_leaderless && handler.is_serializable());
+        let timeout = if cluster.is_ready(now) { DEFAULT_TIMEOUT } else { OUTAGE_TIMEOUT };
+        let deadline = head.deadline.unwrap_or(now + timeout);
+        let is_stale = is_leaderless && handler.is_serializable();
         let (stage, class) = (Stage::Queued, Class::of(&handler, cost));
         let call = Call {
             head,
@@ -275,6 +282,8 @@ impl UnaryCalls {
             key_prefix,
             arrived_at: now,
             started_at: Instant::MAX,
+            at_nodes: Duration::ZERO,
+            result_bytes: 0,
             request_bytes,
             _permits,
             result_permit,
@@ -321,7 +330,7 @@ impl UnaryCalls {
             match cluster.start(now, deadline, call.head.identity.clone(), call.request()) {
                 Ok(started) => {
                     call.stage = Stage::Started(started);
-                    call.started_at = call.started_at.min(now);
+                    call.started_at = now;
                     self.put(key, call);
                 }
                 Err(error) => out.finish(key, Err(call.handler.failure(convert::status(&error)))),
@@ -339,6 +348,7 @@ impl UnaryCalls {
         let key = self.started[&id];
         let mut call = self.take(key);
         let Stage::Started(started) = call.stage else { unreachable!("`started` lists only started calls") };
+        call.at_nodes += turn.now.since(std::mem::replace(&mut call.started_at, Instant::MAX));
         if result.is_err() {
             self.abandon(id, &call);
         }
@@ -347,6 +357,7 @@ impl UnaryCalls {
             Ok(reply) => {
                 turn.cluster.on_success(turn.now, started, reply);
                 let result_bytes = reply.value.payload_bytes();
+                call.result_bytes += result_bytes;
                 let is_large_read = call.handler.assembled_bytes() + result_bytes
                     > SMALL_RESULT_BYTES as usize
                     && !call.handler.has_effect();
@@ -473,19 +484,20 @@ impl UnaryCalls {
     /// Logs a call that has ended, if it was slow. The nodes know where its time went, but only the gateway knows its
     /// caller. The line also names any slow member, which the call's status cannot: etcd's clients compare that text.
     fn log_if_slow(&mut self, now: Instant, call: &Call, is_ok: bool, cluster: &Cluster) {
-        let Call { head, key_prefix, arrived_at, started_at, request_bytes, .. } = call;
+        let Call { head, key_prefix, arrived_at, started_at, request_bytes, result_bytes, .. } = call;
         if !self.slow_log.is_slow(now.since(*arrived_at)) {
             return;
         }
         self.slow_log.record(now, || {
             let certified = head.identity.as_ref().map(|identity| identity.who().to_string());
             let caller = describe_caller(head.common_name.as_deref().or(certified.as_deref()), head.address);
-            let [total, at_nodes] = [arrived_at, started_at].map(|at| now.since(*at).as_millis());
+            let total = now.since(*arrived_at).as_millis();
+            let at_nodes = (call.at_nodes + now.since(*started_at)).as_millis().min(total);
             let (method, queue, took) = (head.method, total - at_nodes, if is_ok { "took" } else { "failed after" });
-            let cause = cluster.diagnosis().map(|cause| format!("; {cause}")).unwrap_or_default();
+            let cause = cluster.diagnosis();
             format!(
                 "{method:?} {key_prefix} from {caller} {took} {total} ms (queue {queue}, cluster {at_nodes}), \
-                 request {request_bytes} bytes{cause}"
+                 request {request_bytes} bytes, result {result_bytes} bytes{cause}"
             )
         });
     }
