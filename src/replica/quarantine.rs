@@ -45,7 +45,7 @@ impl<D: Disk> Replica<D> {
         self.snapshots.stop(&mut self.storage);
         self.snapshots.downloads.end_all();
         self.integrity.forget_state(now, &mut self.storage);
-        self.integrity.keep_files(&mut self.storage);
+        self.storage.copy_for_inspection();
     }
 
     /// Appends a harmless entry if a quarantined member has applied the leader's whole log. That member may already

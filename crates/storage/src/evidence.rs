@@ -4,7 +4,6 @@
 //! segment files are reused.
 
 use std::io;
-use std::sync::mpsc::{self, Receiver};
 
 use super::disk::{self, Disk};
 use super::jobs::JobWork;
@@ -17,19 +16,22 @@ const SUFFIX: &str = ".quarantined";
 const FREE_SPACE_DIVISOR: u64 = 4;
 
 impl<D: Disk> Storage<D> {
-    /// Starts to replace any earlier copies with copies of the current files. Returns the channel for their size in
-    /// bytes, or for the reason why there are none. A snapshot that begins later is written after the copies.
-    pub fn copy_for_inspection(&mut self) -> Receiver<io::Result<u64>> {
-        let (sender, result) = mpsc::channel();
-        self.begin(JobWork::CopyFiles(sender));
-        result
+    /// Starts to replace any earlier copies with copies of the current files. The job logs its result. A snapshot that
+    /// begins later is written after the copies.
+    pub fn copy_for_inspection(&mut self) {
+        self.begin(JobWork::CopyFiles);
     }
 }
 
 /// Does the work of [`Storage::copy_for_inspection`].
-pub(super) fn replace_copies<D: Disk>(disk: &mut D, options: StorageOptions) -> io::Result<u64> {
-    remove_copies(disk)?;
-    copy_files(disk, options).inspect_err(|_| _ = remove_copies(disk))
+pub(super) fn replace_copies<D: Disk>(disk: &mut D, options: StorageOptions) {
+    match remove_copies(disk).and_then(|()| copy_files(disk, options)) {
+        Ok(bytes) => log::warn!("kept this node's files for inspection as *{SUFFIX} bytes={bytes}"),
+        Err(error) => {
+            log::warn!("cannot keep this node's files for inspection: {error}");
+            _ = remove_copies(disk);
+        }
+    }
 }
 
 fn remove_copies<D: Disk>(disk: &mut D) -> io::Result<()> {

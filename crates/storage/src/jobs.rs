@@ -5,9 +5,9 @@
 //! If a crash interrupts a job, the next start removes or finishes its work. Worker
 //! threads and the simulator run the same job code.
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
-use std::{fmt, io};
 
 use bytes::Bytes;
 use kvstore_core::wire::entry::{Entry, SnapshotId};
@@ -72,7 +72,7 @@ pub(super) enum JobWork<F> {
     /// Rebuilds the state from the current snapshot and the log.
     Reread(Rebuild),
     /// Copies the snapshot and the log for inspection.
-    CopyFiles(Sender<io::Result<u64>>),
+    CopyFiles,
     /// Unlinks a replaced snapshot. The file stays open, so its blocks are not freed yet.
     Unlink(String, Arc<F>),
     /// Frees and closes an unlinked snapshot file.
@@ -110,7 +110,7 @@ impl<F> Job<F> {
             JobWork::Write { .. }
             | JobWork::Discard(_)
             | JobWork::Close(_)
-            | JobWork::CopyFiles(_)
+            | JobWork::CopyFiles
             | JobWork::Decode(..)
             | JobWork::Reread(_) => JobKind::Snapshots,
             JobWork::MakeSpare { .. } | JobWork::Clear(_) | JobWork::Unlink(..) => JobKind::Files,
@@ -138,8 +138,8 @@ impl<F> Job<F> {
                 Ok(JobOutcome::Nothing)
             }
             JobWork::Reread(rebuild) => loading::reread(disk, rebuild).map(|()| JobOutcome::Nothing),
-            JobWork::CopyFiles(result) => {
-                _ = result.send(evidence::replace_copies(disk, options));
+            JobWork::CopyFiles => {
+                evidence::replace_copies(disk, options);
                 Ok(JobOutcome::Nothing)
             }
             JobWork::Unlink(name, _open) => {
@@ -179,7 +179,7 @@ impl<F> fmt::Debug for JobWork<F> {
             Self::ReadEntries(_) => "ReadEntries",
             Self::Decode(..) => "Decode",
             Self::Reread(_) => "Reread",
-            Self::CopyFiles(_) => "CopyFiles",
+            Self::CopyFiles => "CopyFiles",
             Self::Unlink(..) => "Unlink",
             Self::Close(_) => "Close",
             Self::Write { .. } => "Write",

@@ -6,9 +6,6 @@
 mod comparison;
 mod scan;
 
-use std::io;
-use std::sync::mpsc::Receiver;
-
 use comparison::Comparison;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
@@ -36,8 +33,6 @@ pub(super) struct Integrity {
     awaited: Option<LogIndex>,
     /// Whether another member waits for a report.
     is_report_requested: bool,
-    /// The job that copies this node's files for inspection.
-    copying: Option<Receiver<io::Result<u64>>>,
 }
 
 impl Integrity {
@@ -48,7 +43,6 @@ impl Integrity {
             next_report: now,
             awaited: None,
             is_report_requested: false,
-            copying: None,
         }
     }
 
@@ -58,11 +52,6 @@ impl Integrity {
         if let Scan::Running(job) = std::mem::replace(&mut self.scan, Scan::PausedSince(now)) {
             storage.drop_in_background(job);
         }
-    }
-
-    /// Starts to copy this node's files, and later logs the result.
-    pub(super) fn keep_files(&mut self, storage: &mut Storage<impl Disk>) {
-        self.copying = Some(storage.copy_for_inspection());
     }
 
     pub(super) fn on_applied(&mut self, entry: &Entry, state: &StateMachine, raft: &Raft) {
@@ -129,7 +118,6 @@ impl Integrity {
         if !std::mem::take(&mut self.is_report_requested) && !is_due {
             return;
         }
-        self.log_copies();
         let members = other_members(raft);
         self.comparison.retain_peers(&members);
         // A requested report is never urgent, or two members could keep each other busy.
@@ -144,16 +132,6 @@ impl Integrity {
             let message = PeerMessage::DigestReport(DigestReport { is_urgent, quarantined_at, ..digests });
             members.into_iter().for_each(|to| transport.send(to, &message));
             transport.flush();
-        }
-    }
-
-    fn log_copies(&self) {
-        match self.copying.as_ref().and_then(|job| job.try_recv().ok()) {
-            Some(Ok(bytes)) => {
-                log::warn!("kept this node's files for inspection as *.quarantined bytes={bytes}")
-            }
-            Some(Err(error)) => log::warn!("cannot keep this node's files for inspection: {error}"),
-            None => {}
         }
     }
 
