@@ -446,9 +446,8 @@ impl<D: Disk> Replica<D> {
             is_low_on_memory: self.space.capacity().is_low_on_memory,
         };
         self.retention.end_turn(now, circumstances, &mut self.state, &mut self.storage);
-        let is_cloned = self.snapshots.being_written().is_some()
-            || self.snapshots.downloads.has_clones()
-            || self.integrity.is_scanning();
+        // A scan of the memory does not count. Its clone is brief, and so frequent that it would starve the copying.
+        let is_cloned = self.snapshots.being_written().is_some() || self.snapshots.downloads.has_clones();
         self.defragmentation.step(now, is_cloned, &mut self.state);
     }
 

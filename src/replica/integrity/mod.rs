@@ -140,11 +140,6 @@ impl Integrity {
         self.next_report
     }
 
-    /// Returns whether a scan holds a clone of the state.
-    pub(super) fn is_scanning(&self) -> bool {
-        matches!(self.scan, Scan::Running(_))
-    }
-
     /// Returns whether any member is known to be quarantined or to differ from this node.
     pub(super) fn has_alarm(&self, raft: &Raft) -> bool {
         self.warnings(raft).next().is_some()
