@@ -48,8 +48,7 @@ impl Integrity {
 
     /// Forgets the digests and the scan of a state that this node has given up.
     pub(super) fn forget_state(&mut self, now: Instant, storage: &mut Storage<impl Disk>) {
-        (self.comparison, self.next_report) = (Comparison::default(), now);
-        if let Scan::Running(job) = std::mem::replace(&mut self.scan, Scan::PausedSince(now)) {
+        if let Scan::Running(job) = std::mem::replace(self, Self::new(now)).scan {
             storage.drop_in_background(job);
         }
     }
