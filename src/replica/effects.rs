@@ -191,8 +191,11 @@ impl<D: Disk> Replica<D> {
     fn maintain_log_and_memory(&mut self, now: Instant) -> Result<(), WriteError> {
         if self.has_state() {
             self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
-            self.raft.wanted_entries().for_each(|from| self.storage.read_entries(from));
             self.release_memory(now);
+        }
+        // A quarantined leader cannot resign until a follower has all its entries.
+        if self.has_state() || self.raft.is_leader() {
+            self.raft.wanted_entries().for_each(|from| self.storage.read_entries(from));
         }
         self.storage.mark_synced()
     }

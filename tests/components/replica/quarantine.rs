@@ -308,3 +308,19 @@ fn cluster_with_a_member_down_saves_snapshots_and_backups_at_either_version() {
         assert_eq!(has_reported, cluster_version == 2);
     }
 }
+
+#[test]
+fn quarantined_leader_sends_entries_from_its_disk_to_the_only_possible_successor() {
+    let mut world = World::with_value(cluster_of(3));
+    world.kill(2);
+    world.write_at_leader(2, put(2, "other", "value"));
+    world.idle(600);
+    world.kill(1);
+    flip(&world.stored(0)[0]);
+    world.ask(0, 3, RequestBody::Snapshot);
+    world.until_quarantined(0);
+    world.restart(2);
+    world.idle(1_000);
+    assert_eq!(world.leader(), Some(2));
+    world.write_at_leader(4, put(3, "key", "new"));
+}
