@@ -32,7 +32,7 @@ impl<D: Disk> Replica<D> {
         } else if self.raft.transferring_to().is_none() {
             self.raft.resign(now);
         }
-        self.integrity.report(now, &self.raft, transport);
+        self.integrity.report(now, &mut self.raft, transport);
     }
 
     fn quarantine(&mut self, now: Instant, fault: &str, transport: &mut impl Transport) {

@@ -324,3 +324,18 @@ fn quarantined_leader_sends_entries_from_its_disk_to_the_only_possible_successor
     assert_eq!(world.leader(), Some(2));
     world.write_at_leader(4, put(3, "key", "new"));
 }
+
+#[test]
+fn bit_that_flips_in_an_old_log_entry_reaches_no_follower() {
+    let mut world = World::with_value(cluster_of(3));
+    world.kill(2);
+    world.write_at_leader(2, put(2, "key", "new"));
+    let log = world.node(0).raft().log();
+    let entry = log.entry(log.last_index()).unwrap().clone();
+    world.idle(500);
+    flip(entry.encoded().last().unwrap());
+    world.restart(2);
+    world.idle(600);
+    assert_eq!(world.quarantines(), [0; 3]);
+    world.assert_healthy_with("new");
+}

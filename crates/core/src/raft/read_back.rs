@@ -57,6 +57,11 @@ impl ReadBuffer {
 }
 
 impl Raft {
+    /// Frees the durable, applied entries up to `upto`. They are read back from disk if a follower needs them.
+    pub fn evict_applied(&mut self, upto: LogIndex) {
+        self.core.log.evict(upto.min(self.core.log.applied()), 0);
+    }
+
     /// Returns the indexes from which the caller should read entries from disk: at most one for the state machine
     /// and one for each follower. An index is returned again until [`Raft::on_entries_read`] supplies its entry.
     pub fn wanted_entries(&self) -> impl Iterator<Item = LogIndex> {
