@@ -47,6 +47,9 @@ impl<D: Disk> Replica<D> {
 
     /// Decides from a request's properties whether this node serves it, and where it waits.
     fn route(&mut self, now: Instant, waiter: Waiter, pending: PendingRequest) -> Result<(), RequestError> {
+        if self.raft.is_quarantined() && !pending.request.body.has(Flag::Unjoined) {
+            return Err(self.not_leader());
+        }
         if let Some(leader) = self.relay_target(&pending) {
             return self.relay.send_request(now, leader, pending);
         }
@@ -57,9 +60,6 @@ impl<D: Disk> Replica<D> {
         let has_no_data = self.join_record().is_none() || is_local && self.configuration().is_none();
         if has_no_data && !body.has(Flag::Unjoined) {
             return Err(RequestError::NoCluster(String::new()));
-        }
-        if self.raft.is_quarantined() && !body.has(Flag::Unjoined) {
-            return Err(self.not_leader());
         }
         let is_for_leader = route == Route::Leader;
         if (is_for_leader || timing == Timing::Read) && self.leader().is_none()

@@ -42,8 +42,8 @@ impl<D: Disk> Replica<D> {
         // A leader without a running clock proposes no expiries or limits, which it would derive from the state.
         self.clock.stop();
         self.dismiss_clients(transport);
-        self.snapshots.stop(&mut self.storage);
-        self.snapshots.downloads.end_all();
+        let responder = &mut self.responses.at(self.header());
+        self.snapshots.on_quarantined(&mut self.storage, responder);
         self.integrity.forget_state(now, &mut self.storage);
         self.storage.copy_for_inspection();
     }

@@ -409,6 +409,15 @@ impl<D: Disk> Snapshots<D> {
         }
     }
 
+    /// Cancels all snapshots and downloads, and rejects the clients that wait for a snapshot.
+    pub(super) fn on_quarantined(&mut self, storage: &mut Storage<D>, responder: &mut Responder<'_>) {
+        self.stop(storage);
+        self.downloads.end_all();
+        for (waiter, _) in self.waiters.drain(..) {
+            responder.reject(waiter, busy("this node has corrupt data: see `kv_client status`"));
+        }
+    }
+
     /// Resets the timing of snapshot work at the start of an event loop turn.
     pub(super) fn begin_turn(&mut self) {
         self.busy_since = None;

@@ -167,7 +167,7 @@ fn wrong_state_reaches_no_snapshot_backup_or_export() {
             world.until_quarantined(0);
             world.turn(0);
             assert_eq!(world.snapshot_index(0), LogIndex(0));
-            assert!(request == RequestBody::Snapshot || world.has_failed(3));
+            assert!(world.has_failed(3));
         }
     }
 }
@@ -338,4 +338,17 @@ fn bit_that_flips_in_an_old_log_entry_reaches_no_follower() {
     world.idle(600);
     assert_eq!(world.quarantines(), [0; 3]);
     world.assert_healthy_with("new");
+}
+
+#[test]
+fn quarantined_follower_relays_no_write() {
+    let mut world = World::with_value(cluster_of(3));
+    world.diverge(&[1]);
+    world.until_quarantined(1);
+    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: true });
+    let request = Request { id: 3, time_left_ms: 5_000, unresponsive_leader, body: put(2, "key", "relayed") };
+    let now = world.now;
+    world.node(1).on_request(now, CLIENT, request);
+    world.settle();
+    assert!(world.has_failed(3));
 }
