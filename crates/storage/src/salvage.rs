@@ -107,7 +107,9 @@ pub fn salvage<D: Disk>(disk: &mut D) -> Result<Salvaged, OpenError> {
         match read_snapshot(disk, &name) {
             Ok((snapshot, id)) if id.index == index && !remains.contradicts(id) => {
                 let candidate = remains.replay(Some(snapshot));
-                if candidate.rank() >= best.rank() {
+                // A snapshot that no record names may hold a wrong state, so it is used only if it saves more data.
+                let wins_tie = candidate.rank() == best.rank() && remains.named.contains(&id);
+                if candidate.rank() > best.rank() || wins_tie {
                     best = candidate;
                 }
             }

@@ -232,6 +232,10 @@ fn difference_without_a_majority_raises_an_alarm_and_replaces_nothing() {
             assert_eq!((world.quarantines()[node], world.snapshot_index(node)), (0, LogIndex(0)));
         }
         world.kill(1);
+        assert_eq!(world.files(1, ".snap"), 1);
+        let mut disk = storage::FileDisk::read_only(&world.directory.path().join("1")).unwrap();
+        assert!(storage::salvage(&mut disk).unwrap().snapshot.is_none(), "a restore prefers the log");
+        drop(disk);
         world.restart(1);
         world.idle(1_500);
         world.assert_healthy_with("new");
