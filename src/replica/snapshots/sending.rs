@@ -125,7 +125,12 @@ impl<F> Sender<F> {
         // Drop transfers that are no longer needed, or whose snapshot is now too old for the follower.
         self.transfers.retain(|id, transfer| {
             let reaches = transfer.snapshot.id().index;
-            receivers.iter().any(|receiver| receiver.id == *id && receiver.at_least <= reaches)
+            let is_needed =
+                receivers.iter().any(|receiver| receiver.id == *id && receiver.at_least <= reaches);
+            if !is_needed {
+                raft.on_chunks(*id, 0);
+            }
+            is_needed
         });
         for receiver in receivers.iter().filter(|receiver| receiver.is_linked) {
             self.send_chunk(now, receiver, raft, storage, transport)?;

@@ -275,7 +275,7 @@ impl Leader {
         let Some(last) = &core.durable.snapshot else { return };
         for progress in self.progress.values_mut() {
             let is_older =
-                matches!(progress.state(), ProgressState::Snapshot { index, .. } if index < last.index);
+                matches!(progress.state(), ProgressState::Snapshot { index } if index < last.index);
             if is_older && !progress.is_responsive(&core.config, now) {
                 progress.begin_snapshot(last.index);
             }
@@ -347,7 +347,7 @@ impl Leader {
     pub(super) fn snapshot_receivers(&self, core: &Core) -> impl Iterator<Item = SnapshotReceiver> {
         self.progress.iter().filter_map(|(id, progress)| {
             let at_least = match progress.state() {
-                ProgressState::Snapshot { index, .. } => index,
+                ProgressState::Snapshot { index } => index,
                 _ => {
                     let saved = core.durable.snapshot.as_ref()?.index;
                     core.quarantined.get(id).filter(|applied| **applied < saved)?.next()
@@ -365,7 +365,7 @@ impl Leader {
     /// Records that `bytes` bytes of snapshot data are in flight to follower `to`.
     pub(super) fn on_chunks(&mut self, to: Member, bytes: usize) {
         if let Some(progress) = self.progress.get_mut(&to) {
-            progress.on_chunks(bytes);
+            progress.chunk_bytes = bytes;
         }
     }
 
@@ -382,7 +382,7 @@ impl Leader {
     pub(super) fn wanted_after(&self, core: &Core, now: Instant) -> LogIndex {
         let moving = self.progress.values().filter(|progress| progress.is_responsive(&core.config, now));
         let after = moving.map(|progress| match progress.state() {
-            ProgressState::Snapshot { index, .. } => index,
+            ProgressState::Snapshot { index } => index,
             _ => progress.match_index(),
         });
         after.min().unwrap_or(core.log.last_index())

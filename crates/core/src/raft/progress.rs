@@ -24,8 +24,6 @@ pub(super) enum ProgressState {
     Snapshot {
         /// The last index that the snapshot covers.
         index: LogIndex,
-        /// Snapshot bytes sent but not yet acknowledged.
-        in_flight: usize,
     },
 }
 
@@ -47,6 +45,8 @@ pub(super) struct Progress {
     /// has every entry that was committed three heartbeats earlier.
     steady_heartbeats: u32,
     pub(super) window: Window,
+    /// Snapshot bytes sent but not yet acknowledged. A quarantined follower receives them alongside entries.
+    pub(super) chunk_bytes: usize,
     pub(super) latency: WriteLatency,
     /// Entries that were read back from disk for this follower.
     pub(super) to_send: ReadBuffer,
@@ -84,6 +84,7 @@ impl Progress {
             is_voter: false,
             steady_heartbeats: 0,
             window: Window::new(config),
+            chunk_bytes: 0,
             latency: WriteLatency::default(),
             to_send: ReadBuffer::default(),
             acked_round: 0,
@@ -166,7 +167,7 @@ impl Progress {
         let goes_on = match self.state {
             ProgressState::Probe { .. } => true,
             ProgressState::Replicate => false,
-            ProgressState::Snapshot { index, .. } => match_index >= index,
+            ProgressState::Snapshot { index } => match_index >= index,
         };
         if goes_on {
             self.state = ProgressState::Replicate;
@@ -196,15 +197,8 @@ impl Progress {
     /// compacted.
     pub(super) fn begin_snapshot(&mut self, index: LogIndex) {
         self.probe(false);
-        self.state = ProgressState::Snapshot { index, in_flight: 0 };
+        self.state = ProgressState::Snapshot { index };
         self.may_have_lost = false;
-    }
-
-    /// Records the number of snapshot bytes in flight to the follower.
-    pub(super) fn on_chunks(&mut self, bytes: usize) {
-        if let ProgressState::Snapshot { in_flight, .. } = &mut self.state {
-            *in_flight = bytes;
-        }
     }
 
     /// Resets flow control for a new link, whose speed is not known yet.
@@ -247,11 +241,7 @@ impl Progress {
 
     /// Records that a heartbeat was sent, and how many bytes are in flight ahead of it.
     pub(super) fn on_heartbeat(&mut self, config: &Config, now: Instant, round: u64) {
-        let behind = match self.state {
-            ProgressState::Snapshot { in_flight, .. } => in_flight,
-            _ => self.window.in_flight_bytes(),
-        };
-        self.window.on_heartbeat(config, now, round, behind);
+        self.window.on_heartbeat(config, now, round, self.window.in_flight_bytes() + self.chunk_bytes);
         self.read_at.take_if(|then| now.since(*then) >= Config::READER_TIMEOUT);
     }
 
@@ -305,5 +295,16 @@ mod tests {
             ProgressState::Probe { paused: true },
             "only one probe is in flight at a time"
         );
+    }
+
+    #[test]
+    fn chunks_widen_the_window_of_a_follower_that_also_receives_entries() {
+        let (config, now) = (Config::new(Default::default(), 1), Instant::ZERO);
+        let mut progress = Progress::new(&config, LogIndex(1), false, now);
+        progress.on_match(LogIndex(1));
+        progress.chunk_bytes = progress.window.width();
+        progress.on_heartbeat(&config, now, 1);
+        progress.window.on_heartbeat_response(&config, now, 1);
+        assert_eq!(progress.window.width(), 2 * progress.chunk_bytes);
     }
 }
