@@ -165,13 +165,16 @@ fn following_seeds_reach_every_state() {
     }
 }
 
-/// Runs seeds with flipped bits until one has had a repair under deadlines. `SIM_FLIPS=n` asks for n such runs.
+/// Runs seeds with flipped bits until one has had a repair under deadlines. `SIM_FLIPS=n` asks for n such runs, and
+/// `SIM_SLOW=1` skips all seeds without slow machines.
 #[test]
 fn flipped_bits_are_noticed_and_repaired() {
     let mode = if modes() == [Mode::Bytes] { Mode::Bytes } else { Mode::Messages };
     let wanted = number("SIM_FLIPS").unwrap_or(1) as usize;
+    let only_slow = number("SIM_SLOW") == Some(1);
+    let is_wanted = |plan: Plan| plan.flips_bits && (!only_slow || plan.slowness.is_some());
     let seeds =
-        (number("SIM_FROM").unwrap_or(1)..).filter(|seed| Case::whole(mode, *seed).plan(&[]).flips_bits);
+        (number("SIM_FROM").unwrap_or(1)..).filter(|seed| is_wanted(Case::whole(mode, *seed).plan(&[])));
     let runs = seeds
         .take(5 * wanted)
         .map(|seed| runner::run(mode, seed, false).unwrap_or_else(|failure| panic!("{failure}")));

@@ -17,6 +17,7 @@ use crate::checker::violated;
 use crate::node::id_of;
 use crate::plan::{Fault, Plan};
 use crate::rng::Rng;
+use crate::slowness::Slowness;
 
 const KEY: &str = "victim";
 /// This value is long enough to be shared, so a read returns the stored bytes themselves.
@@ -47,7 +48,9 @@ impl Plan {
     /// Adds flipped bits to this plan, if it always has a majority that can repair a node.
     pub(crate) fn add_flipped_bits(&mut self) {
         let is_unsuitable = self.nodes < 3 || self.spares > 0 || self.gateways > 0 || self.follows;
-        if is_unsuitable || self.slowness.is_some() || self.has(Fault::Install) || self.has(Fault::Clone) {
+        // Slow episodes measure a cluster that has no other fault.
+        let has_episodes = self.slowness == Some(Slowness::Episodes);
+        if is_unsuitable || has_episodes || self.has(Fault::Install) || self.has(Fault::Clone) {
             return;
         }
         (self.flips_bits, self.quota_bytes, self.limits.sessions) = (true, None, SessionLimits::STANDARD);
