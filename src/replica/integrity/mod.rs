@@ -155,7 +155,12 @@ impl Integrity {
     pub(super) fn warnings(&self, raft: &Raft) -> impl Iterator<Item = Warning> {
         let local = raft.member();
         let quarantined = raft.quarantined().keys().map(|member| {
-            (*member, format!("node {member} has corrupt data, and serves no clients until it is repaired"))
+            (
+                *member,
+                format!(
+                    "node {member} has corrupt data, and serves no clients until it is repaired or restarted"
+                ),
+            )
         });
         let differences = self.comparison.differences().map(move |(peer, index)| match self.comparison.confirmed >= index {
             true => (peer, format!("the data of node {peer} differs from that of the majority")),
