@@ -32,7 +32,8 @@ impl<D: Disk> Replica<D> {
         } else if self.raft.transferring_to().is_none() {
             self.raft.resign(now);
         }
-        self.integrity.report(now, &mut self.raft, transport);
+        self.integrity.evict_old_entries(now, &mut self.raft);
+        self.integrity.report(now, &self.raft, transport);
     }
 
     fn quarantine(&mut self, now: Instant, fault: &str, transport: &mut impl Transport) {

@@ -4,7 +4,7 @@
 //! and the [scan] finds data that has changed without a write. `replica/quarantine.rs` acts on their results.
 //!
 //! Neither check covers the log entries in memory, and a checksum for each would slow down every write. Applied entries
-//! therefore leave memory within two report periods. A follower that needs them later gets the checksummed ones on disk.
+//! therefore leave memory after about half a second. A follower that needs them later gets the checksummed ones on disk.
 
 mod comparison;
 mod scan;
@@ -32,8 +32,8 @@ pub(super) struct Integrity {
     comparison: Comparison,
     scan: Scan,
     next_report: Instant,
-    /// The applied index at the last periodic report.
-    reported: LogIndex,
+    /// When entries next leave memory, and up to which index. That index was applied one report period earlier.
+    eviction: (Instant, LogIndex),
     /// The index for whose confirmation a snapshot or a download was waiting in the last turn.
     awaited: Option<LogIndex>,
     /// Whether another member waits for a report.
@@ -46,7 +46,7 @@ impl Integrity {
             comparison: Comparison::default(),
             scan: Scan::PausedSince(now),
             next_report: now,
-            reported: LogIndex::ZERO,
+            eviction: (now, LogIndex::ZERO),
             awaited: None,
             is_report_requested: false,
         }
@@ -117,8 +117,17 @@ impl Integrity {
         self.comparison.fault.take().map_or(Ok(()), Err)
     }
 
-    /// Sends a report to all other members if one is due, and frees the entries that the previous report covered.
-    pub(super) fn report(&mut self, now: Instant, raft: &mut Raft, transport: &mut impl Transport) {
+    /// Frees the entries that were applied at least one report period ago. The reports wake the event loop for this.
+    pub(super) fn evict_old_entries(&mut self, now: Instant, raft: &mut Raft) {
+        let (due, upto) = self.eviction;
+        if now >= due {
+            raft.evict_applied(upto);
+            self.eviction = (now + REPORT_PERIOD, raft.log().applied());
+        }
+    }
+
+    /// Sends a report to all other members if one is due.
+    pub(super) fn report(&mut self, now: Instant, raft: &Raft, transport: &mut impl Transport) {
         let is_due = now >= self.next_report;
         if !std::mem::take(&mut self.is_report_requested) && !is_due {
             return;
@@ -128,7 +137,6 @@ impl Integrity {
         // A requested report is never urgent, or two members could keep each other busy.
         let is_urgent = is_due && self.awaited > Some(self.comparison.confirmed) && !self.has_alarm(raft);
         if is_due {
-            raft.evict_applied(std::mem::replace(&mut self.reported, raft.log().applied()));
             self.next_report =
                 now + if is_urgent { raft.config().heartbeat.min(REPORT_PERIOD) } else { REPORT_PERIOD };
         }
