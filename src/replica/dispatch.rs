@@ -52,6 +52,9 @@ impl<D: Disk> Replica<D> {
         waiter: Waiter,
         mut pending: PendingRequest,
     ) -> Result<(), RequestError> {
+        if self.raft.is_quarantined() && !pending.request.body.has(Flag::Unjoined) {
+            return Err(self.not_leader());
+        }
         if let Some(leader) = self.relay_target(&pending) {
             pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
@@ -63,9 +66,6 @@ impl<D: Disk> Replica<D> {
         let has_no_data = self.join_record().is_none() || is_local && self.configuration().is_none();
         if has_no_data && !body.has(Flag::Unjoined) {
             return Err(RequestError::NoCluster(String::new()));
-        }
-        if self.raft.is_quarantined() && !body.has(Flag::Unjoined) {
-            return Err(self.not_leader());
         }
         let is_for_leader = route == Route::Leader;
         if (is_for_leader || timing == Timing::Read) && self.leader().is_none()

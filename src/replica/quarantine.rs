@@ -32,6 +32,7 @@ impl<D: Disk> Replica<D> {
         } else if self.raft.transferring_to().is_none() {
             self.raft.resign(now);
         }
+        self.integrity.evict_old_entries(now, &mut self.raft);
         self.integrity.report(now, &self.raft, transport);
     }
 
@@ -42,10 +43,10 @@ impl<D: Disk> Replica<D> {
         // A leader without a running clock proposes no expiries or limits, which it would derive from the state.
         self.clock.stop();
         self.dismiss_clients(transport);
-        self.snapshots.stop(&mut self.storage);
-        self.snapshots.downloads.end_all();
+        let responder = &mut self.responses.at(self.header());
+        self.snapshots.on_quarantined(&mut self.storage, responder);
         self.integrity.forget_state(now, &mut self.storage);
-        self.integrity.keep_files(&mut self.storage);
+        self.storage.copy_for_inspection();
     }
 
     /// Appends a harmless entry if a quarantined member has applied the leader's whole log. That member may already

@@ -2,12 +2,12 @@
 //!
 //! Two checks complement each other. The [comparison] with other members finds entries that were applied differently,
 //! and the [scan] finds data that has changed without a write. `replica/quarantine.rs` acts on their results.
+//!
+//! Neither check covers the log entries in memory, and a checksum for each would slow down every write. Applied entries
+//! therefore leave memory after about half a second. A follower that needs them later gets the checksummed ones on disk.
 
 mod comparison;
 mod scan;
-
-use std::io;
-use std::sync::mpsc::Receiver;
 
 use comparison::Comparison;
 use kvstore_core::raft::Raft;
@@ -32,12 +32,12 @@ pub(super) struct Integrity {
     comparison: Comparison,
     scan: Scan,
     next_report: Instant,
+    /// When entries next leave memory, and up to which index. That index was applied one report period earlier.
+    eviction: (Instant, LogIndex),
     /// The index for whose confirmation a snapshot or a download was waiting in the last turn.
     awaited: Option<LogIndex>,
     /// Whether another member waits for a report.
     is_report_requested: bool,
-    /// The job that copies this node's files for inspection.
-    copying: Option<Receiver<io::Result<u64>>>,
 }
 
 impl Integrity {
@@ -46,23 +46,17 @@ impl Integrity {
             comparison: Comparison::default(),
             scan: Scan::PausedSince(now),
             next_report: now,
+            eviction: (now, LogIndex::ZERO),
             awaited: None,
             is_report_requested: false,
-            copying: None,
         }
     }
 
     /// Forgets the digests and the scan of a state that this node has given up.
     pub(super) fn forget_state(&mut self, now: Instant, storage: &mut Storage<impl Disk>) {
-        (self.comparison, self.next_report) = (Comparison::default(), now);
-        if let Scan::Running(job) = std::mem::replace(&mut self.scan, Scan::PausedSince(now)) {
+        if let Scan::Running(job) = std::mem::replace(self, Self::new(now)).scan {
             storage.drop_in_background(job);
         }
-    }
-
-    /// Starts to copy this node's files, and later logs the result.
-    pub(super) fn keep_files(&mut self, storage: &mut Storage<impl Disk>) {
-        self.copying = Some(storage.copy_for_inspection());
     }
 
     pub(super) fn on_applied(&mut self, entry: &Entry, state: &StateMachine, raft: &Raft) {
@@ -123,13 +117,21 @@ impl Integrity {
         self.comparison.fault.take().map_or(Ok(()), Err)
     }
 
+    /// Frees the entries that were applied at least one report period ago. The reports wake the event loop for this.
+    pub(super) fn evict_old_entries(&mut self, now: Instant, raft: &mut Raft) {
+        let (due, upto) = self.eviction;
+        if now >= due {
+            raft.evict_applied(upto);
+            self.eviction = (now + REPORT_PERIOD, raft.log().applied());
+        }
+    }
+
     /// Sends a report to all other members if one is due.
     pub(super) fn report(&mut self, now: Instant, raft: &Raft, transport: &mut impl Transport) {
         let is_due = now >= self.next_report;
         if !std::mem::take(&mut self.is_report_requested) && !is_due {
             return;
         }
-        self.log_copies();
         let members = other_members(raft);
         self.comparison.retain_peers(&members);
         // A requested report is never urgent, or two members could keep each other busy.
@@ -147,24 +149,9 @@ impl Integrity {
         }
     }
 
-    fn log_copies(&self) {
-        match self.copying.as_ref().and_then(|job| job.try_recv().ok()) {
-            Some(Ok(bytes)) => {
-                log::warn!("kept this node's files for inspection as *.quarantined bytes={bytes}")
-            }
-            Some(Err(error)) => log::warn!("cannot keep this node's files for inspection: {error}"),
-            None => {}
-        }
-    }
-
     /// Returns when the next report is due.
     pub(super) fn deadline(&self) -> Instant {
         self.next_report
-    }
-
-    /// Returns whether a scan holds a clone of the state.
-    pub(super) fn is_scanning(&self) -> bool {
-        matches!(self.scan, Scan::Running(_))
     }
 
     /// Returns whether any member is known to be quarantined or to differ from this node.
@@ -176,7 +163,12 @@ impl Integrity {
     pub(super) fn warnings(&self, raft: &Raft) -> impl Iterator<Item = Warning> {
         let local = raft.member();
         let quarantined = raft.quarantined().keys().map(|member| {
-            (*member, format!("node {member} has corrupt data, and serves no clients until it is repaired"))
+            (
+                *member,
+                format!(
+                    "node {member} has corrupt data, and serves no clients until it is repaired or restarted"
+                ),
+            )
         });
         let differences = self.comparison.differences().map(move |(peer, index)| match self.comparison.confirmed >= index {
             true => (peer, format!("the data of node {peer} differs from that of the majority")),

@@ -167,7 +167,7 @@ fn wrong_state_reaches_no_snapshot_backup_or_export() {
             world.until_quarantined(0);
             world.turn(0);
             assert_eq!(world.snapshot_index(0), LogIndex(0));
-            assert!(request == RequestBody::Snapshot || world.has_failed(3));
+            assert!(world.has_failed(3));
         }
     }
 }
@@ -232,6 +232,10 @@ fn difference_without_a_majority_raises_an_alarm_and_replaces_nothing() {
             assert_eq!((world.quarantines()[node], world.snapshot_index(node)), (0, LogIndex(0)));
         }
         world.kill(1);
+        assert_eq!(world.files(1, ".snap"), 1);
+        let mut disk = storage::FileDisk::read_only(&world.directory.path().join("1")).unwrap();
+        assert!(storage::salvage(&mut disk).unwrap().snapshot.is_none(), "a restore prefers the log");
+        drop(disk);
         world.restart(1);
         world.idle(1_500);
         world.assert_healthy_with("new");
@@ -307,4 +311,48 @@ fn cluster_with_a_member_down_saves_snapshots_and_backups_at_either_version() {
         let has_reported = world.sent_by(0).iter().any(|sent| matches!(sent, PeerMessage::DigestReport(_)));
         assert_eq!(has_reported, cluster_version == 2);
     }
+}
+
+#[test]
+fn quarantined_leader_sends_entries_from_its_disk_to_the_only_possible_successor() {
+    let mut world = World::with_value(cluster_of(3));
+    world.kill(2);
+    world.write_at_leader(2, put(2, "other", "value"));
+    world.idle(600);
+    world.kill(1);
+    flip(&world.stored(0)[0]);
+    world.ask(0, 3, RequestBody::Snapshot);
+    world.until_quarantined(0);
+    world.restart(2);
+    world.idle(1_000);
+    assert_eq!(world.leader(), Some(2));
+    world.write_at_leader(4, put(3, "key", "new"));
+}
+
+#[test]
+fn bit_that_flips_in_an_old_log_entry_reaches_no_follower() {
+    let mut world = World::with_value(cluster_of(3));
+    world.kill(2);
+    world.write_at_leader(2, put(2, "key", "new"));
+    let log = world.node(0).raft().log();
+    let entry = log.entry(log.last_index()).unwrap().clone();
+    world.idle(500);
+    flip(entry.encoded().last().unwrap());
+    world.restart(2);
+    world.idle(600);
+    assert_eq!(world.quarantines(), [0; 3]);
+    world.assert_healthy_with("new");
+}
+
+#[test]
+fn quarantined_follower_relays_no_write() {
+    let mut world = World::with_value(cluster_of(3));
+    world.diverge(&[1]);
+    world.until_quarantined(1);
+    let unresponsive_leader = Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: true });
+    let request = Request { id: 3, time_left_ms: 5_000, unresponsive_leader, body: put(2, "key", "relayed") };
+    let now = world.now;
+    world.node(1).on_request(now, CLIENT, request);
+    world.settle();
+    assert!(world.has_failed(3));
 }
