@@ -25,7 +25,6 @@ use super::{Disk, StorageOptions, WriteError, evidence, spares};
 const FREED_BYTES: u64 = 4 << 20;
 
 /// A unit of background work, started with [`Disk::begin`].
-#[derive(Debug)]
 pub struct Job<F> {
     pub(super) options: StorageOptions,
     pub(super) work: JobWork<F>,
@@ -169,23 +168,8 @@ pub(super) fn free<D: Disk>(disk: &mut D, options: StorageOptions, file: &D::Fil
     Ok(())
 }
 
-impl<F> fmt::Debug for JobWork<F> {
+impl<F> fmt::Debug for Job<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Log(_) => "Log",
-            Self::MakeSpare { .. } => "MakeSpare",
-            Self::Clear(_) => "Clear",
-            Self::Read(_) => "Read",
-            Self::ReadEntries(_) => "ReadEntries",
-            Self::Decode(..) => "Decode",
-            Self::Reread(_) => "Reread",
-            Self::CopyFiles => "CopyFiles",
-            Self::Unlink(..) => "Unlink",
-            Self::Close(_) => "Close",
-            Self::Write { .. } => "Write",
-            Self::Discard(_) => "Discard",
-            Self::Compute(_) => "Compute",
-            Self::Drop(_) => "Drop",
-        })
+        f.debug_struct("Job").field("kind", &self.kind()).finish_non_exhaustive()
     }
 }
