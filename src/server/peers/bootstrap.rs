@@ -17,11 +17,11 @@
 //! either.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use kvstore_core::types::{ClusterId, NodeId, in_words};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::Member;
+use thiserror::Error;
 
 use super::dialler::DialError;
 
@@ -81,108 +81,81 @@ pub(super) enum Decision {
 }
 
 /// Why a node takes no part in a bootstrap, whatever its peers report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Veto {
     /// The node has just started, and waits in case an existing cluster dials it. Holds the remaining wait,
     /// as a number of redial pauses.
+    #[error("waiting briefly in case an existing cluster dials this node")]
     Delay(u32),
     /// The given node has dialled this node as a member of the given cluster, so a cluster already exists.
+    #[error(
+        "this node will not bootstrap because node {0} of cluster {1} has dialled it. \
+         Check that --data-dir is mounted, or name a member in --peers; to create a new \
+         cluster, stop the existing one and restart this node"
+    )]
     Dialled(NodeId, ClusterId),
     /// The node was started with `--join`.
+    #[error(
+        "the data directory is empty and --join forbids a bootstrap. Check that --data-dir is mounted, or \
+         name a member in --peers; for a new cluster, start without --join"
+    )]
     Join,
 }
 
-impl fmt::Display for Veto {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Veto::Delay(_) => f.write_str("waiting briefly in case an existing cluster dials this node"),
-            Veto::Dialled(id, cluster) => write!(
-                f,
-                "this node will not bootstrap because node {id} of cluster {cluster} has dialled it. \
-                 Check that --data-dir is mounted, or name a member in --peers; to create a new \
-                 cluster, stop the existing one and restart this node"
-            ),
-            Veto::Join => f.write_str(
-                "the data directory is empty and --join forbids a bootstrap. Check that --data-dir is mounted, or \
-                 name a member in --peers; for a new cluster, start without --join",
-            ),
-        }
-    }
-}
-
 /// Why a node has no cluster yet. The node logs this once per second.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum WaitReason {
     /// These addresses in `--peers` have not responded yet.
+    #[error("no link yet to {at}; start the missing nodes, or correct --peers", at = .0.join(", "))]
     Missing(Vec<String>),
     /// A node responded, but one side rejected the other. Holds the log line.
+    #[error("{0}")]
     Rejected(String),
     /// The nodes at these addresses have the same ID. One of them may be this node.
+    #[error("id {0} is used twice, at {at}; give each node a different --id", at = in_words(.1))]
     SameId(NodeId, Vec<String>),
     /// Several addresses in `--peers` lead to the same node.
+    #[error(
+        "node {0} is in --peers more than once, as {at}; remove the duplicate, or correct it \
+         if you meant another node",
+        at = in_words(.1)
+    )]
     SameNode(NodeId, Vec<String>),
     /// Every address in `--peers` leads back to this node.
+    #[error(
+        "{at} in --peers is this node itself; correct the address if you meant another node, \
+         or remove it for a single-node cluster",
+        at = in_words(.0)
+    )]
     Alone(Vec<String>),
     /// A node in `--peers` already has a cluster, which may invite this node.
+    #[error(
+        "node {0} at {1} already belongs to cluster {2}; this node joins once \
+         it is invited with kv_client member add"
+    )]
     InCluster(NodeId, String, ClusterId),
     /// A node in `--peers` has reached a different set of nodes than this node has. Either it has not reached
     /// all of them yet, or its `--peers` differs.
+    #[error(
+        "node {0} at {1} has reached {met} so far; check that each node lists all \
+         the others in --peers, then check that node's log",
+        met = list_nodes(.2)
+    )]
     OtherSet(NodeId, String, Vec<NodeId>),
     /// This node has been accepted into a cluster, but has not received any log entry yet.
+    #[error("this node has joined the cluster and is waiting for data from the leader")]
     Joined,
     /// This node takes no part in a bootstrap, for the given reason.
+    #[error("{0}")]
     Veto(Veto),
     /// All nodes agree, and this node waits for the node with the lowest ID to bootstrap.
+    #[error("waiting for node {0} to bootstrap the cluster")]
     Bootstrapper(NodeId),
 }
 
-impl fmt::Display for WaitReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            WaitReason::Missing(addresses) => {
-                write!(
-                    f,
-                    "no link yet to {}; start the missing nodes, or correct --peers",
-                    addresses.join(", ")
-                )
-            }
-            WaitReason::Rejected(line) => f.write_str(line),
-            WaitReason::Veto(veto) => veto.fmt(f),
-            WaitReason::Joined => {
-                f.write_str("this node has joined the cluster and is waiting for data from the leader")
-            }
-            WaitReason::SameNode(id, at) => write!(
-                f,
-                "node {id} is in --peers more than once, as {}; remove the duplicate, or correct it \
-                 if you meant another node",
-                in_words(at)
-            ),
-            WaitReason::Alone(at) => write!(
-                f,
-                "{} in --peers is this node itself; correct the address if you meant another node, \
-                 or remove it for a single-node cluster",
-                in_words(at)
-            ),
-            WaitReason::SameId(id, at) => {
-                write!(f, "id {id} is used twice, at {}; give each node a different --id", in_words(at))
-            }
-            WaitReason::InCluster(id, address, cluster) => write!(
-                f,
-                "node {id} at {address} already belongs to cluster {cluster}; this node joins once \
-                 it is invited with kv_client member add"
-            ),
-            WaitReason::OtherSet(id, address, met) => {
-                let met: Vec<String> = met.iter().map(|id| format!("node {id}")).collect();
-                let met = if met.is_empty() { "no nodes".to_owned() } else { met.join(", ") };
-                write!(
-                    f,
-                    "node {id} at {address} has reached {met} so far; check that each node lists all \
-                     the others in --peers, then check that node's log"
-                )
-            }
-            WaitReason::Bootstrapper(id) => write!(f, "waiting for node {id} to bootstrap the cluster"),
-        }
-    }
+fn list_nodes(ids: &[NodeId]) -> String {
+    let names: Vec<String> = ids.iter().map(|id| format!("node {id}")).collect();
+    if names.is_empty() { "no nodes".to_owned() } else { names.join(", ") }
 }
 
 /// Decides whether this node bootstraps a cluster, given the state of each address in `--peers`.
