@@ -15,10 +15,13 @@ use crate::http::page;
 
 const VALUE: &str = "0-is-the-first-byte-of-a-value-that-is-long-enough-for-a-separate-allocation";
 
-fn flip_value(cluster: &Cluster, node: usize) -> Result<()> {
+/// The alignment of an allocation, which selects the stored value and leaves most copies in buffers alone.
+const ALLOCATED: usize = 16;
+
+fn flip_value(cluster: &Cluster, node: usize, alignment: usize) -> Result<()> {
     stop(cluster, node)?;
-    let flipped =
-        flip_in_process(cluster.pid(node)?.as_raw_nonzero().get().cast_unsigned(), &VALUE.as_bytes()[..16]);
+    let pid = cluster.pid(node)?.as_raw_nonzero().get().cast_unsigned();
+    let flipped = flip_in_process(pid, &VALUE.as_bytes()[..16], alignment);
     cluster.signal(node, Signal::CONT)?;
     ensure!(flipped? > 0, "the value is not in the node's memory");
     Ok(())
@@ -30,7 +33,7 @@ fn leader_with_a_flipped_bit_is_repaired_without_a_failed_call() -> Result<()> {
     cluster.client()?.put("key", VALUE)?;
     cluster.wait_until_whole()?;
     let began = Instant::now();
-    flip_value(&cluster, leader)?;
+    flip_value(&cluster, leader, ALLOCATED)?;
     let writers = Writers::start(&cluster, 3, 2, "load", Duration::from_secs(60));
     writers.wait_for(10)?;
     // This comparison holds only on the damaged node.
@@ -68,9 +71,26 @@ fn only_node_with_a_flipped_bit_is_not_ready_and_raises_the_alarm() -> Result<()
     let (mut cluster, _) = running(1)?;
     cluster.client()?.put("key", VALUE)?;
     let began = Instant::now();
-    flip_value(&cluster, 0)?;
+    flip_value(&cluster, 0, ALLOCATED)?;
     cluster.wait_for_line(0, began, |line| line.contains("does not match its digest"))?;
     ensure!(page(cluster.port(0), "/readyz")? == (503, "quarantined".to_owned()));
     ensure!(page(cluster.port(0), "/metrics")?.1.contains("\nkvstore_corruption_alarm 1\n"));
+    Ok(())
+}
+
+/// Each write of the log includes the earlier records of its first page, from a copy in memory.
+#[test]
+fn flipped_bit_does_not_reach_the_records_that_are_already_on_disk() -> Result<()> {
+    let (mut cluster, _) = running(1)?;
+    let client = cluster.client()?;
+    // A failed transaction leaves its value only in the log, so the node is not quarantined and keeps writing.
+    let compare = Compare::value("key", Relation::Equal, "absent");
+    client.txn(Txn::default().when(compare).then(Put::new("key", VALUE)))?;
+    flip_value(&cluster, 0, 1)?;
+    client.put("other", "value")?;
+    cluster.signal(0, Signal::KILL)?;
+    cluster.wait_for_exit(0)?;
+    cluster.start(0)?;
+    ensure!(kv(&cluster, 0, "get other")?.text().trim_end() == "value");
     Ok(())
 }

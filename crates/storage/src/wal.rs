@@ -72,8 +72,23 @@ pub(super) struct Active<F> {
     pub(super) header: SegmentHeader,
     /// The byte offset of the next record.
     pub(super) offset: usize,
-    /// The bytes of the current page that precede `offset`.
-    pub(super) tail: Vec<u8>,
+    pub(super) tail: Tail,
+}
+
+/// The durable bytes at the start of the log's last page. They can stay in memory for hours before they are written
+/// again, so a checksum keeps a flipped bit from replacing the good copy on disk.
+#[derive(Debug)]
+pub(super) struct Tail {
+    bytes: Vec<u8>,
+    checksum: u32,
+}
+
+impl Tail {
+    /// Copies the last, incomplete page of `records`, which must start at a page boundary.
+    pub(super) fn of(records: &[u8]) -> Self {
+        let bytes = &records[page_floor(records.len())..];
+        Self { bytes: bytes.to_vec(), checksum: crc32c::crc32c(bytes) }
+    }
 }
 
 /// The metadata of a segment that is still part of the log. It determines when a snapshot makes the segment
@@ -342,7 +357,7 @@ impl<F> Wal<F> {
         self.active.file = Some(file);
     }
 
-    /// Returns the write that appends one record, in a new segment if it does not fit.
+    /// Returns the write that appends one record, in a new segment if it does not fit or the [`Tail`] is damaged.
     pub(super) fn begin_append(
         &mut self,
         summary: &LogSummary,
@@ -355,7 +370,11 @@ impl<F> Wal<F> {
         }
         let start = page_floor(self.active.offset);
         let mut out = Writer::with_capacity(page_ceil(end) - start);
-        out.put(&self.active.tail);
+        out.put(&self.active.tail.bytes);
+        if crc32c::crc32c(out.as_slice()) != self.active.tail.checksum {
+            log::error!("the log's last page has changed in memory: check this machine's RAM");
+            return self.roll(summary, (kind, payload));
+        }
         let place = (self.active.header.salt(), self.active.offset);
         let link = RecordLink {
             previous: self.chain.checksum,
@@ -366,8 +385,7 @@ impl<F> Wal<F> {
         let bytes = padded_to_page(out);
 
         self.active.offset = end;
-        self.active.tail.clear();
-        self.active.tail.extend_from_slice(&bytes[page_floor(end) - start..end - start]);
+        self.active.tail = Tail::of(&bytes[..end - start]);
         self.chain = RecordChain { checksum, last: link.number };
         self.marked = self.synced;
         self.write_active(start, bytes)
@@ -458,7 +476,7 @@ impl Opening {
             bytes.resize(size_bytes as usize, 0);
         }
         let (target, name) = (spare.map_or(Target::New, Target::Spare), segment_name(self.segment));
-        let tail = bytes[page_floor(end)..end].to_vec();
+        let tail = Tail::of(&bytes[..end]);
         let write = LogWrite { target, name: name.clone(), offset: 0, bytes, marker: None };
         (Active { file: None, name, header, offset: end, tail }, chain, write)
     }

@@ -22,10 +22,9 @@ pub fn flip<T: ?Sized>(value: &T) {
         .expect("the memory is writable");
 }
 
-/// Flips the lowest bit of the first byte of each allocation in the process `pid` that starts with `pattern`. The
-/// process should be stopped. Returns the number of flipped bits.
-pub fn flip_in_process(pid: u32, pattern: &[u8]) -> io::Result<usize> {
-    const ALIGNMENT: usize = 16;
+/// Flips the lowest bit of the first byte of each copy of `pattern` in the process `pid`, if its address is a multiple
+/// of `alignment`. The process should be stopped. Returns the number of flipped bits.
+pub fn flip_in_process(pid: u32, pattern: &[u8], alignment: usize) -> io::Result<usize> {
     const PAGE_BYTES: usize = 4096;
     let (memory, mut count) = (memory_of(pid)?, 0);
     let page_map = File::open(format!("/proc/{pid}/pagemap"))?;
@@ -43,7 +42,7 @@ pub fn flip_in_process(pid: u32, pattern: &[u8]) -> io::Result<usize> {
             let mut page = [0; PAGE_BYTES];
             memory.read_exact_at(&mut page, address)?;
             for offset in
-                (0..PAGE_BYTES).step_by(ALIGNMENT).filter(|offset| page[*offset..].starts_with(pattern))
+                (0..PAGE_BYTES).step_by(alignment).filter(|offset| page[*offset..].starts_with(pattern))
             {
                 flip_at(&memory, address + offset as u64)?;
                 count += 1;

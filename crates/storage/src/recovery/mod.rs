@@ -36,7 +36,7 @@ use super::snapshot_file::{SnapshotCheck, SnapshotFileError, is_snapshot_name, s
 use super::spares::{SPARE, Spares, UNFINISHED_SPARE, is_recycled_name};
 use super::state::{DurableState, LogSummary, StoredBatch};
 use super::wal::{
-    self, Active, RecordChain, RetainedSegment, UNFINISHED_SEGMENT, Wal, segment_name, segment_number,
+    self, Active, RecordChain, RetainedSegment, Tail, UNFINISHED_SEGMENT, Wal, segment_name, segment_number,
 };
 use super::{Batch, OpenError, RecoveredSnapshot, StorageOptions, WriteError, segment, snapshot_file};
 
@@ -184,7 +184,7 @@ pub(super) fn resume<D: Disk>(
         wal::sync(disk, options, &name, &file)?;
     }
     let first_unproven = scan.records.iter().find(|record| record.header.link.number > scan.claimed);
-    let tail = bytes[page_floor(scan.end)..scan.end].to_vec();
+    let tail = Tail::of(&bytes[..scan.end]);
     let active = Active { file: Some(file), name, header, offset: scan.end, tail };
     let chain = RecordChain { checksum: scan.chain, last: scan.last };
     let mut wal = Wal::resume(options, active, chain, scan.claimed, (spares, held));
