@@ -58,7 +58,8 @@ fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])> {
         Subject::Range(range) | Subject::Page(range) => ("range", &range.keys.start),
         Subject::Txn(txn) => ("txn", first_key(txn)),
         Subject::Watch(keys) => ("watch", &keys.start),
-        Subject::Lease(..) | Subject::Leases | Subject::Renewal => ("lease", &[]),
+        Subject::Lease(..) | Subject::Leases => ("lease", &[]),
+        Subject::Renewal => ("renewal", &[]),
         // Probes would crowd out the calls of users, and backups are slow by nature.
         Subject::Status | Subject::Admin => return None,
     })

@@ -301,3 +301,14 @@ fn slow_leader_steps_aside_although_a_follower_stalls_every_two_seconds() {
     }
     assert_eq!(world.node(1).raft().term(), Term(2));
 }
+
+#[test]
+fn brief_silence_of_the_leader_causes_no_election_while_elections_are_slow() {
+    let mut world = World::with_syncs(&[2_000; 3]);
+    for number in 1..=3 {
+        world.call_within(2_000, put(number, "key", "value"));
+    }
+    world.cut_off.insert(0);
+    world.wait(1_000);
+    assert_eq!((world.node(0).raft().is_leader(), world.node(1).raft().term()), (true, Term(1)));
+}

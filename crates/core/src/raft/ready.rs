@@ -319,7 +319,9 @@ impl Raft {
         let before = std::mem::replace(&mut self.core.durable.hard_state, mark.hard_state);
         self.core.log.stable_to(mark.last);
         self.core.outbox.release();
+        let took = self.core.latency.pending(now);
         self.core.latency.end(now, mark.last.index);
+        self.core.timeouts.on_write(&self.core.config, took.min(self.core.latency.typical()), now);
         let transition = match &mut self.role {
             Role::Candidate(candidate) if self.core.is_hard_state_durable() => {
                 candidate.on_local_vote_durable(&mut self.core, now)

@@ -5,6 +5,9 @@
 //! leader or for a quorum, which ended without a new term. While stalls recur, the timeouts are long enough to outlast
 //! them. They return to the configured values within [`MEMORY`].
 //!
+//! Syncs that are slow all the time count as stalls too. An election needs several of them, so it is then cheaper to wait
+//! for a leader that has paused.
+//!
 //! A single stall changes nothing, and nor does a leader that froze and was replaced. The next failover is then as fast
 //! as the first.
 
@@ -19,10 +22,10 @@ const MEMORY: Duration = Duration::from_secs(20);
 /// A wait of more than this many maximum election timeouts is an outage, which no timeout should outlast.
 const OUTAGE_TIMEOUTS: u32 = 6;
 
-/// A long wait for a message from another member.
+/// A long wait for a message from another member, or for the local disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
-    /// The member whose message ended the wait, or this node if its process was stalled meanwhile.
+    /// The member whose message ended the wait, or this node if its process or its disk was stalled.
     pub member: Member,
     /// How long the wait lasted.
     pub length: Duration,
@@ -43,14 +46,24 @@ pub(super) struct Timeouts {
 impl Timeouts {
     /// Records that this node waited for `member` from `began` until `now`.
     pub(super) fn observe(&mut self, config: &Config, member: Member, began: Instant, now: Instant) {
-        let length = now.since(began);
+        self.record(config, Stall { member, length: now.since(began), ended: now });
+    }
+
+    fn record(&mut self, config: &Config, stall: Stall) {
+        let Stall { length, ended, .. } = stall;
         let is_stall =
             with_margin(length) > config.election_min && length <= config.election_max * OUTAGE_TIMEOUTS;
-        if is_stall && self.stalls.iter().all(|earlier| earlier.ended <= began) {
-            self.stalls.push(Stall { member, length, ended: now });
+        if is_stall && self.stalls.iter().all(|earlier| earlier.ended + length <= ended) {
+            self.stalls.push(stall);
             self.stalls.sort_by_key(|stall| Reverse(stall.length));
-            self.forget_old(now);
+            self.forget_old(ended);
         }
+    }
+
+    /// Records that a local write has ended at `now`, on a disk whose writes take this `typical` time.
+    pub(super) fn on_write(&mut self, config: &Config, typical: Duration, now: Instant) {
+        let length = typical.min(config.election_max * OUTAGE_TIMEOUTS);
+        self.record(config, Stall { member: config.member, length, ended: now });
     }
 
     /// Ends the wait that began at `contact_at`, if there is one.
