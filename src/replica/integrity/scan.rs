@@ -12,7 +12,7 @@ use crate::kv::StateMachine;
 use crate::replica::snapshots::{Parts, Verification};
 
 /// The pause between scans grows by one second for this much state, so that scans take a small share of one core.
-const BYTES_PER_SECOND: u64 = 2 << 20;
+const BYTES_PER_SECOND: u64 = 256 << 10;
 const MIN_PAUSE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(300);
 const SLICE_BYTES: usize = 64 << 10;
