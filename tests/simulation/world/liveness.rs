@@ -282,6 +282,7 @@ impl World {
         self.heal();
         // Wait for the longest deadline, and for all nodes to catch up.
         self.run_until(self.now + Duration::from_secs(11));
+        self.run_until(self.now + self.time_for_tiny_chunks());
         // The leader proposes to expire sessions every now and then, perhaps just now.
         for _ in 0..20 {
             if !self.is_all_equal() {
@@ -302,6 +303,18 @@ impl World {
         if !linear_order::check(&self.operations) {
             self.stats.undecided += 1;
         }
+    }
+
+    /// Returns the extra time for a snapshot that is still being sent. Each chunk costs a disk read, and some plans cut
+    /// megabytes into chunks of 200 bytes.
+    fn time_for_tiny_chunks(&self) -> Duration {
+        const LARGEST_SNAPSHOT_BYTES: u32 = 8 << 20;
+        const CHUNK_TIME: Duration = Duration::from_millis(1);
+        let mut processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        let is_sending = processes
+            .any(|process| process.replica().raft().snapshot_receivers().any(|receiver| receiver.is_linked));
+        let chunks = LARGEST_SNAPSHOT_BYTES / self.plan.snapshots.slice_bytes as u32;
+        if is_sending { CHUNK_TIME * chunks } else { Duration::ZERO }
     }
 
     fn is_all_equal(&self) -> bool {
