@@ -14,7 +14,8 @@ use crate::rounds::millis;
 
 /// A put may have to wait for a sync in flight and then for its own, and the slowest syncs take 5 s.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The pause between two calls of one caller.
+/// The pause between two calls of one caller. It keeps the load light, because both systems share the machine. It is
+/// also the resolution with which the life of a lease is measured.
 const REST: Duration = Duration::from_millis(20);
 const LEASE_TTL_SECONDS: i64 = 5;
 /// The call that each caller repeats.

@@ -38,7 +38,8 @@ const MAX_TIMESTAMP_INTERVAL: Duration = Duration::from_secs(1);
 const TENURE_DIVISOR: u32 = 10;
 /// The maximum number of `ExpireLeases` entries, one per lease, that are in the log but not yet applied.
 const MAX_PENDING_EXPIRIES: usize = 256;
-/// The same limit while commits are slow, unless disk space is low. Many leases would otherwise need many commits to end.
+/// Replaces [`MAX_PENDING_EXPIRIES`] while commits are slow, unless disk space is low. Each batch of expiries waits for
+/// one commit, so small batches would keep thousands of abandoned leases alive long after their TTL.
 const MAX_SLOW_EXPIRIES: usize = 16_384;
 
 /// The grants and renewals that this node is handling as the leader, and its pending expiry entry.

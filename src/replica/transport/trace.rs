@@ -36,7 +36,7 @@ impl Trace {
         Self { kind, key, arrived_at: now, started_at: Instant::MAX, progress: Progress::Waiting }
     }
 
-    /// Records that the request has left the queue.
+    /// Records that the request was proposed, relayed or started as a read at `now`, which ends its time in the queue.
     pub(crate) fn start(&mut self, now: Instant, progress: Progress) {
         (self.started_at, self.progress) = (now, progress);
     }
