@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
 
-.PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity slow conformance moves ci clean
+.PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity slow conformance moves machines ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/internals/testing.md).
 SOAK_SECONDS ?= 600
@@ -82,6 +82,11 @@ conformance: $(if $(BINARIES),,all)
 # `make moves NAME=patroni` runs one part, and `make moves OPTIONS=--help` lists the others. BINARIES is as above.
 moves: $(if $(BINARIES),,all)
 	tests/moves/run $(if $(BINARIES),--binaries $(BINARIES)) $(OPTIONS) $(NAME)
+
+# Builds the package and the image, boots machines with systemd and kubelets, and runs the guides' commands on them.
+# Needs root. `make machines NAME=debian` runs one part, and `make machines OPTIONS=--help` lists the others.
+machines: $(if $(BINARIES),,all)
+	tests/machines/run $(if $(BINARIES),--binaries $(BINARIES)) $(OPTIONS) $(NAME)
 
 ci:
 	.ci/run
