@@ -334,7 +334,7 @@ fn certificate_has_its_full_lifetime_even_if_the_ca_expires_sooner() -> Result<(
     let directory = directory.path();
     made(directory, "init prod ::1")?;
     for by in ["+9y", "+11y"] {
-        let time = later(by)?;
+        let time = later(by);
         for words in ["node 2 ::1", "user alice --days 730", "renew node-2", "renew alice"] {
             let ended = certs_at(&time, directory, words)?;
             ensure!(ended.status == 0, "{words}: {ended:?}");
@@ -354,7 +354,7 @@ fn certificate_has_its_full_lifetime_even_if_the_ca_expires_sooner() -> Result<(
 
 #[test]
 fn expired_certificate_stays_in_the_revocation_list_until_it_is_full() -> Result<()> {
-    let time = later("+2d")?;
+    let time = later("+2d");
     let directory = TempDir::new()?;
     let directory = directory.path();
     made(directory, "init prod ::1")?;

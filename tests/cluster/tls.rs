@@ -251,18 +251,18 @@ fn ca_rotation_under_load_disconnects_clients_of_the_old_ca() -> Result<()> {
 
 /// Returns the environment variables that shift a process's clock by `by`, such as `+2y`. Skips
 /// the test if `faketime` is not installed.
-pub(crate) fn later(by: &str) -> Result<[(&'static str, String); 3]> {
+pub(crate) fn later(by: &str) -> [(&'static str, String); 3] {
     require_program("faketime");
-    let reported = Command::new("faketime").args(["-f", by, "printenv", "LD_PRELOAD"]).output()?;
-    let library = String::from_utf8(reported.stdout)?.trim_end().to_owned();
-    let shift = [("FAKETIME", by), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
-    let [time, rest] = shift.map(|(name, value)| (name, value.to_owned()));
-    Ok([("LD_PRELOAD", library), time, rest])
+    // The loader expands `$LIB`. The program `faketime` knows the path too, but it fails if a killed process with the
+    // same pid has left the library's semaphore behind.
+    let library = "/usr/$LIB/faketime/libfaketime.so.1";
+    [("LD_PRELOAD", library), ("FAKETIME", by), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]
+        .map(|(name, value)| (name, value.to_owned()))
 }
 
 #[test]
 fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_renew() -> Result<()> {
-    let later = later("+2y")?;
+    let later = later("+2y");
     let mut this = Secured::bootstrapped()?;
     for node in 0..3 {
         this.cluster.signal(node, Signal::TERM)?;
@@ -281,6 +281,11 @@ fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_rene
     ensure!(renewed.status == 0, "{renewed:?}");
     let get = this.kv(1, "get key")?;
     ensure!(get.text() == "before\n", "{get:?}");
+    // The library removes its files in /dev/shm only if the process exits normally.
+    for node in 0..3 {
+        this.cluster.signal(node, Signal::TERM)?;
+        this.cluster.wait_for_exit(node)?;
+    }
     Ok(())
 }
 
@@ -288,7 +293,7 @@ fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_rene
 fn status_warns_a_month_before_a_node_certificate_expires() -> Result<()> {
     let this = Secured::bootstrapped()?;
     for (by, is_reported) in [("+3600d", false), ("+3640d", true)] {
-        let later = later(by)?;
+        let later = later(by);
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args(["--port", &this.cluster.port(0).to_string(), "--timeout-ms", "20000", "status"]);
         let status = run_with(command.envs(later), Some(&this.file("admin.pem")))?;
