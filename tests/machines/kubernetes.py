@@ -101,11 +101,18 @@ def _import_layer(machine, name, tar_arguments, config):
     machine.run("tar -c --directory image . | ctr --namespace k8s.io images import -; rm -r image")
 
 
-@cache
 def _image_store(lab):
-    """Builds the images on the workstation, and returns the host's name for its containerd's directory."""
+    """Returns a directory of containerd with the images. The first lab of a run builds it for the others."""
+    store = lab.build.parent / "images"
+    if not store.exists():
+        _build_images(lab.workstation)
+        shell(f"cp -a --link {lab.workstation.disk}/containerd {store}")
+    return store
+
+
+def _build_images(builder):
     step("building Kubernetes' images")
-    builder, names = lab.workstation, image_names()
+    names = image_names()
     builder.run("systemctl start containerd")
     for program in "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "coredns":
         builder.copy_in(fetched("coredns" if program == "coredns" else "tools") / "bin" / program, "/usr/local/bin")
@@ -118,41 +125,42 @@ def _image_store(lab):
     pause = ["busybox", "sh", "-c", '[ "$1" = -v ] || exec busybox sleep 365d', "pause"]
     import_programs(builder, names["pause"], ["busybox"], Entrypoint=pause)
     builder.run("systemctl stop containerd")
-    return builder.disk / "containerd"
 
 
 def prepare(machine):
     """Gives `machine` what kubeadm requires: containerd with the images, a pod network, and the kubelet's unit.
 
-    The machine's pods get addresses in 10.244.N.0/24, where N is its number. No route leads to another machine's pods.
+    The machine's pods get addresses in 10.244.N.0/24, where N is its number. The switch routes between those subnets.
     """
     # Layers never change, so all machines share them through hard links. Each needs a copy of the databases.
     shell(f"""
         cd {_image_store(machine.lab)}
         cp -a --link . {machine.disk}/containerd
         cp --parents --remove-destination */*.db {machine.disk}/containerd""")
-    subnet = {"subnet": f"10.244.{machine.number}.0/24", "routes": [{"dst": "0.0.0.0/0"}]}
-    plugin = {"type": "ptp", "ipam": {"type": "host-local", "dataDir": "/run/cni-addresses"} | subnet}
+    subnet = f"10.244.{machine.number}.0/24"
+    shell(f"ip route add {subnet} via {machine.address}; echo 1 >/proc/sys/net/ipv4/conf/switch/forwarding")
+    addresses = {"type": "host-local", "subnet": subnet, "routes": [{"dst": "0.0.0.0/0"}], "dataDir": "/run/cni-addresses"}
+    plugin = {"type": "ptp", "ipam": addresses}
     machine.write("/etc/cni/net.d/lab.conflist", json.dumps({"cniVersion": "0.4.0", "name": "lab", "plugins": [plugin]}))
     machine.write("/etc/containerd/config.toml", CONTAINERD.format(pause=image_names()["pause"]))
     machine.write("/etc/systemd/system/kubelet.service", KUBELET_UNIT)
     machine.run("systemctl enable containerd kubelet; systemctl start containerd")
 
 
-def configuration(cluster, kubelet=None, skipped_phases=()):
+def configuration(cluster, kubelet=None):
     """Returns a file for `kubeadm init --config`: the YAML text `cluster`, and the settings that the lab needs.
 
     `cluster` is a ClusterConfiguration without a version. `kubelet` has further fields of the KubeletConfiguration.
     """
     init = {"apiVersion": KUBEADM_API, "kind": "InitConfiguration", "nodeRegistration": REGISTRATION}
-    documents = [init | {"skipPhases": skipped_phases}, KUBELET | (kubelet or {}), KUBE_PROXY]
+    documents = [init, KUBELET | (kubelet or {}), KUBE_PROXY]
     return "\n---\n".join([f"{cluster}kubernetesVersion: {version()}", *map(json.dumps, documents)])
 
 
-def init(machine, kubelet=None, addons=True):
+def init(machine, kubelet=None):
     """Creates a cluster with a stacked etcd on `machine`, and waits until it can run pods.
 
-    `kubelet` is as for `configuration`. Without `addons`, which are kube-proxy and CoreDNS, services do not work.
+    `kubelet` is as for `configuration`. Afterwards, `kubectl` works on the machine and on the workstation.
     """
     prepare(machine)
     step(f"kubeadm init on {machine.name}")
@@ -160,11 +168,10 @@ def init(machine, kubelet=None, addons=True):
         f"apiVersion: {KUBEADM_API}\nkind: ClusterConfiguration\ncontrolPlaneEndpoint: {machine.address}\n"
         f"etcd:\n  local:\n    imageTag: {image_names()['etcd'].split(':')[1]}\n"
     )
-    machine.write("kubeadm.yaml", configuration(cluster, kubelet, [] if addons else ["addon"]))
+    machine.write("kubeadm.yaml", configuration(cluster, kubelet))
     machine.run("kubeadm init --config kubeadm.yaml")
     configure_kubectl(machine, machine.lab.workstation)
-    if addons:
-        start_dns(machine)
+    start_dns(machine)
     wait_until("the default service account", lambda: machine.run("kubectl get serviceaccount default"), interval=1)
 
 
