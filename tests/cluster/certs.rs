@@ -71,6 +71,23 @@ fn company_ca_certificate_is_accepted_unless_its_curve_is_unsupported() -> Resul
     Ok(())
 }
 
+#[test]
+fn each_gateway_gets_a_name_that_no_valid_certificate_has() -> Result<()> {
+    let directory = TempDir::new()?;
+    let issue = |expected: &str| {
+        let printed = made(directory.path(), "gateway 127.0.0.1")?;
+        ensure!(printed.contains(expected) && !printed.contains("certs revoke"), "{printed}");
+        Ok(())
+    };
+    made(directory.path(), "init prod")?;
+    issue("/gateway.pem")?;
+    issue("/gateway-2.pem")?;
+    fs::remove_file(directory.path().join("certs/gateway-2.pem"))?;
+    issue("/gateway-3.pem")?;
+    made(directory.path(), "revoke gateway")?;
+    issue("/gateway.pem")
+}
+
 fn files(directory: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let files = fs::read_dir(directory.join("certs"))?.map(|file| {
         let file = file?;

@@ -87,6 +87,17 @@ impl CertsDirectory {
         Ok(issued)
     }
 
+    /// Returns the first of `stem`, `stem-2`, `stem-3` and so on that has neither a file nor a valid certificate.
+    /// A file may have been moved to its owner, and revoking a shared name would lock out both owners.
+    pub(super) fn unused_name(&self, stem: &str) -> anyhow::Result<String> {
+        let (mut name, mut number) = (stem.to_owned(), 1);
+        while self.path.join(format!("{name}.pem")).exists() || !self.valid(&name)?.is_empty() {
+            number += 1;
+            name = format!("{stem}-{number}");
+        }
+        Ok(name)
+    }
+
     /// Reads the revocation list with the same parser as the nodes. A damaged list is an error, so that no
     /// entry is silently dropped.
     pub(super) fn revoked(&self) -> anyhow::Result<Revoked> {
@@ -130,8 +141,8 @@ impl CertsDirectory {
         let file = format!("{name}.pem");
         if self.path.join(&file).exists() {
             let hint = format!(
-                "run `kvstore certs renew {name}` to replace it, or revoke it first to change its \
-                     contents"
+                "choose another name or id for another owner. For the same owner, run `kvstore certs renew {name}`, \
+                 or revoke it first to change its contents"
             );
             bail!(self.exists(&file, &hint));
         }

@@ -83,10 +83,11 @@ enum CertsCommand {
         /// The IP addresses and host names by which etcd's clients reach the gateway
         #[arg(value_name = "HOST", required = true, value_parser = |hosts: &str| part_of_list(hosts, gateway_host))]
         hosts: Vec<Part<String>>,
-        /// The gateway's user name; give each gateway its own
-        #[arg(long, default_value = "gateway")]
-        name: String,
-        /// A permission that the gateway's callers can use if they have it too; may be repeated
+        /// The gateway's user name; give each gateway its own [default: the first unused of gateway, gateway-2, ...]
+        #[arg(long)]
+        name: Option<String>,
+        /// A permission that the gateway's callers can use if they have it too; may be repeated. `etcdctl snapshot
+        /// save` needs admin
         #[arg(long, value_name = "RIGHT", default_value = "write", value_delimiter = ',', value_parser = |permission: &str| permission.trim_start().parse::<Permission>())]
         can: Vec<Permission<'static>>,
     },
@@ -159,16 +160,19 @@ pub(crate) fn run(flags: &CertsFlags) -> ExitCode {
 
 impl CertsFlags {
     fn run(&self, out: &mut Vec<u8>) -> anyhow::Result<()> {
+        let open = || CertsDirectory::open(&self.dir);
         match &self.command {
             CertsCommand::Init { cluster, hosts } => self.init(cluster, &hosts.concat(), out),
             CertsCommand::Node { id, hosts } => {
-                self.add(Principal::Node(NodeId(*id)), &hosts.concat(), LONG_LIFE, out)
+                self.add(&open()?, Principal::Node(NodeId(*id)), &hosts.concat(), LONG_LIFE, out)
             }
             CertsCommand::User { name, can, days } => {
-                self.add(user(name, can)?, &[], DAY * u32::from(*days), out)
+                self.add(&open()?, user(name, can)?, &[], DAY * u32::from(*days), out)
             }
             CertsCommand::Gateway { hosts, name, can } => {
-                self.add(user(name, can)?, &hosts.concat(), LONG_LIFE, out)
+                let folder = open()?;
+                let name = name.clone().map_or_else(|| folder.unused_name("gateway"), Ok)?;
+                self.add(&folder, user(&name, can)?, &hosts.concat(), LONG_LIFE, out)
             }
             CertsCommand::List => self.list(out),
             CertsCommand::Renew { name } if name == "authority" => self.renew_ca(out),
@@ -219,8 +223,14 @@ impl CertsFlags {
     }
 
     /// Issues a certificate and writes it to a new credential file.
-    fn add(&self, who: Principal, hosts: &[String], life: Duration, out: &mut Vec<u8>) -> anyhow::Result<()> {
-        let folder = CertsDirectory::open(&self.dir)?;
+    fn add(
+        &self,
+        folder: &CertsDirectory,
+        who: Principal,
+        hosts: &[String],
+        life: Duration,
+        out: &mut Vec<u8>,
+    ) -> anyhow::Result<()> {
         let ca = folder.ca()?;
         let identity = Identity::new(ca.cluster(), who)?;
         let before = folder.valid(&name_of(&identity))?;
@@ -233,7 +243,7 @@ impl CertsFlags {
             Principal::User { .. } => {
                 folder.publish_ca(&ca)?;
                 let file = self.dir.join(PUBLIC_CA_FILE_NAME);
-                writeln!(out, "Pass it to kv_gateway as --listen-tls and --tls.")?;
+                writeln!(out, "Pass it to kvstore-setup, or to kv_gateway as --listen-tls and --tls.")?;
                 writeln!(out, "Give etcd's clients {} as their CA file.", file.display())?;
                 "gateway"
             }
