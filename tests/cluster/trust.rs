@@ -188,5 +188,7 @@ fn key_of_a_removed_node_can_neither_stop_members_nor_act_as_a_client() -> Resul
     ensure!(this.kv(0, "get key")?.text() == "before\n");
     let replaced = this.kv(0, "member replace 2 4")?;
     ensure!(replaced.text().contains("kvstore certs revoke node-2"), "{replaced:?}");
+    let same_id = this.kv(0, "member replace 4")?;
+    ensure!(same_id.text().contains("can keep its certificate"), "{same_id:?}");
     Ok(())
 }

@@ -56,10 +56,12 @@ pub(crate) fn revocation_advice(change: &MemberChange) -> Option<String> {
         MemberChange::Remove { ids, .. } => ("Once a node has left", ids.iter().map(revoke).collect()),
         MemberChange::Replace { old, new: Some(_) } => ("Once the old node has left", revoke(old)),
         // The replacement keeps the node id, and revoking by name covers every certificate of that id. So the
-        // old certificate must be revoked before the new one is issued.
-        MemberChange::Replace { old, new: None } => {
-            ("Before you issue a certificate for the new node", revoke(old))
-        }
+        // old certificate must be revoked before the new one is issued. Often only the data was lost, and the node
+        // still uses that certificate.
+        MemberChange::Replace { old, new: None } => (
+            "The node can keep its certificate, unless its key was lost too. In that case, before you issue a new one",
+            revoke(old),
+        ),
         _ => return None,
     };
     Some(format!("{when}, revoke the old certificate:{commands}"))

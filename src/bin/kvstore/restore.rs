@@ -242,7 +242,8 @@ fn summary((_, state): &RestoredState, notes: &str, config: &ServerConfig, start
     format!(
         "OK: {directory} is node {node}, the only member of a new cluster, with revision {revision} \
          (keys: {keys}, sessions: {sessions}){notes}\nStop all remaining nodes of the old cluster. Then \
-         start this node and add the others, each with an empty data directory:\n    {start}\n    \
+         start this node and add the others, each with an empty data directory.\n\
+         If you start nodes by hand, the commands are:\n    {start}\n    \
          kv_client --port {port} member add ID"
     )
 }

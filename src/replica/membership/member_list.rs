@@ -225,7 +225,7 @@ pub(super) fn describe_no_change(now: &Configuration, facts: &ClusterFacts, chan
     ["nothing to change".to_owned()].into_iter().chain(more).collect::<Vec<_>>().join(". ")
 }
 
-/// Returns the command line that starts the node that `change` adds, or `None` if no node has to be started.
+/// Describes how to start the node that `change` adds, or `None` if no node has to be started.
 /// The new node sends its join request to the listed peers, and learns the other members from them.
 fn start_line(
     now: &Configuration,
@@ -249,14 +249,15 @@ fn start_line(
     let peers: Vec<&str> = others.iter().take(NAMED_PEERS).map(|record| record.address.as_str()).collect();
     let alone = match now.records() {
         [only] => format!(
-            "\nAdd --join to the command line of node {}, and the new address to its --peers. Otherwise it may bootstrap \
-             a second cluster if it starts with an empty directory",
+            "\nIf you started node {} by hand, add --join to its command line, and the new address to its --peers. \
+             Otherwise it may bootstrap a second cluster if it starts with an empty directory",
             only.id
         ),
         _ => String::new(),
     };
     Some(format!(
-        "Run this on its machine, adding --host, --advertise and --tls as needed:\n    \
+        "It joins as soon as its service or container runs with an empty data directory.\n\
+         If you start nodes by hand, run this on its machine, adding --host, --advertise and --tls as needed:\n    \
          kvstore --id {id} --port {} --peers {} --join{alone}",
         port.unwrap_or("PORT"),
         peers.join(",")

@@ -38,7 +38,7 @@ fn growing_a_single_node_cluster_advises_join_for_the_first_node() {
     let (one, add) = (cluster(&[1]), MemberChange::Add { id: NodeId(2), read_only: false });
     let reported = describe_next_steps(&one, &facts(&one, &[]), &wish(&one, &[], &add).unwrap(), &add);
     assert!(
-        reported.contains("--peers db1:9001 --join\nAdd --join to the command line of node 1"),
+        reported.contains("--peers db1:9001 --join\nIf you started node 1 by hand, add --join"),
         "{reported}"
     );
 }
@@ -147,7 +147,8 @@ fn replacement_by_an_invited_node_shows_its_start_command() {
         let reported =
             describe_next_steps(&invited, &known, &wish(&invited, &[2, 3], &change).unwrap(), &change);
         assert!(
-            reported.starts_with("node 4 will replace node 2. Run this on its machine")
+            reported
+                .starts_with("node 4 will replace node 2. It joins as soon as its service or container runs")
                 && reported.contains("--id 4"),
             "{reported}"
         );
