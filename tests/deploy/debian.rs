@@ -57,7 +57,8 @@ impl Machines {
         let package = package()?;
         let shared = TempDir::new()?;
         let mut copy = Command::new("sh");
-        copy.args(["-c", r#"mkdir build && cp "$0"/*.deb "$1" build"#]).arg(package).arg(program());
+        copy.args(["-c", r#"mkdir build && cp "$0"/*.deb "$1" build && cp -R "$2" ."#]);
+        copy.arg(package).arg(program()).arg(repository_path("deploy"));
         output_of(copy.current_dir(&shared))?;
 
         let mut command = Command::new(repository_path("tests/deploy/machines"));
@@ -175,10 +176,11 @@ fn installed() -> Result<Machines> {
 }
 
 #[test]
-fn guide_leads_from_five_commands_through_backup_and_restore_to_a_purge_that_keeps_the_data() -> Result<()> {
+fn guide_leads_from_an_installation_through_backup_and_restore_to_a_purge_that_keeps_the_data() -> Result<()>
+{
     let machines = Machines::boot(3)?;
     start_cluster(&machines)?;
-    add_gateway(&machines)?;
+    check_gateway(&machines)?;
     upgrade_and_renew(&machines)?;
     back_up_and_drill(&machines)?;
     restore_cluster(&machines)?;
@@ -186,20 +188,32 @@ fn guide_leads_from_five_commands_through_backup_and_restore_to_a_purge_that_kee
     remove_and_purge(&machines)
 }
 
+#[test]
+fn three_machines_with_tls_gateways_and_backups_take_at_most_ten_commands() -> Result<()> {
+    let commands = guide("certs init")?;
+    ensure!(commands.lines().count() <= 10);
+    ensure!(!commands.contains([';', '&', '|', '$', '`', '\'', '"']), "a line hides further commands");
+    ensure!(commands.matches("--gateway").count() == 3 && commands.matches("--backups").count() == 3);
+    Ok(())
+}
+
+/// Runs the guide's `remote-setup` for `machine`. These machines have no ssh, so each acts as its own workstation.
+fn set_up(machines: &Machines, machine: usize) -> Result<()> {
+    let destination = format!("root@10.0.0.{machine}");
+    let command = guide("certs init")?.lines().find(|line| line.contains(&destination));
+    let ssh = r#"ssh() { sh -c "$2"; }; export -f ssh"#;
+    machines.run(machine, &format!("cd /mnt; {ssh}; {}", command.context("no such command")?)).map(drop)
+}
+
 fn start_cluster(machines: &Machines) -> Result<()> {
-    let (on_workstation, on_machine) = (guide("certs init")?, guide("apt install")?);
-    ensure!(on_workstation.lines().count() + on_machine.lines().count() <= 5);
-    machines.workstation(on_workstation.strip_prefix("make deb\n").context("no `make deb`")?)?;
+    let commands = guide("certs init")?.strip_prefix("make deb\n").context("no `make deb`")?;
+    let (certificates, _) = commands.split_once("deploy/").context("no `remote-setup`")?;
+    machines.workstation(certificates)?;
     // Each start returns although the later nodes are not running yet.
-    for machine in 1..=3 {
-        let certificate = format!("node-{machine}.pem");
-        machines.run(machine, &format!("cp /mnt/certs/{certificate} ."))?;
-        machines.run(machine, &on_machine.replace("node-1.pem", &certificate))?;
-    }
+    (1..=3).try_for_each(|machine| set_up(machines, machine))?;
     wait_until_ready(machines)?;
     // `status` fails during an election, which a pause of the machine can cause at any time.
     machines.wait_until(1, &format!("{WORKSTATION}\n{}", guide("put greeting")?))?;
-    (1..=3).try_for_each(|machine| machines.run(machine, guide("bootstrap.env")?).map(drop))?;
 
     let status = machines
         .run(1, "cat /proc/$(systemctl show -P MainPID kvstore)/status | grep -E '^(Name|Sec|CapB)'")?;
@@ -214,11 +228,9 @@ fn wait_until_ready(machines: &Machines) -> Result<()> {
     (1..=3).try_for_each(|machine| machines.wait_until(machine, &format!("grep '200 OK' <({probe})")))
 }
 
-fn add_gateway(machines: &Machines) -> Result<()> {
-    machines.workstation(guide("certs gateway")?)?;
-    machines.run(1, &format!("cp /mnt/certs/gateway.pem .\n{}", guide("kvstore-setup gateway")?))?;
-
-    ensure!(machines.workstation(guide("etcdctl")?)? == "greeting\nhello\n");
+fn check_gateway(machines: &Machines) -> Result<()> {
+    let printed = machines.workstation(guide("etcdctl")?)?;
+    ensure!(printed.starts_with("greeting\nhello\n") && printed.contains("Snapshot saved"), "{printed}");
 
     let user = machines.run(1, "stat -c %U /proc/$(systemctl show -P MainPID kv-gateway)")?;
     let secrets = "/etc/kvstore/*.pem /var/lib/kvstore /var/backups/kvstore";
@@ -282,7 +294,8 @@ fn restore_cluster(machines: &Machines) -> Result<()> {
     }
     machines.workstation(guide("member add")?)?;
     wait_until_ready(machines)?;
-    let from_node_3 = "kv_client --endpoints 10.0.0.3:9001 --tls node-3.pem --timeout-ms 60000 get greeting";
+    let from_node_3 =
+        "kv_client --endpoints 10.0.0.3:9001 --tls /etc/kvstore/node.pem --timeout-ms 60000 get greeting";
     machines.check(3, from_node_3, "backed-up")
 }
 
@@ -311,7 +324,7 @@ fn remove_and_purge(machines: &Machines) -> Result<()> {
     ensure!(settings.is_empty(), "{settings}");
 
     // Node 2 has no majority without node 1, so this read needs the data that was kept.
-    machines.run(1, &guide("apt install")?.replace("node-1.pem", "/mnt/certs/node-1.pem"))?;
+    set_up(machines, 1)?;
     ensure!(machines.workstation("build/kv_client get greeting")? == "backed-up\n");
     Ok(())
 }
@@ -322,7 +335,8 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
     let states = machines.run(1, &format!("systemctl show -p ActiveState -p UnitFileState {UNITS}"))?;
     ensure!(states.matches("=inactive").count() == 4 && !states.contains("=enabled"), "{states}");
     // This also checks that the man pages in `Documentation=` exist.
-    let warnings = machines.run(1, &format!("systemd-analyze verify {UNITS} 2>&1"))?;
+    let warnings =
+        machines.run(1, &format!("systemd-analyze verify {UNITS} kv-gateway-certificates.service 2>&1"))?;
     ensure!(warnings.is_empty(), "{warnings}");
     for unit in ["kvstore", "kv-gateway", "kvstore-backup"] {
         machines.run(1, &format!("systemd-analyze security --threshold=15 {unit}.service | tail -n 1"))?;
@@ -359,6 +373,10 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
         ("gateway admin.pem a b", 1, "not a gateway's"),
         ("gateway gateway.pem a", 2, "addresses of the nodes"),
         ("gateway gateway.pem 10.0.0.2 a", 1, "not valid for 10.0.0.2"),
+        ("gateway gateway.pem 10.0.0.1 a --backups", 2, "only to a node"),
+        ("gateway gateway.pem 10.0.0.1 a --key-file /k", 2, "both --cert-file and"),
+        ("node --force node-1.pem a --gateway", 2, "needs a value"),
+        ("node --force node-1.pem c --gateway gateway.pem", 1, "not valid for c"),
         ("node node-2.pem a b", 1, "node.pem exists"),
         ("node node-1.pem a c", 1, "node-setup.env exists"),
     ] {

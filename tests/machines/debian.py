@@ -207,7 +207,8 @@ def limit_memory(lab):
         wait_for_nodes(lab)
         limit = machine.run("cat /sys/fs/cgroup/memory/system.slice/kvstore.service/memory.limit_in_bytes")
         assert int(limit) == MEMORY_LIMIT_BYTES
-    processes = [process_of(machine, "kvstore") for machine in nodes(lab)]
+    # This node falls behind, so that a snapshot is sent and received under the limit too.
+    lab.machines[3].run("systemctl stop kvstore")
 
     # Each run sends twice the limit, and does not slow down when writes are rejected.
     value_bytes = 64 << 10
@@ -215,14 +216,18 @@ def limit_memory(lab):
     bench = f"build/kv_client bench --clients 4 --pipeline 8 --value-bytes {value_bytes} --count {count}"
     # Overwriting a few keys grows only the history and the log, so every write must succeed.
     operate(lab, f"{bench} --keys 100")
+    lab.machines[3].run("systemctl start kvstore")
     filling = lab.workstation.attempt(with_exports(f"{bench} --keys 1000000"))
     assert filling.returncode == 1 and "quota" in filling.stdout + filling.stderr, filling
+    wait_for_nodes(lab)
 
     client = lab.machines[CLIENT]
     assert client.run(etcdctl("get last")) == "last\nwrite\n"
     client.run(etcdctl("del --prefix bench/"))
     wait_for_success(client, etcdctl(f"put large $(printf %{value_bytes}s | tr ' ' x)"))
-    assert [process_of(machine, "kvstore") for machine in nodes(lab)] == processes, "a node was killed"
+    for machine in nodes(lab):
+        process_of(machine, "kvstore")
+        assert machine.run("systemctl show -P NRestarts kvstore") == "0\n", f"the node on {machine.name} was killed"
 
 
 def keep_etcds_certificates(lab):
