@@ -14,6 +14,8 @@ use testkit::setup::{eventually, program};
 use crate::sandbox::{self, output_of, repository_path};
 
 const GUIDE: &str = include_str!("../../docs/operating/deploy/debian.md");
+const NODE_PORT: u16 = 9001;
+const GATEWAY_PORT: u16 = 2379;
 const UNITS: &str = "kvstore.service kv-gateway.service kvstore-backup.service kvstore-backup.timer";
 /// Prints the environment of the running node.
 const NODE_ENVIRONMENT: &str = "tr '\\0' ' ' </proc/$(systemctl show -P MainPID kvstore)/environ";
@@ -211,7 +213,7 @@ fn start_cluster(machines: &Machines) -> Result<()> {
     machines.workstation(certificates)?;
     // Each start returns although the later nodes are not running yet.
     (1..=3).try_for_each(|machine| set_up(machines, machine))?;
-    wait_until_ready(machines)?;
+    wait_until_ready(machines, NODE_PORT)?;
     // `status` fails during an election, which a pause of the machine can cause at any time.
     machines.wait_until(1, &format!("{WORKSTATION}\n{}", guide("put greeting")?))?;
 
@@ -223,12 +225,15 @@ fn start_cluster(machines: &Machines) -> Result<()> {
     machines.check(1, "stat -c %U:%a /var/lib/kvstore/data", "kvstore:700")
 }
 
-fn wait_until_ready(machines: &Machines) -> Result<()> {
-    let probe = "printf 'GET /readyz HTTP/1.0\\r\\n\\r\\n' | openssl s_client -quiet -connect 127.0.0.1:9001";
-    (1..=3).try_for_each(|machine| machines.wait_until(machine, &format!("grep '200 OK' <({probe})")))
+/// Waits until the service on `port` is ready on all three machines.
+fn wait_until_ready(machines: &Machines, port: u16) -> Result<()> {
+    let request = "printf 'GET /readyz HTTP/1.0\\r\\n\\r\\n'";
+    let probe = format!("grep '200 OK' <({request} | openssl s_client -quiet -connect 127.0.0.1:{port})");
+    (1..=3).try_for_each(|machine| machines.wait_until(machine, &probe))
 }
 
 fn check_gateway(machines: &Machines) -> Result<()> {
+    wait_until_ready(machines, GATEWAY_PORT)?;
     let printed = machines.workstation(guide("etcdctl")?)?;
     ensure!(printed.starts_with("greeting\nhello\n") && printed.contains("Snapshot saved"), "{printed}");
 
@@ -252,7 +257,7 @@ fn upgrade_and_renew(machines: &Machines) -> Result<()> {
     machines.run(1, restart)?;
     ensure!(processes()? != before);
     machines.check(1, NODE_ENVIRONMENT, "JOIN=true")?;
-    wait_until_ready(machines)
+    wait_until_ready(machines, NODE_PORT)
 }
 
 fn back_up_and_drill(machines: &Machines) -> Result<()> {
@@ -293,7 +298,7 @@ fn restore_cluster(machines: &Machines) -> Result<()> {
         machines.run(machine, guide("systemctl start kvstore\n")?)?;
     }
     machines.workstation(guide("member add")?)?;
-    wait_until_ready(machines)?;
+    wait_until_ready(machines, NODE_PORT)?;
     let from_node_3 =
         "kv_client --endpoints 10.0.0.3:9001 --tls /etc/kvstore/node.pem --timeout-ms 60000 get greeting";
     machines.check(3, from_node_3, "backed-up")
