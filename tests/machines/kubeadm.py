@@ -43,7 +43,8 @@ def deploy(name, machines):
 def pod_processes(machine):
     """Returns the pid and program of each pod's process, except for etcd's. The pods' status could be out of date."""
     pattern = rf"^ *(\d+) (?:\S*/)?({'|'.join(PROGRAMS)}|coredns) "
-    return set(re.findall(pattern, machine.run("ps -e -o pid,args | cut -c -60"), re.MULTILINE))
+    processes = machine.run("ps -o pid,args --width 60 --ppid $(pgrep -d , containerd-shim)")
+    return set(re.findall(pattern, processes, re.MULTILINE))
 
 
 def wait_for_control_plane(machine):
@@ -57,19 +58,19 @@ def no_restarts(machines):
     """Checks that no pod on `machines` restarts, except for etcd's."""
     before = [pod_processes(machine) for machine in machines]
     yield
-    # A controller manager or scheduler that has lost its lease may not have exited yet.
-    wait_for_renewals(machines)
+    # Until it has renewed its lease, a controller manager or scheduler may still be about to exit.
+    wait_for_renewals(machines[0])
     for machine, processes in zip(machines, before):
         exited = processes - pod_processes(machine)
         assert not exited, f"processes of pods on {machine.name} have exited: {exited}"
 
 
-def wait_for_renewals(machines):
+def wait_for_renewals(machine):
     """Waits until a controller manager and a scheduler have renewed or acquired their leases."""
 
     def renewal_times():
         leases = "kubectl -n kube-system get lease kube-controller-manager kube-scheduler"
-        return set(machines[0].run(leases + " -o jsonpath='{.items[*].spec.renewTime}'").split())
+        return set(machine.run(leases + " -o jsonpath='{.items[*].spec.renewTime}'").split())
 
     before = renewal_times()
     wait_until("the leaders to renew their leases", lambda: renewal_times().isdisjoint(before), interval=1)
@@ -178,8 +179,10 @@ def fail_power(machines, victim, role):
 
 def move_back(machines):
     step("going back to etcd")
+    create_pods, *remaining_steps = commands("Going back")
+    operate(machines[0], adapted(create_pods, "busybox:stable", kubernetes.BUSYBOX))
     with clients_of(machines) as clients:
-        operate(machines[0], "".join(commands("Going back")))
+        operate(machines[0], "".join(remaining_steps))
     check_store(machines, "etcd")
     assert kubeadm_manages_etcd(machines[0])
     deploy("back-on-etcd", machines)
