@@ -65,7 +65,7 @@ impl StateMachine {
             Subject::Lease(id, Some(_)) => self.leases.key_count(*id) as u64 * EXAMINED_KEY_BYTES,
             Subject::Leases => (self.leases.len() * size_of::<LeaseId>()) as u64,
             Subject::Write(_) | Subject::Key(_) | Subject::Watch(_) | Subject::Lease(_, None) => 0,
-            Subject::Renewal | Subject::Status | Subject::Admin => 0,
+            Subject::Renewal | Subject::Announce(_) | Subject::Status | Subject::Admin => 0,
         }
     }
 }

@@ -129,6 +129,8 @@ impl<D: Disk> Replica<D> {
             R::ListLeases => leases::list_leases(self.state.leases()),
             R::Status => ResponseBody::Status(Box::new(self.status())),
             R::Warnings | R::LeaderWarnings => ResponseBody::Warnings(self.warnings(now)),
+            R::Announce { topic, id, payload } => self.announcements.announce(now, topic, id, &payload),
+            R::Announcements(topic) => self.announcements.list(now, topic),
             R::History => self.history_response(),
             R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),
@@ -172,8 +174,7 @@ impl<D: Disk> Replica<D> {
                 && !self.raft.is_leader()
                 && self.membership.is_linked(*leader)
                 && pending.request.body.is_for_leader()
-                // A leader of version 0.1.0 would close the link, because it cannot decode this request.
-                && pending.request.body != RequestBody::LeaderWarnings
+                && !pending.request.body.has(Flag::Direct)
         })
     }
 

@@ -15,6 +15,7 @@
 //! | `leases/` | grants and renewals that wait for a timestamp or a log entry; proposing lease expiry |
 //! | `relay/` | requests that a follower passes to the leader for a client that cannot reach it |
 //! | `requests/` | reads, writes and parked requests that wait for a response; the pace of expensive writes |
+//! | `announcements.rs` | what gateways have announced to this node as the leader |
 //! | `defragmentation.rs` | copying the remaining data together after most of it is gone |
 //! | `retention.rs` | how long compacted changes are kept for scans and watches |
 //! | `slow_calls.rs` | the log of slow calls, and the times at which entries became durable and committed |
@@ -30,6 +31,7 @@
 //! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects, `dispatch.rs`
 //! routes client requests, `quarantine.rs` handles a wrong state, and `queries.rs` has its read-only views.
 
+mod announcements;
 mod budget;
 mod counters;
 mod defragmentation;
@@ -53,6 +55,7 @@ mod time;
 mod transport;
 mod watches;
 
+use announcements::Announcements;
 pub use budget::{Budget, QueueLimit};
 pub use counters::Counters;
 use defragmentation::Defragmentation;
@@ -144,6 +147,7 @@ pub struct Replica<D: Disk> {
     integrity: Integrity,
     space: Space,
     slowness: Slowness,
+    announcements: Announcements,
 
     timers: Timers,
     clock: ClusterClock,
@@ -221,6 +225,7 @@ impl<D: Disk> Replica<D> {
             integrity: Integrity::new(now),
             space,
             slowness: Slowness::default(),
+            announcements: Announcements::default(),
             timers: Timers::new(now),
             clock: ClusterClock::default(),
             session_expiry: SessionExpiry::new(now),

@@ -116,7 +116,11 @@ impl PendingRequest {
             Subject::Leases | Subject::Txn(_) => true,
             // A hash of the past reads a chunk of the history.
             Subject::Admin => matches!(self.request.body, RequestBody::Hash { .. }),
-            Subject::Key(_) | Subject::Watch(_) | Subject::Renewal | Subject::Status => false,
+            Subject::Key(_)
+            | Subject::Watch(_)
+            | Subject::Renewal
+            | Subject::Announce(_)
+            | Subject::Status => false,
         }
     }
 

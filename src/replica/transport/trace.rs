@@ -61,7 +61,7 @@ fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])> {
         Subject::Lease(..) | Subject::Leases => ("lease", &[]),
         Subject::Renewal => ("renewal", &[]),
         // Probes would crowd out the calls of users, and backups are slow by nature.
-        Subject::Status | Subject::Admin => return None,
+        Subject::Announce(_) | Subject::Status | Subject::Admin => return None,
     })
 }
 

@@ -718,6 +718,7 @@ fn is_read_response(response: &Response) -> bool {
             | ResponseBody::Status(_)
             | ResponseBody::Members(_)
             | ResponseBody::Sessions(_)
+            | ResponseBody::Announcements(_)
             | ResponseBody::BackupChunk { .. }
             | ResponseBody::ExportChunk { .. }
     )

@@ -40,6 +40,8 @@ fn check_identity(identity: &Identity, body: &RequestBody) -> Result<(), Request
         Subject::Watch(keys) => Permission::Read(common_prefix(keys).into()),
         Subject::Renewal => any_write(identity),
         Subject::Lease(..) | Subject::Leases => any_read(identity),
+        // An announced gateway gets the calls of other users, so its sender must be trusted with all of their keys.
+        Subject::Announce(_) => Permission::Write(ALL_KEYS.into()),
         Subject::Status => Permission::Observe,
         Subject::Admin => Permission::Admin,
     };

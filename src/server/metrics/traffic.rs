@@ -40,7 +40,7 @@ impl RequestCounts {
             Subject::Range(_) | Subject::Page(_) => 2,
             Subject::Lease(..) | Subject::Leases | Subject::Renewal => 4,
             Subject::Watch(_) => 5,
-            Subject::Status | Subject::Admin => 6,
+            Subject::Announce(_) | Subject::Status | Subject::Admin => 6,
         };
         self.requests[kind] += 1;
     }

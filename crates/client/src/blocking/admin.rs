@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::client::{
-    Following, MemberChange, MemberList, NodeStatus, Operation, Outcome, RequestBody, ResponseBody,
-    SessionInfo,
+    Announcement, Following, MemberChange, MemberList, NodeStatus, Operation, Outcome, RequestBody,
+    ResponseBody, SessionInfo, Topic,
 };
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_core::wire::hello::MemberAddress;
@@ -94,6 +94,20 @@ pub trait Admin {
     /// Reports that a whole backup has been stored safely. The node that responds exports the time as
     /// `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup as failed.
     fn record_backup(&self) -> Result<Reply<()>, Error>;
+
+    /// Adds or replaces the announcement with this random `id`, and returns all those of `topic`. Repeat the call,
+    /// because only the current leader has the announcement.
+    ///
+    /// # Errors
+    /// [`Forbidden`](crate::Rejection::Forbidden) without the permission to write all keys, and
+    /// [`Malformed`](crate::Rejection::Malformed) from a node of version 0.1.0.
+    fn announce(&self, topic: Topic, id: u64, payload: Bytes) -> Result<Reply<Vec<Announcement>>, Error>;
+
+    /// Returns the leader's announcements of `topic`. Their ages show which senders are still running.
+    ///
+    /// # Errors
+    /// [`Malformed`](crate::Rejection::Malformed) from a node of version 0.1.0.
+    fn announcements(&self, topic: Topic) -> Result<Reply<Vec<Announcement>>, Error>;
 }
 
 impl Admin for Client {
@@ -147,5 +161,15 @@ impl Admin for Client {
     fn record_backup(&self) -> Result<Reply<()>, Error> {
         let take = |body| matches!(body, ResponseBody::BackupRecorded).then_some(());
         self.block_on(self.0.call(RequestBody::RecordBackup, take))
+    }
+
+    fn announce(&self, topic: Topic, id: u64, payload: Bytes) -> Result<Reply<Vec<Announcement>>, Error> {
+        let take = part!(ResponseBody::Announcements(list) => list);
+        self.block_on(self.0.call(RequestBody::Announce { topic, id, payload }, take))
+    }
+
+    fn announcements(&self, topic: Topic) -> Result<Reply<Vec<Announcement>>, Error> {
+        let take = part!(ResponseBody::Announcements(list) => list);
+        self.block_on(self.0.call(RequestBody::Announcements(topic), take))
     }
 }

@@ -9,6 +9,7 @@
 //! Requests may be pipelined. Each response carries its request's id, and responses may arrive out of order.
 //! A watch is a stream: it gets many responses with the same id.
 
+mod announcement;
 mod command;
 mod export;
 mod follow;
@@ -23,6 +24,7 @@ mod status;
 mod store_error;
 mod txn;
 
+pub use announcement::{ANNOUNCEMENT_TTL, Announcement, MAX_ANNOUNCEMENT_BYTES, MAX_ANNOUNCEMENTS, Topic};
 pub use command::{
     Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW,
     StorageLimits, Write,

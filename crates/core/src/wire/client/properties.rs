@@ -47,6 +47,8 @@ pub enum Flag {
     Unjoined,
     /// It gets no response.
     OneWay,
+    /// A follower never relays it, because a leader of version 0.1.0 could not decode it and would close their link.
+    Direct,
 }
 
 /// What a request is about. This decides its permission, its size, its cost and its label in the metrics.
@@ -70,6 +72,8 @@ pub enum Subject<'a> {
     Leases,
     /// The renewal of leases.
     Renewal,
+    /// An announcement with this payload.
+    Announce(&'a Bytes),
     /// The state of the cluster, or the watches that the connection was already permitted to create.
     Status,
     /// The administration of the cluster.
@@ -86,6 +90,7 @@ impl Subject<'_> {
                 keys.payload_bytes()
             }
             Self::Txn(txn) => txn.payload_bytes(),
+            Self::Announce(payload) => payload.len(),
             Self::Lease(_, None) | Self::Leases | Self::Renewal | Self::Status | Self::Admin => 0,
         }
     }
@@ -130,7 +135,9 @@ impl RequestBody {
             R::ListLeases                             => (Any,    Read,  &[Keys, Limitable],  Leases),
             R::Status | R::Warnings                   => (Given,  Now,   &[Unjoined],         Status),
             R::History                                => (Any,    Read,  &[],                 Status),
-            R::Members | R::LeaderWarnings            => (Leader, Now,   &[],                 Status),
+            R::Members                                => (Leader, Now,   &[],                 Status),
+            R::LeaderWarnings | R::Announcements(_)   => (Leader, Now,   &[Direct],           Status),
+            R::Announce { payload, .. }               => (Leader, Now,   &[Direct],           Announce(payload)),
             R::ChangeMembers { .. }                   => (Leader, Now,   &[Changes],          Admin),
             R::Transfer { .. }                        => (Leader, Now,   &[Changes],          Admin),
             R::ListSessions                           => (Any,    Read,  &[],                 Admin),
@@ -168,6 +175,7 @@ impl RequestBody {
             Self::ListLeases => matches!(response, Leases(_)),
             Self::Status => matches!(response, Status(_)),
             Self::Warnings | Self::LeaderWarnings => matches!(response, Warnings(_)),
+            Self::Announce { .. } | Self::Announcements(_) => matches!(response, Announcements(_)),
             Self::History => matches!(response, History(..)),
             Self::Hash { .. } => matches!(response, Hash { .. }),
             Self::Members => matches!(response, Members(_)),

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::announcement::{Announcement, MAX_ANNOUNCEMENTS};
 use super::command::Outcome;
 use super::export::ExportId;
 use super::follow::Following;
@@ -84,6 +85,8 @@ pub enum ResponseBody {
     ExportEnded,
     /// The responding node has recorded the time of the backup.
     BackupRecorded,
+    /// The announcements of one topic, oldest first.
+    Announcements(Vec<Announcement>),
     /// The leader's view of the members.
     Members(MemberList),
     /// The membership change is committed and the leader is carrying it out, or no change was needed. The
@@ -275,6 +278,9 @@ impl ResponseBody {
             ResponseBody::Lease(Some(lease)) => {
                 ITEM_BYTES + lease.keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum::<usize>()
             }
+            ResponseBody::Announcements(list) => {
+                ITEM_BYTES + list.iter().map(|entry| ITEM_BYTES + entry.payload.len()).sum::<usize>()
+            }
             ResponseBody::Leases(ids) => ITEM_BYTES + size_of_val(ids.as_slice()),
             ResponseBody::Events { events, .. } => {
                 ITEM_BYTES + events.iter().map(Event::payload_bytes).sum::<usize>()
@@ -311,6 +317,7 @@ layout! {
         25 => BackupRecorded,
         26 => Warnings(warnings),
         27 => Hash { hash, compacted },
+        28 => Announcements(list: UpTo<MAX_ANNOUNCEMENTS>),
     }
 }
 
