@@ -10,7 +10,7 @@ use clap::{Args, value_parser};
 use http::Uri;
 use jiff::SignedDuration;
 use kvstore_core::wire::address;
-use kvstore_core::wire::client::MAX_TXN_ITEMS;
+use kvstore_core::wire::client::{MAX_ANNOUNCEMENT_BYTES, MAX_TXN_ITEMS};
 use kvstore_net as net;
 use kvstore_net::tls::Credential;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
@@ -63,10 +63,13 @@ pub struct Flags {
     /// How long the token of a login stays valid without being used
     #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
     auth_token_ttl: u32,
-    /// The URLs of all gateways, which some clients use instead of their configured endpoints [default: the
-    /// URL of --listen]
+    /// This gateway's URL in the member list, which some clients use instead of their configured endpoints
+    /// [default: the URL of --listen]
     #[arg(long, value_name = "URL[,...]")]
     advertise: Vec<String>,
+    /// List only the --advertise URLs, and stay out of the lists of other gateways. A loopback address implies this
+    #[arg(long)]
+    no_discovery: bool,
     /// Serve plain text on an address other than loopback. Anyone who can connect can then read and write keys
     #[arg(long)]
     insecure: bool,
@@ -160,7 +163,11 @@ impl Flags {
         );
         let http = self.http.as_deref().map(|text| http_address(text, listen)).transpose()?;
         let advertise = self.advertised_urls(listen, serves_tls)?;
-        let hosts = advertise.iter().map(|url| host_of(url, serves_tls)).collect::<anyhow::Result<_>>()?;
+        let hosts: Vec<_> =
+            advertise.iter().map(|url| host_of(url, serves_tls)).collect::<anyhow::Result<_>>()?;
+        // A loopback URL is useless on other machines, and its clients must not be led away to gateways there.
+        let discovers =
+            !(self.no_discovery || is_loopback || hosts.iter().any(|host| address::is_loopback(host)));
         let limits =
             Limits::parse(self.limit.iter().flat_map(|list| address::split_list(list))).context("--limit")?;
         let default = Tuning::default();
@@ -169,7 +176,8 @@ impl Flags {
             progress_interval: self.watch_progress_notify_interval.unwrap_or(default.progress_interval),
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };
-        let service = ServiceConfig { endpoints, tls: self.cluster.credential()?, advertise, limits, tuning };
+        let tls = self.cluster.credential()?;
+        let service = ServiceConfig { endpoints, tls, advertise, discovers, limits, tuning };
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let token_ttl = Duration::from_secs(self.auth_token_ttl.into());
@@ -205,12 +213,14 @@ impl Flags {
     fn advertised_urls(&self, listen: SocketAddr, serves_tls: bool) -> anyhow::Result<Vec<String>> {
         let urls = self.advertise.iter().flat_map(|list| address::split_list(list));
         let urls: Vec<String> = urls.map(|url| url.trim_end_matches('/').to_owned()).collect();
+        let limit = MAX_ANNOUNCEMENT_BYTES;
+        ensure!(urls.join(",").len() <= limit, "--advertise is longer than {limit} bytes: list fewer URLs");
         if !urls.is_empty() {
             return Ok(urls);
         }
         ensure!(
             !listen.ip().is_unspecified(),
-            "clients cannot connect to the wildcard address {listen}: list the gateways' URLs with --advertise"
+            "clients cannot connect to the wildcard address {listen}: give this gateway's URL with --advertise"
         );
         let scheme = if serves_tls { "https" } else { "http" };
         Ok(vec![format!("{scheme}://{listen}")])

@@ -15,6 +15,7 @@ use kvstore_support::terminal::with_hint;
 use mio::Token;
 
 use super::convert;
+use super::discovery::Discovery;
 use crate::api::ResponseHeader;
 
 /// The pause between the end of one probe and the start of the next.
@@ -23,6 +24,8 @@ const PROBE_PAUSE: Duration = Duration::from_millis(250);
 const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
 /// The pause between two requests for the warnings of a node.
 const WARNINGS_PAUSE: Duration = Duration::from_secs(1);
+/// The pause between two announcements of this gateway.
+const ANNOUNCEMENT_PAUSE: Duration = Duration::from_secs(1);
 /// How long a probe waits for its response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again after that
@@ -90,6 +93,7 @@ pub(super) struct Started {
 
 /// The state of a periodic request.
 enum Probe {
+    Off,
     Due(Instant, RequestBody),
     Running(Started),
 }
@@ -98,6 +102,8 @@ enum Probe {
 const AVAILABILITY: usize = 0;
 /// The index of the probe for warnings. It runs separately, because they matter most while the other probe is stuck.
 const WARNINGS: usize = 1;
+/// The index of the probe that announces this gateway.
+const ANNOUNCEMENT: usize = 2;
 
 /// One cluster, as seen through two drivers. After a restore, the service creates a new `Cluster`.
 ///
@@ -122,7 +128,8 @@ pub(super) struct Cluster {
     /// The writes that `driver` is working on.
     writes: BTreeSet<CallId>,
     failed_writes: u64,
-    probes: [Probe; 2],
+    probes: [Probe; 3],
+    pub(super) discovery: Discovery,
     /// The leader's warnings or, if it does not respond, those of one of the configured nodes.
     warnings: Vec<Warning>,
     /// When the leader was last known to be reachable and to have a majority.
@@ -133,9 +140,10 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new([mut driver, reader]: [Driver; 2], now: Instant) -> Self {
+    pub(super) fn new([mut driver, reader]: [Driver; 2], discovery: Discovery, now: Instant) -> Self {
         // etcd's API has no way to retry a write under its id.
         driver.discard_unknown_writes();
+        let announcement = discovery.request().map_or(Probe::Off, |body| Probe::Due(now, body));
         Self {
             driver,
             reader,
@@ -148,7 +156,12 @@ impl Cluster {
             leader_changes: 0,
             writes: BTreeSet::new(),
             failed_writes: 0,
-            probes: [Probe::Due(now, RequestBody::Status), Probe::Due(now, RequestBody::Warnings)],
+            probes: [
+                Probe::Due(now, RequestBody::Status),
+                Probe::Due(now, RequestBody::Warnings),
+                announcement,
+            ],
+            discovery,
             warnings: Vec::new(),
             last_success: None,
             failing_since: None,
@@ -331,12 +344,12 @@ impl Cluster {
 
     /// Starts the probes that are due.
     pub(super) fn start_probes(&mut self, now: Instant) {
-        for index in [AVAILABILITY, WARNINGS] {
+        for index in [AVAILABILITY, WARNINGS, ANNOUNCEMENT] {
             if let Probe::Due(at, body) = &self.probes[index]
                 && *at <= now
             {
                 let started = self.start(now, now + PROBE_TIMEOUT, None, NodeRequest::Other(body.clone()));
-                self.probes[index] = Probe::Running(started.expect("a probe has no arguments to reject"));
+                self.probes[index] = Probe::Running(started.expect("a probe is within the limits"));
             }
         }
     }
@@ -345,7 +358,7 @@ impl Cluster {
     pub(super) fn next_probe(&self) -> Instant {
         self.probes.iter().fold(Instant::MAX, |next, probe| match probe {
             Probe::Due(at, _) => next.min(*at),
-            Probe::Running(_) => next,
+            Probe::Off | Probe::Running(_) => next,
         })
     }
 
@@ -356,9 +369,14 @@ impl Cluster {
         id: RequestId,
         result: &Result<Completion, Error>,
     ) -> bool {
-        match (&self.probes[AVAILABILITY], &self.probes[WARNINGS]) {
-            (&Probe::Running(probe), _) if probe.id == id => self.on_probed(now, probe, result),
-            (_, &Probe::Running(probe)) if probe.id == id => self.on_warnings(now, probe, result),
+        match self.probes {
+            [Probe::Running(probe), _, _] if probe.id == id => self.on_probed(now, probe, result),
+            [_, Probe::Running(probe), _] if probe.id == id => self.on_warnings(now, probe, result),
+            [_, _, Probe::Running(probe)] if probe.id == id => {
+                self.discovery.on_result(now, result);
+                let due = |body| Probe::Due(now + ANNOUNCEMENT_PAUSE, body);
+                self.probes[ANNOUNCEMENT] = self.discovery.request().map_or(Probe::Off, due);
+            }
             _ => return false,
         }
         true

@@ -216,12 +216,11 @@ impl Handler {
     }
 
     /// Handles the result of [`request`](Self::request). Returns the response, or `None` if the call needs
-    /// another request. `gateways` are the advertised URLs.
+    /// another request.
     pub(super) fn on_result(
         &mut self,
         result: Result<Completion, Error>,
         cluster: &Cluster,
-        gateways: &[String],
     ) -> Result<Option<Response>, Status> {
         let whole = self.assemble(result).map_err(|error| convert::status(&error))?;
         let Some(Completion { value, revision, index, node, .. }) = whole else {
@@ -253,10 +252,10 @@ impl Handler {
                 LeaseLeasesResponse { header, leases }.into()
             }
             (Self::MemberList { .. }, ResponseBody::Members(list)) => {
-                MemberListResponse { header, members: members::from_leader(&list, gateways) }.into()
+                MemberListResponse { header, members: members::from_leader(&list, cluster) }.into()
             }
             (Self::MemberList { .. }, ResponseBody::Status(status)) => {
-                MemberListResponse { header, members: members::from_status(&status, gateways) }.into()
+                MemberListResponse { header, members: members::from_status(&status, cluster) }.into()
             }
             (Self::Status, ResponseBody::Members(_)) => {
                 members::status_response(cluster, Some(node), revision, index).into()

@@ -11,32 +11,47 @@ use crate::api::{
     Status, StatusResponse,
 };
 
-/// Translates the leader's list of the members. Each gets the URLs of all gateways, because clients replace
-/// their endpoints with the members' client URLs.
-pub(super) fn from_leader(list: &MemberList, gateways: &[String]) -> Vec<Member> {
+/// Translates the leader's list of the members.
+pub(super) fn from_leader(list: &MemberList, cluster: &Cluster) -> Vec<Member> {
     let records = list.members.iter().map(|member| &member.record);
-    records
-        .map(|record| Member {
-            is_learner: record.role != MemberRole::Voter,
-            ..member(record.id, &record.address, gateways)
-        })
-        .collect()
+    let members = records.map(|record| member(record.id, &record.address, record.role != MemberRole::Voter));
+    with_gateways(members.collect(), cluster)
 }
 
 /// Translates the members in a node's status, which does not say which of them vote.
-pub(super) fn from_status(status: &NodeStatus, gateways: &[String]) -> Vec<Member> {
-    status.members.iter().map(|known| member(known.id, &known.address, gateways)).collect()
+pub(super) fn from_status(status: &NodeStatus, cluster: &Cluster) -> Vec<Member> {
+    let members = status.members.iter().map(|known| member(known.id, &known.address, false));
+    with_gateways(members.collect(), cluster)
 }
 
-fn member(id: NodeId, address: &str, gateways: &[String]) -> Member {
+/// Gives each gateway's URL to one member, because clients join the client URLs of all members into their endpoints.
+/// That member is a voter, since the Go client ignores learners, and is on the gateway's host if possible.
+fn with_gateways(mut members: Vec<Member>, cluster: &Cluster) -> Vec<Member> {
+    for url in cluster.discovery.urls() {
+        let best = members.iter_mut().min_by_key(|member| {
+            let is_elsewhere = member.peer_urls.iter().all(|peer| host(peer) != host(url));
+            (member.is_learner, is_elsewhere, member.client_urls.len())
+        });
+        if let Some(member) = best {
+            member.client_urls.push(url.to_owned());
+        }
+    }
+    members
+}
+
+fn host(url: &str) -> Option<&str> {
+    Some(url.split_once("://")?.1.rsplit_once(':')?.0)
+}
+
+fn member(id: NodeId, address: &str, is_learner: bool) -> Member {
     // A node that has been invited has no address until it joins.
     let peer_url = (!address.is_empty()).then(|| format!("kvstore://{address}"));
     Member {
         id: id.0,
         name: format!("node-{id}"),
         peer_urls: peer_url.into_iter().collect(),
-        client_urls: gateways.to_vec(),
-        is_learner: false,
+        client_urls: Vec::new(),
+        is_learner,
     }
 }
 

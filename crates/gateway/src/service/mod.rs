@@ -9,6 +9,7 @@
 //! | `snapshot` | relays a snapshot in etcd's format from a node |
 //! | `health` | gRPC's standard health checks |
 //! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
+//! | `discovery` | finds the other gateways |
 //!
 //! Nothing here deals with a failover. The driver retries every request until its deadline, and applies a write
 //! at most once.
@@ -16,6 +17,7 @@
 pub(crate) mod cluster;
 pub(crate) mod convert;
 mod cost;
+mod discovery;
 mod handler;
 mod health;
 mod keep_alive;
@@ -41,6 +43,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use self::cluster::Cluster;
+use self::discovery::Discovery;
 use self::health::Health;
 use self::keep_alive::KeepAlives;
 use self::locks::{Locks, Steps};
@@ -63,8 +66,10 @@ pub struct ServiceConfig {
     pub endpoints: Vec<String>,
     /// The gateway's key and certificate for the nodes, or `None` for plain text.
     pub tls: Option<Credential>,
-    /// The URLs of all gateways, which the member list reports.
+    /// The URLs that the member list always reports. With commas between them, they must fit in an announcement.
     pub advertise: Vec<String>,
+    /// Whether to announce those URLs to the other gateways, and to report theirs too.
+    pub discovers: bool,
     /// The limits that all callers share.
     pub limits: Limits,
     /// The options that have the same meaning in etcd.
@@ -149,8 +154,9 @@ impl Service {
         now: Instant,
     ) -> Result<Self, Error> {
         let mut rng = StdRng::seed_from_u64(seed);
+        let discovery = Discovery::new(&config, || rng.next_u64());
         Ok(Self {
-            cluster: Cluster::new(connect(&config, &registration, 0, &mut rng)?, now),
+            cluster: Cluster::new(connect(&config, &registration, 0, &mut rng)?, discovery, now),
             unary: UnaryCalls::new(&config),
             keep_alives: KeepAlives::new(&config.limits),
             watches: Watches::new(now, &config),
@@ -282,7 +288,9 @@ impl Service {
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
         let drivers = connect(&self.config, &self.registration, self.generation, &mut self.rng);
-        self.cluster = Cluster::new(drivers.expect("the first drivers accepted these endpoints"), now);
+        let discovery = Discovery::new(&self.config, || self.rng.next_u64());
+        self.cluster =
+            Cluster::new(drivers.expect("the first drivers accepted these endpoints"), discovery, now);
         self.watches = Watches::new(now, &self.config);
     }
 

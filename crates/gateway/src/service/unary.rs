@@ -184,14 +184,12 @@ pub(super) struct UnaryCalls {
     call_quota: Quota,
     request_quota: Quota,
     result_quota: Quota,
-    /// The URLs of all gateways.
-    advertise: Vec<String>,
     max_txn_ops: usize,
     slow_log: SlowLog,
 }
 
 impl UnaryCalls {
-    pub(super) fn new(ServiceConfig { advertise, limits, tuning, .. }: &ServiceConfig) -> Self {
+    pub(super) fn new(ServiceConfig { limits, tuning, .. }: &ServiceConfig) -> Self {
         Self {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
@@ -201,7 +199,6 @@ impl UnaryCalls {
             call_quota: limits.quota(Limit::Calls),
             request_quota: limits.quota(Limit::RequestBytes),
             result_quota: limits.quota(Limit::ResultBytes),
-            advertise: advertise.clone(),
             max_txn_ops: tuning.max_txn_ops,
             slow_log: SlowLog::new(tuning.slow_call),
         }
@@ -379,7 +376,7 @@ impl UnaryCalls {
             }
             Err(_) => {}
         }
-        let response = call.handler.on_result(result, turn.cluster, &self.advertise);
+        let response = call.handler.on_result(result, turn.cluster);
         if !matches!(response, Ok(None)) {
             self.log_if_slow(turn.now, &call, response.is_ok(), turn.cluster);
         }

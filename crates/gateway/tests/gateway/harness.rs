@@ -71,7 +71,9 @@ impl Gateway {
         options: &[&str],
         open_files: Option<u32>,
     ) -> Result<Self> {
-        let address = format!("127.0.0.1:{}", port.number());
+        // Only a gateway that serves other machines needs `--insecure`.
+        let host = if options.contains(&"--insecure") { "0.0.0.0" } else { "127.0.0.1" };
+        let address = format!("{host}:{}", port.number());
         let mut command = Command::new(GATEWAY);
         if let Some(limit) = open_files {
             command = Command::new("sh");

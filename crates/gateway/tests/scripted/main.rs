@@ -80,6 +80,7 @@ impl Script {
             endpoints: vec![ADDRESS.to_owned()],
             tls: None,
             advertise: Vec::new(),
+            discovers: false,
             limits: Limits::parse(std::iter::empty()).expect("the defaults are valid"),
             tuning: Tuning::default(),
         };

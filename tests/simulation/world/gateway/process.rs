@@ -125,6 +125,7 @@ impl Gateway {
             endpoints,
             tls,
             advertise: Vec::new(),
+            discovers: false,
             limits: Limits::default(),
             tuning: Tuning::default(),
         };

@@ -123,6 +123,7 @@ impl Fixture {
             endpoints: vec![cluster.endpoint(0)],
             tls: None,
             advertise: Vec::new(),
+            discovers: false,
             limits: Limits::parse(limits.iter().copied())?,
             tuning,
         };
