@@ -172,6 +172,11 @@ impl StateMachine {
         }
     }
 
+    /// Returns the id of the cluster that this state comes from, or 0 if it was imported or is empty.
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
     /// Returns the state with which the new cluster `cluster` starts when it is restored from this one. It has no
     /// history, is at `revision`, and follows no other store.
     ///

@@ -59,7 +59,7 @@ pub use kvstore_core::{
 pub use mio;
 
 pub use super::core::Pager;
-pub use super::core::dispatcher::{CallId, Completion, DEFAULT_TIMEOUT, WatchId, WatchStatus};
+pub use super::core::dispatcher::{Absence, CallId, Completion, DEFAULT_TIMEOUT, WatchId, WatchStatus};
 pub use super::driver::{
     ClientSocket, Driver, Forwarder, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER,
 };

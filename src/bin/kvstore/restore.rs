@@ -110,7 +110,7 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
         } else if state.is_following() {
             notes += "\nWARNING: the old cluster followed another store. The new one does not, and accepts writes.";
         }
-        let cluster = ClusterId(rand::random());
+        let cluster = state.cluster().restored(rand::random());
         let found = (term, state.into_restored(cluster, new));
         let report = summary(&found, &notes, &config, &start_command(typed, &config.data_dir));
         make(found, cluster, &config).map(|()| report)

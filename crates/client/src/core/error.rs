@@ -37,8 +37,9 @@ pub enum Error {
     },
     /// The request could not be delivered to any node.
     #[error(
-        "no node reachable ({}): start a node, or correct the endpoints",
-        .failures.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+        "no node reachable ({}): {}",
+        .failures.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
+        unreachable_hint(.failures)
     )]
     #[non_exhaustive]
     Unreachable {
@@ -343,6 +344,13 @@ impl Error {
     #[must_use]
     pub fn unexpected_result() -> Self {
         Error::Unknown { identity: None, reason: UnknownReason::UnexpectedResult }
+    }
+}
+
+fn unreachable_hint(failures: &[ConnectFailure]) -> &'static str {
+    match failures.iter().any(|failure| failure.cause == super::last_error::OTHER_CLUSTER) {
+        true => "if the other cluster is meant to replace the old one, restart this client",
+        false => "start a node, or correct the endpoints",
     }
 }
 

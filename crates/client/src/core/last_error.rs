@@ -2,11 +2,24 @@
 
 use std::io::{self, ErrorKind};
 
-use kvstore_core::types::ClusterId;
+use kvstore_core::types::{ClusterId, Revision};
 use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_net::{is_exhausted, tls_error};
 
 use super::error::{ConnectFailure, Error};
+use super::known_nodes::NO_CLUSTER;
+
+/// The error text for a node that is not in the client's cluster.
+pub(super) const OTHER_CLUSTER: &str = "belongs to another cluster";
+
+/// Evidence that no node of the client's cluster runs at an address. A timeout is no such evidence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// The machine refuses connections, or runs a node that has no data.
+    Vacant,
+    /// A node of another cluster responds, and its store is at this revision.
+    OtherCluster(ClusterId, Revision),
+}
 
 /// The reason a node could not be reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,16 +31,21 @@ pub struct LastError {
     /// Whether the connection was refused, the node is still loading its data, or the host name does not
     /// resolve. A status request fails immediately after such an error instead of retrying.
     pub(super) is_refused: bool,
-    /// The node's cluster, if the node responded but is not in the client's cluster.
-    pub(super) other_cluster: Option<ClusterId>,
+    /// What the failure shows about the address, if anything.
+    pub(super) absence: Option<Absence>,
     /// The error number, if this process lacked the descriptors, threads or memory to connect.
     exhaustion: Option<i32>,
 }
 
 impl LastError {
     /// Returns the error for a node that belongs to `cluster` instead of the client's cluster.
-    pub(super) fn in_other_cluster(cluster: ClusterId) -> Self {
-        Self { other_cluster: Some(cluster), ..Self::from("belongs to another cluster") }
+    pub(super) fn in_other_cluster(cluster: ClusterId, revision: Revision) -> Self {
+        Self { absence: Some(Absence::OtherCluster(cluster, revision)), ..Self::from(OTHER_CLUSTER) }
+    }
+
+    /// Returns the error for a node that has no data.
+    pub(super) fn in_no_cluster() -> Self {
+        Self { absence: Some(Absence::Vacant), ..Self::from(NO_CLUSTER) }
     }
 
     /// Returns the error to report if the node at `address` may be healthy, and the client's certificate or
@@ -82,7 +100,7 @@ impl From<&io::Error> for LastError {
             why,
             is_unauthenticated: is_unauthenticated || tls_error(error).is_some(),
             is_refused,
-            other_cluster: None,
+            absence: (error.kind() == ErrorKind::ConnectionRefused).then_some(Absence::Vacant),
             exhaustion,
         }
     }

@@ -210,6 +210,24 @@ impl ClusterTime {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
+impl ClusterId {
+    /// The bits that a restored cluster inherits. They are 0 if its data came from a snapshot in etcd's format, which
+    /// names no cluster.
+    const ORIGIN_MASK: u128 = (1 << 48) - 1;
+
+    /// Returns the id of a cluster that is restored from the data of this one. Its other bits come from `random`.
+    #[must_use]
+    pub fn restored(self, random: u128) -> Self {
+        Self((random & !Self::ORIGIN_MASK) | (self.0 & Self::ORIGIN_MASK))
+    }
+
+    /// Returns whether this cluster's data has the same origin as that of `old`, or was restored from an unknown one.
+    #[must_use]
+    pub fn may_be_restored_from(self, old: Self) -> bool {
+        [0, old.0 & Self::ORIGIN_MASK].contains(&(self.0 & Self::ORIGIN_MASK))
+    }
+}
+
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)

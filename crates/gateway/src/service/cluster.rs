@@ -9,13 +9,16 @@ use kvstore_client::nonblocking::{
 };
 use kvstore_client::{Error, NodeId, Rejection, Revision, Term};
 use kvstore_core::types::ClusterId;
-use kvstore_core::wire::client::{QuotaStatus, Warning, WarningKind};
+use kvstore_core::wire::client::{MemberList, QuotaStatus, Warning, WarningKind};
+use kvstore_core::wire::entry::MemberRole;
+use kvstore_core::wire::hello::MemberAddress;
 use kvstore_net::Readiness;
 use kvstore_support::terminal::with_hint;
 use mio::Token;
 
 use super::convert;
 use super::discovery::Discovery;
+use super::succession::{Succession, Successor};
 use crate::api::ResponseHeader;
 
 /// The pause between the end of one probe and the start of the next.
@@ -137,6 +140,11 @@ pub(super) struct Cluster {
     /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
     /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
     failing_since: Option<Instant>,
+    /// The addresses of the voters or, until a leader has responded, of all members.
+    voters: Vec<String>,
+    succession: Succession,
+    /// The cluster that the service must use instead of this one.
+    pub(super) successor: Option<Successor>,
 }
 
 impl Cluster {
@@ -165,6 +173,9 @@ impl Cluster {
             warnings: Vec::new(),
             last_success: None,
             failing_since: None,
+            voters: Vec::new(),
+            succession: Succession::default(),
+            successor: None,
         }
     }
 
@@ -337,6 +348,7 @@ impl Cluster {
 
     fn on_available(&mut self, now: Instant) {
         self.last_success = Some(now);
+        self.succession = Succession::default();
         if self.failing_since.take().is_some() {
             log::info!("the cluster is available");
         }
@@ -407,8 +419,21 @@ impl Cluster {
     fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
         let was_identified = self.is_identified();
         match result {
-            Ok(reply) => self.on_success(now, probe, reply),
-            Err(error) => self.on_probe_failed(now, error),
+            Ok(reply) => {
+                self.on_success(now, probe, reply);
+                match &reply.value {
+                    ResponseBody::Members(list) => self.on_members(list),
+                    ResponseBody::Status(status) => {
+                        self.voters = status.members.iter().map(|member| member.address.clone()).collect()
+                    }
+                    _ => {}
+                }
+            }
+            Err(error) => {
+                self.on_probe_failed(now, error);
+                self.successor =
+                    self.succession.check(now, self.driver.dispatcher(), &self.voters, self.revision);
+            }
         }
         self.probes[AVAILABILITY] = match (was_identified, self.is_identified()) {
             (true, _) if probe.is_for_leader && result.is_ok() => Probe::Due(now, RequestBody::History),
@@ -426,7 +451,23 @@ impl Cluster {
         };
     }
 
+    /// Records the voters, and passes the members to both drivers. An idle driver would otherwise lose the cluster if
+    /// all members were replaced between two of its refreshes.
+    fn on_members(&mut self, list: &MemberList) {
+        let records = list.members.iter().map(|member| &member.record);
+        let voters = records.clone().filter(|record| record.role == MemberRole::Voter);
+        self.voters = voters.map(|record| record.address.clone()).collect();
+        let members: Vec<_> =
+            records.map(|record| MemberAddress { id: record.id, address: record.address.clone() }).collect();
+        self.driver.dispatcher_mut().learn_members(&members);
+        self.reader.dispatcher_mut().learn_members(&members);
+    }
+
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
+        if self.is_identified() {
+            // The cluster may have gone before both drivers reached it, and they must not end up in different ones.
+            self.driver.dispatcher_mut().use_cluster_of(self.reader.dispatcher());
+        }
         if self.failing_since.is_none() {
             // A warning outlasts its cause, so it must not replace the error.
             log::warn!("the cluster is unavailable: {}{}", with_hint(error), self.diagnosis());

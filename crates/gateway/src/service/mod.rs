@@ -10,6 +10,7 @@
 //! | `health` | gRPC's standard health checks |
 //! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
 //! | `discovery` | finds the other gateways |
+//! | `succession` | decides whether to serve a restored cluster |
 //!
 //! Nothing here deals with a failover. The driver retries every request until its deadline, and applies a write
 //! at most once.
@@ -27,6 +28,7 @@ mod lease;
 mod locks;
 mod members;
 mod snapshot;
+mod succession;
 mod unary;
 mod watch;
 
@@ -48,6 +50,7 @@ use self::health::Health;
 use self::keep_alive::KeepAlives;
 use self::locks::{Locks, Steps};
 use self::snapshot::Snapshots;
+use self::succession::Successor;
 use self::unary::UnaryCalls;
 use self::watch::Watches;
 use crate::api::{Method, ResponseHeader, Status};
@@ -156,7 +159,7 @@ impl Service {
         let mut rng = StdRng::seed_from_u64(seed);
         let discovery = Discovery::new(&config, || rng.next_u64());
         Ok(Self {
-            cluster: Cluster::new(connect(&config, &registration, 0, &mut rng)?, discovery, now),
+            cluster: Cluster::new(connect(&config, &registration, 0, None, &mut rng)?, discovery, now),
             unary: UnaryCalls::new(&config),
             keep_alives: KeepAlives::new(&config.limits),
             watches: Watches::new(now, &config),
@@ -241,6 +244,9 @@ impl Service {
         }
         let mut due = self.cluster.turn(now);
         self.dispatch_results(now, out);
+        if let Some(successor) = self.cluster.successor.take() {
+            self.follow_new_cluster(now, &successor, out);
+        }
         self.health.set_ready(self.is_ready(now), out);
         self.unary.release_abandoned(&self.cluster);
         self.snapshots.release_abandoned(now, &mut self.cluster);
@@ -264,11 +270,7 @@ impl Service {
     /// Passes each of the drivers' results to the owner of its request.
     fn dispatch_results(&mut self, now: Instant, out: &mut dyn Output) {
         while let Some((id, result)) = self.cluster.next_finished() {
-            if let Err(Error::ClusterReplaced { old, new, address, .. }) = &result {
-                let both =
-                    format!("no node of cluster {old} responds, and {address} is now in cluster {new}");
-                self.follow_new_cluster(now, &both, out);
-            } else if self.unary.has_started(id) {
+            if self.unary.has_started(id) {
                 let out = &mut self.locks.intercept(now, out);
                 self.unary.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
             } else if let Some(call) = self.snapshots.owner(id) {
@@ -281,13 +283,15 @@ impl Service {
 
     /// Starts again with new drivers, because another cluster has taken the place of the old one. Its history
     /// differs, so all calls end, and callers see a new cluster id when they retry.
-    fn follow_new_cluster(&mut self, now: Instant, both: &str, out: &mut dyn Output) {
-        log::warn!("the cluster was replaced ({both}); ending all calls and connecting to the new one");
+    fn follow_new_cluster(&mut self, now: Instant, successor: &Successor, out: &mut dyn Output) {
+        let (id, address) = successor;
+        log::warn!("the cluster was replaced by cluster {id} at {address}; ending all calls and serving it");
         self.with_locks(now, out, |locks, _, out| locks.end_all(now, &convert::CLUSTER_REPLACED, out));
         self.unary.end_all(&convert::CLUSTER_REPLACED, &mut Turn { now, cluster: &mut self.cluster, out });
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
-        let drivers = connect(&self.config, &self.registration, self.generation, &mut self.rng);
+        let drivers =
+            connect(&self.config, &self.registration, self.generation, Some(successor), &mut self.rng);
         let discovery = Discovery::new(&self.config, || self.rng.next_u64());
         self.cluster =
             Cluster::new(drivers.expect("the first drivers accepted these endpoints"), discovery, now);
@@ -391,17 +395,22 @@ impl Part {
     }
 }
 
-/// Creates the two drivers of a [`Cluster`], with the poll tokens of `generation`.
+/// Creates the two drivers of a [`Cluster`], with the poll tokens of `generation`. Without a `successor`, they use the
+/// first cluster that responds.
 fn connect(
     config: &ServiceConfig,
     registration: &Registration,
     generation: usize,
+    successor: Option<&Successor>,
     rng: &mut StdRng,
 ) -> Result<[Driver; 2], Error> {
-    let mut driver = |number: usize| {
+    let mut driver = |number: usize| -> Result<Driver, Error> {
         let first_token = Token(registration.first_token.0 + number * TOKENS_PER_DRIVER);
         let registration = Registration { first_token, ..registration.clone() };
-        Driver::with_seed(&config.endpoints, config.tls.clone(), registration, rng.next_u64())
+        let mut driver =
+            Driver::with_seed(&config.endpoints, config.tls.clone(), registration, rng.next_u64())?;
+        driver.dispatcher_mut().become_proxy(successor.cloned());
+        Ok(driver)
     };
     Ok([driver(2 * generation)?, driver(2 * generation + 1)?])
 }

@@ -81,6 +81,7 @@
 //!   members.
 //!
 //! Anything less counts as an outage, because a stray node may be using the address of a member that is down.
+//! A [proxy](Dispatcher::become_proxy) applies its own rule instead.
 //!
 //! # Results
 //!
@@ -93,6 +94,7 @@ mod call;
 mod calls;
 mod flow;
 mod locks;
+mod proxy;
 mod requests;
 mod responses;
 mod watching;
@@ -121,7 +123,7 @@ use super::ephemeral_sessions::{EphemeralSessions, SessionKey};
 use super::error::{Error, WriteId};
 use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER};
 pub use super::known_nodes::{LinkId, REPLACEMENT_DELAY};
-pub use super::last_error::LastError;
+pub use super::last_error::{Absence, LastError};
 pub use super::leases::LeaseStatus;
 use super::leases::Leases;
 use super::reply::Reply;
@@ -404,7 +406,9 @@ impl Dispatcher {
         let Some(index) = self.known.by_link(link) else { return };
         let Some(is_news) = self.known.on_connected(link, index, server_hello) else {
             return match server_hello.cluster {
-                Some(cluster) => self.give_up(now, link, LastError::in_other_cluster(cluster)),
+                Some(cluster) => {
+                    self.give_up(now, link, LastError::in_other_cluster(cluster, server_hello.revision))
+                }
                 None => self.on_empty_node(now, index),
             };
         };

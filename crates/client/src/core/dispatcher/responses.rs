@@ -6,10 +6,10 @@ use kvstore_core::wire::client::{RequestBody, RequestError, Response, ResponseBo
 
 use super::call::{Call, Pending};
 use super::calls::Wake;
-use super::{Action, BUSY_FACTOR, Completion, Dispatcher};
+use super::{Action, BUSY_FACTOR, Completion, Dispatcher, LastError};
 use crate::core::attempts::{Attempt, RetryDecision, meaning_of};
 use crate::core::error::{Error, Rejection};
-use crate::core::known_nodes::{NO_CLUSTER, Route, WRONG_NODE};
+use crate::core::known_nodes::{Route, WRONG_NODE};
 use crate::core::watches::StreamId;
 
 impl Dispatcher {
@@ -238,7 +238,7 @@ impl Dispatcher {
                 self.finish(&pending, Err(Rejection::NoCluster.error(&why)));
             }
         }
-        self.give_up(now, link, NO_CLUSTER);
+        self.give_up(now, link, LastError::in_no_cluster());
     }
 
     /// Reconnects to one of the caller's endpoints if the leader is unreachable at its advertised address.

@@ -73,6 +73,8 @@ pub(super) struct KnownNode {
     /// Whether the address is one of the caller's endpoints. Other addresses are added and removed as the
     /// members change.
     pub(super) given: bool,
+    /// Whether the node serves in place of a proxy's endpoints, none of which is a member.
+    replaces_endpoints: bool,
     pub(super) id: Option<NodeId>,
     pub(super) link: LinkState,
     /// Whether the node's latest server hello contained a cluster id. A node that has not joined a cluster
@@ -137,6 +139,8 @@ pub(super) struct KnownNodes {
     conflict: Option<Error>,
     /// Since when another cluster has held the addresses of the client's cluster without interruption.
     displaced_since: Option<Instant>,
+    /// Whether the rules of `Dispatcher::become_proxy` apply.
+    is_proxy: bool,
     next_link: u64,
     next_key: u64,
     /// The number of dials that have failed, to any node.
@@ -204,6 +208,18 @@ impl KnownNodes {
     /// Restricts the client to the cluster that `other` uses, unless it already knows its cluster.
     pub(super) fn use_cluster_of(&mut self, other: &KnownNodes) {
         self.cluster = self.cluster.take().or_else(|| other.cluster.clone());
+    }
+
+    /// Applies the rules for a proxy, and restricts the client to `cluster` if it is given.
+    pub(super) fn become_proxy(&mut self, cluster: Option<(ClusterId, String)>) {
+        if let Some((_, address)) = &cluster {
+            self.add(address, true);
+        }
+        (self.is_proxy, self.cluster) = (true, cluster);
+    }
+
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        self.cluster.as_ref().map(|(id, _)| *id)
     }
 
     pub(super) fn node(&self, index: usize) -> &KnownNode {
@@ -285,6 +301,7 @@ impl KnownNodes {
                 return None;
             }
             (Some(_), None) => return None,
+            (None, None) if self.is_proxy => return None,
             (None, Some(cluster)) => {
                 self.cluster = Some((cluster, address.clone()));
                 let mut arrived = server_hello.members.iter().filter(|member| !member.address.is_empty());
@@ -601,6 +618,10 @@ impl KnownNodes {
             };
             let is_listed = |node: &KnownNode| members.iter().any(|member| is_it(member, node));
             self.nodes.retain(|node| node.given || node.link != LinkState::Down || is_listed(node));
+            // An endpoint that is connected but not listed is another name for a member.
+            let is_member = |node: &KnownNode| is_listed(node) || matches!(node.link, LinkState::Up { .. });
+            let has_endpoint = self.nodes.iter().any(|node| node.given && is_member(node));
+            self.nodes.iter_mut().for_each(|node| node.replaces_endpoints = self.is_proxy && !has_endpoint);
         }
     }
 
@@ -658,7 +679,7 @@ impl KnownNode {
     }
 
     pub(super) fn takes(&self, route: Route) -> bool {
-        self.given || route != Route::Given
+        self.given || self.replaces_endpoints || route != Route::Given
     }
 }
 

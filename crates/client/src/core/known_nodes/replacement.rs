@@ -7,6 +7,7 @@ use kvstore_core::types::ClusterId;
 
 use super::{KnownNode, KnownNodes, LinkState};
 use crate::core::error::Error;
+use crate::core::last_error::Absence;
 
 /// How long another cluster must hold the addresses of the dispatcher's cluster before the dispatcher fails
 /// with [`Error::ClusterReplaced`]. It lets the dispatcher outlast a restart of its cluster next to a stray
@@ -18,12 +19,12 @@ impl KnownNodes {
     /// [`REPLACEMENT_DELAY`], and a dial to every known address has failed after that. Time alone proves
     /// nothing, because an idle client may not have dialled the other members.
     pub(super) fn check_for_replacement(&mut self, now: Instant) {
-        let Some(error) = self.displacement() else {
+        let Some(error) = self.displacement().filter(|_| !self.is_proxy) else {
             self.displaced_since = None;
             return;
         };
         let due = *self.displaced_since.get_or_insert(now) + REPLACEMENT_DELAY;
-        if self.nodes.iter().all(|node| node.failed_dial.is_some_and(|(_, at)| due <= at)) {
+        if self.nodes.iter().all(|node| node.has_failed_dial_since(due)) {
             self.conflict.get_or_insert(error);
         }
     }
@@ -50,6 +51,11 @@ impl KnownNodes {
 impl KnownNode {
     /// Returns the cluster that responded to the latest dial, if it was not the client's cluster.
     fn other_cluster(&self) -> Option<ClusterId> {
-        self.last_error.as_ref()?.other_cluster
+        let Absence::OtherCluster(cluster, _) = self.last_error.as_ref()?.absence? else { return None };
+        Some(cluster)
+    }
+
+    pub(in crate::core) fn has_failed_dial_since(&self, since: Instant) -> bool {
+        self.failed_dial.is_some_and(|(_, at)| since <= at)
     }
 }

@@ -6,13 +6,13 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
-    Code, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LockRequest, MemberListRequest, PutRequest,
-    RangeRequest, Status, StatusRequest,
+    Code, HashRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LockRequest, MemberListRequest,
+    PutRequest, RangeRequest, Status, StatusRequest,
 };
 use kv_gateway::grpc_client::GrpcClient;
 use kvstore_support::local_cluster::Cluster;
 use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
-use testkit::setup::{eventually, program, run, running};
+use testkit::setup::{eventually, kv, program, run, running, stop};
 
 use super::{get, grant, kill, put, revision, start};
 use crate::harness::{Gateway, freeze_leader, kill_leader};
@@ -139,6 +139,17 @@ fn gateway_that_starts_before_its_cluster_reports_no_leader_and_then_serves() ->
     Ok(())
 }
 
+/// Restores the data of a stopped node, and starts the new cluster at its address.
+fn restore(cluster: &mut Cluster, node: usize) -> Result<()> {
+    let survivor = cluster.directory().join("survivor");
+    fs::rename(cluster.data(node), &survivor)?;
+    let mut restore = Command::new(program());
+    restore.arg("restore").arg(survivor).args(cluster.command(node).get_args());
+    let restored = run(restore, b"")?;
+    ensure!(restored.status == 0, "{restored:?}");
+    cluster.start(node)
+}
+
 #[test]
 fn restore_ends_the_streams_and_changes_the_cluster_id() -> Result<()> {
     let (mut cluster, _gateway, mut client) = start(1)?;
@@ -153,13 +164,7 @@ fn restore_ends_the_streams_and_changes_the_cluster_id() -> Result<()> {
     eventually("a waiter", || client.call(&queue).ok().filter(|range| range.count == 2))?;
 
     kill(&mut cluster, 0)?;
-    let survivor = cluster.directory().join("survivor");
-    fs::rename(cluster.data(0), &survivor)?;
-    let mut restore = Command::new(program());
-    restore.arg("restore").arg(survivor).args(cluster.command(0).get_args());
-    let restored = run(restore, b"")?;
-    ensure!(restored.status == 0, "{restored:?}");
-    cluster.start(0)?;
+    restore(&mut cluster, 0)?;
 
     let ended = client.receive(&mut renewals).unwrap_err();
     assert!(ended.code == Code::UNAVAILABLE && ended.message.contains("replaced"), "{ended}");
@@ -170,5 +175,54 @@ fn restore_ends_the_streams_and_changes_the_cluster_id() -> Result<()> {
     // #16028: a cache must not mistake the restored history for the one that it has followed.
     assert!(new.cluster_id != old.cluster_id && new.revision > old.revision, "{old:?} {new:?}");
     assert_eq!(client.call(&RangeRequest { revision: old.revision, ..get("k") }), Err(Status::COMPACTED));
+    Ok(())
+}
+
+#[test]
+fn one_restored_node_is_served_once_the_old_majority_is_known_to_be_gone() -> Result<()> {
+    let (mut cluster, mut gateway, mut client) = start(3)?;
+    let old = client.call(&put("k", "v"))?.header.unwrap();
+    stop(&cluster, 1)?;
+    stop(&cluster, 2)?;
+    kill(&mut cluster, 0)?;
+    restore(&mut cluster, 0)?;
+    gateway.wait_for_log("the old one may still be running")?;
+
+    // One of the other machines stays unresponsive, and one comes back with an empty node.
+    kill(&mut cluster, 1)?;
+    fs::remove_dir_all(cluster.data(1))?;
+    cluster.start(1)?;
+    gateway.wait_for_log("the cluster was replaced")?;
+    let started_later = Gateway::start_for(&[cluster.endpoint(1), cluster.endpoint(0)])?;
+    for mut client in [client, started_later.client()?] {
+        assert_eq!(client.call(&get("k"))?.kvs[0].value, "v");
+        assert_ne!(client.call(&put("new", ""))?.header.unwrap().cluster_id, old.cluster_id);
+    }
+    Ok(())
+}
+
+#[test]
+fn empty_cluster_at_the_same_address_is_rejected() -> Result<()> {
+    let (mut cluster, mut gateway, mut client) = start(1)?;
+    client.call(&put("k", "v"))?;
+    kill(&mut cluster, 0)?;
+    fs::remove_dir_all(cluster.data(0))?;
+    cluster.start(0)?;
+    gateway.wait_for_log("is not known to be restored from this one").map(drop)
+}
+
+#[test]
+fn gateway_outlives_the_only_node_in_its_endpoints() -> Result<()> {
+    let (mut cluster, leader) = running(3)?;
+    let removed = (leader + 1) % 3;
+    let gateway = Gateway::start_for(&[cluster.endpoint(removed)])?;
+    let mut client = gateway.client()?;
+    client.call(&put("k", "v"))?;
+    let removal = kv(&cluster, leader, &format!("member remove {}", removed + 1))?;
+    ensure!(removal.status == 0, "{removal:?}");
+    cluster.wait_for_exit(removed)?;
+    client.call(&put("k", "w"))?;
+    // Like a serializable read during an outage, a hash normally comes only from one of the endpoints.
+    assert_ne!(client.call(&HashRequest {})?.header.unwrap().member_id, removed as u64 + 1);
     Ok(())
 }

@@ -1,0 +1,41 @@
+//! What a proxy, such as the gateway, needs in order to outlive the nodes and even the cluster that it started with.
+
+use std::collections::BTreeMap;
+
+use kvstore_core::time::Instant;
+use kvstore_core::types::ClusterId;
+use kvstore_core::wire::hello::MemberAddress;
+
+use super::{Absence, Dispatcher};
+
+impl Dispatcher {
+    /// Changes three rules of a dispatcher that has not connected yet:
+    ///
+    /// - It never fails with [`ClusterReplaced`](crate::Error::ClusterReplaced). Its owner judges the
+    ///   [`absences`](Self::absences) instead.
+    /// - It does not use nodes without data, even for a status.
+    /// - Once no endpoint is a member, the members serve the requests that otherwise go only to the endpoints.
+    ///
+    /// If `cluster` is given, with the address of one of its nodes, the dispatcher uses only that cluster.
+    pub fn become_proxy(&mut self, cluster: Option<(ClusterId, String)>) {
+        self.known.become_proxy(cluster);
+    }
+
+    /// Returns the cluster that the dispatcher uses, once it has reached one.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.known.cluster()
+    }
+
+    /// Updates the known addresses from a list of all members.
+    pub fn learn_members(&mut self, members: &[MemberAddress]) {
+        self.known.learn(members);
+    }
+
+    /// Returns the addresses at which a dial has shown, at `since` or later, that no node of the cluster runs there.
+    #[must_use]
+    pub fn absences(&self, since: Instant) -> BTreeMap<&str, Absence> {
+        let nodes = self.known.nodes().iter().filter(|node| node.has_failed_dial_since(since));
+        nodes.filter_map(|node| Some((node.address.as_str(), node.last_error.as_ref()?.absence?))).collect()
+    }
+}

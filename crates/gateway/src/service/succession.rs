@@ -1,0 +1,143 @@
+//! Decides whether the gateway may leave its cluster for another one, such as `kvstore restore` creates.
+//!
+//! Two mistakes must be avoided. If the old cluster is only cut off, it still serves other gateways, and each lock
+//! could get two holders. If the new cluster is empty or unrelated, callers would act on data that is not theirs. So
+//! the gateway needs evidence against both, and otherwise logs what the operator can do.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvstore_client::Revision;
+use kvstore_client::nonblocking::{Absence, Instant};
+use kvstore_client::unstable::dispatcher::{Dispatcher, REPLACEMENT_DELAY};
+use kvstore_core::types::ClusterId;
+use thiserror::Error;
+
+/// The time between two log lines about an [`Obstacle`].
+const ADVICE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A cluster that replaces the gateway's, and the address of one of its nodes.
+pub(super) type Successor = (ClusterId, String);
+
+/// The reason why the gateway does not serve another cluster that responds.
+#[derive(Debug, Error, PartialEq, Eq)]
+enum Obstacle {
+    #[error(
+        "the cluster at {0} is not known to be restored from this one. Restore a backup there, or restart this \
+         gateway and its clients to use that cluster as it is"
+    )]
+    Unrelated(String),
+    #[error(
+        "the cluster at {0} is not past revision {1}, which clients have seen. Restore again with a higher \
+         --revision, or restart this gateway and its clients"
+    )]
+    Behind(String, Revision),
+    #[error(
+        "{0} and {1} were restored separately, and are different clusters. Keep one, and add the other nodes to it \
+         with empty data directories"
+    )]
+    Ambiguous(String, String),
+    #[error(
+        "{0} has a restored cluster, but the old one may still be running at {1}. Start those machines without \
+         their old data, or make sure that they stay off and restart this gateway"
+    )]
+    OldMajority(String, String),
+}
+
+/// What the gateway has observed since its cluster was last available.
+#[derive(Default)]
+pub(super) struct Succession {
+    /// The time of the previous check. Only later dials count, so a pause of this process leaves no stale evidence.
+    checked_at: Instant,
+    /// The cluster that every check has accepted since the given time.
+    candidate: Option<(ClusterId, Instant)>,
+    next_advice: Instant,
+}
+
+impl Succession {
+    /// Returns the cluster to serve, once every check has accepted it for [`REPLACEMENT_DELAY`]. Call this after each
+    /// failed probe, with the addresses of the old cluster's `voters` and the highest revision `seen` from it.
+    pub(super) fn check(
+        &mut self,
+        now: Instant,
+        dispatcher: &Dispatcher,
+        voters: &[String],
+        seen: Revision,
+    ) -> Option<Successor> {
+        let absences = dispatcher.absences(std::mem::replace(&mut self.checked_at, now));
+        let previous = self.candidate.take();
+        match judge(dispatcher.cluster()?, seen, voters, &absences)? {
+            Ok((cluster, address)) => {
+                let since = previous.filter(|(id, _)| *id == cluster).map_or(now, |(_, since)| since);
+                self.candidate = Some((cluster, since));
+                return (now.since(since) >= REPLACEMENT_DELAY).then_some((cluster, address));
+            }
+            Err(obstacle) if self.next_advice <= now => {
+                log::warn!("not switching clusters: {obstacle}");
+                self.next_advice = now + ADVICE_INTERVAL;
+            }
+            Err(_) => {}
+        }
+        None
+    }
+}
+
+/// Returns the cluster that may replace `old`, or why none may. Returns `None` if no other cluster responds.
+fn judge(
+    old: ClusterId,
+    seen: Revision,
+    voters: &[String],
+    absences: &BTreeMap<&str, Absence>,
+) -> Option<Result<Successor, Obstacle>> {
+    let mut others = absences.iter().filter_map(|(address, absence)| match *absence {
+        Absence::OtherCluster(id, revision) => {
+            Some((id.may_be_restored_from(old), revision, id, (*address).to_owned()))
+        }
+        Absence::Vacant => None,
+    });
+    // A node that is still joining the restored cluster reports a low revision, so judge the best node.
+    let (is_restored, revision, cluster, address) = others.clone().max()?;
+    let may_run: Vec<_> =
+        voters.iter().map(String::as_str).filter(|voter| !absences.contains_key(voter)).collect();
+    Some(if !is_restored {
+        Err(Obstacle::Unrelated(address))
+    } else if revision <= seen {
+        Err(Obstacle::Behind(address, seen))
+    } else if let Some((.., rival)) = others.find(|(is_restored, _, id, _)| *is_restored && *id != cluster) {
+        Err(Obstacle::Ambiguous(address, rival))
+    } else if 2 * may_run.len() > voters.len() {
+        Err(Obstacle::OldMajority(address, may_run.join(", ")))
+    } else {
+        Ok((cluster, address))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Absence::Vacant;
+    use super::*;
+
+    #[test]
+    fn only_one_restored_cluster_that_is_ahead_replaces_a_cluster_without_a_majority() {
+        let (old, seen, voters) = (ClusterId(7), Revision(50), ["a", "b", "c"].map(str::to_owned));
+        let (new, rival) = (old.restored(2 << 64), old.restored(1 << 64));
+        let (imported, unrelated) = (ClusterId(0).restored(u128::MAX), ClusterId(8));
+        let at = |cluster, revision| Absence::OtherCluster(cluster, Revision(revision));
+        let verdict = |found: &[(&str, Absence)]| judge(old, seen, &voters, &found.iter().copied().collect());
+        let a = || "a".to_owned();
+        let cases = [
+            ([("a", at(new, 51)), ("b", Vacant)], Ok((new, a()))),
+            ([("a", at(new, 51)), ("b", at(new, 1))], Ok((new, a()))),
+            ([("a", at(new, 51)), ("b", at(unrelated, 99))], Ok((new, a()))),
+            ([("a", at(imported, 51)), ("b", Vacant)], Ok((imported, a()))),
+            ([("a", at(unrelated, 51)), ("b", Vacant)], Err(Obstacle::Unrelated(a()))),
+            ([("a", at(new, 50)), ("b", Vacant)], Err(Obstacle::Behind(a(), seen))),
+            ([("a", at(new, 51)), ("b", at(rival, 51))], Err(Obstacle::Ambiguous(a(), "b".into()))),
+            ([("a", at(new, 51)), ("learner", Vacant)], Err(Obstacle::OldMajority(a(), "b, c".into()))),
+        ];
+        for (found, expected) in cases {
+            assert_eq!(verdict(&found), Some(expected), "{found:?}");
+        }
+        assert_eq!(verdict(&[("a", Vacant), ("b", Vacant), ("c", Vacant)]), None);
+    }
+}
