@@ -218,7 +218,7 @@ fn gateway_outlives_the_only_node_in_its_endpoints() -> Result<()> {
     let gateway = Gateway::start_for(&[cluster.endpoint(removed)])?;
     let mut client = gateway.client()?;
     client.call(&put("k", "v"))?;
-    let removal = kv(&cluster, leader, &format!("member remove {}", removed + 1))?;
+    let removal = kv(&cluster, leader, &format!("member remove {} --force", removed + 1))?;
     ensure!(removal.status == 0, "{removal:?}");
     cluster.wait_for_exit(removed)?;
     client.call(&put("k", "w"))?;
