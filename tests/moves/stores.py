@@ -269,7 +269,8 @@ class Move:
             etcd.add_users(private)
             shell(Etcd.KILL)
         etcd.start(etcd.urls)
-        _, restored_pairs, restored_ttls = etcd.contents(etcd.urls[0], revision)
+        # A snapshot adds one empty revision.
+        _, restored_pairs, restored_ttls = etcd.contents(etcd.urls[0], int(revision) + 1)
         assert restored_pairs == pairs, f"etcd's keys differ from kvstore's at revision {revision}"
         # Clients may already have been granted more leases.
         assert restored_ttls.items() >= ttls.items(), f"etcd has the leases {restored_ttls}, but kvstore had {ttls}"

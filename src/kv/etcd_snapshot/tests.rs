@@ -14,6 +14,7 @@ use crate::kv::{StateBuilder, StateMachine};
 type Entry = (Vec<u8>, Vec<u8>);
 
 const PAGE: usize = 4096;
+const REVISION: Revision = Revision(1 << 50);
 
 fn put(revision: u64, key: &[u8], value: &[u8], lease: i64) -> Entry {
     let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
@@ -64,7 +65,11 @@ fn with_meta(file: &[u8], page: usize, offset: usize, bytes: &[u8]) -> Vec<u8> {
 
 /// Returns a state whose `key` bucket has two levels of branches if there are more than 102 keys.
 fn state(keys: u64) -> StateMachine {
-    let mut builder = StateBuilder::new(Revision(1 << 50));
+    state_at(REVISION, keys)
+}
+
+fn state_at(revision: Revision, keys: u64) -> StateMachine {
+    let mut builder = StateBuilder::new(revision);
     for id in [-1, 1, i64::MAX] {
         builder.add_lease(LeaseId(id), 3000).unwrap();
     }
@@ -90,10 +95,13 @@ fn write(state: StateMachine) -> Vec<u8> {
 }
 
 #[test]
-fn written_state_is_read_back_unchanged() {
+fn written_state_is_read_back_at_the_next_revision() {
     for keys in [0, 1, 2, 102, 103, 300] {
         let read = read(&write(state(keys))).unwrap();
-        assert_eq!((read.state.digest(), read.warnings), (state(keys).digest(), Vec::new()));
+        assert_eq!(
+            (read.state.digest(), read.warnings),
+            (state_at(REVISION.next(), keys).digest(), Vec::new())
+        );
     }
 }
 
@@ -116,7 +124,7 @@ fn truncated_snapshot_is_rejected_but_a_database_without_a_checksum_is_read() {
     }
     for unused_pages in [0, 5] {
         let read = read(&[&file[..end], &vec![0; unused_pages * PAGE]].concat()).unwrap();
-        assert_eq!(read.state.digest(), state(3).digest());
+        assert_eq!(read.state.digest(), state_at(REVISION.next(), 3).digest());
         assert!(read.warnings[0].contains("no checksum"), "{:?}", read.warnings);
     }
     for offset in [0, 3 * PAGE + 500, end - 1, end + 31] {

@@ -20,7 +20,7 @@ const EMPTY_BUCKETS: [&[u8]; 7] =
 /// Encodes a clone of the state machine, one slice at a time. It reads the values from the clone, and adds only an
 /// index of 16 bytes per key and 40 bytes per page.
 ///
-/// The snapshot looks like that of an etcd that has just been compacted to the state's revision.
+/// The snapshot looks like that of an etcd that has just been compacted to the revision after the state's.
 pub struct EtcdSnapshotWriter {
     database: BoltWriter,
     /// The part of a page that has not been returned yet.
@@ -111,9 +111,13 @@ fn lease_bucket(leases: Leases) -> Bucket {
     })
 }
 
-/// Returns a bucket that records a compaction at `revision`. etcd continues from there even if no key has that
-/// revision, as after a delete.
-fn meta_bucket(revision: Revision) -> Bucket {
+/// Returns a bucket that records a compaction at the revision after `last`. etcd continues from there, although no key
+/// has that revision.
+///
+/// etcd accepts a watch that starts at its compacted revision, and the snapshot lacks the deletes of `last`. With the
+/// extra, empty revision, a watch that has seen `last` resumes, and every earlier one fails as compacted.
+fn meta_bucket(last: Revision) -> Bucket {
+    let revision = last.next().min(Revision(i64::MAX.cast_unsigned()));
     Bucket::of(vec![
         (FINISHED_COMPACTION.to_vec(), revision_key(revision, 0)),
         (SCHEDULED_COMPACTION.to_vec(), revision_key(revision, 0)),

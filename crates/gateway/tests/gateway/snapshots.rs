@@ -73,6 +73,20 @@ pub(crate) fn revision(header: Option<ResponseHeader>) -> i64 {
     header.expect("every response has a header").revision
 }
 
+/// Watches all keys from `start_revision`, and returns the first response that has events or ends the watch.
+pub(crate) fn resume_watch(client: &mut GrpcClient, start_revision: i64) -> Result<WatchResponse> {
+    let create =
+        WatchCreateRequest { key: "\0".into(), range_end: "\0".into(), start_revision, ..Default::default() };
+    let mut stream = client.open()?;
+    client.send(&mut stream, &WatchRequest { create_request: Some(create), ..Default::default() })?;
+    loop {
+        let response = client.receive(&mut stream)?.context("the stream has ended")?;
+        if response.canceled || !response.events.is_empty() {
+            return Ok(response);
+        }
+    }
+}
+
 /// All pairs, and the id and TTL of all leases.
 #[derive(PartialEq)]
 pub(crate) struct Contents {
@@ -144,12 +158,15 @@ fn pairs_and_leases_are_equal_after_a_move_from_etcd_and_back() -> Result<()> {
     assert!(changed.pairs.iter().filter(|pair| pair.key != "l").eq(&original.pairs));
     save(&gateway.url(), &from_kvstore)?;
     let summary = inspect(&from_kvstore, b"")?.json();
-    assert_eq!((&summary["revision"], &summary["keys"]), (&last_revision.into(), &(keys + 3).into()));
+    assert_eq!((&summary["revision"], &summary["keys"]), (&(last_revision + 1).into(), &(keys + 3).into()));
 
     let etcd = restore_etcd(&from_kvstore)?;
     let mut client = etcd.client()?;
     assert!(Contents::read(&mut client)? == changed);
-    assert_eq!(revision(client.call(&put("next", "", 0))?.header), last_revision + 1);
+    assert_eq!(revision(client.call(&put("next", "", 0))?.header), last_revision + 2);
+    // The snapshot lacks the last delete, so only a watch that has seen it may resume.
+    assert_eq!(resume_watch(&mut client, last_revision)?.compact_revision, last_revision + 1);
+    assert_eq!(resume_watch(&mut client, last_revision + 1)?.events.len(), 1);
     // etcd can also take the trees apart, and it knows which keys each lease has.
     client.call(&delete("key/", "key0"))?;
     let revision = revision(client.call(&LeaseRevokeRequest { id: i64::MIN })?.header);
@@ -165,7 +182,7 @@ fn empty_store_moves_to_etcd_and_its_data_directory_moves_back_with_warnings() -
     let file = cluster.directory().join("empty.db");
     save(&Gateway::start(&cluster)?.url(), &file)?;
     let etcd = restore_etcd(&file)?;
-    assert_eq!(revision(etcd.client()?.call(&put("key", "value", 0))?.header), 2);
+    assert_eq!(revision(etcd.client()?.call(&put("key", "value", 0))?.header), 3);
     for words in ["user add root:secret", "user grant-role root root", "auth enable"] {
         run("etcdctl", &format!("--endpoints {} {words}", etcd.url(0)))?;
     }

@@ -29,8 +29,9 @@ pub fn etcd_snapshot(data: &[u8]) {
     if let Ok(EtcdSnapshot { state, .. }) = EtcdSnapshot::read(Cursor::new(file)) {
         let again =
             EtcdSnapshot::read(Cursor::new(write(state.clone()))).expect("a written snapshot is valid");
-        let summary = |state: &StateMachine| (state.revision(), state.data_bytes(), state.leases().len());
+        let summary = |state: &StateMachine| (state.data_bytes(), state.leases().len());
         assert_eq!(summary(&again.state), summary(&state));
+        assert_eq!(again.state.revision().0, state.revision().next().0.min(i64::MAX.cast_unsigned()));
     }
 }
 
