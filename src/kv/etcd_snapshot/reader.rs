@@ -108,7 +108,8 @@ fn verify_checksum(database: &mut BoltReader<impl Read + Seek>, file_bytes: u64)
 
 /// Replays the `key` bucket. Returns where the remaining keys are, and the revision of the last change.
 ///
-/// An unfinished compaction does not affect the result, because etcd removes the oldest changes first.
+/// An unfinished compaction does not affect the result, because etcd removes the oldest changes first. An empty
+/// record only raises the revision: `etcdutl snapshot restore --bump-revision` writes one, and no compaction removes it.
 fn locate_pairs(
     database: &mut BoltReader<impl Read + Seek>,
     bucket: Option<Entry>,
@@ -122,7 +123,7 @@ fn locate_pairs(
             locations.remove(&record.key[..]);
         } else if record.mod_revision == revision.0 {
             locations.insert(record.key.to_vec(), (entry.offset, entry.value.len()));
-        } else {
+        } else if !entry.value.is_empty() {
             return Err(entry.damaged("a put is stored under another revision than its own"));
         }
         Ok(())

@@ -26,7 +26,7 @@ use crate::certificates::{Files, words};
 use crate::clients::Process;
 use crate::differential::generator::{Generator, is_temporary};
 use crate::harness::{Etcd, GATEWAY, Gateway, endpoints, kill_leader};
-use crate::snapshots::{Contents, delete, put, revision};
+use crate::snapshots::{Contents, delete, put, restore_kvstore, resume_watch, revision, run, save};
 
 /// Debian's etcd, which is older than the one in `PATH`.
 const OLD_ETCD: &str = "/usr/bin/etcd";
@@ -151,6 +151,8 @@ fn move_random_workload(program: &str, seed: u64) -> Result<()> {
         let [theirs, ours] = [&mut client, &mut mirror].map(|client| client.call(&all_keys(revision)));
         ensure!(theirs?.kvs == ours?.kvs, "the stores differ at revision {revision}");
     }
+    // The copy lacks the deletes of its own revision.
+    assert!(resume_watch(&mut mirror, oldest)?.canceled);
     assert_eq!(mirror.call(&all_keys(oldest - 1)), Err(Status::COMPACTED));
     assert_eq!(mirror.call(&put("a", "", 0)).unwrap_err().code, Code::FAILED_PRECONDITION);
 
@@ -177,6 +179,31 @@ fn older_etcd_moves_in_the_same_way() -> Result<()> {
         skip_for_missing(OLD_ETCD);
     }
     move_random_workload(OLD_ETCD, 2)
+}
+
+#[test]
+fn etcd_that_was_restored_with_a_bumped_revision_can_be_followed_and_restored() -> Result<()> {
+    require_etcd();
+    let (original, cluster) = (Etcd::start(1)?, bootstrapped(1)?);
+    let file = cluster.directory().join("etcd.db");
+    let data = file.with_extension("etcd").display().to_string();
+    original.client()?.call(&put("before", "", 0))?;
+    save(&original.url(0), &file)?;
+    let bump = "--bump-revision 1000 --mark-compacted";
+    run("etcdutl", &format!("snapshot restore {} --data-dir {data} {bump}", file.display()))?;
+    let etcd = Etcd::start_with(1, &["--data-dir", &data], None)?;
+
+    let _follower = follow(&etcd, &cluster, &[])?;
+    assert_eq!(revision(etcd.client()?.call(&put("after", "", 0))?.header), 1003);
+    let ours = cluster.client()?;
+    eventually("the follower", || ours.get("after").ok()?.value)?;
+    save(&etcd.url(0), &file)?;
+    for cluster in [&cluster, &restore_kvstore(&file, &[])?.0] {
+        assert!(
+            Contents::read(&mut Gateway::start(cluster)?.client()?)? == Contents::read(&mut etcd.client()?)?
+        );
+    }
+    Ok(())
 }
 
 /// Threads that put new keys through etcd's public addresses, whichever store serves them.

@@ -24,7 +24,7 @@ use crate::harness::{Etcd, Gateway, kill_leader};
 const DEFAULT_KEYS: usize = 4000;
 
 /// Runs a program with the space-separated arguments in `words`, and requires it to succeed.
-fn run(program: &str, words: &str) -> Result<ProcessOutput> {
+pub(crate) fn run(program: &str, words: &str) -> Result<ProcessOutput> {
     let mut command = Command::new(program);
     command.args(words.split(' '));
     let output = setup::run(command, b"")?;
@@ -32,7 +32,7 @@ fn run(program: &str, words: &str) -> Result<ProcessOutput> {
     Ok(output)
 }
 
-fn save(url: &str, file: &Path) -> Result<()> {
+pub(crate) fn save(url: &str, file: &Path) -> Result<()> {
     run("etcdctl", &format!("--endpoints {url} snapshot save {}", file.display())).map(drop)
 }
 
@@ -43,7 +43,7 @@ fn inspect(file: &Path, stdin: &[u8]) -> Result<ProcessOutput> {
 }
 
 /// Restores a single node from `file`, and starts it. Also returns the report of the restore.
-fn restore_kvstore(file: &Path, options: &[&str]) -> Result<(Cluster, String)> {
+pub(crate) fn restore_kvstore(file: &Path, options: &[&str]) -> Result<(Cluster, String)> {
     let mut cluster = setup::prepared(1)?;
     let mut command = Command::new(setup::program());
     command.arg("restore").arg(file).args(options).args(cluster.command(0).get_args());
