@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, Error, KeyRange, KeyValue, LeaseId, Range, Revision, StoreError};
@@ -232,23 +232,27 @@ impl Follower {
 
     /// Writes `step` to the cluster's log.
     pub(super) fn send(&mut self, step: FollowStep) -> Result<()> {
-        match self.cluster.write(Operation::Follow { owner: *self.owners.end(), step }) {
-            Ok(reply) => self.revision = reply.revision,
-            Err(error @ Error::Store(StoreError::QuotaExceeded { .. })) => {
-                bail!(
-                    "{}. Raise --max-data-bytes on the nodes and run `move follow` again, or delete keys in \
-                     etcd and add `--copy-again --history 0`",
-                    with_hint(&error)
-                )
-            }
-            Err(error @ Error::Store(StoreError::OutOfStep)) => {
-                return Err(error).context(TAKEN_OVER);
-            }
-            // The client's text would suggest a retry under the write's id.
-            Err(Error::Unknown { .. }) => return Err(Error::TimedOut).context("cannot write to kvstore"),
-            Err(error) => return Err(error).context("cannot write to kvstore"),
-        }
+        self.write(step).map_err(explain_write)
+    }
+
+    /// Like [`send`](Self::send), but returns the client's error.
+    fn write(&mut self, step: FollowStep) -> Result<(), Error> {
+        self.revision = self.cluster.write(Operation::Follow { owner: *self.owners.end(), step })?.revision;
         Ok(())
+    }
+}
+
+fn explain_write(error: Error) -> anyhow::Error {
+    match error {
+        Error::Store(StoreError::QuotaExceeded { .. }) => anyhow!(
+            "{}. Raise --max-data-bytes on the nodes and run `move follow` again, or delete keys in etcd and add \
+             `--copy-again --history 0`",
+            with_hint(&error)
+        ),
+        Error::Store(StoreError::OutOfStep) => anyhow!(error).context(TAKEN_OVER),
+        // The client's text would suggest a retry under the write's id.
+        Error::Unknown { .. } => anyhow!(Error::TimedOut).context("cannot write to kvstore"),
+        _ => anyhow!(error).context("cannot write to kvstore"),
     }
 }
 
@@ -390,13 +394,13 @@ impl Follower {
         }
         let has_changes = self.pending.len() > kept;
         while let Some((count, is_partial)) = next_batch(&self.pending, self.is_partial, self.is_fragment) {
-            let changes = self.pending.drain(..count).collect();
-            self.apply(changes, is_partial)?;
+            let changes: Vec<_> = self.pending.drain(..count).collect();
+            self.apply(&changes, is_partial)?;
             self.is_partial = is_partial;
         }
         if Instant::now() >= self.report_due {
             self.read_revisions()?;
-            self.apply(Vec::new(), false)?;
+            self.apply(&[], false)?;
             self.report_due = Instant::now() + REPORT_PERIOD;
         }
         Ok(has_changes)
@@ -421,9 +425,20 @@ impl Follower {
         Ok(bytes)
     }
 
-    fn apply(&mut self, changes: Vec<KeyValue>, is_partial: bool) -> Result<()> {
+    /// Applies `changes` in one step, or in several if the quota rejects that. The quota counts every put of a step,
+    /// even one that a later revision of the step replaces or deletes.
+    fn apply(&mut self, changes: &[KeyValue], is_partial: bool) -> Result<()> {
         let (after, newest, oldest) = (self.revision, self.newest, self.oldest);
-        self.send(FollowStep::Apply { after, changes, is_partial, newest, oldest })
+        let last = changes.last().map_or(after, |last| last.mod_revision);
+        match self.write(FollowStep::Apply { after, changes: changes.to_vec(), is_partial, newest, oldest }) {
+            Err(Error::Store(StoreError::QuotaExceeded { .. })) if last > after.next() => {
+                let half =
+                    changes.partition_point(|change| change.mod_revision.0 <= after.0.midpoint(last.0));
+                self.apply(&changes[..half], false)?;
+                self.apply(&changes[half..], is_partial)
+            }
+            result => result.map_err(explain_write),
+        }
     }
 
     /// Gives the cluster etcd's leases, and returns them. A revoked lease stays until its keys have been deleted.

@@ -206,6 +206,23 @@ fn etcd_that_was_restored_with_a_bumped_revision_can_be_followed_and_restored() 
     Ok(())
 }
 
+#[test]
+fn changes_that_do_not_grow_the_data_are_followed_near_the_quota() -> Result<()> {
+    require_etcd();
+    let etcd = Etcd::start(1)?;
+    let cluster = bootstrapped_with(1, &[&CALM[..], &["--max-data-bytes", "1048576"]].concat())?;
+    let mut client = etcd.client()?;
+    client.call(&put("large", vec![0; 900_000], 0))?;
+    for round in 0..10 {
+        client.call(&put("updated", vec![round; 50_000], 0))?;
+        client.call(&put(format!("temporary/{round}"), vec![round; 50_000], 0))?;
+        client.call(&delete("t", "u"))?;
+    }
+    follow(&etcd, &cluster, &[])?;
+    assert_eq!(cluster.client()?.get("updated")?.value, Some(vec![9; 50_000].into()));
+    Ok(())
+}
+
 /// Threads that put new keys through etcd's public addresses, whichever store serves them.
 struct Writers {
     shared: Arc<Written>,
