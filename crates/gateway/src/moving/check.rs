@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
+use clap::Args;
 use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, KeyRange, RangeEnd};
 use kvstore_core::types::mebibytes;
 use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, FollowStage, quota};
 use kvstore_support::terminal::{chain_with_hint, ignore_broken_pipe, stdout, write_table};
 
+use super::addresses::{Addresses, check_observable};
 use super::follower::check_destination;
 use super::source::{Pages, Source, check_size, quoted};
 use super::switch::check_alarms;
@@ -18,14 +20,25 @@ use crate::api::{AuthUserListRequest, StatusRequest};
 use crate::grpc_client::{Callable, TlsFiles};
 use crate::service::convert::key_range;
 
+/// The options of `move check`, which `move switch` also has.
+#[derive(Debug, Args)]
+pub struct CheckFlags {
+    /// Client or peer addresses of etcd that need no standby gateway, and no evidence that etcd has stopped. If a member
+    /// keeps running there, a lock can have two holders
+    #[arg(long, value_name = "HOST:PORT[,...]", value_delimiter = ',')]
+    pub(super) unchecked: Vec<String>,
+}
+
 /// Prints a table and the draft of an access file. Fails if any row is an obstacle.
-pub(super) fn run(Stores { cluster, mut source }: Stores) -> Result<()> {
+pub(super) fn run(Stores { cluster, mut source }: Stores, flags: &CheckFlags) -> Result<()> {
     let following = cluster.following().context("cannot reach kvstore")?.value;
     source.id = following.as_ref().map(|following| following.source);
     let version = source.call(&StatusRequest {})?.version;
     let has_users = source.has_authentication()?;
     let [sizes, quota] = check_keys(&cluster, &mut source)?;
     let leases = source.leases()?.len() as u64;
+    let members = source.members()?;
+    let Addresses { public, .. } = Addresses::of(&members);
     let destination = match following {
         Some(following) if following.stage <= FollowStage::Following => {
             Ok("already follows this etcd".to_owned())
@@ -39,7 +52,7 @@ pub(super) fn run(Stores { cluster, mut source }: Stores) -> Result<()> {
             "etcd",
             check_alarms(&cluster, &mut source).map(|()| format!("version {version}, no CORRUPT alarm")),
         ),
-        ("addresses", source.addresses().map(|addresses| addresses.join(", ")).map_err(Into::into)),
+        ("addresses", check_observable(&members, &[], &flags.unchecked).map(|()| public.join(", "))),
         ("kvstore", destination),
         ("sizes", sizes),
         ("quota", quota),

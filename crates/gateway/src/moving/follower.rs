@@ -15,6 +15,7 @@ use kvstore_core::wire::client::{
 };
 use kvstore_support::terminal::{chain_with_hint, print_error, with_hint};
 
+use super::addresses::Addresses;
 use super::source::{Pages, Source, check_size, pair_of, quoted};
 use super::{ProgressBar, Stores, say};
 use crate::api::{Code, Status, WatchResponse};
@@ -195,20 +196,21 @@ impl Follower {
         }
     }
 
-    /// Becomes the owner, unless the stage is after `unless_after`. Returns etcd's public addresses, which are those
-    /// that it advertises and that are not `private`.
+    /// Becomes the owner, unless the stage is after `unless_after`. Returns the addresses that etcd advertises,
+    /// except the `private` ones.
     pub(super) fn claim(
         &mut self,
         following: Option<&Following>,
         unless_after: FollowStage,
         private: &[String],
-    ) -> Result<Vec<String>> {
+    ) -> Result<Addresses> {
         // During a switch, etcd may be stopped or may advertise other addresses.
         let is_switching = following.is_some_and(|following| following.stage > FollowStage::Following);
-        let mut addresses = if is_switching { Vec::new() } else { self.source.addresses()? };
-        addresses.retain(|address| !private.contains(address));
-        match following {
-            Some(following) if addresses.is_empty() => addresses.clone_from(&following.addresses),
+        let members = if is_switching { Vec::new() } else { self.source.members()? };
+        let mut addresses = Addresses::of(&members).without(private);
+        match following.map(|following| Addresses::from_stored(&following.addresses)) {
+            Some(stored) if is_switching => addresses = stored,
+            Some(stored) if addresses.public.is_empty() => addresses.public = stored.public,
             Some(_) => {}
             None => {
                 check_destination(&self.cluster, &self.source)?;
@@ -216,15 +218,16 @@ impl Follower {
                 Pages::new(Revision(0)).next(&mut self.source)?;
             }
         }
+        let stored = addresses.to_stored();
         ensure!(
-            (1..=MAX_SOURCE_ADDRESSES).contains(&addresses.len()),
-            "etcd advertises {} client addresses, but a move needs 1 to {MAX_SOURCE_ADDRESSES}",
-            addresses.len()
+            !addresses.public.is_empty() && stored.len() <= MAX_SOURCE_ADDRESSES,
+            "etcd advertises {} addresses, but a move needs one for clients, and at most {MAX_SOURCE_ADDRESSES} in all",
+            stored.len()
         );
         self.owners = *self.owners.start()..=self.owners.end() + 1;
         let source = self.source.id.context("etcd has not reported its cluster id")?;
-        self.send(FollowStep::Claim { source, addresses: addresses.clone(), unless_after })?;
-        self.source.reset(&addresses);
+        self.send(FollowStep::Claim { source, addresses: stored, unless_after })?;
+        self.source.reset(&addresses.public);
         (self.source.timeout, self.is_partial) = (READ_TIMEOUT, false);
         self.known_leases.clear();
         Ok(addresses)

@@ -3,6 +3,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `source` | calls to etcd, with logins and retries |
+//! | `addresses` | etcd's addresses, and the evidence that it has stopped |
 //! | `check` | the obstacles to a move, and a draft of the access file |
 //! | `follower` | copying etcd, and applying its changes and leases |
 //! | `switch` | fencing etcd, and putting the cluster in charge |
@@ -10,6 +11,7 @@
 //!
 //! The commands keep no state. The cluster's log has it, as a [`FollowStage`], so each can be killed and run again.
 
+mod addresses;
 mod check;
 mod follower;
 mod source;
@@ -42,7 +44,14 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Subcommand)]
 pub enum Move {
     /// Prints what would stop the move, and a draft of the access file. It changes nothing
-    Check(StoreFlags),
+    Check {
+        /// The two stores.
+        #[command(flatten)]
+        stores: StoreFlags,
+        /// The options of this step.
+        #[command(flatten)]
+        options: check::CheckFlags,
+    },
     /// Copies etcd into an empty cluster, and then applies its changes until a switch takes over
     Follow {
         /// The two stores.
@@ -98,7 +107,7 @@ impl Move {
     /// Returns a one-line description of the first option that is wrong.
     pub fn prepare(&self) -> Result<Stores> {
         let (flags, private) = match self {
-            Self::Check(stores) | Self::Follow { stores, .. } => (stores, &[][..]),
+            Self::Check { stores, .. } | Self::Follow { stores, .. } => (stores, &[][..]),
             Self::Switch { stores, options } => (stores, &options.private[..]),
         };
         let user = flags.user.as_deref().map(name_and_password).transpose()?;
@@ -117,7 +126,7 @@ impl Move {
     pub fn run(&self, stores: Stores) -> Result<()> {
         let cluster = stores.cluster.with_timeout(CLUSTER_TIMEOUT / 5);
         let result = match self {
-            Self::Check(_) => check::run(stores),
+            Self::Check { options, .. } => check::run(stores, options),
             Self::Follow { options, .. } => follower::run(stores, options),
             Self::Switch { options, .. } => switch::run(stores, options),
         };

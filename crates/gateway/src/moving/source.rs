@@ -12,8 +12,8 @@ use kvstore_support::terminal::shell_word;
 
 use crate::api::{
     self, AlarmAction, AlarmMember, AlarmRequest, AuthenticateRequest, Code, LeaseLeasesRequest,
-    LeaseTimeToLiveRequest, MemberListRequest, RangeRequest, ResponseHeader, Status, WatchCreateRequest,
-    WatchRequest, WatchResponse,
+    LeaseTimeToLiveRequest, Member, MemberListRequest, RangeRequest, ResponseHeader, Status,
+    WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use crate::grpc_client::{Callable, ClientLimits, GrpcClient, Stream, TlsFiles, address_of};
 use crate::service::convert::{signed, unsigned};
@@ -183,11 +183,9 @@ impl Source {
         Ok(Revision(low))
     }
 
-    /// Returns the `HOST:PORT` addresses that the members advertise to clients.
-    pub(super) fn addresses(&mut self) -> Result<Vec<String>, Status> {
-        let members = self.call(&MemberListRequest::default())?.members;
-        let urls = members.iter().flat_map(|member| &member.client_urls);
-        Ok(urls.filter_map(|url| address_of(url).ok()).collect::<BTreeSet<_>>().into_iter().collect())
+    /// Returns the members, including those that are down.
+    pub(super) fn members(&mut self) -> Result<Vec<Member>, Status> {
+        Ok(self.call(&MemberListRequest::default())?.members)
     }
 
     /// Returns whether etcd has authentication on. etcd 3.4 has no call for that, so this tries to log in.

@@ -13,7 +13,6 @@
 //! The upper half of that id is from the cluster's id. To a cluster, the fence of another is a real alarm: it never
 //! removes it, and is never sealed beside it.
 
-use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -29,11 +28,13 @@ use kvstore_support::terminal::{chain_with_hint, print_error};
 use rustix::process::{Pid, Signal, kill_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
+use super::addresses::{Addresses, accepts, check_observable};
+use super::check::CheckFlags;
 use super::follower::{Follower, READ_TIMEOUT};
 use super::source::Source;
 use super::{ProgressBar, Stores, say};
 use crate::api::{AlarmAction, AlarmMember, AlarmType, Code, LeaseRevokeRequest, Status};
-use crate::grpc_client::{address_of, dial};
+use crate::grpc_client::address_of;
 use crate::service::cluster::short_id;
 
 /// How long a call to etcd is retried while its clients wait. It covers an election.
@@ -42,12 +43,10 @@ const FENCED_TIMEOUT: Duration = Duration::from_secs(6);
 const FEW_LEASES: usize = 256;
 /// etcd's default interval of progress notifications. An idle watch resumes at the revision of its last one.
 const ENOUGH_HISTORY: Duration = Duration::from_mins(10);
-/// How long a connection attempt to a public address may take.
-const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
-/// The interval at which the command and the public addresses are checked.
+/// The interval at which the command and etcd's addresses are checked.
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 /// How long the standby gateways get to listen before they are reported as missing.
-const GATEWAY_TIMEOUT: Duration = Duration::from_secs(2);
+const GATEWAY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// If catching up takes less than this, the cluster is close enough for the fence.
 const SMALL_LAG: Duration = Duration::from_millis(200);
@@ -60,13 +59,13 @@ const UNDONE: &str = "The switch is undone, and etcd accepts writes. Start any m
 /// The options of `move switch`.
 #[derive(Debug, Args)]
 pub struct SwitchFlags {
-    /// The shell command that takes all of etcd's members off their addresses, and keeps them off. Use SIGKILL
+    /// The shell command that stops all of etcd's members, and keeps them from starting again. Use SIGKILL
     #[arg(long, value_name = "COMMAND", required_unless_present = "undo")]
     stop_etcd: Option<String>,
     /// How long the command may take before the switch is undone [default: 5, or 60 with --private]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u32).range(1..))]
     stop_timeout: Option<u32>,
-    /// The URLs on which the command starts etcd again, out of its clients' reach. Needed if etcd has users
+    /// The URL on which the command starts each member again, out of its clients' reach. Needed if etcd has users
     #[arg(long, value_name = "URL[,...]", value_delimiter = ',')]
     pub(super) private: Vec<String>,
     /// Switch although the cluster has less history than etcd. Idle watches may then end as compacted
@@ -75,13 +74,17 @@ pub struct SwitchFlags {
     /// Do not switch, but let etcd accept writes again after a switch that was interrupted
     #[arg(long)]
     undo: bool,
+    #[command(flatten)]
+    checks: CheckFlags,
 }
 
 struct Switch<'a> {
     follower: Follower,
     flags: &'a SwitchFlags,
-    /// The `HOST:PORT` addresses at which clients reach etcd.
-    addresses: Vec<String>,
+    /// etcd's addresses, except the unchecked and the private ones.
+    addresses: Addresses,
+    /// The `HOST:PORT` addresses of `--private`.
+    private: Vec<String>,
     /// The stage that the cluster is in, or has last been asked to enter.
     stage: FollowStage,
     /// The member id of this switch's fence.
@@ -94,6 +97,7 @@ struct Switch<'a> {
 pub(super) fn run(stores: Stores, flags: &SwitchFlags) -> Result<()> {
     let mut follower = Follower::new(stores, true);
     let following = follower.state()?.context("the cluster does not follow etcd. Run `move follow` first")?;
+    let private = flags.private.iter().map(|url| address_of(url)).collect::<Result<Vec<_>>>()?;
     match following.stage {
         FollowStage::Copying => bail!("the copy is not complete. Run `move follow` until it has caught up"),
         FollowStage::Ended => {
@@ -101,45 +105,47 @@ pub(super) fn run(stores: Stores, flags: &SwitchFlags) -> Result<()> {
             say("kvstore is already in charge.");
             return Ok(());
         }
-        FollowStage::Following if !flags.undo => check_ready(&mut follower, flags)?,
+        FollowStage::Following if !flags.undo => {
+            check_history(&mut follower, flags)?;
+            // This precedes the claim, so that `move follow` keeps running if it fails.
+            check_ready(&mut follower, &private, &flags.checks)?;
+        }
         _ => {}
     }
-    let private = flags.private.iter().map(|url| address_of(url)).collect::<Result<Vec<_>>>()?;
-    let addresses = follower.claim(Some(&following), following.stage, &private)?;
+    let addresses =
+        follower.claim(Some(&following), following.stage, &private)?.without(&flags.checks.unchecked);
     // The earlier owner may have gone back to an earlier stage before the claim.
     let stage = follower.state()?.map_or(FollowStage::Following, |following| following.stage);
     let fence = fence_mark(&follower.cluster)? << 32 | u64::from(rand::random::<u32>());
-    let mut switch =
-        Switch { follower, flags, addresses, stage, fence, is_rerun: stage > FollowStage::Following };
+    let mut switch = Switch {
+        follower,
+        flags,
+        addresses,
+        private,
+        stage,
+        fence,
+        is_rerun: stage > FollowStage::Following,
+    };
     if flags.undo { switch.undo().map(|()| say(UNDONE)) } else { switch.run() }
 }
 
-/// Fails if a switch must not begin. It runs before the claim, so that `move follow` keeps running if it fails.
-fn check_ready(follower: &mut Follower, flags: &SwitchFlags) -> Result<()> {
-    follower.read_revisions()?;
+/// Fails if etcd must not be fenced. Returns the addresses that it has checked.
+fn check_ready(follower: &mut Follower, private: &[String], flags: &CheckFlags) -> Result<Addresses> {
     check_alarms(&follower.cluster, &mut follower.source)?;
     // Behind the fence, etcd no longer checks the permissions of calls that change users.
     ensure!(
-        !flags.private.is_empty() || !follower.source.has_authentication()?,
+        !private.is_empty() || !follower.source.has_authentication()?,
         "etcd has authentication on, so it must not be fenced within its clients' reach. Let --stop-etcd restart it \
          on other ports, and name those with --private"
     );
-    let addresses = follower.source.addresses()?;
-    ensure!(
-        !flags.private.is_empty() || addresses.iter().any(|address| accepts(address)),
-        "no member listens on the addresses that etcd advertises ({}), so the switch cannot see it stop",
-        addresses.join(", ")
-    );
-    for address in addresses {
-        match dial(&address, DIAL_TIMEOUT) {
-            Err(error) if error.kind() != ErrorKind::ConnectionRefused => bail!(
-                "cannot reach {address} ({error}), so cannot see etcd stop there. Switch from a machine that \
-                 reaches it, or remove that member"
-            ),
-            Err(_) => print_error(format_args!("kv_gateway: warning: no member listens on {address}")),
-            Ok(_) => {}
-        }
-    }
+    let members = follower.source.members()?;
+    check_observable(&members, private, &flags.unchecked)?;
+    Ok(Addresses::of(&members).without(private).without(&flags.unchecked))
+}
+
+/// Fails if etcd's idle watches might be unable to resume on the cluster.
+fn check_history(follower: &mut Follower, flags: &SwitchFlags) -> Result<()> {
+    follower.read_revisions()?;
     let history = follower.cluster.history()?.value;
     let age = Duration::from_millis(history.age_ms);
     ensure!(
@@ -201,12 +207,12 @@ impl Switch<'_> {
         self.enter(FollowStage::Ended)
             .context("etcd is fenced and stopped, but kvstore has not confirmed the switch")?;
         say(format_args!("kvstore is in charge from revision {}", self.follower.revision));
-        for address in self.wait_for_addresses(true, Instant::now() + GATEWAY_TIMEOUT) {
-            print_error(format_args!(
-                "kv_gateway: warning: no gateway listens on {address}; start one there"
-            ));
-        }
-        Ok(())
+        retry_until(Instant::now() + GATEWAY_TIMEOUT, || {
+            match self.addresses.public.iter().find(|address| !accepts(address)) {
+                Some(address) => bail!("no gateway listens on {address}. Read its log, and start it again"),
+                None => Ok(()),
+            }
+        })
     }
 
     fn enter(&mut self, stage: FollowStage) -> Result<()> {
@@ -214,7 +220,7 @@ impl Switch<'_> {
         self.follower.send(FollowStep::Enter(stage))
     }
 
-    /// Compares all keys while it keeps following, and returns the revision at which the stores were equal.
+    /// Compares all keys while it keeps following, and repeats the checks. Returns the revision of the comparison.
     fn compare(&mut self) -> Result<Revision> {
         let follower = &mut self.follower;
         catch_up(follower)?;
@@ -228,6 +234,9 @@ impl Switch<'_> {
             "both stores have the same {} keys at revision {revision}",
             keys.map_err(explain_compaction)?
         ));
+        // The comparison can take minutes, and a switch that continues has not been checked yet.
+        let checked = check_ready(follower, &self.private, &self.flags.checks)?;
+        ensure!(checked.peers == self.addresses.peers, "etcd's members have changed. Switch again");
         follower.copy_leases()?;
         // etcd's clients wait for whatever is left.
         for _ in 0..MAX_ROUNDS {
@@ -269,7 +278,7 @@ impl Switch<'_> {
         } else {
             self.stop_etcd()?;
             self.seal(compared)?;
-            self.check_stopped(Instant::now())
+            self.addresses.check_closed().context("etcd has returned to its public addresses")
         }
     }
 
@@ -328,11 +337,11 @@ impl Switch<'_> {
         Ok(())
     }
 
-    /// Runs the operator's command, and waits until no member accepts connections at its public address.
+    /// Runs the operator's command, and waits for the [evidence](super::addresses) that every member has stopped.
     fn stop_etcd(&self) -> Result<()> {
         let seconds = self.flags.stop_timeout.unwrap_or(if self.flags.private.is_empty() { 5 } else { 60 });
         let deadline = Instant::now() + Duration::from_secs(seconds.into());
-        let was_stopped = self.is_rerun && !self.addresses.iter().any(|address| accepts(address));
+        let was_stopped = self.is_rerun && self.addresses.check_stopped(&self.private).is_ok();
         let mut command = Command::new("sh");
         command
             .args(["-c", self.flags.stop_etcd.as_deref().context("--stop-etcd is missing")?])
@@ -352,14 +361,9 @@ impl Switch<'_> {
         };
         // A command such as `kill` fails when it runs for the second time.
         ensure!(status.success() || was_stopped, "--stop-etcd has failed with {status}");
-        self.check_stopped(deadline)?;
+        retry_until(deadline, || self.addresses.check_stopped(&self.private))
+            .with_context(|| format!("--stop-etcd has not stopped etcd within {seconds} s"))?;
         say("etcd has left its public addresses");
-        Ok(())
-    }
-
-    fn check_stopped(&self, deadline: Instant) -> Result<()> {
-        let running = self.wait_for_addresses(false, deadline);
-        ensure!(running.is_empty(), "--stop-etcd has not stopped etcd on {}", running.join(", "));
         Ok(())
     }
 
@@ -385,22 +389,16 @@ impl Switch<'_> {
             .iter()
             .try_for_each(|alarm| self.follower.source.alarm(AlarmAction::Deactivate, alarm).map(drop))
     }
-
-    /// Waits until all public addresses accept connections, or none does. Returns the others at `deadline`.
-    fn wait_for_addresses(&self, should_accept: bool, deadline: Instant) -> Vec<String> {
-        loop {
-            let mut remaining = self.addresses.clone();
-            remaining.retain(|address| accepts(address) != should_accept);
-            if remaining.is_empty() || Instant::now() >= deadline {
-                return remaining;
-            }
-            thread::sleep(POLL_PERIOD);
-        }
-    }
 }
 
-fn accepts(address: &str) -> bool {
-    dial(address, DIAL_TIMEOUT).is_ok()
+/// Repeats `check` until it succeeds, or returns its last error at `deadline`.
+fn retry_until(deadline: Instant, mut check: impl FnMut() -> Result<()>) -> Result<()> {
+    loop {
+        match check() {
+            Err(_) if Instant::now() < deadline => thread::sleep(POLL_PERIOD),
+            result => return result,
+        }
+    }
 }
 
 fn catch_up(follower: &mut Follower) -> Result<()> {

@@ -384,6 +384,35 @@ fn command_that_hangs_or_stops_only_some_members_leaves_one_store_in_charge() ->
 }
 
 #[test]
+fn member_that_has_closed_its_port_but_still_renews_leases_is_not_replaced() -> Result<()> {
+    require_etcd();
+    // With a separate port for HTTP, a member that gets SIGTERM serves its open streams for 5 s and two election timeouts.
+    let port = free_ports(1)?.remove(0);
+    let http = format!("--listen-client-http-urls=http://127.0.0.1:{}", port.number());
+    let (etcd, cluster) = (Etcd::start_with(1, &[&http], None)?, bootstrapped(1)?);
+    let _gateways = Gateway::stand_by(&cluster, &etcd, &[])?;
+    let mut holder = etcd.client()?;
+    holder.call(&LeaseGrantRequest { id: 7, ttl: 3600 })?;
+    let mut stream = holder.open()?;
+    let mut renews = move || {
+        let sent = holder.send(&mut stream, &LeaseKeepAliveRequest { id: 7 });
+        matches!(sent.and_then(|()| holder.receive(&mut stream)), Ok(Some(_)))
+    };
+    assert!(renews());
+    follow(&etcd, &cluster, &[])?;
+
+    // The second switch cannot ask etcd for its addresses.
+    let terminate = etcd.kill_command(&[0]).replace("KILL", "TERM");
+    switch(&etcd, &cluster, &format!("{terminate}; kill -KILL $PPID"))?.wait_for_exit()?;
+    eventually("a closed client port", || etcd.client().err())?;
+    let mut second = switch(&etcd, &cluster, "true")?;
+    let ours = cluster.client()?;
+    eventually("the end of the switch", || ours.put("lock", "").ok())?;
+    assert!(!renews(), "etcd renews a lease although kvstore accepts writes");
+    second.finish()
+}
+
+#[test]
 fn second_cluster_neither_removes_the_fence_of_the_first_nor_switches_beside_it() -> Result<()> {
     require_etcd();
     let (etcd, first, second) = (Etcd::start(1)?, bootstrapped(1)?, bootstrapped(1)?);
