@@ -6,7 +6,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::marker::PhantomData;
 use std::net::{TcpStream, ToSocketAddrs};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -89,20 +89,20 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    /// Reads the files.
-    pub(crate) fn load(&self) -> anyhow::Result<ClientConfig> {
-        let read_certificates = |path: &PathBuf| {
-            CertificateDer::pem_file_iter(path)
-                .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-                .with_context(|| format!("cannot read certificates from {}", path.display()))
-        };
+    /// Reads the CA certificates.
+    pub(crate) fn roots(&self) -> anyhow::Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(read_certificates(&self.ca)?);
         anyhow::ensure!(!roots.is_empty(), "{} contains no CA certificate", self.ca.display());
+        Ok(roots)
+    }
+
+    /// Reads the files.
+    pub(crate) fn load(&self) -> anyhow::Result<ClientConfig> {
         #[expect(deprecated, reason = "the nodes also use `ring`, which builds much faster")]
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots);
+            .with_root_certificates(self.roots()?);
         let mut config = match &self.certificate {
             None => builder.with_no_client_auth(),
             Some(certificate) => {
@@ -117,6 +117,12 @@ impl TlsFiles {
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)
     }
+}
+
+fn read_certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect)
+        .with_context(|| format!("cannot read certificates from {}", path.display()))
 }
 
 /// One HTTP/2 connection to etcd or to a gateway. It does not reconnect.

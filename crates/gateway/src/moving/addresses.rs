@@ -13,6 +13,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use kvstore_core::wire::client::Following;
 
 use crate::api::Member;
 use crate::grpc_client::{address_of, dial};
@@ -39,6 +40,16 @@ impl Addresses {
             addresses.collect::<BTreeSet<_>>().into_iter().collect()
         };
         Self { public: collect(|member| &member.client_urls), peers: collect(|member| &member.peer_urls) }
+    }
+
+    /// Like [`of`](Self::of), but without the `private` addresses. Members that an undone switch has restarted may
+    /// advertise only those, and the public addresses then come from `following`.
+    pub(super) fn current(members: &[Member], private: &[String], following: Option<&Following>) -> Self {
+        let mut addresses = Self::of(members).without(private);
+        if let Some(following) = following.filter(|_| addresses.public.is_empty()) {
+            addresses.public = Self::from_stored(&following.addresses).public;
+        }
+        addresses
     }
 
     /// Parses the result of [`to_stored`](Self::to_stored).

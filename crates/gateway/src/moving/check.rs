@@ -8,11 +8,12 @@ use clap::Args;
 use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, KeyRange, RangeEnd};
 use kvstore_core::types::mebibytes;
-use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, FollowStage, quota};
+use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, FollowStage, Topic, quota};
 use kvstore_support::terminal::{chain_with_hint, ignore_broken_pipe, stdout, write_table};
 
 use super::addresses::{Addresses, check_observable};
 use super::follower::check_destination;
+use super::readiness::check_standbys;
 use super::source::{Pages, Source, check_size, quoted};
 use super::switch::check_alarms;
 use super::{ProgressBar, Stores, say};
@@ -38,7 +39,7 @@ pub(super) fn run(Stores { cluster, mut source }: Stores, flags: &CheckFlags) ->
     let [sizes, quota] = check_keys(&cluster, &mut source)?;
     let leases = source.leases()?.len() as u64;
     let members = source.members()?;
-    let Addresses { public, .. } = Addresses::of(&members);
+    let Addresses { public, .. } = Addresses::of(&members).without(&flags.unchecked);
     let destination = match following {
         Some(following) if following.stage <= FollowStage::Following => {
             Ok("already follows this etcd".to_owned())
@@ -47,7 +48,7 @@ pub(super) fn run(Stores { cluster, mut source }: Stores, flags: &CheckFlags) ->
         Some(_) => Err(anyhow!("it has already replaced etcd")),
         None => check_destination(&cluster, &source).map(|()| "empty".to_owned()),
     };
-    let rows = [
+    let mut rows = vec![
         (
             "etcd",
             check_alarms(&cluster, &mut source).map(|()| format!("version {version}, no CORRUPT alarm")),
@@ -70,17 +71,35 @@ pub(super) fn run(Stores { cluster, mut source }: Stores, flags: &CheckFlags) ->
                 .to_owned()),
         ),
     ];
+    let mut notes = Vec::from_iter(version_note(&version));
+    if cluster.announcements(Topic::Standbys).is_ok_and(|standbys| !standbys.value.is_empty()) {
+        let ready = check_standbys(&cluster, &mut source, &public);
+        rows.push(("gateways", ready.map(|()| "a standby is ready for each address".to_owned())));
+    } else {
+        notes.push(["gateways", "PENDING", "none stands by yet; each needs the permission admin"]);
+    }
     let obstacles = rows.iter().filter(|(_, result)| result.is_err()).count();
-    let rows = rows.map(|(name, result)| match result {
+    let rows = rows.into_iter().map(|(name, result)| match result {
         Ok(text) => vec![name.to_owned(), "ok".to_owned(), text],
         Err(error) => vec![name.to_owned(), "OBSTACLE".to_owned(), chain_with_hint(&error)],
     });
+    let rows = rows.chain(notes.iter().map(|note| note.map(str::to_owned).to_vec()));
     ignore_broken_pipe(write_table(&mut stdout(), &["CHECK", "RESULT", "DETAILS"], rows))?;
     if has_users {
         print_access_file(&mut source).context("cannot read etcd's users")?;
     }
     ensure!(obstacles == 0, "{obstacles} of the checks found an obstacle. Remove it, and check again");
     Ok(())
+}
+
+/// Returns a row with a warning if no test has run against this version of etcd.
+fn version_note(version: &str) -> Option<[&'static str; 3]> {
+    let is_tested = ["3.4.", "3.5."].iter().any(|series| version.starts_with(series));
+    (!is_tested).then_some([
+        "version",
+        "UNTESTED",
+        "only etcd 3.4 and 3.5 are tested; rehearse the switch and the way back",
+    ])
 }
 
 /// Reads all keys, and returns the rows for their sizes and for the quota.
@@ -225,5 +244,17 @@ impl Callable for RoleGetRequest {
 
     fn path() -> &'static str {
         "/etcdserverpb.Auth/RoleGet"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_other_than_3_4_and_3_5_are_reported_as_untested() {
+        let notes =
+            ["3.3.27", "3.4.23", "3.5.16", "3.6.4", "3.50.0"].map(|version| version_note(version).is_some());
+        assert_eq!(notes, [true, false, false, true, true]);
     }
 }

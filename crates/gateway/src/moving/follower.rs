@@ -205,18 +205,14 @@ impl Follower {
         private: &[String],
     ) -> Result<Addresses> {
         // During a switch, etcd may be stopped or may advertise other addresses.
-        let is_switching = following.is_some_and(|following| following.stage > FollowStage::Following);
-        let members = if is_switching { Vec::new() } else { self.source.members()? };
-        let mut addresses = Addresses::of(&members).without(private);
-        match following.map(|following| Addresses::from_stored(&following.addresses)) {
-            Some(stored) if is_switching => addresses = stored,
-            Some(stored) if addresses.public.is_empty() => addresses.public = stored.public,
-            Some(_) => {}
-            None => {
-                check_destination(&self.cluster, &self.source)?;
-                // The claim ties the cluster to this etcd, so a wrong user must fail before it.
-                Pages::new(Revision(0)).next(&mut self.source)?;
-            }
+        let addresses = match following.filter(|following| following.stage > FollowStage::Following) {
+            Some(switching) => Addresses::from_stored(&switching.addresses),
+            None => Addresses::current(&self.source.members()?, private, following),
+        };
+        if following.is_none() {
+            check_destination(&self.cluster, &self.source)?;
+            // The claim ties the cluster to this etcd, so a wrong user must fail before it.
+            Pages::new(Revision(0)).next(&mut self.source)?;
         }
         let stored = addresses.to_stored();
         ensure!(

@@ -8,12 +8,14 @@
 //! | `follower` | copying etcd, and applying its changes and leases |
 //! | `switch` | fencing etcd, and putting the cluster in charge |
 //! | `standby` | gateways that wait for the switch |
+//! | `readiness` | the check that those gateways can take over |
 //!
 //! The commands keep no state. The cluster's log has it, as a [`FollowStage`], so each can be killed and run again.
 
 mod addresses;
 mod check;
 mod follower;
+mod readiness;
 mod source;
 pub(crate) mod standby;
 mod switch;

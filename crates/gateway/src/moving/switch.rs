@@ -31,6 +31,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use super::addresses::{Addresses, accepts, check_observable};
 use super::check::CheckFlags;
 use super::follower::{Follower, READ_TIMEOUT};
+use super::readiness::check_standbys;
 use super::source::Source;
 use super::{ProgressBar, Stores, say};
 use crate::api::{AlarmAction, AlarmMember, AlarmType, Code, LeaseRevokeRequest, Status};
@@ -129,8 +130,8 @@ pub(super) fn run(stores: Stores, flags: &SwitchFlags) -> Result<()> {
     if flags.undo { switch.undo().map(|()| say(UNDONE)) } else { switch.run() }
 }
 
-/// Fails if etcd must not be fenced. Returns the addresses that it has checked.
-fn check_ready(follower: &mut Follower, private: &[String], flags: &CheckFlags) -> Result<Addresses> {
+/// Fails if etcd must not be fenced. Returns the peer addresses that it has checked.
+fn check_ready(follower: &mut Follower, private: &[String], flags: &CheckFlags) -> Result<Vec<String>> {
     check_alarms(&follower.cluster, &mut follower.source)?;
     // Behind the fence, etcd no longer checks the permissions of calls that change users.
     ensure!(
@@ -140,7 +141,10 @@ fn check_ready(follower: &mut Follower, private: &[String], flags: &CheckFlags) 
     );
     let members = follower.source.members()?;
     check_observable(&members, private, &flags.unchecked)?;
-    Ok(Addresses::of(&members).without(private).without(&flags.unchecked))
+    let addresses =
+        Addresses::current(&members, private, follower.state()?.as_ref()).without(&flags.unchecked);
+    check_standbys(&follower.cluster, &mut follower.source, &addresses.public)?;
+    Ok(addresses.peers)
 }
 
 /// Fails if etcd's idle watches might be unable to resume on the cluster.
@@ -235,8 +239,8 @@ impl Switch<'_> {
             keys.map_err(explain_compaction)?
         ));
         // The comparison can take minutes, and a switch that continues has not been checked yet.
-        let checked = check_ready(follower, &self.private, &self.flags.checks)?;
-        ensure!(checked.peers == self.addresses.peers, "etcd's members have changed. Switch again");
+        let peers = check_ready(follower, &self.private, &self.flags.checks)?;
+        ensure!(peers == self.addresses.peers, "etcd's members have changed. Switch again");
         follower.copy_leases()?;
         // etcd's clients wait for whatever is left.
         for _ in 0..MAX_ROUNDS {

@@ -93,7 +93,7 @@ impl Server {
     ///
     /// # Errors
     /// Fails if an address cannot be bound, or if the endpoints or the access file are not valid.
-    pub fn start(config: Config) -> anyhow::Result<Self> {
+    pub fn start(mut config: Config) -> anyhow::Result<Self> {
         let descriptors = net::raise_descriptor_limit();
         let for_callers = descriptors - RESERVED_DESCRIPTORS.min(descriptors / 2);
         let (poll, clock) = (Poll::new().context("cannot create the event loop")?, Clock::start());
@@ -101,11 +101,11 @@ impl Server {
         // If the wake-up fails, the next turn collects the result.
         let wake: Wake = Arc::new(move || _ = waker.wake());
         let access_file = config.access.as_ref().map(|access| access.path.clone());
-        let gate = Gate::start(config.access, config.service.tls.as_ref(), &wake)?;
+        let mut gate = Gate::start(config.access.clone(), config.service.tls.as_ref(), &wake)?;
 
         let address = config.listen;
         if config.standby {
-            standby::wait_for_switch(&config.service, address)?;
+            standby::wait_for_switch(&mut config, &clock, |now| gate.reload_while_idle(now))?;
         }
         let listener = Listener::open(poll.registry().try_clone()?, address, config.http, config.standby)?;
         // Until here, a signal ends the process immediately.

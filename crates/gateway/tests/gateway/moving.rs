@@ -1,6 +1,8 @@
 //! Tests `kv_gateway move` and `--standby` against a real etcd.
 
 use std::fs;
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -26,10 +28,12 @@ use crate::certificates::{Files, words};
 use crate::clients::Process;
 use crate::differential::generator::{Generator, is_temporary};
 use crate::harness::{Etcd, GATEWAY, Gateway, endpoints, kill_leader};
+use crate::security::Certificates;
 use crate::snapshots::{Contents, delete, put, restore_kvstore, resume_watch, revision, run, save};
 
 /// Debian's etcd, which is older than the one in `PATH`.
 const OLD_ETCD: &str = "/usr/bin/etcd";
+const GUIDE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/moving.md");
 const CAUGHT_UP: &str = "caught up at revision";
 const ETCD_IN_CHARGE: &str = "\netcd is in charge.";
 const NEITHER: &str = "\nNeither store accepts writes";
@@ -413,9 +417,65 @@ fn member_that_has_closed_its_port_but_still_renews_leases_is_not_replaced() -> 
 }
 
 #[test]
+fn standby_with_the_address_of_another_machine_does_not_start() -> Result<()> {
+    let mut command = Command::new(GATEWAY);
+    command.args(["--standby", "--port=1", "--insecure", "--listen=203.0.113.1:2379"]);
+    let mut standby = Process::start(command)?;
+    assert!(standby.wait_for("203.0.113.1:2379")?.contains("cannot listen"));
+    fails(Ok(standby), &[])
+}
+
+#[test]
+fn switch_needs_a_running_standby_that_may_save_snapshots() -> Result<()> {
+    require_etcd();
+    let (etcd, certificates) = (Etcd::start(1)?, Certificates::new()?);
+    certificates.issue("gateway 127.0.0.1 --name writer --can write")?;
+    certificates.issue("gateway 127.0.0.1 --name member --can admin")?;
+    let cluster = certificates.start_node()?;
+    let [admin, writer, member] =
+        ["admin", "writer", "member"].map(|name| format!("--tls={}", certificates.pem(name)));
+    let mut follower = follow(&etcd, &cluster, &[&admin])?;
+    let stop = etcd.kill_command(&[0]);
+    let switch = || start("switch", &etcd, &cluster, &[&admin, "--stop-etcd", &stop, "--stop-timeout=60"]);
+
+    let mut gateways = Gateway::stand_by(&cluster, &etcd, &[&writer])?;
+    gateways[0].wait_for_log("the move is in the stage")?;
+    fails(start("check", &etcd, &cluster, &[&admin]), &["OBSTACLE", "--can admin"])?;
+    fails(switch(), &["--can admin", ETCD_IN_CHARGE])?;
+    // The leader still has the announcement of this gateway.
+    drop(gateways);
+    fails(switch(), &["no gateway stands by for", ETCD_IN_CHARGE])?;
+    etcd.client()?.call(&put("a", "", 0))?;
+
+    let _gateways = Gateway::stand_by(&cluster, &etcd, &[&member])?;
+    switch()?.finish()?;
+    follower.finish()?;
+    save(&etcd.url(0), &cluster.directory().join("backup.db"))
+}
+
+#[test]
+fn standby_takes_over_with_its_current_users_although_its_http_address_is_in_use() -> Result<()> {
+    require_etcd();
+    let (etcd, cluster, port) = (Etcd::start(1)?, bootstrapped(1)?, free_ports(1)?.remove(0));
+    let (access, http) = (AccessFile::new(&user("removed", ""))?, format!("127.0.0.1:{}", port.number()));
+    let occupant = TcpListener::bind(&http)?;
+    let mut gateway =
+        Gateway::stand_by(&cluster, &etcd, &["--access", &access.path(), "--http", &http])?.remove(0);
+    access.write(&user("added", ""))?;
+    follow(&etcd, &cluster, &[])?;
+    gateway.wait_for_log("reloaded --access")?;
+    switch(&etcd, &cluster, &etcd.kill_command(&[0]))?.finish()?;
+    Session::log_in(gateway.client()?, "added")?;
+    assert!(Session::log_in(gateway.client()?, "removed").is_err());
+    drop(occupant);
+    eventually("the listener for probes", || TcpStream::connect(&http).ok()).map(drop)
+}
+
+#[test]
 fn second_cluster_neither_removes_the_fence_of_the_first_nor_switches_beside_it() -> Result<()> {
     require_etcd();
     let (etcd, first, second) = (Etcd::start(1)?, bootstrapped(1)?, bootstrapped(1)?);
+    let _gateways = Gateway::stand_by(&first, &etcd, &[])?;
     follow(&etcd, &first, &[])?;
     follow(&etcd, &second, &[])?;
     switch(&etcd, &first, "kill -KILL $PPID")?.wait_for_exit()?;
@@ -431,6 +491,7 @@ fn each_obstacle_is_explained_and_leaves_etcd_in_charge() -> Result<()> {
     let (etcd, other) = (Etcd::start(1)?, Etcd::start(1)?);
     let cluster = bootstrapped_with(1, &[&CALM[..], &["--max-data-bytes", "1048576"]].concat())?;
     let (mut client, ours) = (etcd.client()?, cluster.client()?);
+    let _gateways = Gateway::stand_by(&cluster, &etcd, &[])?;
     let both_fail = |texts: [&str; 2]| {
         fails(start("check", &etcd, &cluster, &[]), &["OBSTACLE", texts[0], ETCD_IN_CHARGE])?;
         fails(start("follow", &etcd, &cluster, &["--copy-again", "--history=0"]), &[texts[1], ETCD_IN_CHARGE])
@@ -511,6 +572,15 @@ fn etcd_with_certificates_and_passwords_is_fenced_only_on_a_private_port() -> Re
     let draft = &report[report.find("[[user]]").unwrap()..];
     let hash = user("app", "").lines().nth(2).unwrap().to_owned();
     let access = AccessFile::new(&draft.replacen("# password_hash = \"\"", &hash, 1))?;
+    for (options, obstacle) in [
+        ("", "Give it the member's --cert-file"),
+        ("--cert-file @elsewhere.crt --key-file @elsewhere.key", "would reject its --cert-file"),
+        ("--cert-file @sec1.crt --key-file @sec1.key", "Give it --access"),
+    ] {
+        let mut wrong = Gateway::stand_by(&cluster, &etcd, &words(&files.options(options)))?;
+        wrong[0].wait_for_log("never followed")?;
+        fails(start("check", &etcd, &cluster, &root), &[obstacle])?;
+    }
     let gateways =
         Gateway::stand_by(&cluster, &etcd, &[&words(&tls)[..], &["--access", &access.path()]].concat())?;
 
@@ -537,13 +607,36 @@ fn etcd_with_certificates_and_passwords_is_fenced_only_on_a_private_port() -> Re
     Ok(())
 }
 
+#[test]
+fn stop_commands_of_the_guide_fail_if_ssh_fails() -> Result<()> {
+    let guide = fs::read_to_string(GUIDE)?;
+    for (ssh, succeeds) in [("/bin/true", true), ("/bin/false", false)] {
+        let directory = TempDir::new()?;
+        symlink(ssh, directory.path().join("ssh"))?;
+        for name in ["STOP_ETCD", "STOP_GATEWAYS"] {
+            let values: Vec<_> = guide.split(&format!("{name}='")).skip(1).collect();
+            assert!(!values.is_empty(), "the guide does not set {name}");
+            for command in values.iter().filter_map(|rest| rest.split('\'').next()) {
+                let script = format!("PATH={}:$PATH; {command}", directory.path().display());
+                assert_eq!(
+                    Command::new("sh").args(["-c", &script]).status()?.success(),
+                    succeeds,
+                    "{command}"
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Runs the `sh` blocks of the guide in one shell, with settings for this machine.
 #[test]
 fn commands_of_the_guide_move_to_kvstore_and_back() -> Result<()> {
     require_etcd();
-    let guide =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/operating/moving.md"))?;
-    let blocks: Vec<_> = guide.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+    let guide = fs::read_to_string(GUIDE)?;
+    // The later sections need machines.
+    let steps = guide.split("\n## Patroni").next().unwrap();
+    let blocks: Vec<_> = steps.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     let (etcd, cluster, directory, ports) =
         (Etcd::start(1)?, bootstrapped(1)?, TempDir::new()?, free_ports(2)?);
     let mut client = etcd.client()?;

@@ -30,10 +30,10 @@ use crate::harness::{GATEWAY, Gateway};
 
 /// The certificates of the cluster `prod`. The permissions of the gateway and of `alice` overlap, and each has
 /// one that the other lacks.
-struct Certificates(TempDir);
+pub(crate) struct Certificates(TempDir);
 
 impl Certificates {
-    fn new() -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         let certificates = Self(TempDir::new()?);
         for command in [
             "init prod 127.0.0.1",
@@ -54,17 +54,28 @@ impl Certificates {
         run(command, b"")
     }
 
-    fn issue(&self, words: &str) -> Result<()> {
+    pub(crate) fn issue(&self, words: &str) -> Result<()> {
         let output = self.run(words)?;
         ensure!(output.status == 0, "{output:?}");
         Ok(())
+    }
+
+    /// Starts the cluster's only node, and waits until it leads.
+    pub(crate) fn start_node(&self) -> Result<Cluster> {
+        let mut cluster = Cluster::new(setup::program(), 1, |index, ports| {
+            setup::with_options(list_of_others(index, ports), &["--tls", &self.pem("node-1")])
+        })?;
+        let since = Instant::now();
+        cluster.start(0)?;
+        cluster.wait_for(since, |line| line.text.contains("elected leader"))?;
+        Ok(cluster)
     }
 
     fn file(&self, name: &str) -> String {
         self.0.path().join(name).display().to_string()
     }
 
-    fn pem(&self, user: &str) -> String {
+    pub(crate) fn pem(&self, user: &str) -> String {
         self.file(&format!("{user}.pem"))
     }
 }
@@ -86,13 +97,7 @@ impl Secured {
     /// Like [`start`](Self::start), but with more options for the gateway.
     fn start_with(options: &[&str]) -> Result<Self> {
         let certificates = Certificates::new()?;
-        let (node, file) = (certificates.pem("node-1"), certificates.pem("gateway"));
-        let mut cluster = Cluster::new(setup::program(), 1, |index, ports| {
-            setup::with_options(list_of_others(index, ports), &["--tls", &node])
-        })?;
-        let since = Instant::now();
-        cluster.start(0)?;
-        cluster.wait_for(since, |line| line.text.contains("elected leader"))?;
+        let (cluster, file) = (certificates.start_node()?, certificates.pem("gateway"));
         let own_files = TempDir::new()?;
         let own = own_files.path().join("gateway.pem").display().to_string();
         fs::copy(&file, &own)?;

@@ -50,7 +50,7 @@ impl FollowStage {
 pub struct Following {
     /// The source's id. It never changes.
     pub source: u64,
-    /// The `HOST:PORT` addresses at which the source serves its clients.
+    /// The source's addresses. Only the owner interprets them.
     pub addresses: Vec<String>,
     /// The random number of the last client that has claimed the state.
     pub owner: u64,

@@ -218,10 +218,18 @@ impl Gate {
         respond(call, result, out);
     }
 
+    /// Applies a changed access file in a gateway that has not served any call yet.
+    pub(super) fn reload_while_idle(&mut self, now: Instant) {
+        if let Some(access) = &mut self.access {
+            access.reload(now);
+        }
+    }
+
     /// Applies a changed access file, and continues the logins. Returns when the next turn is due.
     pub(super) fn turn(&mut self, service: &mut Service, out: &mut TurnOutput) -> Instant {
         let Some(access) = &mut self.access else { return Instant::MAX };
-        let revoked = access.reload(out);
+        let mut revoked = access.reload(out.now);
+        revoked.retain(|call| out.is_open(*call));
         for verdict in access.logins.advance(out.now, &access.users) {
             finish_login(verdict, service, out);
         }
@@ -341,13 +349,13 @@ impl Access {
     }
 
     /// Applies a change to the file, and returns the open calls of the users that it changes or removes.
-    fn reload(&mut self, out: &mut TurnOutput) -> Vec<CallKey> {
-        if self.file.advance(out.now).is_none() {
+    fn reload(&mut self, now: Instant) -> Vec<CallKey> {
+        if self.file.advance(now).is_none() {
             return Vec::new();
         }
         self.users.replace(self.file.get().clone());
         let revoked = self.calls.extract_if(.., |(_, user)| !self.users.contains(user));
-        revoked.map(|(call, _)| call).filter(|call| out.is_open(*call)).collect()
+        revoked.map(|(call, _)| call).collect()
     }
 }
 

@@ -11,6 +11,7 @@ use kvstore_core::types::account::Account;
 use kvstore_net::tls::{NOTICE_SECONDS, Revoked, Tls, day, unix_now};
 use kvstore_support::REMINDER_PERIOD;
 use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
 
 use super::standard::{ClientCas, ServerCertificate, server_config};
 use super::{Authentication, Certified, Expiries, ListenerTls, TrustChange, missing, rejected};
@@ -184,6 +185,10 @@ impl ListenerTls for EtcdTls {
     fn expiries(&self) -> Expiries {
         let cas = self.cas.iter().flat_map(|cas| cas.get().expiries());
         Expiries { serving: self.certificate.get().expiry().1, cas: cas.collect() }
+    }
+
+    fn cert_file_chain(&self) -> &[CertificateDer<'static>] {
+        self.certificate.get().chain()
     }
 }
 

@@ -66,6 +66,11 @@ impl ServerCertificate {
         Ok(Self { key: Arc::new(CertifiedKey::new(chain, key)), first_to_expire })
     }
 
+    /// Returns the server's certificate, followed by any intermediate CAs.
+    pub(super) fn chain(&self) -> &[CertificateDer<'static>] {
+        &self.key.cert
+    }
+
     /// Describes the presented certificate that expires first, and returns that time in seconds since 1970.
     pub(super) fn expiry(&self) -> (String, i64) {
         (self.first_to_expire.to_string(), self.first_to_expire.expires)
