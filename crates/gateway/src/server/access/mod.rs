@@ -46,7 +46,7 @@ use crate::service::Service;
 const PRUNE_INTERVAL: usize = 1_024;
 
 /// The options `--access` and `--auth-token-ttl`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct AccessConfig {
     /// The file that lists the users.
     pub path: PathBuf,
@@ -348,7 +348,7 @@ impl Access {
         }
     }
 
-    /// Applies a change to the file, and returns the open calls of the users that it changes or removes.
+    /// Applies a change to the file, and returns the calls of the users that it changes or removes. Some may have ended.
     fn reload(&mut self, now: Instant) -> Vec<CallKey> {
         if self.file.advance(now).is_none() {
             return Vec::new();
