@@ -157,7 +157,7 @@ mod tests {
     const UNREACHABLE: &str = "224.0.0.1:2380";
 
     #[test]
-    fn only_a_refusal_or_a_restart_shows_that_a_member_has_stopped() {
+    fn only_a_closed_peer_port_or_a_restart_shows_that_a_member_has_stopped() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let other = TcpListener::bind("127.0.0.1:0").unwrap();
         let [open, restarted] = &[&listener, &other].map(|socket| socket.local_addr().unwrap().to_string());
