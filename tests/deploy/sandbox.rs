@@ -2,7 +2,7 @@
 //!
 //! - An [`Image`] is the file system that the Dockerfile produces, but with the test build's binaries.
 //! - A [`Network`] is a private network with a DNS server whose records the test sets.
-//! - A [`Host`] has an address and a host name on a network, like a pod.
+//! - A [`Host`] has an address and a host name on a network.
 //! - A [`Container`] runs on a host as PID 1, on a read-only copy of the image and without privileges.
 //!
 //! Everything lives in private namespaces, so tests can run in parallel and the machine is not changed. Each
@@ -117,7 +117,7 @@ impl Image {
 }
 
 /// Parses `UID:GID`.
-pub(crate) fn parse_user(ids: &str) -> Result<(u32, u32)> {
+fn parse_user(ids: &str) -> Result<(u32, u32)> {
     let (user, group) = ids.split_once(':').with_context(|| format!("{ids} is not UID:GID"))?;
     Ok((user.parse()?, group.parse()?))
 }
@@ -132,7 +132,7 @@ struct Namespaces {
 
 impl Namespaces {
     /// Creates the namespaces. `options` are further options for `unshare`.
-    fn new(options: &[&str], name: &str, address: Ipv4Addr, resolver_settings: &str) -> Result<Namespaces> {
+    fn new(options: &[&str], name: &str, address: Ipv4Addr) -> Result<Namespaces> {
         const SCRIPT: &str = r#"
             set -e
             echo "$1" >/proc/sys/kernel/hostname
@@ -143,7 +143,7 @@ impl Namespaces {
             exec cat"#;
         let etc = TempDir::new()?;
         fs::write(etc.path().join("hosts"), format!("127.0.0.1 localhost\n{address} {name}\n"))?;
-        fs::write(etc.path().join("resolv.conf"), format!("nameserver {ROUTER}\n{resolver_settings}\n"))?;
+        fs::write(etc.path().join("resolv.conf"), format!("nameserver {ROUTER}\n"))?;
         let mut command = Command::new("unshare");
         command.args(["--net", "--uts", "--mount"]).args(options);
         command.args(["sh", "-c", SCRIPT, "sh", name]).arg(etc.path());
@@ -193,7 +193,7 @@ pub(crate) struct Network {
 impl Network {
     /// Creates a network without hosts or DNS records.
     pub(crate) fn new() -> Result<Network> {
-        let router = Namespaces::new(&["--pid", "--fork"], "router", ROUTER, "")?;
+        let router = Namespaces::new(&["--pid", "--fork"], "router", ROUTER)?;
         router.shell(&format!(
             "ip link add name switch address {} up type bridge
              ip address add {ROUTER}/16 dev switch
@@ -206,16 +206,15 @@ impl Network {
         Ok(Network { dns, router: Arc::new(router), last_address: AtomicU32::new(ROUTER.to_bits()) })
     }
 
-    /// Adds a host with an address that was never used, but no DNS record. `resolver_settings` are further
-    /// lines for its `resolv.conf`, such as `search example.com`.
-    pub(crate) fn add_host(&self, name: &str, resolver_settings: &str) -> Result<Host> {
+    /// Adds a host with an address that was never used, but no DNS record.
+    pub(crate) fn add_host(&self, name: &str) -> Result<Host> {
         let address = Ipv4Addr::from_bits(self.last_address.fetch_add(1, Ordering::Relaxed) + 1);
-        self.add_host_at(address, name, resolver_settings)
+        self.add_host_at(address, name)
     }
 
     /// Like `add_host`, but reuses the address of a host that was dropped.
-    pub(crate) fn add_host_at(&self, address: Ipv4Addr, name: &str, resolver_settings: &str) -> Result<Host> {
-        let namespaces = Namespaces::new(&[], name, address, resolver_settings)?;
+    pub(crate) fn add_host_at(&self, address: Ipv4Addr, name: &str) -> Result<Host> {
+        let namespaces = Namespaces::new(&[], name, address)?;
         let (link, mac, pid) = (link_name(address), mac_address(address), namespaces.holder.id());
         // All traffic passes through the router, whose permanent neighbour entry outlives the host. Without
         // it, a failed ARP request would report the host as unreachable.
@@ -316,13 +315,9 @@ impl Host {
         self.namespaces.command(program)
     }
 
-    /// Starts a container, and returns once its program has been executed or it has exited.
-    pub(crate) fn start(&self, image: &Image, spec: &ContainerSpec) -> Result<Container> {
-        self.start_redirected(image, spec, None, None)
-    }
-
-    /// Like `start`, but the container reads from `stdin`, and writes to `stdout` instead of its log.
-    pub(crate) fn start_redirected(
+    /// Starts a container, and returns once its program has been executed or it has exited. If the files are
+    /// given, the container reads from `stdin`, and writes to `stdout` instead of its log.
+    pub(crate) fn start(
         &self,
         image: &Image,
         spec: &ContainerSpec,
@@ -335,7 +330,7 @@ impl Host {
         let defaults = [("PATH", DEFAULT_PATH), ("HOSTNAME", &self.name)];
         let mut environment = BTreeMap::from(defaults.map(|(name, value)| (name.into(), value.into())));
         environment.extend(spec.environment.clone());
-        let user = spec.user.unwrap_or(image.user);
+        let user = image.user;
 
         let mut command = Command::new("nsenter");
         command.args([self.namespaces.option("net", "net"), self.namespaces.option("uts", "uts")]);
@@ -351,7 +346,7 @@ impl Host {
         // Changing to a user other than root drops all capabilities.
         command.args(["unshare", &format!("--setuid={}", user.0), &format!("--setgid={}", user.1)]);
         command.arg("--root").arg(&root);
-        command.args(["--wd", spec.working_directory.as_ref().unwrap_or(&image.working_directory)]);
+        command.arg("--wd").arg(&image.working_directory);
         command.args(spec.entrypoint.as_ref().unwrap_or(&image.entrypoint)).args(&spec.arguments);
 
         let log = File::create(directory.path().join("log"))?;
@@ -407,25 +402,22 @@ impl Mount {
     }
 
     /// Returns a writable mount of `source` at `target`.
-    pub(crate) fn writable(source: impl Into<PathBuf>, target: &str) -> Mount {
+    fn writable(source: impl Into<PathBuf>, target: &str) -> Mount {
         Mount { read_only: false, ..Mount::read_only(source, target) }
     }
 }
 
-/// The settings of a container. A field that is `None` takes its value from the image.
+/// The settings of a container.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ContainerSpec {
-    /// `entrypoint` in Compose, `command` in Kubernetes.
+    /// Replaces the image's entrypoint.
     pub entrypoint: Option<Vec<String>>,
-    /// `command` in Compose, `args` in Kubernetes.
+    /// `command` in Compose.
     pub arguments: Vec<String>,
     /// All variables except `PATH` and `HOSTNAME`.
     pub environment: BTreeMap<String, String>,
     /// Mounted in this order.
     pub mounts: Vec<Mount>,
-    /// The user id and the group id.
-    pub user: Option<(u32, u32)>,
-    pub working_directory: Option<String>,
 }
 
 /// A running or exited container. Dropping it kills it, and prints its log, which the test harness
@@ -481,20 +473,15 @@ impl Container {
         self.wait()
     }
 
-    /// Returns a command that runs one of the image's programs in the container, with its user and
-    /// environment, like `docker exec`. The command fails if the container has exited.
-    pub(crate) fn command<A: AsRef<OsStr>>(&self, words: &[A]) -> Command {
+    /// Runs one of the image's programs in the container, with its user and environment, like `docker exec`.
+    /// The status is not 0 if the container has exited.
+    pub(crate) fn exec<A: AsRef<OsStr>>(&self, words: &[A]) -> Result<ProcessOutput> {
         let mut command = Command::new("nsenter");
         command.env_clear().envs(&self.environment);
         command.arg(format!("--target={}", Pid::as_raw(self.pid)));
         command.args(["--net", "--uts", "--mount", "--pid", "--root", "--wd"]);
         command.args([format!("--setuid={}", self.user.0), format!("--setgid={}", self.user.1)]).args(words);
-        command
-    }
-
-    /// Runs [`Container::command`] to completion.
-    pub(crate) fn exec<A: AsRef<OsStr>>(&self, words: &[A]) -> Result<ProcessOutput> {
-        setup::run(self.command(words), b"")
+        setup::run(command, b"")
     }
 }
 

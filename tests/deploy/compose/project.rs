@@ -128,7 +128,6 @@ impl Project {
             arguments: from_value::<Option<_>>(settings["command"].clone())?.unwrap_or_default(),
             environment: from_value::<Option<_>>(settings["environment"].clone())?.unwrap_or_default(),
             mounts: volumes.map(|volume| self.mount(volume)).collect::<Result<_>>()?,
-            ..ContainerSpec::default()
         })
     }
 
@@ -145,14 +144,10 @@ impl Project {
         stdout: Option<File>,
     ) -> Result<Instance> {
         let host = match self.next_addresses.remove(service) {
-            Some(address) => self.network.add_host_at(address, service, "")?,
-            None => self.network.add_host(service, "")?,
+            Some(address) => self.network.add_host_at(address, service)?,
+            None => self.network.add_host(service)?,
         };
-        Ok(Instance {
-            container: host.start_redirected(&self.image, spec, None, stdout)?,
-            host,
-            is_outdated: false,
-        })
+        Ok(Instance { container: host.start(&self.image, spec, None, stdout)?, host, is_outdated: false })
     }
 
     /// Waits until a service's health check gives the result `is_healthy`. Fails if the container exits.
@@ -198,8 +193,8 @@ impl Project {
         if service == "client" {
             spec.arguments.push(CLIENT_TIMEOUT.to_owned());
         }
-        let host = self.network.add_host(service, "")?;
-        let mut container = host.start_redirected(&self.image, &spec, stdin, stdout)?;
+        let host = self.network.add_host(service)?;
+        let mut container = host.start(&self.image, &spec, stdin, stdout)?;
         let code = container.wait()?;
         ensure!(code == 0, "{service} {words:?} exited with code {code}: {}", container.log());
         Ok(container.log())
