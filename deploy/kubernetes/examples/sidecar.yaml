@@ -1,5 +1,6 @@
-# An application that uses etcd's API, with kv_gateway beside it on the pod's loopback interface. The application needs
-# no certificate. It needs the Secret kv-gateway-tls; see docs/operating/deploy/kubernetes.md.
+# An application that uses etcd's API, with kv_gateway beside it on the pod's loopback interface. This is the normal way to
+# connect, because the gateway then hides the failure of any node's machine. The application needs no certificate. The
+# gateway needs the Secret kv-gateway-tls; see docs/operating/deploy/kubernetes.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
