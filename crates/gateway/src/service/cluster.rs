@@ -9,12 +9,16 @@ use kvstore_client::nonblocking::{
 };
 use kvstore_client::{Error, NodeId, Rejection, Revision, Term};
 use kvstore_core::types::ClusterId;
-use kvstore_core::wire::client::{QuotaStatus, Warning, WarningKind};
+use kvstore_core::wire::client::{MemberList, QuotaStatus, Warning, WarningKind};
+use kvstore_core::wire::entry::MemberRole;
+use kvstore_core::wire::hello::MemberAddress;
 use kvstore_net::Readiness;
 use kvstore_support::terminal::with_hint;
 use mio::Token;
 
 use super::convert;
+use super::discovery::Discovery;
+use super::succession::{Succession, Successor};
 use crate::api::ResponseHeader;
 
 /// The pause between the end of one probe and the start of the next.
@@ -23,6 +27,8 @@ const PROBE_PAUSE: Duration = Duration::from_millis(250);
 const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
 /// The pause between two requests for the warnings of a node.
 const WARNINGS_PAUSE: Duration = Duration::from_secs(1);
+/// The pause between two announcements of this gateway.
+const ANNOUNCEMENT_PAUSE: Duration = Duration::from_secs(1);
 /// How long a probe waits for its response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again after that
@@ -90,6 +96,7 @@ pub(super) struct Started {
 
 /// The state of a periodic request.
 enum Probe {
+    Off,
     Due(Instant, RequestBody),
     Running(Started),
 }
@@ -98,6 +105,8 @@ enum Probe {
 const AVAILABILITY: usize = 0;
 /// The index of the probe for warnings. It runs separately, because they matter most while the other probe is stuck.
 const WARNINGS: usize = 1;
+/// The index of the probe that announces this gateway.
+const ANNOUNCEMENT: usize = 2;
 
 /// One cluster, as seen through two drivers. After a restore, the service creates a new `Cluster`.
 ///
@@ -122,7 +131,8 @@ pub(super) struct Cluster {
     /// The writes that `driver` is working on.
     writes: BTreeSet<CallId>,
     failed_writes: u64,
-    probes: [Probe; 2],
+    probes: [Probe; 3],
+    pub(super) discovery: Discovery,
     /// The leader's warnings or, if it does not respond, those of one of the configured nodes.
     warnings: Vec<Warning>,
     /// When the leader was last known to be reachable and to have a majority.
@@ -130,12 +140,18 @@ pub(super) struct Cluster {
     /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
     /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
     failing_since: Option<Instant>,
+    /// The addresses of the voters or, until a leader has responded, of all members.
+    voters: Vec<String>,
+    succession: Succession,
+    /// The cluster that the service must use instead of this one.
+    pub(super) successor: Option<Successor>,
 }
 
 impl Cluster {
-    pub(super) fn new([mut driver, reader]: [Driver; 2], now: Instant) -> Self {
+    pub(super) fn new([mut driver, reader]: [Driver; 2], discovery: Discovery, now: Instant) -> Self {
         // etcd's API has no way to retry a write under its id.
         driver.discard_unknown_writes();
+        let announcement = discovery.request().map_or(Probe::Off, |body| Probe::Due(now, body));
         Self {
             driver,
             reader,
@@ -148,10 +164,18 @@ impl Cluster {
             leader_changes: 0,
             writes: BTreeSet::new(),
             failed_writes: 0,
-            probes: [Probe::Due(now, RequestBody::Status), Probe::Due(now, RequestBody::Warnings)],
+            probes: [
+                Probe::Due(now, RequestBody::Status),
+                Probe::Due(now, RequestBody::Warnings),
+                announcement,
+            ],
+            discovery,
             warnings: Vec::new(),
             last_success: None,
             failing_since: None,
+            voters: Vec::new(),
+            succession: Succession::default(),
+            successor: None,
         }
     }
 
@@ -324,6 +348,7 @@ impl Cluster {
 
     fn on_available(&mut self, now: Instant) {
         self.last_success = Some(now);
+        self.succession = Succession::default();
         if self.failing_since.take().is_some() {
             log::info!("the cluster is available");
         }
@@ -331,12 +356,12 @@ impl Cluster {
 
     /// Starts the probes that are due.
     pub(super) fn start_probes(&mut self, now: Instant) {
-        for index in [AVAILABILITY, WARNINGS] {
+        for index in [AVAILABILITY, WARNINGS, ANNOUNCEMENT] {
             if let Probe::Due(at, body) = &self.probes[index]
                 && *at <= now
             {
                 let started = self.start(now, now + PROBE_TIMEOUT, None, NodeRequest::Other(body.clone()));
-                self.probes[index] = Probe::Running(started.expect("a probe has no arguments to reject"));
+                self.probes[index] = Probe::Running(started.expect("a probe is within the limits"));
             }
         }
     }
@@ -345,7 +370,7 @@ impl Cluster {
     pub(super) fn next_probe(&self) -> Instant {
         self.probes.iter().fold(Instant::MAX, |next, probe| match probe {
             Probe::Due(at, _) => next.min(*at),
-            Probe::Running(_) => next,
+            Probe::Off | Probe::Running(_) => next,
         })
     }
 
@@ -356,9 +381,14 @@ impl Cluster {
         id: RequestId,
         result: &Result<Completion, Error>,
     ) -> bool {
-        match (&self.probes[AVAILABILITY], &self.probes[WARNINGS]) {
-            (&Probe::Running(probe), _) if probe.id == id => self.on_probed(now, probe, result),
-            (_, &Probe::Running(probe)) if probe.id == id => self.on_warnings(now, probe, result),
+        match self.probes {
+            [Probe::Running(probe), _, _] if probe.id == id => self.on_probed(now, probe, result),
+            [_, Probe::Running(probe), _] if probe.id == id => self.on_warnings(now, probe, result),
+            [_, _, Probe::Running(probe)] if probe.id == id => {
+                self.discovery.on_result(now, result);
+                let due = |body| Probe::Due(now + ANNOUNCEMENT_PAUSE, body);
+                self.probes[ANNOUNCEMENT] = self.discovery.request().map_or(Probe::Off, due);
+            }
             _ => return false,
         }
         true
@@ -389,8 +419,21 @@ impl Cluster {
     fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
         let was_identified = self.is_identified();
         match result {
-            Ok(reply) => self.on_success(now, probe, reply),
-            Err(error) => self.on_probe_failed(now, error),
+            Ok(reply) => {
+                self.on_success(now, probe, reply);
+                match &reply.value {
+                    ResponseBody::Members(list) => self.on_members(list),
+                    ResponseBody::Status(status) => {
+                        self.voters = status.members.iter().map(|member| member.address.clone()).collect()
+                    }
+                    _ => {}
+                }
+            }
+            Err(error) => {
+                self.on_probe_failed(now, error);
+                self.successor =
+                    self.succession.check(now, self.driver.dispatcher(), &self.voters, self.revision);
+            }
         }
         self.probes[AVAILABILITY] = match (was_identified, self.is_identified()) {
             (true, _) if probe.is_for_leader && result.is_ok() => Probe::Due(now, RequestBody::History),
@@ -408,7 +451,23 @@ impl Cluster {
         };
     }
 
+    /// Records the voters, and passes the members to both drivers. An idle driver would otherwise lose the cluster if
+    /// all members were replaced between two of its refreshes.
+    fn on_members(&mut self, list: &MemberList) {
+        let records = list.members.iter().map(|member| &member.record);
+        let voters = records.clone().filter(|record| record.role == MemberRole::Voter);
+        self.voters = voters.map(|record| record.address.clone()).collect();
+        let members: Vec<_> =
+            records.map(|record| MemberAddress { id: record.id, address: record.address.clone() }).collect();
+        self.driver.dispatcher_mut().learn_members(&members);
+        self.reader.dispatcher_mut().learn_members(&members);
+    }
+
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
+        if self.is_identified() {
+            // The cluster may have gone before both drivers reached it, and they must not end up in different ones.
+            self.driver.dispatcher_mut().use_cluster_of(self.reader.dispatcher());
+        }
         if self.failing_since.is_none() {
             // A warning outlasts its cause, so it must not replace the error.
             log::warn!("the cluster is unavailable: {}{}", with_hint(error), self.diagnosis());
