@@ -249,6 +249,8 @@ fn check_gateway(machines: &Machines) -> Result<()> {
 fn upgrade_and_renew(machines: &Machines) -> Result<()> {
     let processes = || machines.run(1, "systemctl show -P MainPID kvstore kv-gateway");
     let before = processes()?;
+    // A repeated setup must neither restart the node nor permit another bootstrap.
+    set_up(machines, 1)?;
     let (install, restart) = guide("--reinstall")?.split_once('\n').context("no second command")?;
     machines.check(1, install, "kvstore.service still runs the previous binary")?;
     machines.workstation("build/kvstore certs renew node-1; cp certs/node-1.pem /etc/kvstore/node.pem")?;
@@ -380,6 +382,7 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
         ("gateway gateway.pem 10.0.0.2 a", 1, "not valid for 10.0.0.2"),
         ("gateway gateway.pem 10.0.0.1 a --backups", 2, "only to a node"),
         ("gateway gateway.pem 10.0.0.1 a --key-file /k", 2, "both --cert-file and"),
+        ("gateway gateway.pem a b --cert-file $PWD/admin.pem --key-file $PWD/admin.pem", 2, "every client"),
         ("node --force node-1.pem a --gateway", 2, "needs a value"),
         ("node --force node-1.pem c --gateway gateway.pem", 1, "not valid for c"),
         ("node node-2.pem a b", 1, "node.pem exists"),
