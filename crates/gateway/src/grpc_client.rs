@@ -411,7 +411,7 @@ pub(crate) fn address_of(url: &str) -> anyhow::Result<String> {
 }
 
 /// Connects to the first address of `name` that accepts within `timeout`.
-pub(crate) fn dial(name: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
+fn dial(name: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
     let none = Err(io::Error::other("the name has no address"));
     name.to_socket_addrs()?
         .fold(none, |result, address| result.or_else(|_| TcpStream::connect_timeout(&address, timeout)))

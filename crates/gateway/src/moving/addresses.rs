@@ -9,17 +9,18 @@
 //! has its peer port, so a newly opened private port also shows that the previous process has stopped.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use kvstore_core::wire::client::Following;
 
 use crate::api::Member;
-use crate::grpc_client::{address_of, dial};
+use crate::grpc_client::address_of;
 
-/// How long a connection attempt may take.
-const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a connection attempt may take. TCP repeats a lost attempt after 1 s.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Marks a peer address in the cluster's following state, which has one list for both kinds.
 const PEER_PREFIX: &str = "peer/";
 
@@ -76,14 +77,9 @@ impl Addresses {
         self
     }
 
-    /// Fails unless every public address refuses connections.
-    pub(super) fn check_closed(&self) -> Result<()> {
-        check_refused(&self.public)
-    }
-
     /// Fails unless every member has stopped, or has started again on one of the `private` addresses.
     pub(super) fn check_stopped(&self, private: &[String]) -> Result<()> {
-        self.check_closed()?;
+        check_refused(&self.public)?;
         let has_restarted = !private.is_empty() && private.iter().all(|address| accepts(address));
         if has_restarted { Ok(()) } else { check_refused(&self.peers) }
     }
@@ -92,27 +88,27 @@ impl Addresses {
 /// Fails if [`Addresses::check_stopped`] could mistake one of the running `members` for a stopped one, or could never
 /// succeed. A firewall can make a port look closed.
 pub(super) fn check_observable(members: &[Member], private: &[String], unchecked: &[String]) -> Result<()> {
-    let mut serving = 0;
-    for member in members.chunks(1) {
-        let Addresses { public, peers } = Addresses::of(member).without(private).without(unchecked);
-        let is_serving = count_open(&public)? > 0;
-        ensure!(
-            count_open(&peers)? > 0 || peers.is_empty() || !is_serving,
-            "the peer address {} of a running member refuses connections, so the switch cannot see it stop. Run this \
-             command on one of etcd's machines",
-            peers.join(", ")
-        );
-        serving += usize::from(is_serving);
-    }
-    let Addresses { public, .. } = Addresses::of(members).without(unchecked);
+    let Addresses { public, peers } = Addresses::of(members).without(private).without(unchecked);
+    let mut hidden: Vec<_> = peers.into_iter().filter(|address| !accepts(address)).collect();
+    hidden.extend(public.iter().filter(|address| is_open(address).is_err()).cloned());
     ensure!(
-        serving > 0 || public.is_empty() || !private.is_empty(),
-        "no member listens on the addresses that etcd advertises ({}), so the switch cannot see it stop",
+        hidden.is_empty(),
+        "cannot connect to {}, so the switch cannot see etcd stop there. Run this command on one of etcd's machines, \
+         or use --unchecked for a member that stays down",
+        hidden.join(",")
+    );
+    let serves = |member: &&[Member]| {
+        Addresses::of(member).without(private).public.iter().any(|address| accepts(address))
+    };
+    let serving = || members.chunks(1).filter(serves).count();
+    ensure!(
+        !private.is_empty() || public.is_empty() || public.iter().any(|address| accepts(address)),
+        "no member listens on the addresses that etcd advertises ({})",
         public.join(", ")
     );
     ensure!(
-        private.is_empty() || private.len() - count_open(private)? >= serving,
-        "--private needs a URL for each of the {serving} members that serve clients, on a port that is not open yet"
+        private.is_empty() || private.iter().filter(|address| !accepts(address)).count() == serving(),
+        "--private needs exactly one URL for each running member, on a port that is not open yet"
     );
     Ok(())
 }
@@ -122,27 +118,33 @@ pub(super) fn accepts(address: &str) -> bool {
     is_open(address).unwrap_or(false)
 }
 
-fn check_refused(addresses: &[String]) -> Result<()> {
-    for address in addresses {
-        ensure!(!is_open(address)?, "{address} still accepts connections");
-    }
-    Ok(())
+/// Fails unless each of `addresses` refuses connections.
+pub(super) fn check_refused(addresses: &[String]) -> Result<()> {
+    addresses.iter().try_for_each(|address| match is_open(address) {
+        Ok(false) => Ok(()),
+        Ok(true) => bail!("{address} accepts connections"),
+        Err(error) => {
+            bail!("cannot reach {address} ({error}). If that member is gone, name it in --unchecked")
+        }
+    })
 }
 
-fn count_open(addresses: &[String]) -> Result<usize> {
-    addresses.iter().map(|address| is_open(address).map(usize::from)).sum()
-}
-
-/// Returns whether `address` accepts a connection or refuses it, and fails if it does neither.
-fn is_open(address: &str) -> Result<bool> {
-    match dial(address, DIAL_TIMEOUT) {
-        Ok(_) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(false),
-        Err(error) => bail!(
-            "cannot reach {address} ({error}), so cannot see etcd stop there. Run this command on one of etcd's \
-             machines, or add `--unchecked {address}` if that machine is off"
-        ),
+/// Returns whether `name` accepts a connection or refuses it, and fails if it does neither.
+fn is_open(name: &str) -> io::Result<bool> {
+    let mut errors = Vec::new();
+    for address in name.to_socket_addrs()? {
+        let Err(error) = TcpStream::connect_timeout(&address, DIAL_TIMEOUT) else { return Ok(true) };
+        errors.push(error);
     }
+    // A member may be behind an address that does not respond, but not behind one that this machine cannot use at all,
+    // such as `::1` without IPv6.
+    let decisive = errors.into_iter().min_by_key(|error| match error.kind() {
+        ErrorKind::TimedOut | ErrorKind::HostUnreachable => 0,
+        ErrorKind::ConnectionRefused => 1,
+        _ => 2,
+    });
+    let error = decisive.ok_or(ErrorKind::NotFound)?;
+    if error.kind() == ErrorKind::ConnectionRefused { Ok(false) } else { Err(error) }
 }
 
 #[cfg(test)]
@@ -172,7 +174,7 @@ mod tests {
             (CLOSED, CLOSED, None, false, true),
             (open, open, Some(CLOSED), true, false),
             (open, open, Some(restarted), false, false),
-            (CLOSED, open, Some(CLOSED), true, false),
+            (CLOSED, open, Some(CLOSED), false, false),
             (CLOSED, open, Some(restarted), true, true),
         ] {
             let [client_urls, peer_urls] = [public, peer].map(|address| vec![format!("http://{address}")]);
@@ -184,7 +186,7 @@ mod tests {
                 (is_observable, is_stopped),
                 "{public}, {peer}, {private:?}"
             );
-            check_observable(&members, &private, &[public.into(), peer.into()]).unwrap();
+            check_observable(&members, &[], &[public.into(), peer.into()]).unwrap();
         }
     }
 }

@@ -72,7 +72,7 @@ pub(super) fn run(Stores { cluster, mut source }: Stores, flags: &CheckFlags) ->
         ),
     ];
     let mut notes = Vec::from_iter(version_note(&version));
-    if cluster.announcements(Topic::Standbys).is_ok_and(|standbys| !standbys.value.is_empty()) {
+    if !cluster.announcements(Topic::Standbys).is_ok_and(|standbys| standbys.value.is_empty()) {
         let ready = check_standbys(&cluster, &mut source, &public);
         rows.push(("gateways", ready.map(|()| "a standby is ready for each address".to_owned())));
     } else {

@@ -215,11 +215,8 @@ impl Follower {
             Pages::new(Revision(0)).next(&mut self.source)?;
         }
         let stored = addresses.to_stored();
-        ensure!(
-            !addresses.public.is_empty() && stored.len() <= MAX_SOURCE_ADDRESSES,
-            "etcd advertises {} addresses, but a move needs one for clients, and at most {MAX_SOURCE_ADDRESSES} in all",
-            stored.len()
-        );
+        ensure!(!addresses.public.is_empty(), "etcd advertises no TCP address to its clients");
+        ensure!(stored.len() <= MAX_SOURCE_ADDRESSES, "etcd has over {MAX_SOURCE_ADDRESSES} addresses");
         self.owners = *self.owners.start()..=self.owners.end() + 1;
         let source = self.source.id.context("etcd has not reported its cluster id")?;
         self.send(FollowStep::Claim { source, addresses: stored, unless_after })?;

@@ -61,8 +61,9 @@ fn wait_for_standby(cluster: &Client, address: &str, start: Instant) -> Result<R
     let names: Vec<_> = resolved.chain([address.to_owned()]).collect();
     loop {
         let waited = start.elapsed();
-        let announcements =
-            cluster.announcements(Topic::Standbys).context("cannot list the standby gateways")?;
+        let announcements = cluster
+            .announcements(Topic::Standbys)
+            .context("cannot list the standby gateways, which needs nodes of release 0.2")?;
         let found = (announcements.value.into_iter())
             .filter(|announcement| u128::from(announcement.age_ms) < waited.as_millis())
             .filter_map(|announcement| Readiness::decode(announcement.payload).ok())
@@ -71,8 +72,8 @@ fn wait_for_standby(cluster: &Client, address: &str, start: Instant) -> Result<R
             Some(standby) => return Ok(standby),
             None if waited < ANNOUNCE_TIMEOUT => thread::sleep(POLL_PERIOD),
             None => bail!(
-                "no gateway stands by for {address}. Start `kv_gateway --standby` on that machine, with the address in \
-                 --listen or --advertise, and read its log"
+                "no gateway stands by for {address}. Start `kv_gateway --standby` there and read its log, or use \
+                 --unchecked if the address is forwarded"
             ),
         }
     }

@@ -1,6 +1,6 @@
 //! `--standby`: a gateway that is started before the switch, and takes over an address of etcd after it.
 
-use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -22,7 +22,7 @@ use crate::grpc_client::address_of;
 pub(super) const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 /// Announces this gateway until the cluster has replaced etcd. Meanwhile, it reloads the listener's certificates and
-/// calls `reload_users`, so that the first caller does not meet outdated files.
+/// calls `reload_users`, so that the first caller is checked against the current files.
 ///
 /// A cluster that has never followed does not count. The gateway would otherwise serve an empty store as soon as a
 /// member of etcd restarted.
@@ -81,13 +81,13 @@ fn readiness(config: &Config, addresses: Vec<String>) -> Readiness {
     }
 }
 
-/// Returns `HOST:PORT` addresses that reach a listener on `listen`. For a wildcard, they are loopback and those of the
+/// Returns `HOST:PORT` addresses that reach a listener on `listen`. For a wildcard, they are those of the
 /// `advertised` URLs that name this machine.
 fn reachable_addresses(listen: SocketAddr, advertised: &[String]) -> Vec<String> {
     if !listen.ip().is_unspecified() {
         return vec![listen.to_string()];
     }
-    let mut addresses = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port())).to_string()];
+    let mut addresses = Vec::new();
     for name in advertised.iter().filter_map(|url| address_of(url).ok()) {
         for address in name.to_socket_addrs().into_iter().flatten() {
             let is_covered = address.port() == listen.port() && (address.is_ipv4() || listen.is_ipv6());
@@ -133,6 +133,6 @@ mod tests {
             ["http://127.0.0.2:0", "http://127.0.0.3:1", "http://203.0.113.1:0"].map(String::from);
         let mut addresses = reachable_addresses("0.0.0.0:0".parse().unwrap(), &advertised);
         addresses.dedup();
-        assert_eq!(addresses, ["127.0.0.1:0", "127.0.0.2:0"]);
+        assert_eq!(addresses, ["127.0.0.2:0"]);
     }
 }

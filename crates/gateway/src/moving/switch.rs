@@ -28,7 +28,7 @@ use kvstore_support::terminal::{chain_with_hint, print_error};
 use rustix::process::{Pid, Signal, kill_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use super::addresses::{Addresses, accepts, check_observable};
+use super::addresses::{Addresses, accepts, check_observable, check_refused};
 use super::check::CheckFlags;
 use super::follower::{Follower, READ_TIMEOUT};
 use super::readiness::check_standbys;
@@ -104,7 +104,8 @@ pub(super) fn run(stores: Stores, flags: &SwitchFlags) -> Result<()> {
         FollowStage::Ended => {
             ensure!(!flags.undo, "the switch has ended. To go back, follow docs/operating/moving.md");
             say("kvstore is already in charge.");
-            return Ok(());
+            let addresses = Addresses::from_stored(&following.addresses).without(&flags.checks.unchecked);
+            return wait_for_gateways(&addresses, &private);
         }
         FollowStage::Following if !flags.undo => {
             check_history(&mut follower, flags)?;
@@ -211,12 +212,7 @@ impl Switch<'_> {
         self.enter(FollowStage::Ended)
             .context("etcd is fenced and stopped, but kvstore has not confirmed the switch")?;
         say(format_args!("kvstore is in charge from revision {}", self.follower.revision));
-        retry_until(Instant::now() + GATEWAY_TIMEOUT, || {
-            match self.addresses.public.iter().find(|address| !accepts(address)) {
-                Some(address) => bail!("no gateway listens on {address}. Read its log, and start it again"),
-                None => Ok(()),
-            }
-        })
+        wait_for_gateways(&self.addresses, &self.private)
     }
 
     fn enter(&mut self, stage: FollowStage) -> Result<()> {
@@ -282,7 +278,7 @@ impl Switch<'_> {
         } else {
             self.stop_etcd()?;
             self.seal(compared)?;
-            self.addresses.check_closed().context("etcd has returned to its public addresses")
+            check_refused(&self.addresses.public).context("etcd has returned to its public addresses")
         }
     }
 
@@ -392,6 +388,22 @@ impl Switch<'_> {
         alarms
             .iter()
             .try_for_each(|alarm| self.follower.source.alarm(AlarmAction::Deactivate, alarm).map(drop))
+    }
+}
+
+/// Waits until a process listens on each public address, and fails if that may be etcd.
+fn wait_for_gateways(addresses: &Addresses, private: &[String]) -> Result<()> {
+    retry_until(Instant::now() + GATEWAY_TIMEOUT, || {
+        match addresses.public.iter().find(|address| !accepts(address)) {
+            Some(address) => bail!("no gateway listens on {address}. Read its log, and start it again"),
+            None => Ok(()),
+        }
+    })?;
+    match addresses.peers.iter().find(|address| private.is_empty() && accepts(address)) {
+        Some(address) => {
+            bail!("etcd has started again on {address}. Stop it now, and disable its supervisor")
+        }
+        None => Ok(()),
     }
 }
 

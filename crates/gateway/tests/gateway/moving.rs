@@ -336,7 +336,8 @@ fn no_write_is_lost_when_a_process_is_killed_at_any_step_of_a_move() -> Result<(
     follower.finish()?;
 
     // The switch is killed while it is sealed, first before etcd is stopped and then after.
-    switch(&etcd, &cluster, "kill -KILL $PPID")?.wait_for_exit()?;
+    let (_, output) = switch(&etcd, &cluster, "kill -KILL $PPID")?.wait_for_exit()?;
+    assert_eq!(stage(&cluster)?, Some(FollowStage::Sealed), "{output}");
     // etcd raises this alarm by itself if a put exceeds its quota. It must not let deletes through the fence.
     let mut no_space =
         AlarmRequest { action: AlarmAction::Activate as i32, member_id: 7, alarm: AlarmType::NoSpace as i32 };
@@ -428,7 +429,7 @@ fn standby_with_the_address_of_another_machine_does_not_start() -> Result<()> {
 #[test]
 fn switch_needs_a_running_standby_that_may_save_snapshots() -> Result<()> {
     require_etcd();
-    let (etcd, certificates) = (Etcd::start(1)?, Certificates::new()?);
+    let (mut etcd, certificates) = (Etcd::start(1)?, Certificates::new()?);
     certificates.issue("gateway 127.0.0.1 --name writer --can write")?;
     certificates.issue("gateway 127.0.0.1 --name member --can admin")?;
     let cluster = certificates.start_node()?;
@@ -447,10 +448,15 @@ fn switch_needs_a_running_standby_that_may_save_snapshots() -> Result<()> {
     fails(switch(), &["no gateway stands by for", ETCD_IN_CHARGE])?;
     etcd.client()?.call(&put("a", "", 0))?;
 
-    let _gateways = Gateway::stand_by(&cluster, &etcd, &[&member])?;
+    let gateways = Gateway::stand_by(&cluster, &etcd, &[&member])?;
     switch()?.finish()?;
     follower.finish()?;
-    save(&etcd.url(0), &cluster.directory().join("backup.db"))
+    save(&etcd.url(0), &cluster.directory().join("backup.db"))?;
+
+    // An etcd that its supervisor has restarted must not pass for a gateway.
+    drop(gateways);
+    etcd.restart(&[0])?;
+    fails(start("switch", &etcd, &cluster, &[&admin, "--stop-etcd=true"]), &["etcd has started again"])
 }
 
 #[test]
