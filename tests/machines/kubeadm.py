@@ -97,9 +97,10 @@ def move_to_kvstore(lab, machines):
     debian.install_cluster(lab, gateways=False)
     lab.workstation.run(commands("1. Start the nodes")[0])
     step("following etcd")
-    follow, start_standbys = commands("2. Follow")
+    follow, start_standbys, wait_for_standbys = commands("2. Follow")
     operate(first, follow)
     lab.workstation.run(start_standbys)
+    operate(first, wait_for_standbys)
     step("switching")
     switch, save_snapshot = commands("3. Switch")
     with clients_of(machines) as clients:
