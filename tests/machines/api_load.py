@@ -92,7 +92,7 @@ def longest_gap(times):
 
 @contextmanager
 def clients_of(machines):
-    """Yields a running `Client` for each machine. Afterwards, each must be able to write, and must have lost no write."""
+    """Yields a running `Client` for each machine. Afterwards, each must be able to write, and have lost no write."""
     clients, stopping = [Client(machine) for machine in machines], threading.Event()
     with ThreadPoolExecutor(len(clients)) as pool:
         writers = [pool.submit(client.write, stopping) for client in clients]

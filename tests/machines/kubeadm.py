@@ -37,7 +37,8 @@ def deploy(name, machines):
     spec = {"selector": {"matchLabels": {"app": name}}, "template": pod}
     daemon_set = {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": {"name": name}, "spec": spec}
     machines[0].run(f"kubectl create -f - <<<'{json.dumps(daemon_set)}'")
-    machines[0].run(f"kubectl wait daemonset/{name} --for 'jsonpath={{.status.numberReady}}={len(machines)}' --timeout -1s")
+    all_ready = f"jsonpath={{.status.numberReady}}={len(machines)}"
+    machines[0].run(f"kubectl wait daemonset/{name} --for {all_ready} --timeout -1s")
 
 
 def pod_processes(machine):
@@ -49,7 +50,7 @@ def pod_processes(machine):
 
 def wait_for_control_plane(machine):
     """Waits until the machine runs all of its pods, and its API server is ready."""
-    wait_until(f"the pods on {machine.name}", lambda: {name for _, name in pod_processes(machine)} >= {*PROGRAMS}, interval=1)
+    wait_until("all pods", lambda: {name for _, name in pod_processes(machine)} >= {*PROGRAMS}, interval=1)
     debian.wait_for_success(machine, "curl -fsSk https://127.0.0.1:6443/readyz")
 
 
@@ -144,7 +145,7 @@ def renew_certificates(machine):
     machine.run(commands("Renewing etcd's certificates")[0])
     assert file.read_text() != old
     handshake = "openssl s_client -connect 127.0.0.1:2379"
-    wait_until("the gateway to serve the new certificate", lambda: file.read_text() in machine.attempt(handshake).stdout)
+    wait_until("the new certificate", lambda: file.read_text() in machine.attempt(handshake).stdout)
     operate(machine, f"{LOCAL_ETCDCTL} endpoint health")
     assert debian.process_of(machine, "kv-gateway") == gateway
 
@@ -156,7 +157,7 @@ def api_server_leases(machine):
 
 
 def fail_power(machines, victim, role):
-    """Cuts the power of `victim` until its leases have expired and the survivors have taken over, and boots it again."""
+    """Cuts the power of `victim` until its leases have expired and the survivors have taken over."""
     step(f"cutting the power of {victim.name}, whose node is {role}")
     survivors = [machine for machine in machines if machine is not victim]
     witness = survivors[0]

@@ -9,7 +9,7 @@ from functools import cache
 
 from lab import fetched, shell, step, wait_until
 
-# An image with busybox, for pods that stand in for applications.
+# An image with busybox, for pods that act as applications.
 BUSYBOX = "docker.io/library/busybox:lab"
 KUBEADM_API = "kubeadm.k8s.io/v1beta4"
 # The checks of the kernel and the CPUs would examine the host, and pods must be able to run on a control plane.
@@ -75,7 +75,7 @@ def image_names():
 
 
 def import_root(machine, name, root, **config):
-    """Creates the image `name` from the directory `root` on `machine`. `config` has OCI fields, such as `Entrypoint`."""
+    """Creates the image `name` from the directory `root` on `machine`. `config` has OCI fields, such as `User`."""
     _import_layer(machine, name, f"--directory {root} .", config)
 
 
@@ -97,7 +97,8 @@ def _import_layer(machine, name, tar_arguments, config):
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
     }
     machine.write("image/config.json", json.dumps(description))
-    machine.write("image/manifest.json", json.dumps([{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]))
+    manifest = {"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}
+    machine.write("image/manifest.json", json.dumps([manifest]))
     machine.run("tar -c --directory image . | ctr --namespace k8s.io images import -; rm -r image")
 
 
@@ -139,9 +140,9 @@ def prepare(machine):
         cp --parents --remove-destination */*.db {machine.disk}/containerd""")
     subnet = f"10.244.{machine.number}.0/24"
     shell(f"ip route add {subnet} via {machine.address}; echo 1 >/proc/sys/net/ipv4/conf/switch/forwarding")
-    addresses = {"type": "host-local", "subnet": subnet, "routes": [{"dst": "0.0.0.0/0"}], "dataDir": "/run/cni-addresses"}
-    plugin = {"type": "ptp", "ipam": addresses}
-    machine.write("/etc/cni/net.d/lab.conflist", json.dumps({"cniVersion": "0.4.0", "name": "lab", "plugins": [plugin]}))
+    addresses = {"type": "host-local", "subnet": subnet, "routes": [{"dst": "0.0.0.0/0"}], "dataDir": "/run/addresses"}
+    network = {"cniVersion": "0.4.0", "name": "lab", "plugins": [{"type": "ptp", "ipam": addresses}]}
+    machine.write("/etc/cni/net.d/lab.conflist", json.dumps(network))
     machine.write("/etc/containerd/config.toml", CONTAINERD.format(pause=image_names()["pause"]))
     machine.write("/etc/systemd/system/kubelet.service", KUBELET_UNIT)
     machine.run("systemctl enable containerd kubelet; systemctl start containerd")
@@ -187,7 +188,8 @@ def start_dns(machine):
     # Our CoreDNS is too old for the options of `cache`, and the lab has no upstream server to forward to.
     machine.run(r"""
         kubectl -n kube-system get configmap coredns --output json |
-            jq '.data.Corefile |= (sub("cache 30 {[^}]*}"; "cache 30") | sub("forward [^}]*}"; ""))' | kubectl replace -f -
+            jq '.data.Corefile |= (sub("cache 30 {[^}]*}"; "cache 30") | sub("forward [^}]*}"; ""))' |
+            kubectl replace -f -
         kubectl -n kube-system scale deployment coredns --replicas 1
         kubectl -n kube-system delete pods --selector k8s-app=kube-dns --wait=false
         kubectl -n kube-system rollout status deployment coredns""")
@@ -201,7 +203,13 @@ def join(first, machines):
         step(f"kubeadm join on {machine.name}")
         token = first.run("kubeadm token create").strip()
         server = {"apiServerEndpoint": f"{first.address}:6443", "token": token, "unsafeSkipCAVerification": True}
-        settings = {"nodeRegistration": REGISTRATION, "discovery": {"bootstrapToken": server}, "controlPlane": {"certificateKey": key}}
-        machine.write("kubeadm.yaml", json.dumps({"apiVersion": KUBEADM_API, "kind": "JoinConfiguration"} | settings))
+        settings = {
+            "apiVersion": KUBEADM_API,
+            "kind": "JoinConfiguration",
+            "nodeRegistration": REGISTRATION,
+            "discovery": {"bootstrapToken": server},
+            "controlPlane": {"certificateKey": key},
+        }
+        machine.write("kubeadm.yaml", json.dumps(settings))
         machine.run("kubeadm join --config kubeadm.yaml")
         configure_kubectl(machine)
