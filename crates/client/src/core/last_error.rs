@@ -21,6 +21,14 @@ pub enum Absence {
     OtherCluster(ClusterId, Revision),
 }
 
+impl Absence {
+    /// Returns the cluster that responds at the address, if one does.
+    #[must_use]
+    pub fn other_cluster(self) -> Option<ClusterId> {
+        if let Self::OtherCluster(cluster, _) = self { Some(cluster) } else { None }
+    }
+}
+
 /// The reason a node could not be reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LastError {

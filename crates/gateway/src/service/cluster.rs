@@ -67,8 +67,7 @@ impl NodeRequest {
         match self {
             Self::Other(body) if body.can_be_limited() => Route::Reader,
             Self::Other(RequestBody::Limited { .. } | RequestBody::Export(_)) => Route::Reader,
-            // A driver belongs to the first cluster that it reaches. The first probe asks for the status and the
-            // second does not, so both drivers connect before a restore can come between them.
+            // The reader identifies the cluster. The other driver sends nothing before that, and then uses the same.
             Self::Other(RequestBody::Status | RequestBody::Warnings) => Route::Reader,
             Self::Other(_) | Self::Write(_) => Route::Main,
         }
@@ -151,7 +150,6 @@ impl Cluster {
     pub(super) fn new([mut driver, reader]: [Driver; 2], discovery: Discovery, now: Instant) -> Self {
         // etcd's API has no way to retry a write under its id.
         driver.discard_unknown_writes();
-        let announcement = discovery.request().map_or(Probe::Off, |body| Probe::Due(now, body));
         Self {
             driver,
             reader,
@@ -167,7 +165,7 @@ impl Cluster {
             probes: [
                 Probe::Due(now, RequestBody::Status),
                 Probe::Due(now, RequestBody::Warnings),
-                announcement,
+                Probe::Off,
             ],
             discovery,
             warnings: Vec::new(),
@@ -348,7 +346,6 @@ impl Cluster {
 
     fn on_available(&mut self, now: Instant) {
         self.last_success = Some(now);
-        self.succession = Succession::default();
         if self.failing_since.take().is_some() {
             log::info!("the cluster is available");
         }
@@ -386,12 +383,15 @@ impl Cluster {
             [_, Probe::Running(probe), _] if probe.id == id => self.on_warnings(now, probe, result),
             [_, _, Probe::Running(probe)] if probe.id == id => {
                 self.discovery.on_result(now, result);
-                let due = |body| Probe::Due(now + ANNOUNCEMENT_PAUSE, body);
-                self.probes[ANNOUNCEMENT] = self.discovery.request().map_or(Probe::Off, due);
+                self.schedule_announcement(now + ANNOUNCEMENT_PAUSE);
             }
             _ => return false,
         }
         true
+    }
+
+    fn schedule_announcement(&mut self, at: Instant) {
+        self.probes[ANNOUNCEMENT] = self.discovery.request().map_or(Probe::Off, |body| Probe::Due(at, body));
     }
 
     /// Replaces the warnings, and logs them if one is about a new problem.
@@ -408,7 +408,8 @@ impl Cluster {
         if self.warnings.iter().any(|warning| !known.contains(&(warning.kind, warning.member))) {
             log::warn!("the cluster reports: {}", self.diagnosis().trim_start_matches("; "));
         }
-        self.probes[WARNINGS] = Probe::Due(now + WARNINGS_PAUSE, RequestBody::LeaderWarnings);
+        let next = if self.is_identified() { RequestBody::LeaderWarnings } else { RequestBody::Warnings };
+        self.probes[WARNINGS] = Probe::Due(now + WARNINGS_PAUSE, next);
     }
 
     /// Records the result of the probe for availability, and schedules the next one.
@@ -440,10 +441,15 @@ impl Cluster {
             (true, _) => {
                 if result.is_ok() {
                     self.on_available(now);
+                    self.succession.on_available(self.driver.dispatcher());
                 }
                 Probe::Due(now + PROBE_PAUSE, RequestBody::Members)
             }
-            (false, true) => Probe::Due(now, RequestBody::Members),
+            (false, true) => {
+                self.driver.dispatcher_mut().use_cluster_of(self.reader.dispatcher());
+                self.schedule_announcement(now);
+                Probe::Due(now, RequestBody::Members)
+            }
             (false, false) => {
                 self.on_probe_failed(now, &Rejection::NoCluster.error("the node has not joined one"));
                 Probe::Due(now + FIRST_PROBE_PAUSE, RequestBody::Status)
@@ -464,10 +470,6 @@ impl Cluster {
     }
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
-        if self.is_identified() {
-            // The cluster may have gone before both drivers reached it, and they must not end up in different ones.
-            self.driver.dispatcher_mut().use_cluster_of(self.reader.dispatcher());
-        }
         if self.failing_since.is_none() {
             // A warning outlasts its cause, so it must not replace the error.
             log::warn!("the cluster is unavailable: {}{}", with_hint(error), self.diagnosis());

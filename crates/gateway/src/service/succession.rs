@@ -42,6 +42,16 @@ enum Obstacle {
          their old data, or make sure that they stay off and restart this gateway"
     )]
     OldMajority(String, String),
+    #[error(
+        "{0} has a restored cluster, but a node of the old one still responds. Stop all old nodes to use the \
+         restored cluster, or start a majority of them to keep the old one"
+    )]
+    Survivor(String),
+    #[error(
+        "the restored cluster at {0} ran while the old one still served, so it may be a drill or a mistake. Start \
+         the old nodes again, or stop them all and restart this gateway"
+    )]
+    Concurrent(String),
 }
 
 /// What the gateway has observed since its cluster was last available.
@@ -52,9 +62,17 @@ pub(super) struct Succession {
     /// The cluster that every check has accepted since the given time.
     candidate: Option<(ClusterId, Instant)>,
     next_advice: Instant,
+    /// The other clusters that were responding when the old one last served.
+    concurrent: Vec<ClusterId>,
 }
 
 impl Succession {
+    /// Starts again, because a probe has shown that the cluster is available.
+    pub(super) fn on_available(&mut self, dispatcher: &Dispatcher) {
+        let others = dispatcher.absences(Instant::ZERO).into_values().filter_map(Absence::other_cluster);
+        *self = Self { concurrent: others.collect(), ..Self::default() };
+    }
+
     /// Returns the cluster to serve, once every check has accepted it for [`REPLACEMENT_DELAY`]. Call this after each
     /// failed probe, with the addresses of the old cluster's `voters` and the highest revision `seen` from it.
     pub(super) fn check(
@@ -66,7 +84,14 @@ impl Succession {
     ) -> Option<Successor> {
         let absences = dispatcher.absences(std::mem::replace(&mut self.checked_at, now));
         let previous = self.candidate.take();
-        match judge(dispatcher.cluster()?, seen, voters, &absences)? {
+        let verdict = match judge(dispatcher.cluster()?, seen, voters, &absences)? {
+            Ok((cluster, address)) if self.concurrent.contains(&cluster) => {
+                Err(Obstacle::Concurrent(address))
+            }
+            Ok((_, address)) if dispatcher.is_connected() => Err(Obstacle::Survivor(address)),
+            verdict => verdict,
+        };
+        match verdict {
             Ok((cluster, address)) => {
                 let since = previous.filter(|(id, _)| *id == cluster).map_or(now, |(_, since)| since);
                 self.candidate = Some((cluster, since));

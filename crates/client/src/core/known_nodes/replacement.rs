@@ -7,7 +7,6 @@ use kvstore_core::types::ClusterId;
 
 use super::{KnownNode, KnownNodes, LinkState};
 use crate::core::error::Error;
-use crate::core::last_error::Absence;
 
 /// How long another cluster must hold the addresses of the dispatcher's cluster before the dispatcher fails
 /// with [`Error::ClusterReplaced`]. It lets the dispatcher outlast a restart of its cluster next to a stray
@@ -51,8 +50,7 @@ impl KnownNodes {
 impl KnownNode {
     /// Returns the cluster that responded to the latest dial, if it was not the client's cluster.
     fn other_cluster(&self) -> Option<ClusterId> {
-        let Absence::OtherCluster(cluster, _) = self.last_error.as_ref()?.absence? else { return None };
-        Some(cluster)
+        self.last_error.as_ref()?.absence?.other_cluster()
     }
 
     pub(in crate::core) fn has_failed_dial_since(&self, since: Instant) -> bool {

@@ -208,7 +208,27 @@ fn empty_cluster_at_the_same_address_is_rejected() -> Result<()> {
     kill(&mut cluster, 0)?;
     fs::remove_dir_all(cluster.data(0))?;
     cluster.start(0)?;
-    gateway.wait_for_log("is not known to be restored from this one").map(drop)
+    gateway.wait_for_log("is not known to be restored from this one")?;
+    let stale = RangeRequest { serializable: true, ..get("k") };
+    assert_eq!(client.call(&stale).unwrap_err().code, Code::UNAVAILABLE);
+    Ok(())
+}
+
+#[test]
+fn restored_cluster_is_rejected_while_an_old_node_responds() -> Result<()> {
+    let (mut cluster, mut gateway, mut client) = start(3)?;
+    client.call(&put("k", "v"))?;
+    kill(&mut cluster, 1)?;
+    kill(&mut cluster, 0)?;
+    restore(&mut cluster, 0)?;
+    gateway.wait_for_log("a node of the old one still responds")?;
+
+    // The old cluster recovers, so the restore was a mistake, and a later outage must not make it take over.
+    cluster.start(1)?;
+    gateway.wait_for_log("the cluster is available")?;
+    kill(&mut cluster, 1)?;
+    kill(&mut cluster, 2)?;
+    gateway.wait_for_log("ran while the old one still served").map(drop)
 }
 
 #[test]
