@@ -306,9 +306,8 @@ fn etcdctl_inspects_the_cluster_and_moves_its_leader() -> Result<()> {
 
     let members = etcdctl.output("member list")?;
     assert_eq!(members.lines().count(), 3, "{members}");
-    assert_eq!(members.matches(&url).count(), 1, "{members}");
     for (line, id) in members.lines().zip(1..) {
-        assert!(line.starts_with(&format!("{id}, started, ")), "{members}");
+        assert!(line.starts_with(&format!("{id}, started, ")) && line.contains(&url), "{members}");
     }
     assert!(etcdctl.output("move-leader 2")?.starts_with("Leadership transferred"));
     assert_eq!(cluster.wait_until_whole()?, 1);

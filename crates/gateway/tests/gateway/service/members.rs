@@ -29,19 +29,21 @@ fn gateways_list_each_other_once_unless_they_are_private() -> Result<()> {
     ];
     let first = start("--insecure --advertise http://a.test:1")?;
     let second = start("--insecure --advertise http://b.test:1")?;
-    let both = ["http://a.test:1", "http://b.test:1"];
+    // Each of the three members needs a URL, so one is repeated.
+    let both = ["http://a.test:1", "http://a.test:1", "http://b.test:1"];
     for gateway in [&first, &second] {
         eventually("both gateways", || listed_urls(gateway).ok().filter(|urls| *urls == both))?;
     }
-    for gateway in &private {
-        assert_eq!(listed_urls(gateway)?.len(), 1);
+    for (gateway, url) in private.iter().zip(["http://proxy.test:1", "http://[::1]:1", "http://apart.test:1"])
+    {
+        assert_eq!(listed_urls(gateway)?, [url; 3]);
     }
 
     // The new leader never hears of the second gateway. The third shows that the first has that leader's list.
     drop(second);
     first.client()?.call(&MoveLeaderRequest { target_id: 3 })?;
     let _third = start("--insecure --advertise http://c.test:1")?;
-    let all = [both[0], both[1], "http://c.test:1"];
+    let all = ["http://a.test:1", "http://b.test:1", "http://c.test:1"];
     eventually("all three gateways", || listed_urls(&first).ok().filter(|urls| *urls == all))?;
     let store = first.client()?.call(&get_all())?;
     assert_eq!((store.count, revision(&store.header)), (0, 1));
@@ -56,8 +58,8 @@ fn gateway_claims_to_be_the_leader_and_can_move_it() -> Result<()> {
     for member in members {
         // The Go client ignores a member that has no name or is a learner.
         assert!(!member.name.is_empty() && !member.is_learner, "{member:?}");
+        assert_eq!(member.client_urls, [gateway.url()]);
     }
-    assert_eq!(listed_urls(&gateway)?, [gateway.url()]);
     let before = client.call(&StatusRequest {})?;
     assert_eq!((before.leader, before.header.as_ref().unwrap().member_id), (1, 1));
     assert!(before.db_size > 0 && before.errors.is_empty() && before.version == "3.6.4", "{before:?}");
