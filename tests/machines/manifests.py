@@ -105,7 +105,8 @@ class Operator:
     def save_logs(self):
         """Writes the pods' states and logs to the lab's logs."""
         script = "kubectl describe pods; kubectl get pods -o name | xargs -n 1 kubectl logs --all-containers --prefix"
-        (self.machine.lab.logs / f"{self.namespace}.pods").write_text(self.machine.attempt(self.prelude + script).stdout)
+        output = self.machine.attempt(self.prelude + script).stdout
+        (self.machine.lab.logs / f"{self.namespace}.pods").write_text(output)
 
 
 # Checks
@@ -214,8 +215,9 @@ def upgrade_under_writers(operator):
     status = ".status.containerStatuses[0]"
     fields = [".metadata.name", ".spec.containers[0].image", f"{status}.ready", f"{status}.state.terminated.exitCode"]
     columns = ",".join(f"FIELD:{field}" for field in fields)
+    changes = f"kubectl get pods --watch --output=custom-columns='{columns}'"
     # The watch exits by itself, so the check below cannot miss its last event.
-    watch = operator.start(f"sed -E '/^kv-0 +kvstore:new +true/q' <(kubectl get pods --watch -o custom-columns='{columns}')")
+    watch = operator.start(f"sed -E '/^kv-0 +kvstore:new +true/q' <({changes})")
     with (
         writer(operator, "-n default client", operator.remote_client("admin"), "upgrade/kv_client/"),
         writer(operator, APPLICATION, "etcdctl", "upgrade/etcdctl/"),
@@ -287,7 +289,8 @@ def renew_and_revoke(operator):
     operator.run(read_as_alice, "kvstore certs revoke alice")
     operator.follow("Renew a certificate")
     for file in "gateway.pem", "revoked":
-        operator.run(f"""kubectl get secret kv-gateway-tls -o json | jq -r '.data."{file}"' | base64 -d | cmp - certs/{file}""")
+        decode = f"""jq -r '.data."{file}"' | base64 -d"""
+        operator.run(f"kubectl get secret kv-gateway-tls --output=json | {decode} | cmp - certs/{file}")
 
     renewed = operator.run("openssl x509 -in certs/node-1.pem")
     handshake = f"openssl s_client -connect {operator.pod('kv-0')['status']['podIP']}:9001"
@@ -297,7 +300,7 @@ def renew_and_revoke(operator):
 
 
 def check_apply_secret(operator):
-    """Checks that `apply-secret` overrides another command's edit, keeps the revocation list, and rejects the CA's key."""
+    """Checks that `apply-secret` overrides other edits, keeps the revocation list, and rejects the CA's key."""
     operator.run("""
         kvstore certs user bob --can read
         kubectl create secret generic kv-bob-tls --from-literal=bob.pem=outdated
@@ -417,7 +420,14 @@ def lose_all_volumes(operator):
 SCENARIOS = {
     "upgrade": [start, check_new_cluster, connect_application, check_metrics, upgrade_under_writers, disconnect_leader],
     "members": [start, replace_volume, scale_up, scale_down, stop_and_start],
-    "restore": [start, connect_application, renew_and_revoke, check_apply_secret, undo_failed_update, back_up_and_restore],
+    "restore": [
+        start,
+        connect_application,
+        renew_and_revoke,
+        check_apply_secret,
+        undo_failed_update,
+        back_up_and_restore,
+    ],
     "mistakes": [start_in_order, start_with_a_missing_certificate_and_a_wrong_owner, resume_stalled_update],
     "disaster": [
         start,
@@ -450,7 +460,8 @@ def import_images(machine):
     last_stage = (ROOT / "deploy/container/Dockerfile").read_text().split("\nFROM scratch\n")[1]
     settings = dict(re.findall(r"^([A-Z]+) (.*)", last_stage, re.MULTILINE))
     assert set(settings) == {"COPY", "USER", "WORKDIR", "ENTRYPOINT"}, f"the Dockerfile has changed: {settings}"
-    config = {"User": settings["USER"], "WorkingDir": settings["WORKDIR"], "Entrypoint": json.loads(settings["ENTRYPOINT"])}
+    entrypoint = json.loads(settings["ENTRYPOINT"])
+    config = {"User": settings["USER"], "WorkingDir": settings["WORKDIR"], "Entrypoint": entrypoint}
     kubernetes.import_root(machine, "docker.io/library/kvstore:latest", root.name, **config)
     machine.run("ctr --namespace k8s.io images tag docker.io/library/kvstore:{latest,new}")
     programs = ["busybox", "etcdctl", "kv_client"]
