@@ -433,7 +433,7 @@ impl Cluster {
             Err(error) => {
                 self.on_probe_failed(now, error);
                 self.successor =
-                    self.succession.check(now, self.driver.dispatcher(), &self.voters, self.revision);
+                    self.succession.check(now, error, self.driver.dispatcher(), &self.voters, self.revision);
             }
         }
         self.probes[AVAILABILITY] = match (was_identified, self.is_identified()) {

@@ -7,11 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvstore_client::Revision;
 use kvstore_client::nonblocking::{Absence, Instant};
 use kvstore_client::unstable::dispatcher::{Dispatcher, REPLACEMENT_DELAY};
+use kvstore_client::{Error, Revision};
 use kvstore_core::types::ClusterId;
-use thiserror::Error;
 
 /// The time between two log lines about an [`Obstacle`].
 const ADVICE_INTERVAL: Duration = Duration::from_secs(10);
@@ -20,7 +19,7 @@ const ADVICE_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) type Successor = (ClusterId, String);
 
 /// The reason why the gateway does not serve another cluster that responds.
-#[derive(Debug, Error, PartialEq, Eq)]
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
 enum Obstacle {
     #[error(
         "the cluster at {0} is not known to be restored from this one. Restore a backup there, or restart this \
@@ -52,6 +51,10 @@ enum Obstacle {
          the old nodes again, or stop them all and restart this gateway"
     )]
     Concurrent(String),
+    #[error(
+        "the endpoints {0} and {1} are in different clusters. Stop one of those, and restart this gateway"
+    )]
+    Conflict(String, String),
 }
 
 /// What the gateway has observed since its cluster was last available.
@@ -74,17 +77,25 @@ impl Succession {
     }
 
     /// Returns the cluster to serve, once every check has accepted it for [`REPLACEMENT_DELAY`]. Call this after each
-    /// failed probe, with the addresses of the old cluster's `voters` and the highest revision `seen` from it.
+    /// failed probe, with its `error`, the addresses of the old cluster's `voters`, and the highest revision `seen`.
     pub(super) fn check(
         &mut self,
         now: Instant,
+        error: &Error,
         dispatcher: &Dispatcher,
         voters: &[String],
         seen: Revision,
     ) -> Option<Successor> {
         let absences = dispatcher.absences(std::mem::replace(&mut self.checked_at, now));
         let previous = self.candidate.take();
-        let verdict = match judge(dispatcher.cluster()?, seen, voters, &absences)? {
+        let verdict = match error {
+            // A driver never recovers from this error.
+            Error::DifferentClusters { addresses: [first, second], .. } => {
+                Err(Obstacle::Conflict(first.clone(), second.clone()))
+            }
+            _ => judge(dispatcher.cluster()?, seen, voters, &absences)?,
+        };
+        let verdict = match verdict {
             Ok((cluster, address)) if self.concurrent.contains(&cluster) => {
                 Err(Obstacle::Concurrent(address))
             }

@@ -12,7 +12,7 @@ use kv_gateway::api::{
 use kv_gateway::grpc_client::GrpcClient;
 use kvstore_support::local_cluster::Cluster;
 use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
-use testkit::setup::{eventually, kv, program, run, running, stop};
+use testkit::setup::{bootstrapped, eventually, kv, program, run, running, stop};
 
 use super::{get, grant, kill, put, revision, start};
 use crate::harness::{Gateway, freeze_leader, kill_leader};
@@ -229,6 +229,13 @@ fn restored_cluster_is_rejected_while_an_old_node_responds() -> Result<()> {
     kill(&mut cluster, 1)?;
     kill(&mut cluster, 2)?;
     gateway.wait_for_log("ran while the old one still served").map(drop)
+}
+
+#[test]
+fn gateway_whose_endpoints_are_in_two_clusters_asks_for_its_restart() -> Result<()> {
+    let clusters = [bootstrapped(1)?, bootstrapped(1)?];
+    let mut gateway = Gateway::start_for(&clusters.each_ref().map(|cluster| cluster.endpoint(0)))?;
+    gateway.wait_for_log("Stop one of those, and restart this gateway").map(drop)
 }
 
 #[test]
