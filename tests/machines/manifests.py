@@ -18,6 +18,8 @@ from lab import ROOT, TIMEOUT_SECONDS, CommandError, in_parallel, shell, step, w
 MANIFEST = "deploy/kubernetes/kvstore.yaml"
 APPLICATION = "deployment/application"
 APPLICATION_IMAGE = "docker.io/library/application:lab"
+# The pod `client` shares this directory with the machine.
+CLIENT_DIRECTORY = "/srv/client"
 # No volume is used twice, so this must cover all claims of all scenarios.
 VOLUMES = 40
 DNS_CACHE_SECONDS = 30
@@ -50,8 +52,8 @@ class Operator:
         return result.stdout
 
     def start(self, script):
-        """Starts `script`, and returns its `Popen`, with pipes for stdin and stdout."""
-        return self.machine.start(self.prelude + script, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        """Starts `script`, and returns its `Popen`, with a pipe for stdout."""
+        return self.machine.start(self.prelude + script, stdout=subprocess.PIPE)
 
     def fails_with(self, script, text):
         """Returns whether `script` fails with an error that contains `text`."""
@@ -97,8 +99,9 @@ class Operator:
 
     def remote_client(self, user):
         """Copies the certificate of `user` to the pod `client`, and returns a `kv_client` command for that pod."""
-        file = f"/{self.namespace}-{user}.pem"
-        self.run(f"kubectl exec -i -n default client -- busybox sh -c 'umask 077; cat >{file}' <certs/{user}.pem")
+        # A volume carries the file, because `kubectl exec` occasionally loses its input.
+        file = f"{CLIENT_DIRECTORY}/{self.namespace}-{user}.pem"
+        self.run(f"cp certs/{user}.pem {file}")
         endpoints = ",".join(f"kv-{ordinal}.kv.{self.namespace}.svc:9001" for ordinal in range(3))
         return f"kv_client --endpoints {endpoints} --tls {file}"
 
@@ -147,15 +150,19 @@ def allowed_evictions(operator, healthy):
 @contextmanager
 def writer(operator, pod, client, prefix):
     """Runs `client put` in `pod` before, during and after the block, and checks that no write fails or is lost."""
-    # The loop stops when it receives a line.
-    loop = f"put() {{ {client} put {prefix}$((++count)) value; }}; while ! read -t 0.2; do put; done; put"
-    process = operator.start(f"kubectl exec -i --quiet {pod} -- busybox sh -ec '{loop}'")
+    loop = f"""
+        put() {{ {client} put {prefix}$((++count)) value; }}
+        until [ -e /dev/shm/stop ]; do put; busybox sleep 0.2; done
+        busybox rm /dev/shm/stop
+        put"""
+    process = operator.start(f"kubectl exec --quiet {pod} -- busybox sh -ec '{loop}'")
     try:
         # Wait for the first write. `communicate` would not see what a buffered read has read ahead.
         first = os.read(process.stdout.fileno(), 1).decode()
         yield
     finally:
-        others, _ = process.communicate("stop\n", TIMEOUT_SECONDS)
+        operator.run(f"kubectl exec {pod} -- busybox touch /dev/shm/stop")
+    others, _ = process.communicate(timeout=TIMEOUT_SECONDS)
     acknowledged = (first + others).count("OK\n")
     assert process.returncode == 0, f"a write to {prefix} failed after {acknowledged} writes"
     stored = int(operator.run(f"kubectl exec kv-0 -- kv_client scan {prefix} --count"))
@@ -501,7 +508,9 @@ def start_client(machine):
     """Starts the pod `client`, which shows that the names in the nodes' redirects also work in another namespace."""
     # Without a request, a busy machine would give the pod almost no CPU time.
     container = {"name": "client", "image": APPLICATION_IMAGE, "resources": {"requests": {"cpu": "40m"}}}
-    machine.run(create_command(api_object("Pod", "client", {"containers": [container]})))
+    container["volumeMounts"] = [{"name": "shared", "mountPath": CLIENT_DIRECTORY}]
+    volume = {"name": "shared", "hostPath": {"path": CLIENT_DIRECTORY, "type": "DirectoryOrCreate"}}
+    machine.run(create_command(api_object("Pod", "client", {"containers": [container], "volumes": [volume]})))
     machine.run("kubectl wait pod/client --for=condition=Ready --timeout=1h")
 
 
