@@ -219,10 +219,17 @@ def limit_memory(lab):
     lab.machines[3].run("systemctl start kvstore")
     filling = lab.workstation.attempt(with_exports(f"{bench} --keys 1000000"))
     assert filling.returncode == 1 and "quota" in filling.stdout + filling.stderr, filling
-    wait_for_nodes(lab)
 
+    # The full cluster must stay ready, and serve reads and deletes, although the writer keeps trying.
+    writer = lab.workstation.start(with_exports(f"until [ -e stop ]; do {bench} --keys 1000000 &>/dev/null || true; done"))
+    wait_for_success(lab.workstation, "pgrep -x kv_client")
+    wait_for_nodes(lab)
     client = lab.machines[CLIENT]
     assert client.run(etcdctl("get last")) == "last\nwrite\n"
+    client.run(etcdctl("del --prefix bench/"))
+    lab.workstation.write("stop", "")
+    writer.wait(TIMEOUT_SECONDS)
+
     client.run(etcdctl("del --prefix bench/"))
     wait_for_success(client, etcdctl(f"put large $(printf %{value_bytes}s | tr ' ' x)"))
     for machine in nodes(lab):

@@ -59,7 +59,11 @@ def shell(script):
 @cache
 def fetched(name):
     """Returns the directory of `.ci/fetch NAME`. A lab has no network, so `run` must list NAME in `DOWNLOADS`."""
-    return Path(subprocess.check_output([ROOT / ".ci/fetch", name], text=True).strip())
+    # After Ctrl-C, `check_output` would kill the script before it has removed its temporary files.
+    with subprocess.Popen([ROOT / ".ci/fetch", name], text=True, stdout=subprocess.PIPE) as fetch:
+        directory = fetch.stdout.read().strip()
+    assert fetch.returncode == 0, f"`.ci/fetch {name}` exited with {fetch.returncode}"
+    return Path(directory)
 
 
 def wait_until(description, condition, interval=0.2):

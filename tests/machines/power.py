@@ -47,6 +47,11 @@ def urls(machines, port):
     return [f"https://{machine.address}:{port}" for machine in machines]
 
 
+def make_leader(lab, machine):
+    if debian.leader(lab) is not machine:
+        debian.operate(lab, f"build/kv_client transfer {machine.number}")
+
+
 def start_etcd(lab, client, leader):
     """Starts etcd beside the nodes, with the gateways' certificates and with its leader on the machine `leader`."""
     machines = debian.nodes(lab)
@@ -71,9 +76,10 @@ def compare_layouts(lab, client):
     layouts = {"loopback gateway": LOOPBACK, "shared gateways": urls(machines, 2379), "etcd": urls(machines, ETCD_PORT)}
     cases = [(layout, has_keepalive) for layout in layouts for has_keepalive in (False, True)]
     loads = in_parallel(lambda case: Load(client, layouts[case[0]], LONG_TTL_SECONDS, case[1]), cases)
+    # Starting so many processes can pause a node for long enough to cause an election.
+    make_leader(lab, leader)
 
     step(f"cutting the power of the machine with both leaders for {LONG_OUTAGE_SECONDS} s")
-    assert debian.leader(lab) is leader, "kvstore's leader changed before the power failure"
     leader.power_off()
     time.sleep(LONG_OUTAGE_SECONDS)
     reports = dict(zip(cases, in_parallel(Load.finish, loads)))
@@ -94,7 +100,8 @@ def fail_each_machine(lab, client):
     """Cuts and restores the power of each follower's machine, and then of the leader's."""
     leader, rows, reports = debian.leader(lab), [], []
     for machine in sorted(debian.nodes(lab), key=lambda machine: machine is leader):
-        role = "leader" if machine is debian.leader(lab) else "follower"
+        make_leader(lab, leader)
+        role = "leader" if machine is leader else "follower"
         step(f"cutting the power of {machine.name} for {SHORT_OUTAGE_SECONDS} s, with sessions of {SHORT_TTL_SECONDS} s")
         load = Load(client, LOOPBACK, SHORT_TTL_SECONDS)
         machine.power_off()

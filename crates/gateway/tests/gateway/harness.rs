@@ -4,6 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{RangeRequest, Status, StatusRequest};
@@ -128,9 +129,10 @@ impl Gateway {
     /// Consumes the log up to the first line that contains `text`, and returns those lines.
     pub(crate) fn wait_for_log(&mut self, text: &str) -> Result<String> {
         let (log, mut lines) = (self.log.get_mut().expect("it is never locked"), String::new());
+        let start = Instant::now();
         while !lines.contains(text) {
-            lines +=
-                &log.recv_timeout(TIMEOUT).with_context(|| format!("the gateway did not log {text:?}"))?;
+            let line = log.recv_timeout(TIMEOUT.saturating_sub(start.elapsed()));
+            lines += &line.with_context(|| format!("the gateway did not log {text:?}, but:\n{lines}"))?;
             lines.push('\n');
         }
         Ok(lines)
