@@ -76,7 +76,7 @@ def compare_layouts(lab, client):
     layouts = {"loopback gateway": LOOPBACK, "shared gateways": urls(machines, 2379), "etcd": urls(machines, ETCD_PORT)}
     cases = [(layout, has_keepalive) for layout in layouts for has_keepalive in (False, True)]
     loads = in_parallel(lambda case: Load(client, layouts[case[0]], LONG_TTL_SECONDS, case[1]), cases)
-    # Starting so many processes can pause a node for long enough to cause an election.
+    # Starting etcd and the six loads can pause a node for long enough to cause an election.
     make_leader(lab, leader)
 
     step(f"cutting the power of the machine with both leaders for {LONG_OUTAGE_SECONDS} s")
