@@ -21,7 +21,7 @@ use kvstore_storage::Disk;
 use super::membership::is_joining;
 use super::requests::{Pacer, PendingRequest};
 use super::snapshots::FileId;
-use super::transport::{Header, Progress, Transport, Waiter, busy};
+use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, busy};
 use super::watches::NewWatch;
 use super::{Replica, leases};
 use crate::kv::{self, Recorded};
@@ -70,6 +70,8 @@ impl<D: Disk> Replica<D> {
         let is_for_leader = route == Route::Leader;
         if (is_for_leader || timing == Timing::Read) && self.leader().is_none()
             || is_for_leader && !self.knows_better_leader(now, pending.request.unresponsive_leader)
+            // The link to the leader is down, and a redirect would be of no use to this client.
+            || is_for_leader && !self.raft.is_leader() && self.relays_unasked(&pending)
         {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
@@ -79,6 +81,7 @@ impl<D: Disk> Replica<D> {
         match timing {
             Timing::Now => self.execute(now, waiter, pending, &mut 0)?,
             Timing::Read => self.on_read(now, pending)?,
+            Timing::Stale if self.lacks_acknowledged_write() => self.on_read(now, pending)?,
             Timing::Stale => self.on_stale_read(now, pending)?,
             Timing::Clock => self.leases.push(pending),
         }
@@ -134,6 +137,7 @@ impl<D: Disk> Replica<D> {
             R::History => self.history_response(),
             R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),
+            R::Roster { .. } => ResponseBody::Roster(self.membership.roster(now, &self.raft, &self.space)?),
             R::ChangeMembers { seen, change } => {
                 let index =
                     self.membership.begin_change(now, waiter, seen, &change, &mut self.raft, &self.space)?;
@@ -166,16 +170,28 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
-    /// Returns the leader if the client asks for its request to be relayed there, and this node can do that.
+    /// Returns the leader if the request should be relayed there, and this node can do that.
     fn relay_target(&self, pending: &PendingRequest) -> Option<Member> {
-        let reported = pending.request.unresponsive_leader.filter(|reported| reported.relay)?;
-        self.leader().filter(|leader| {
-            (leader.id, self.raft.term()) == (reported.id, reported.term)
-                && !self.raft.is_leader()
-                && self.membership.is_linked(*leader)
-                && pending.request.body.is_for_leader()
-                && !pending.request.body.has(Flag::Direct)
-        })
+        let (leader, body) = (self.leader().filter(|_| !self.raft.is_leader())?, &pending.request.body);
+        let asking = UnresponsiveLeader { id: leader.id, term: self.raft.term(), relay: true };
+        let is_asked = pending.request.unresponsive_leader == Some(asking) && !body.has(Flag::Direct);
+        let is_wanted = (is_asked || self.relays_unasked(pending)) && body.is_for_leader();
+        (is_wanted && self.membership.is_linked(leader)).then_some(leader)
+    }
+
+    /// Returns whether the sender of a request can reach the leader only through this node. A request that has
+    /// already been relayed is not relayed again, so it cannot circulate.
+    fn relays_unasked(&self, pending: &PendingRequest) -> bool {
+        self.relay.is_automatic && pending.client != ClientConnection::RELAY
+    }
+
+    /// Returns whether a stale read must get a read index after all, because the leader's response to a write has
+    /// overtaken its commit. A client that uses only this node expects to read what it has written there. Without a
+    /// leader, availability matters more.
+    fn lacks_acknowledged_write(&self) -> bool {
+        self.relay.is_automatic
+            && self.raft.log().applied() < self.relay.acknowledged
+            && self.leader().is_some()
     }
 
     /// Serves a request that `from` has relayed. Only a current member may vouch for a client: a removed node can

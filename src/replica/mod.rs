@@ -114,6 +114,9 @@ pub struct ReplicaOptions {
     /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only reports this in
     /// `status`.
     pub fsync: bool,
+    /// Whether this node's clients can reach no other node, so that it relays their requests instead of redirecting
+    /// them. No member of the cluster may then run version 0.1.0.
+    pub always_relays: bool,
     /// When to take snapshots, and how much of the log to keep after one.
     pub snapshots: SnapshotOptions,
 }
@@ -215,7 +218,7 @@ impl<D: Disk> Replica<D> {
             pacer: Pacer::new(budget.paced),
             responses: Responses::default(),
             slow_calls: SlowCalls::new(options.slow_call),
-            relay: Relay::new(recovered.boot, budget.relayed),
+            relay: Relay::new(recovered.boot, budget.relayed, options.always_relays),
             retention: Retention::default(),
             defragmentation: Defragmentation::default(),
             watches: Watches::new(options.max_watches),
@@ -336,6 +339,9 @@ impl<D: Disk> Replica<D> {
         self.snapshots.on_link_up(now, peer);
         // The new link may replace one that was carrying relayed requests.
         self.reject_relayed(|leader| leader == peer);
+        if self.relay.is_automatic && self.leader() == Some(peer) {
+            self.serve_parked(now);
+        }
         self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
     }
 
@@ -593,9 +599,13 @@ impl<D: Disk> Replica<D> {
             }
         }
         if (is_new || was_transferring) && self.leader().is_some() && self.raft.transferring_to().is_none() {
-            for pending in self.requests.parking.take_all(&mut self.timers) {
-                self.serve(now, pending);
-            }
+            self.serve_parked(now);
+        }
+    }
+
+    fn serve_parked(&mut self, now: Instant) {
+        for pending in self.requests.parking.take_all(&mut self.timers) {
+            self.serve(now, pending);
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::worker::Wake;
 use kvstore_net::tls::CredentialFiles;
-use kvstore_net::{Resolver, TcpSocket};
+use kvstore_net::{NodeSocket, Resolver};
 use kvstore_storage::Disk;
 use kvstore_support::Renewal;
 
@@ -38,7 +38,7 @@ impl Background {
     }
 
     /// Starts the DNS lookups that the node has asked for, and the certificate reload if it is due.
-    pub(super) fn start_work<D: Disk>(&mut self, now: Instant, node: &mut Node<D, TcpSocket>) {
+    pub(super) fn start_work<D: Disk>(&mut self, now: Instant, node: &mut Node<D, NodeSocket>) {
         let bus = node.bus_mut();
         for address in bus.take_look_ups() {
             let wake = Arc::clone(&self.wake);
@@ -52,7 +52,7 @@ impl Background {
     }
 
     /// Passes the results of the finished work to the node.
-    pub(super) fn finish_work<D: Disk>(&mut self, now: Instant, node: &mut Node<D, TcpSocket>) {
+    pub(super) fn finish_work<D: Disk>(&mut self, now: Instant, node: &mut Node<D, NodeSocket>) {
         let bus = node.bus_mut();
         for (address, found) in self.names.take_found() {
             bus.on_looked_up(now, &address, &found);
@@ -66,7 +66,7 @@ impl Background {
     }
 
     /// Reports the process's memory to the node, at most once per [`MEMORY_PERIOD`].
-    pub(super) fn measure_memory<D: Disk>(&mut self, now: Instant, node: &mut Node<D, TcpSocket>) {
+    pub(super) fn measure_memory<D: Disk>(&mut self, now: Instant, node: &mut Node<D, NodeSocket>) {
         if now >= self.measure_at {
             self.measure_at = now + MEMORY_PERIOD;
             kvstore_support::process::anonymous_bytes()

@@ -30,6 +30,7 @@
 //! | [`http`] | HTTP connections and the pages that they request |
 //! | [`conn`] | all sockets, with their queues, timers and limits |
 //! | `encryption` | the node's credential, and which certificates are accepted |
+//! | `embedding` | the handle through which another program runs the node on one of its threads |
 //! | `metrics` | counters, election steps, and the Prometheus text |
 //!
 //! `node` and the modules below it receive readiness and the time as arguments, so the simulator runs the
@@ -38,6 +39,7 @@
 mod background;
 mod clients;
 pub mod conn;
+mod embedding;
 mod encryption;
 pub mod http;
 mod inbound;
@@ -53,7 +55,7 @@ use std::sync::Arc;
 
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::{self as net, ConnectionId, ListenerKind, TcpSocket};
+use kvstore_net::{self as net, ConnectionId, ListenerKind, NodeSocket};
 use kvstore_storage::{Disk, Recovered, Storage};
 use log::{info, warn};
 use mio::{Events, Interest, Poll, Token, Waker};
@@ -61,6 +63,7 @@ use signal_hook_mio::v1_0::Signals;
 
 use self::background::Background;
 use self::config::ServerConfig;
+pub use self::embedding::{Embedding, NodeHandle};
 use self::node::Node;
 pub use self::startup::{Ports, RunError, StartError, config, prepare_process, take_ports};
 
@@ -76,17 +79,20 @@ const EVENTS_PER_POLL: usize = 1 << 17;
 pub struct Server<D: Disk> {
     clock: Clock,
     reactor: Reactor,
-    node: Node<D, TcpSocket>,
+    node: Node<D, NodeSocket>,
     directory: String,
+    /// The handle of an embedded node, and when the node next reports to it.
+    embedded: Option<(NodeHandle, Instant)>,
 }
 
 /// The event loop's sources of events: the poll, signals and background threads.
 struct Reactor {
     poll: Poll,
     events: Events,
-    signals: Signals,
+    /// `None` in an embedded node.
+    signals: Option<Signals>,
     background: Background,
-    /// Whether a shutdown signal has been received.
+    /// Whether a shutdown has been requested.
     is_leaving: bool,
 }
 
@@ -110,7 +116,9 @@ impl<D: Disk> Server<D> {
     /// Returns the time at which the wait ended.
     fn poll(&mut self) -> Result<Instant, RunError> {
         let now = self.clock.now();
-        let wake = self.node.end_turn(now).into_iter().chain(self.reactor.background.next_wake()).min();
+        let report_at = self.embedded.as_ref().map(|(_, report_at)| *report_at);
+        let wakes = [self.node.end_turn(now), self.reactor.background.next_wake(), report_at];
+        let wake = wakes.into_iter().flatten().min();
         self.reactor.poll(&mut self.node, &self.clock, wake.map(|wake| wake.since(now)))
     }
 
@@ -121,7 +129,29 @@ impl<D: Disk> Server<D> {
         let poll_again = |node: &mut _| reactor.poll(node, clock, Some(Duration::ZERO)).map(drop);
         node.turn(now, poll_again, || clock.now())?;
         reactor.background.start_work(now, node);
+        self.serve_handle(now);
         Ok(())
+    }
+
+    /// Handles the requests of the program that embeds this node, and reports to it if that is due.
+    fn serve_handle(&mut self, now: Instant) {
+        let Self { reactor, node, embedded: Some((handle, report_at)), .. } = self else { return };
+        if handle.is_stopping() && !std::mem::replace(&mut reactor.is_leaving, true) {
+            node.begin_leadership_transfer(now);
+        }
+        // A client that connected before the node is in a cluster would have to poll for that.
+        while node.replica().configuration().is_some()
+            && let Some(socket) = handle.next_connection()
+        {
+            let register = |id: ConnectionId| {
+                socket.register(reactor.poll.registry(), Token(id.to_u64() as usize)).map(NodeSocket::Pipe)
+            };
+            node.bus_mut().adopt(register);
+        }
+        if *report_at <= now {
+            *report_at = now + embedding::REPORT_PERIOD;
+            handle.publish(node.report(now));
+        }
     }
 
     fn should_exit(&mut self, now: Instant) -> Result<bool, RunError> {
@@ -153,16 +183,22 @@ impl<D: Disk> Server<D> {
             return Err(removed);
         }
         let (clock, poll) = (Clock::start(), Poll::new()?);
-        let mut signals = startup::leave_signals()?;
-        poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
+        let mut signals = config.embedded.is_none().then(startup::leave_signals).transpose()?;
+        if let Some(signals) = &mut signals {
+            poll.registry().register(signals, SIGNALS, Interest::READABLE)?;
+        }
         let waker = Waker::new(poll.registry(), WAKER)?;
         let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
         storage.start_workers(&wake)?;
+        let embedded = config.embedded.as_ref().map(|embedding| {
+            embedding.handle.set_wake(Arc::clone(&wake));
+            (embedding.handle.clone(), clock.now())
+        });
         let background = Background::start(wake, ports.files.take(), clock.now())?;
         let node = startup::create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
         let events = Events::with_capacity(EVENTS_PER_POLL);
         let reactor = Reactor { poll, events, signals, background, is_leaving: false };
-        Ok(Self { clock, reactor, node, directory: config.data_dir.display().to_string() })
+        Ok(Self { clock, reactor, node, directory: config.data_dir.display().to_string(), embedded })
     }
 }
 
@@ -171,7 +207,7 @@ impl Reactor {
     /// the time at which the wait ended.
     fn poll<D: Disk>(
         &mut self,
-        node: &mut Node<D, TcpSocket>,
+        node: &mut Node<D, NodeSocket>,
         clock: &Clock,
         timeout: Option<Duration>,
     ) -> Result<Instant, RunError> {
@@ -190,7 +226,9 @@ impl Reactor {
             match event.token() {
                 net::LISTENER => node.bus_mut().on_listener_ready(ListenerKind::Main),
                 net::HTTP_LISTENER => node.bus_mut().on_listener_ready(ListenerKind::Http),
-                SIGNALS if self.signals.pending().count() > 0 && !self.is_leaving => {
+                SIGNALS
+                    if self.signals.iter_mut().flat_map(Signals::pending).count() > 0 && !self.is_leaving =>
+                {
                     info!("received a signal, shutting down (send it again to exit immediately)");
                     self.is_leaving = true;
                     node.begin_leadership_transfer(now);

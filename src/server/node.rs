@@ -9,9 +9,10 @@ use kvstore_core::wire::hello::VotersAt;
 use kvstore_net::Socket;
 use kvstore_storage::{Disk, WriteError};
 
+use super::embedding::Report;
 use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
-use super::metrics::{NetworkMetrics, NodeRef, StepKind};
+use super::metrics::{NetworkMetrics, NodeRef, StepKind, prometheus};
 use super::peers::MembershipView;
 use super::turns::Turns;
 use crate::replica::{Replica, Transport};
@@ -232,6 +233,12 @@ impl<D: Disk, S: Socket> Node<D, S> {
     /// Returns whether the graceful shutdown has finished, so that the process may exit.
     pub fn may_exit(&self, now: Instant) -> bool {
         self.replica.may_exit(now)
+    }
+
+    /// Returns the metrics and the health that an embedded node reports to its handle.
+    pub(super) fn report(&self, now: Instant) -> Report {
+        let metrics = prometheus::text(&view(&self.replica, &self.bus, &self.turns));
+        Report { metrics, is_disk_hung: self.replica.raft().write_latency().is_hung(now) }
     }
 
     fn may_read_clients(&self, now: Instant) -> bool {

@@ -297,6 +297,7 @@ impl SimNode {
             memory_bytes: 8 << 30,
             max_data_bytes: start.max_data_bytes,
             fsync: true,
+            always_relays: false,
             snapshots: start.snapshots,
         };
         let local = start.clock.at(now);

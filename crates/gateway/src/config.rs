@@ -177,7 +177,8 @@ impl Flags {
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };
         let tls = self.cluster.credential()?;
-        let service = ServiceConfig { endpoints, tls, advertise, discovers, limits, tuning };
+        let service =
+            ServiceConfig { endpoints, tls, advertise, discovers, is_embedded: false, limits, tuning };
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let token_ttl = Duration::from_secs(self.auth_token_ttl.into());

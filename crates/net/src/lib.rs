@@ -23,6 +23,7 @@
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod in_process;
 mod names;
 mod stream;
 mod tcp;
@@ -33,6 +34,7 @@ pub mod tls;
 use std::io;
 use std::net::SocketAddr;
 
+pub use in_process::{NodeSocket, PipeSocket};
 use kvstore_core::time::Duration;
 pub use names::{Resolver, resolve};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -157,6 +159,11 @@ pub trait Socket: SocketIo + Sized {
 
     /// Returns whether the connection uses a loopback address, which only local processes can reach.
     fn is_at_loopback(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the remote end is another thread of this process.
+    fn is_in_process(&self) -> bool {
         false
     }
 

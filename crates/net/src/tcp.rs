@@ -1,4 +1,4 @@
-//! The TCP implementation of the socket trait. This is the only module in `net` that uses mio.
+//! The TCP implementation of the socket trait.
 //!
 //! mio registers all sockets as edge-triggered. `TCP_NODELAY` is set because each iteration of the event loop
 //! already batches its output. Keep-alive and the user timeout only clean up connections to machines that
@@ -43,7 +43,8 @@ const USER_TIMEOUT: Duration = Duration::from_secs(17);
 #[derive(Debug)]
 pub struct TcpDriver {
     registry: Registry,
-    listener: TcpListener,
+    /// The main listeners, which share one token. The first is tried next.
+    listeners: Vec<TcpListener>,
     side: Option<TcpListener>,
 }
 
@@ -98,11 +99,22 @@ impl TcpDriver {
     ///
     /// # Errors
     /// Fails if mio cannot register the listener.
-    pub fn listen(registry: Registry, Port(socket): Port) -> io::Result<Self> {
+    pub fn listen(registry: Registry, port: Port) -> io::Result<Self> {
+        let mut driver = Self { registry, listeners: Vec::new(), side: None };
+        driver.also_listen(port)?;
+        Ok(driver)
+    }
+
+    /// Registers a further main listener.
+    ///
+    /// # Errors
+    /// Fails if mio cannot register the listener.
+    pub fn also_listen(&mut self, Port(socket): Port) -> io::Result<()> {
         let above = above_connections(&socket).map_or(socket, socket2::Socket::from);
         let mut listener = TcpListener::from_std(above.into());
-        registry.register(&mut listener, LISTENER, Interest::READABLE)?;
-        Ok(Self { registry, listener, side: None })
+        self.registry.register(&mut listener, LISTENER, Interest::READABLE)?;
+        self.listeners.push(listener);
+        Ok(())
     }
 
     /// Registers the additional listener that the `--http` option configures.
@@ -187,12 +199,19 @@ impl Socket for TcpSocket {
     }
 
     fn accept(driver: &mut TcpDriver, listener_kind: ListenerKind, id: ConnectionId) -> io::Result<Self> {
-        let listener = match listener_kind {
-            ListenerKind::Main => &driver.listener,
-            ListenerKind::Http => driver.side.as_ref().ok_or(io::ErrorKind::WouldBlock)?,
+        let listeners = match listener_kind {
+            ListenerKind::Main => driver.listeners.as_mut_slice(),
+            ListenerKind::Http => driver.side.as_mut_slice(),
         };
-        let (stream, _) = listener.accept()?;
-        Self::register(&driver.registry, token(id), stream)
+        for _ in 0..listeners.len() {
+            let accepted = listeners[0].accept();
+            // Take turns, so that a flood on one listener cannot starve the others.
+            listeners.rotate_left(1);
+            if !accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+                return Self::register(&driver.registry, token(id), accepted?.0);
+            }
+        }
+        Err(io::ErrorKind::WouldBlock.into())
     }
 
     fn set_user_timeout(&self, timeout: Duration) -> io::Result<()> {

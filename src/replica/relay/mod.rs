@@ -11,6 +11,8 @@
 //!
 //! A follower sends each request at most once. If it loses the link or the leader before the response arrives, it
 //! reports `LeadershipLost`, which the client treats as an attempt that may have been applied.
+//!
+//! A standalone node relays only if the client asks it to. An embedded node relays every request for the leader.
 
 mod outbox;
 
@@ -18,8 +20,8 @@ use std::collections::BTreeMap;
 
 use kvstore_core::raft::Config;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::BootNumber;
 use kvstore_core::types::account::{Account, Usage};
+use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::client::{Request, RequestError, Response, ResponseBody};
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::peer::{PeerMessage, RelayRequest, RelayResponse};
@@ -66,6 +68,10 @@ pub(super) struct Relay {
     max_sent: usize,
     received: BTreeMap<u64, Received>,
     outbox: Outbox,
+    /// Whether requests are relayed even if their clients have not asked for that.
+    pub(super) is_automatic: bool,
+    /// The highest log index in a relayed response to a change. This node may not have applied it yet.
+    pub(super) acknowledged: LogIndex,
 }
 
 // The follower's side.
@@ -79,7 +85,7 @@ impl Relay {
     ) -> Result<(), RequestError> {
         let (waiter, id) = (pending.waiter(), self.take_id());
         let (identity, request) = pending.into_original();
-        // Without a report of an unresponsive leader, the receiver cannot relay the request again.
+        // A report of an unresponsive leader would ask the receiver to relay the request again.
         let mut request = Request { id, unresponsive_leader: None, ..request };
         request.body.detach();
         let message =
@@ -99,6 +105,9 @@ impl Relay {
         let RelayResponse { boot, response } = relayed;
         if boot == self.boot && self.sent.get(&response.id).is_some_and(|sent| sent.leader == from) {
             let waiter = self.finish(response.id);
+            if matches!(response.body, ResponseBody::Written { .. } | ResponseBody::MembersChanged(_)) {
+                self.acknowledged = self.acknowledged.max(response.index);
+            }
             responses.push(waiter.client, Response { id: waiter.request, ..response });
         }
     }
@@ -169,7 +178,7 @@ impl Relay {
 
 impl Relay {
     /// Creates the state of the process with this boot number.
-    pub(super) fn new(boot: BootNumber, limit: QueueLimit) -> Self {
+    pub(super) fn new(boot: BootNumber, limit: QueueLimit, is_automatic: bool) -> Self {
         let (sent, received) = (BTreeMap::new(), BTreeMap::new());
         Self {
             boot,
@@ -179,6 +188,8 @@ impl Relay {
             max_sent: limit.requests,
             received,
             outbox: Outbox::new(limit.bytes),
+            is_automatic,
+            acknowledged: LogIndex::ZERO,
         }
     }
 

@@ -24,7 +24,7 @@ const PACING_TIME: Duration = Duration::from_millis(750);
 /// A request that has no response yet, with its sender and its time of arrival.
 #[derive(Debug)]
 pub(crate) struct PendingRequest {
-    pub(super) client: ClientConnection,
+    pub(crate) client: ClientConnection,
     pub(super) account: Account,
     /// The sender's identity, or `None` for a plain-text client.
     identity: Option<Arc<Identity>>,

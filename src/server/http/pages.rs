@@ -229,6 +229,7 @@ mod tests {
             memory_bytes: 8 << 30,
             max_data_bytes: u64::MAX,
             fsync: false,
+            always_relays: false,
             snapshots: SnapshotOptions::default(),
         };
         Replica::new(options, storage, recovered, || NOW).unwrap()
@@ -302,7 +303,12 @@ mod tests {
         let leader = Member { id: NodeId(1), incarnation: Incarnation(1) };
         let member = |id, role, goal| {
             let (directory, address) = (Some(Incarnation(id)), format!("db{id}:1"));
-            MemberRecord { id: NodeId(id), directory, address, role, goal, cluster_version: 1 }
+            MemberRecord {
+                directory,
+                goal,
+                cluster_version: 1,
+                ..MemberRecord::invited(NodeId(id), role, address)
+            }
         };
         let configuration = |role, has_predecessor: bool| {
             let mut members = vec![member(1, Voter, None), member(2, role, None)];

@@ -37,6 +37,7 @@ use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEP
 use super::conn::{
     CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits, Priority, malformed,
 };
+use super::embedding::peers_only;
 pub use super::encryption::Encryption;
 use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES};
 pub use super::inbound::Inbound;
@@ -94,6 +95,8 @@ pub struct MessageBus<S: Socket> {
     handshakes: Handshakes,
     inbox: Inbox,
     steps: ElectionSteps,
+    /// Whether the main port rejects clients and HTTP requests.
+    serves_only_peers: bool,
     /// Bytes read from unidentified connections in this turn.
     unauthenticated_bytes: usize,
     /// A reusable buffer for the timers that have fired.
@@ -121,6 +124,7 @@ impl<S: Socket> MessageBus<S> {
             handshakes: Handshakes::default(),
             inbox: Inbox::new(),
             steps: ElectionSteps::default(),
+            serves_only_peers: false,
             unauthenticated_bytes: 0,
             fired: Vec::new(),
         };
@@ -131,6 +135,16 @@ impl<S: Socket> MessageBus<S> {
     /// Makes the bus record election events, which the event stream shows, in `steps`.
     pub(super) fn with_steps(self, steps: ElectionSteps) -> Self {
         Self { steps, ..self }
+    }
+
+    /// Makes the main port reject clients and HTTP requests, whatever their certificates.
+    pub(super) fn serve_only_peers(&mut self) {
+        self.serves_only_peers = true;
+    }
+
+    /// Adds a client connection from this process, which `register` registers for events under the given id.
+    pub(super) fn adopt(&mut self, register: impl FnOnce(ConnectionId) -> io::Result<S>) {
+        self.connections.adopt(register);
     }
 
     /// Takes each `HOST:PORT` that needs a DNS lookup. The caller passes the results to
@@ -471,9 +485,12 @@ impl<S: Socket> MessageBus<S> {
         }
         let Some(ConnectionSlot { stream, .. }) = self.connections.get(id) else { return Ok(false) };
         let Some(&first) = stream.input.first() else { return Ok(true) };
-        let is_allowed = stream.tls().is_some() || !self.connections.encryption().rejects_plain();
+        let is_allowed = stream.tls().is_some()
+            || stream.socket().is_in_process()
+            || !self.connections.encryption().rejects_plain();
         match (http::is_first_byte(first), is_allowed) {
             (false, true) => return Ok(true),
+            (true, _) if self.serves_only_peers => self.end(id, peers_only().into()),
             (true, true) => self.http.begin(&mut self.connections, id, ListenerKind::Main),
             (true, false) => http::reject_plain_text(&mut self.connections, id),
             (false, false) => {
@@ -496,6 +513,9 @@ impl<S: Socket> MessageBus<S> {
                 links.on_message(connections, inbox, steps, id, payload)?
             }
             (ConnectionKind::Unknown, FrameKind::ClientHello) => {
+                if self.serves_only_peers && !connections.is_in_process(id) {
+                    return Err(peers_only());
+                }
                 clients.on_hello(connections, inbox, id, payload)?
             }
             (ConnectionKind::Unknown | ConnectionKind::Peer, FrameKind::PeerHello) => {

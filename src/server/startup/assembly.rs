@@ -3,7 +3,7 @@
 use kvstore_core::raft;
 use kvstore_core::time::Clock;
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_net::{self as net, TcpDriver, TcpSocket};
+use kvstore_net::{self as net, NodeSocket, TcpDriver};
 use kvstore_storage::{Disk, Recovered, Storage};
 use log::{info, warn};
 use mio::Registry;
@@ -29,7 +29,7 @@ pub(in crate::server) fn create_node<D: Disk>(
     seed: [u8; 32],
     clock: &Clock,
     registry: &Registry,
-) -> Result<Node<D, TcpSocket>, StartError> {
+) -> Result<Node<D, NodeSocket>, StartError> {
     let mut random = StdRng::from_seed(seed);
     let high_water_mark = recovered.peers.clone();
     let (node, incarnation, boot) = (recovered.node, recovered.incarnation, recovered.boot);
@@ -43,6 +43,7 @@ pub(in crate::server) fn create_node<D: Disk>(
     warn_of_memory(config);
     let entries = config.peers.clone();
     let mut driver = TcpDriver::listen(registry.try_clone()?, ports.main)?;
+    ports.further.into_iter().try_for_each(|port| driver.also_listen(port))?;
     if let Some(side) = ports.side {
         driver.listen_for_http(side)?;
     }
@@ -64,7 +65,10 @@ pub(in crate::server) fn create_node<D: Disk>(
         peers.forbid_bootstrap();
     }
     let steps = ElectionSteps::new(boot, clock.unix_origin());
-    let bus = MessageBus::new(driver, peers, limits, ports.encryption, now).with_steps(steps);
+    let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now).with_steps(steps);
+    if config.embedded.is_some() {
+        bus.serve_only_peers();
+    }
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
 }
 
@@ -101,5 +105,6 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
         memory_bytes: config.memory_bytes,
         max_data_bytes: config.max_data_bytes,
         fsync: config.fsync,
+        always_relays: config.embedded.is_some(),
     }
 }

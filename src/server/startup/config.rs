@@ -14,6 +14,7 @@ use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use thiserror::Error;
 
 use crate::replica::Budget;
+use crate::server::embedding::Embedding;
 use crate::server::peers::PeerEntry;
 
 /// The default address to listen on.
@@ -133,7 +134,7 @@ pub struct DiscoveryFlags {
 }
 
 /// A node's validated configuration, built from its [`Flags`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct ServerConfig {
     /// This node's id.
     pub node: NodeId,
@@ -175,6 +176,8 @@ pub struct ServerConfig {
     /// Whether writes are synced to disk. Disable this only for experiments, because a crash can then lose
     /// acknowledged writes.
     pub fsync: bool,
+    /// The settings of a node that runs inside another program, or `None` for a standalone node.
+    pub embedded: Option<Embedding>,
 }
 
 /// The timing settings that determine how quickly a failed leader is detected.
@@ -341,6 +344,7 @@ impl ServerConfig {
             tls: flags.tls,
             insecure: flags.insecure,
             fsync: !flags.unsafe_no_fsync,
+            embedded: None,
         })
     }
 
@@ -700,7 +704,7 @@ mod tests {
 
     #[test]
     fn id_or_port_zero_is_rejected() {
-        assert_eq!(ServerConfig::check(Flags { id: 0, ..flags() }), Err(ConfigError::Id));
-        assert_eq!(ServerConfig::check(Flags { port: 0, ..flags() }), Err(ConfigError::Port));
+        assert_eq!(ServerConfig::check(Flags { id: 0, ..flags() }).unwrap_err(), ConfigError::Id);
+        assert_eq!(ServerConfig::check(Flags { port: 0, ..flags() }).unwrap_err(), ConfigError::Port);
     }
 }

@@ -18,6 +18,8 @@ use crate::server::encryption::Encryption;
 #[derive(Debug)]
 pub struct Ports {
     pub(in crate::server) main: Port,
+    /// The other addresses of an embedded node, which are served like `main`.
+    pub(in crate::server) further: Vec<Port>,
     pub(in crate::server) side: Option<Port>,
     pub(in crate::server) encryption: Encryption,
     /// The key and certificate files, kept so that they can be reloaded. `None` without TLS.
@@ -40,12 +42,18 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let main = take(&config.listen)?;
     let side = config.http.as_deref().map(take).transpose()?;
     let mut listeners = vec![(ListenerKind::Main, main.try_clone()?)];
+    let also_listen = config.embedded.iter().flat_map(|embedding| &embedding.also_listen);
+    let further = also_listen.map(|address| take(address)).collect::<Result<Vec<_>, _>>()?;
+    for port in &further {
+        listeners.push((ListenerKind::Main, port.try_clone()?));
+    }
     if let Some(side) = &side {
         listeners.push((ListenerKind::Http, side.try_clone()?));
     }
     let limits = Limits::for_descriptors(net::raise_descriptor_limit(), config.peers.len());
-    let responder = LoadingResponder::start(listeners, encryption.clone(), limits.unknown)?;
-    Ok(Ports { main, side, encryption, files, responder })
+    let responder =
+        LoadingResponder::start(listeners, encryption.clone(), limits.unknown, config.embedded.is_some())?;
+    Ok(Ports { main, further, side, encryption, files, responder })
 }
 
 /// Loads this node's credential if `--tls` is given.

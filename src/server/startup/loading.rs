@@ -37,7 +37,8 @@ pub(crate) struct LoadingResponder {
 }
 
 impl LoadingResponder {
-    /// Starts serving `listeners`, with at most `max_connections` open at a time.
+    /// Starts serving `listeners`, with at most `max_connections` open at a time. The port of a node that `is_embedded`
+    /// serves no pages.
     ///
     /// # Errors
     /// The process cannot open another file or start another thread.
@@ -45,6 +46,7 @@ impl LoadingResponder {
         listeners: Vec<(ListenerKind, Port)>,
         encryption: Encryption,
         max_connections: usize,
+        is_embedded: bool,
     ) -> io::Result<Self> {
         let (stop, stopped) = UnixStream::pair()?;
         let serve = |responder: ResponderThread| {
@@ -53,7 +55,8 @@ impl LoadingResponder {
             }
         };
         let (stop_signal, connections) = (Some(stopped), VecDeque::new());
-        let responder = ResponderThread { listeners, stop_signal, encryption, connections, max_connections };
+        let responder =
+            ResponderThread { listeners, stop_signal, encryption, connections, max_connections, is_embedded };
         let submitted = Worker::start("loading", 1, serve, || ())?.submit(responder);
         assert!(submitted.is_ok(), "a new worker accepts one job");
         Ok(Self { stop })
@@ -79,6 +82,7 @@ struct ResponderThread {
     encryption: Encryption,
     connections: VecDeque<EarlyConnection>,
     max_connections: usize,
+    is_embedded: bool,
 }
 
 impl ResponderThread {
@@ -129,6 +133,7 @@ impl ResponderThread {
             self.connections.push_back(EarlyConnection {
                 stream,
                 listener: *listener,
+                serves_pages: !self.is_embedded,
                 deadline,
                 responded: None,
             });
@@ -140,6 +145,7 @@ impl ResponderThread {
 struct EarlyConnection {
     stream: Stream<TcpSocket>,
     listener: ListenerKind,
+    serves_pages: bool,
     deadline: Instant,
     /// What to do after the response, or `None` if no response has been queued yet.
     responded: Option<AfterResponse>,
@@ -172,7 +178,7 @@ impl EarlyConnection {
     fn respond(&mut self, encryption: &Encryption) -> Option<AfterResponse> {
         let stream = &mut self.stream;
         let (is_main, is_plain) = (self.listener == ListenerKind::Main, stream.tls().is_none());
-        if !http::is_first_byte(*stream.input.first()?) && is_main {
+        if !(http::is_first_byte(*stream.input.first()?) && self.serves_pages) && is_main {
             let rejection = Reject::new(RejectReason::Loading, "the node is loading its data directory");
             frame::encode(FrameKind::Reject, stream.output(), |out| rejection.encode(out));
             return Some(AfterResponse::Reject);

@@ -142,6 +142,7 @@ fn open_with(
         memory_bytes,
         max_data_bytes,
         fsync: true,
+        always_relays: false,
         snapshots,
     };
     Replica::new(options, storage, recovered, || now).unwrap()

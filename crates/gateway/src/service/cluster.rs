@@ -118,8 +118,10 @@ pub(super) struct Cluster {
     /// large ones would delay everything else.
     reader: Driver,
     id: Option<u64>,
-    /// The member that the gateway claims to be: the last known leader. `etcdctl move-leader` needs an endpoint
-    /// that is the leader.
+    /// Whether the drivers use only the node in this process.
+    pub(super) is_embedded: bool,
+    /// The member that the gateway claims to be: the embedded node, or else the last known leader.
+    /// `etcdctl move-leader` needs an endpoint that is the leader.
     member: NodeId,
     term: Term,
     revision: Revision,
@@ -147,13 +149,19 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new([mut driver, reader]: [Driver; 2], discovery: Discovery, now: Instant) -> Self {
+    pub(super) fn new(
+        [mut driver, reader]: [Driver; 2],
+        discovery: Discovery,
+        is_embedded: bool,
+        now: Instant,
+    ) -> Self {
         // etcd's API has no way to retry a write under its id.
         driver.discard_unknown_writes();
         Self {
             driver,
             reader,
             id: None,
+            is_embedded,
             member: NodeId::MIN,
             term: Term::ZERO,
             revision: Revision::FIRST,
@@ -330,7 +338,7 @@ impl Cluster {
             ResponseBody::History(_, quota, _) => self.quota.clone_from(quota),
             ResponseBody::Status(status) => {
                 self.id = self.id.or(status.cluster.as_ref().ok().copied().map(short_id));
-                self.member = status.leader.unwrap_or(status.id);
+                self.member = status.leader.filter(|_| !self.is_embedded).unwrap_or(status.id);
             }
             _ => {}
         }
@@ -471,8 +479,11 @@ impl Cluster {
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
         if self.failing_since.is_none() {
-            // A warning outlasts its cause, so it must not replace the error.
-            log::warn!("the cluster is unavailable: {}{}", with_hint(error), self.diagnosis());
+            // An embedded node that is still starting logs itself what it is waiting for.
+            if self.is_identified() || !self.is_embedded {
+                // A warning outlasts its cause, so it must not replace the error.
+                log::warn!("the cluster is unavailable: {}{}", with_hint(error), self.diagnosis());
+            }
             self.failing_since = Some(now);
         }
     }

@@ -73,6 +73,8 @@ pub struct ServiceConfig {
     pub advertise: Vec<String>,
     /// Whether to announce those URLs to the other gateways, and to report theirs too.
     pub discovers: bool,
+    /// Whether the one endpoint is an embedded node. The service then uses no other node, and acts as that member.
+    pub is_embedded: bool,
     /// The limits that all callers share.
     pub limits: Limits,
     /// The options that have the same meaning in etcd.
@@ -159,7 +161,12 @@ impl Service {
         let mut rng = StdRng::seed_from_u64(seed);
         let discovery = Discovery::new(&config, || rng.next_u64());
         Ok(Self {
-            cluster: Cluster::new(connect(&config, &registration, 0, None, &mut rng)?, discovery, now),
+            cluster: Cluster::new(
+                connect(&config, &registration, 0, None, &mut rng)?,
+                discovery,
+                config.is_embedded,
+                now,
+            ),
             unary: UnaryCalls::new(&config),
             keep_alives: KeepAlives::new(&config.limits),
             watches: Watches::new(now, &config),
@@ -293,8 +300,12 @@ impl Service {
         let drivers =
             connect(&self.config, &self.registration, self.generation, Some(successor), &mut self.rng);
         let discovery = Discovery::new(&self.config, || self.rng.next_u64());
-        self.cluster =
-            Cluster::new(drivers.expect("the first drivers accepted these endpoints"), discovery, now);
+        self.cluster = Cluster::new(
+            drivers.expect("the first drivers accepted these endpoints"),
+            discovery,
+            self.config.is_embedded,
+            now,
+        );
         self.watches = Watches::new(now, &self.config);
     }
 
@@ -410,6 +421,9 @@ fn connect(
         let mut driver =
             Driver::with_seed(&config.endpoints, config.tls.clone(), registration, rng.next_u64())?;
         driver.dispatcher_mut().become_proxy(successor.cloned());
+        if config.is_embedded {
+            driver.dispatcher_mut().rely_on_relay();
+        }
         Ok(driver)
     };
     Ok([driver(2 * generation)?, driver(2 * generation + 1)?])

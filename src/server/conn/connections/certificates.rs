@@ -59,6 +59,9 @@ impl<S: Socket> Connections<S> {
 
     /// Returns the certificate identity of a client or HTTP connection, or `None` if it does not use TLS.
     pub(crate) fn identify(&self, id: ConnectionId) -> Result<Option<Identity>, Reject> {
+        if self.is_in_process(id) {
+            return Ok(None);
+        }
         let identity = self.encryption.identify(self.tls(id))?;
         self.encryption.check_client(identity.as_ref())?;
         Ok(identity)

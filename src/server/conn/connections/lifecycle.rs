@@ -49,6 +49,23 @@ impl<S: Socket> Connections<S> {
         Ok(self.insert(stream, kind))
     }
 
+    /// Adds a connection from this process, which `register` registers under the given ID. It does not count as
+    /// unidentified, so a flood on the node's port cannot evict it.
+    pub(crate) fn adopt(&mut self, register: impl FnOnce(ConnectionId) -> io::Result<S>) {
+        match register(self.next_id()) {
+            Ok(socket) => {
+                let id = self.insert(Stream::connected(socket), ConnectionKind::Unknown);
+                self.enlist(id);
+            }
+            Err(error) => self.warn(format!("cannot accept a connection from this process: {error}")),
+        }
+    }
+
+    /// Returns whether the remote end of a connection is another thread of this process.
+    pub(crate) fn is_in_process(&self, id: ConnectionId) -> bool {
+        self.get(id).is_some_and(|connection| connection.stream.socket().is_in_process())
+    }
+
     /// Records that a listener may have connections waiting to be accepted.
     pub(crate) fn on_listener_ready(&mut self, listener: ListenerKind) {
         if !self.waiting.contains(&listener) {

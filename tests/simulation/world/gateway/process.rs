@@ -126,6 +126,7 @@ impl Gateway {
             tls,
             advertise: Vec::new(),
             discovers: false,
+            is_embedded: false,
             limits: Limits::default(),
             tuning: Tuning::default(),
         };

@@ -183,7 +183,8 @@ impl Pending {
     /// Records that the connection to `node` broke with an attempt of this call on it.
     pub(super) fn on_disconnected(&mut self, node: &KnownNode) {
         self.fan_out = true;
-        self.round.on_disconnected(node);
+        // Even a healthy node may close a connection that it considered idle.
+        self.round.allow_extra_try(node);
     }
 
     /// Ends the call's pause, and lets it try the newly known leader even if it has already done so in this

@@ -21,6 +21,12 @@ impl Dispatcher {
         self.known.become_proxy(cluster);
     }
 
+    /// Restricts a dispatcher that has not connected yet to its one endpoint, which must be a node that relays every
+    /// request for the leader. The dispatcher then follows no redirect, and keeps its connection during an election.
+    pub fn rely_on_relay(&mut self) {
+        self.known.relies_on_relay = true;
+    }
+
     /// Returns the cluster that the dispatcher uses, once it has reached one.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {

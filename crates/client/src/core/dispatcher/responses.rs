@@ -154,6 +154,8 @@ impl Dispatcher {
         let node = self.known.node(index);
         match meaning_of(rejection, pending.named_by, doubt, pending.renewed, pending.identity.as_ref()) {
             RetryDecision::RetryNow if is_final => return pending.rejection.take(),
+            // The node holds the next attempt until it has a leader, so a pause would only lengthen the failover.
+            RetryDecision::RetryNow if self.known.relies_on_relay => pending.round.allow_extra_try(node),
             // The only known node may have just started. Reconnect, since its next server hello may list
             // other members.
             RetryDecision::RetryNow if is_lost && self.known.nodes().len() == 1 => {

@@ -141,6 +141,8 @@ pub(super) struct KnownNodes {
     displaced_since: Option<Instant>,
     /// Whether the rules of `Dispatcher::become_proxy` apply.
     is_proxy: bool,
+    /// Whether the rules of `Dispatcher::rely_on_relay` apply.
+    pub(super) relies_on_relay: bool,
     next_link: u64,
     next_key: u64,
     /// The number of dials that have failed, to any node.
@@ -635,7 +637,7 @@ impl KnownNodes {
 
     fn add(&mut self, address: &str, given: bool) {
         let is_known = self.nodes.iter().any(|node| node.address == address);
-        if !address.is_empty() && !is_known {
+        if !address.is_empty() && !is_known && !self.relies_on_relay {
             self.next_key += 1;
             let address = address.to_owned();
             self.nodes.push(KnownNode { key: self.next_key, address, given, ..KnownNode::default() });

@@ -11,7 +11,7 @@ pub(in crate::core) struct Round {
     /// The number of dials that had failed when the round began.
     failed_dials: u64,
     tried: Vec<u64>,
-    /// The nodes that have had their one extra try after a lost connection.
+    /// The nodes that have had their one extra try.
     retried: Vec<u64>,
 }
 
@@ -32,9 +32,8 @@ impl Round {
         self.tried.retain(|key| *key != node.key);
     }
 
-    /// Records that the node disconnected with an attempt in flight. It gets one immediate extra try, because
-    /// even a healthy node may close a connection that it considered idle.
-    pub(in crate::core) fn on_disconnected(&mut self, node: &KnownNode) {
+    /// Lets the call try the node again immediately, but only once per round.
+    pub(in crate::core) fn allow_extra_try(&mut self, node: &KnownNode) {
         if !self.retried.contains(&node.key) {
             self.retried.push(node.key);
             self.allow_again(node);

@@ -1,0 +1,155 @@
+//! Connections between two event loops of one process.
+//!
+//! Such a connection has no address, so no other process can dial it. It consists of two pipes. A socket pair would
+//! wake the sender's poll whenever the receiver reads, whereas a pipe does so only if it was full.
+
+use std::io::{self, Read, Write};
+use std::net::SocketAddr;
+
+use kvstore_core::time::Duration;
+use mio::unix::pipe::{self, Receiver, Sender};
+use mio::{Interest, Registry, Token};
+
+use super::{ConnectionId, ListenerKind, Socket, SocketIo, TcpDriver, TcpSocket};
+
+/// The capacity of each pipe. With the default of 64 KiB, a large response would take dozens of turns. The kernel
+/// allocates memory only for the bytes that wait.
+const PIPE_BYTES: usize = 1 << 20;
+
+/// One end of a non-blocking connection within the process.
+#[derive(Debug)]
+pub struct PipeSocket {
+    input: Receiver,
+    output: Sender,
+}
+
+impl PipeSocket {
+    /// Creates both ends of a connection.
+    ///
+    /// # Errors
+    /// Fails if the process cannot open four more file descriptors.
+    pub fn pair() -> io::Result<(Self, Self)> {
+        let ((to_first, first), (to_second, second)) = (pipe::new()?, pipe::new()?);
+        for pipe in [&first, &second] {
+            // The system may limit the size. A smaller pipe is only slower.
+            _ = rustix::pipe::fcntl_setpipe_size(pipe, PIPE_BYTES);
+        }
+        Ok((Self { input: first, output: to_second }, Self { input: second, output: to_first }))
+    }
+
+    /// Registers this end for events under `token`, and returns it.
+    ///
+    /// # Errors
+    /// Fails if mio cannot register a pipe.
+    pub fn register(mut self, registry: &Registry, token: Token) -> io::Result<Self> {
+        registry.register(&mut self.input, token, Interest::READABLE)?;
+        registry.register(&mut self.output, token, Interest::WRITABLE)?;
+        Ok(self)
+    }
+}
+
+impl SocketIo for PipeSocket {
+    fn finish_connect(&mut self) -> io::Result<bool> {
+        Ok(true)
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.input.read(buffer)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.output.write(bytes)
+    }
+}
+
+/// Any connection of a real node.
+#[derive(Debug)]
+pub enum NodeSocket {
+    /// A connection that the node has dialled or accepted.
+    Tcp(TcpSocket),
+    /// A connection from the program that embeds the node.
+    Pipe(PipeSocket),
+}
+
+impl NodeSocket {
+    fn io(&mut self) -> &mut dyn SocketIo {
+        match self {
+            Self::Tcp(socket) => socket,
+            Self::Pipe(socket) => socket,
+        }
+    }
+
+    fn tcp(&self) -> Option<&TcpSocket> {
+        if let Self::Tcp(socket) = self { Some(socket) } else { None }
+    }
+}
+
+impl SocketIo for NodeSocket {
+    fn finish_connect(&mut self) -> io::Result<bool> {
+        self.io().finish_connect()
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.io().read(buffer)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.io().write(bytes)
+    }
+}
+
+impl Socket for NodeSocket {
+    type Driver = TcpDriver;
+
+    fn dial(driver: &mut TcpDriver, id: ConnectionId, address: SocketAddr) -> io::Result<Self> {
+        TcpSocket::dial(driver, id, address).map(Self::Tcp)
+    }
+
+    fn accept(driver: &mut TcpDriver, listener: ListenerKind, id: ConnectionId) -> io::Result<Self> {
+        TcpSocket::accept(driver, listener, id).map(Self::Tcp)
+    }
+
+    fn set_user_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.tcp().map_or(Ok(()), |socket| socket.set_user_timeout(timeout))
+    }
+
+    fn is_at_loopback(&self) -> bool {
+        self.tcp().is_some_and(Socket::is_at_loopback)
+    }
+
+    fn is_in_process(&self) -> bool {
+        matches!(self, Self::Pipe(_))
+    }
+
+    fn peer_address(&self) -> Option<SocketAddr> {
+        self.tcp()?.peer_address()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mio::{Events, Poll};
+
+    use super::*;
+
+    #[test]
+    fn reading_wakes_the_sender_only_if_the_pipe_was_full() {
+        let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(4));
+        let (sender, mut receiver) = PipeSocket::pair().unwrap();
+        let mut sender = sender.register(poll.registry(), Token(0)).unwrap();
+        let mut is_woken = || {
+            poll.poll(&mut events, Some(Duration::ZERO)).unwrap();
+            !events.is_empty()
+        };
+        assert!(is_woken(), "a new connection is writable");
+        let mut buffer = vec![0; 2 * PIPE_BYTES];
+        for (bytes, fills_pipe) in [(100, false), (buffer.len(), true)] {
+            let written = sender.write(&buffer[..bytes]).unwrap();
+            assert_eq!(receiver.read(&mut buffer).unwrap(), written);
+            assert_eq!(is_woken(), fills_pipe);
+        }
+        drop(receiver);
+        assert!(is_woken());
+        assert_eq!(sender.read(&mut buffer).unwrap(), 0);
+    }
+}

@@ -1,0 +1,124 @@
+//! The interface between an *embedded* node and the program that runs it on one of its threads.
+//!
+//! That program is the node's only client, and decides itself whom it serves. An embedded node therefore differs from
+//! a standalone one in three ways:
+//!
+//! * Its port serves only other nodes. The program connects with [`NodeHandle::connect`].
+//! * It relays every request for the leader, because its client cannot reach any other node.
+//! * It handles no signals. The program calls [`NodeHandle::stop`].
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, io};
+
+use kvstore_core::time::{Clock, Duration, Instant};
+use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_core::worker::Wake;
+use kvstore_net::PipeSocket;
+
+/// How often the node reports its metrics and its health to the handle.
+pub(super) const REPORT_PERIOD: Duration = Duration::from_secs(1);
+/// The event loop counts as hung if it has not reported for this long. The same limit applies to a disk write.
+const HUNG_AFTER: Duration = Duration::from_secs(20);
+/// The most connections that wait for the node. At the limit, the oldest is closed, as its dial has probably timed out.
+const MAX_WAITING: usize = 8;
+
+/// The settings of an embedded node.
+#[derive(Clone, Debug, Default)]
+pub struct Embedding {
+    /// The handle through which the program uses the node.
+    pub handle: NodeHandle,
+    /// Further `HOST:PORT` addresses on which the node listens for other nodes.
+    pub also_listen: Vec<String>,
+}
+
+/// Controls an embedded node from any thread. All methods work before the node has started, and none waits for it.
+#[derive(Clone, Default)]
+pub struct NodeHandle(Arc<Mutex<Shared>>);
+
+/// The state that the threads share. The lock is never held during blocking work.
+#[derive(Default)]
+struct Shared {
+    /// Wakes the node's event loop, once that exists.
+    wake: Option<Wake>,
+    waiting: VecDeque<PipeSocket>,
+    is_stopping: bool,
+    /// The node's latest report, and a clock that started then.
+    report: Option<(Report, Clock)>,
+}
+
+/// What a node would otherwise serve as HTTP pages.
+pub(super) struct Report {
+    pub(super) metrics: String,
+    pub(super) is_disk_hung: bool,
+}
+
+impl NodeHandle {
+    /// Opens a client connection that has all permissions. The node starts to read it once it is in a cluster.
+    ///
+    /// # Errors
+    /// Fails if the process has no file descriptors left.
+    pub fn connect(&self) -> io::Result<PipeSocket> {
+        let (client_end, node_end) = PipeSocket::pair()?;
+        let mut shared = self.lock();
+        if shared.waiting.len() == MAX_WAITING {
+            shared.waiting.pop_front();
+        }
+        shared.waiting.push_back(node_end);
+        shared.wake.iter().for_each(|wake| wake());
+        Ok(client_end)
+    }
+
+    /// Makes the node transfer its leadership and leave its event loop.
+    pub fn stop(&self) {
+        let mut shared = self.lock();
+        shared.is_stopping = true;
+        shared.wake.iter().for_each(|wake| wake());
+    }
+
+    /// Returns the node's metrics in Prometheus' text format. They are updated once per second, and are empty until
+    /// the node has started.
+    pub fn metrics(&self) -> String {
+        self.lock().report.as_ref().map(|(report, _)| report.metrics.clone()).unwrap_or_default()
+    }
+
+    /// Returns why a liveness probe should fail, if the node's disk or event loop has been stuck for 20 seconds. A node
+    /// that is still starting counts as alive.
+    pub fn hang(&self) -> Option<&'static str> {
+        match self.lock().report.as_ref()? {
+            (_, age) if age.now() >= Instant::ZERO + HUNG_AFTER => Some("node hangs"),
+            (report, _) => report.is_disk_hung.then_some("disk hangs"),
+        }
+    }
+
+    pub(super) fn set_wake(&self, wake: Wake) {
+        self.lock().wake = Some(wake);
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.lock().is_stopping
+    }
+
+    pub(super) fn next_connection(&self) -> Option<PipeSocket> {
+        self.lock().waiting.pop_front()
+    }
+
+    pub(super) fn publish(&self, report: Report) {
+        self.lock().report = Some((report, Clock::start()));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Shared> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for NodeHandle {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("NodeHandle").finish_non_exhaustive()
+    }
+}
+
+/// Returns the rejection for a client that connects to the port of an embedded node.
+pub(super) fn peers_only() -> Reject {
+    Reject::new(RejectReason::Certificate, "this port serves only cluster members: use the client port")
+}
