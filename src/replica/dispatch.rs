@@ -137,7 +137,9 @@ impl<D: Disk> Replica<D> {
             R::History => self.history_response(),
             R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),
-            R::Roster { .. } => ResponseBody::Roster(self.membership.roster(now, &self.raft, &self.space)?),
+            R::Roster { stale } => {
+                ResponseBody::Roster(self.membership.roster(now, stale, &self.raft, &self.space)?)
+            }
             R::ChangeMembers { seen, change } => {
                 let index =
                     self.membership.begin_change(now, waiter, seen, &change, &mut self.raft, &self.space)?;

@@ -16,12 +16,9 @@ use crate::fake_node::{FakeNode, Reaction, reject};
 /// Returns a member list at log index `seen`, with the given `(node id, directory id)` pairs.
 fn list(seen: u64, members: &[(u64, u64)]) -> Reaction {
     let record = |(id, directory): &(u64, u64)| MemberRecord {
-        id: NodeId(*id),
         directory: Some(Incarnation(*directory)),
-        address: String::new(),
-        role: MemberRole::Voter,
-        goal: None,
         cluster_version: 1,
+        ..MemberRecord::invited(NodeId(*id), MemberRole::Voter, String::new())
     };
     let member = |record| MemberInfo { record, state: String::new(), lag: None, version: String::new() };
     let members = members.iter().map(record).map(member).collect();

@@ -88,6 +88,8 @@ impl TrackedChange<'_> {
             MemberChange::Add { id, .. }
             | MemberChange::Promote { id }
             | MemberChange::Move { id, .. }
+            | MemberChange::Invite { id, .. }
+            | MemberChange::Describe { id, .. }
             | MemberChange::Replace { old: id, new: None } => (Some(*id), &[][..], Goal::Leave),
             MemberChange::Replace { old, new: Some(new) } => {
                 (Some(*new), slice::from_ref(old), Goal::ReplacedBy(*new))
@@ -162,8 +164,11 @@ mod tests {
     /// Returns a member that is fully caught up.
     fn member(id: u64, directory: Option<u64>, role: MemberRole) -> MemberInfo {
         let (directory, address) = (directory.map(Incarnation), String::new());
-        let record =
-            MemberRecord { id: NodeId(id), directory, address, role, goal: None, cluster_version: 1 };
+        let record = MemberRecord {
+            directory,
+            cluster_version: 1,
+            ..MemberRecord::invited(NodeId(id), role, address)
+        };
         MemberInfo { record, state: String::new(), lag: Some(0), version: String::new() }
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use kvstore_core::raft::Log;
 use kvstore_core::types::{LogIndex, NodeId, in_words, nodes_in_words};
 use kvstore_core::wire::MAX_MEMBERS;
@@ -33,11 +34,40 @@ pub(super) fn plan(
     change: &MemberChange,
 ) -> Result<ChangePlan, String> {
     let next = match change {
-        MemberChange::Add { id: NodeId(0), .. } | MemberChange::Replace { new: Some(NodeId(0)), .. } => {
+        MemberChange::Add { id: NodeId(0), .. }
+        | MemberChange::Invite { id: NodeId(0), .. }
+        | MemberChange::Replace { new: Some(NodeId(0)), .. } => {
             return Err("a node id must be at least 1".to_owned());
         }
-        MemberChange::Move { address, .. } if parse_reachable(address).as_ref() != Some(address) => {
+        MemberChange::Move { address, .. }
+        | MemberChange::Invite { address, .. }
+        | MemberChange::Describe { address: Some(address), .. }
+            if parse_reachable(address).as_ref() != Some(address) =>
+        {
             return Err(format!("{address:?} is not a HOST:PORT address that other nodes can connect to"));
+        }
+        MemberChange::Invite { id, address, .. }
+        | MemberChange::Describe { id, address: Some(address), .. }
+            if let Some(other) = other_at(now, *id, address) =>
+        {
+            return Err(format!("node {other} already has the address {address}: remove it first"));
+        }
+        MemberChange::Invite { id, read_only, address, metadata } => with_records(now, |records| {
+            let (address, metadata) = (address.clone(), Bytes::copy_from_slice(metadata));
+            records.push(MemberRecord { address, metadata, ..invited(*id, *read_only) });
+        }),
+        MemberChange::Describe { id, address, metadata } => {
+            let is_responsive = facts.is_responsive(known(now, *id)?.member());
+            with_record(now, *id, |record| {
+                record.metadata = Bytes::copy_from_slice(metadata);
+                match address.clone() {
+                    Some(address) if is_responsive && address != record.address => {
+                        record.next_address = address
+                    }
+                    Some(address) => (record.address, record.next_address) = (address, String::new()),
+                    None => {}
+                }
+            })
         }
         MemberChange::Add { id, read_only } => match now.record(*id) {
             Some(_) if let Some(new) = successor(now, *id) => {
@@ -133,7 +163,13 @@ fn stay(record: &mut MemberRecord) {
 
 fn invited(id: NodeId, read_only: bool) -> MemberRecord {
     let role = if read_only { MemberRole::Reader } else { MemberRole::Joining };
-    MemberRecord { id, directory: None, address: String::new(), role, goal: None, cluster_version: 0 }
+    MemberRecord::invited(id, role, String::new())
+}
+
+/// Returns the member other than `id` that is expected at `address`.
+fn other_at(now: &Configuration, id: NodeId, address: &str) -> Option<NodeId> {
+    let there = now.records().iter().filter(|record| record.addresses().any(|known| known == address));
+    there.map(|record| record.id).find(|other| *other != id)
 }
 
 /// Returns the id of the node that is replacing member `id`, if it is a different id.

@@ -197,7 +197,9 @@ pub(super) fn describe_next_steps(
                 staying.unwrap_or_default()
             )
         }
-        MemberChange::Move { .. } => return String::new(),
+        MemberChange::Move { .. } | MemberChange::Invite { .. } | MemberChange::Describe { .. } => {
+            return String::new();
+        }
     };
     let start = start_line(now, facts, next, change);
     [what].into_iter().chain(start).collect::<Vec<_>>().join(". ")

@@ -26,7 +26,7 @@ pub(super) use join::Removal;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, LogIndex};
-use kvstore_core::wire::client::{MemberChange, MemberList, RequestError, SeenMembers};
+use kvstore_core::wire::client::{MemberChange, MemberList, RequestError, Roster, SeenMembers};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member, MemberRole};
 use kvstore_core::wire::hello::MemberAddress;
@@ -360,6 +360,27 @@ impl Membership {
             self.listed = member_list(now, &facts, raft, &self.members, space, snapshot_progress);
         }
         self.listed.clone()
+    }
+
+    /// Returns the committed configuration, or `NoCluster` if there is none. A `stale` roster has the latest
+    /// configuration instead, because a node that has restarted without a leader does not know what is committed.
+    pub(super) fn roster(
+        &self,
+        now: Instant,
+        stale: bool,
+        raft: &Raft,
+        space: &Space,
+    ) -> Result<Box<Roster>, RequestError> {
+        let (log, facts) = (raft.log(), self.reconfiguration.facts(now, raft, &self.members, space));
+        let index = if stale { log.last_index() } else { log.committed() };
+        let configuration = log.configuration_at(index).ok_or(RequestError::NoCluster(String::new()))?;
+        let in_sync = configuration.members().filter(|member| facts.is_in_sync(*member));
+        Ok(Box::new(Roster {
+            configuration: configuration.clone(),
+            seen: SeenMembers { term: raft.term(), index: log.configured_by(index) },
+            leader: raft.leader().map(|leader| leader.id),
+            in_sync: in_sync.map(|member| member.id).collect(),
+        }))
     }
 
     /// Discards the cached `member list` response at the end of a turn of the event loop.

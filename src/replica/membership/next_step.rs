@@ -70,12 +70,15 @@ impl ClusterFacts {
             .is_some_and(|fact| fact.is_responsive && fact.is_ready)
     }
 
+    /// Returns whether `member` is responsive and up to date.
+    pub(super) fn is_in_sync(&self, member: Member) -> bool {
+        member == self.local
+            || self.members.get(&member).is_some_and(|fact| fact.is_responsive && fact.is_current)
+    }
+
     /// Returns whether a majority of the voters in `configuration` is responsive and up to date.
     fn has_majority(&self, configuration: &Configuration) -> bool {
-        let is_well = |voter: &Member| {
-            *voter == self.local
-                || self.members.get(voter).is_some_and(|fact| fact.is_responsive && fact.is_current)
-        };
+        let is_well = |voter: &Member| self.is_in_sync(*voter);
         configuration.voters().filter(is_well).count() > configuration.voters().count() / 2
     }
 
@@ -259,6 +262,10 @@ fn newcomers_are_filled_in(
         }
         let JoinRequest { member, address } = facts.join_requests.get(&record.id)?;
         let takes_it = (record.directory.is_none() || is_lost) && record.member() != Some(*member);
+        // An invitation with metadata was made for one address, which may have changed since the request was sent.
+        if !record.metadata.is_empty() && record.address != *address {
+            return None;
+        }
         // If another member has the new node's address, record an empty address until the new node has been
         // reached there.
         let is_free = now.records().iter().all(|other| other.id == record.id || other.address != *address);
@@ -296,6 +303,9 @@ pub(super) fn with_addresses(now: &Configuration, found: &BTreeMap<NodeId, Strin
                 Some(address) => record.address.clone_from(address),
                 None if found.values().any(|address| *address == record.address) => record.address.clear(),
                 None => {}
+            }
+            if record.next_address == record.address {
+                record.next_address.clear();
             }
         }
     })

@@ -719,6 +719,7 @@ fn is_read_response(response: &Response) -> bool {
             | ResponseBody::Members(_)
             | ResponseBody::Sessions(_)
             | ResponseBody::Announcements(_)
+            | ResponseBody::Roster(_)
             | ResponseBody::BackupChunk { .. }
             | ResponseBody::ExportChunk { .. }
     )

@@ -216,6 +216,7 @@ mod tests {
             (0, RequestBody::History),
             (0, RequestBody::Warnings),
             (0, RequestBody::LeaderWarnings),
+            (0, RequestBody::Roster { stale: false }),
             (0, RequestBody::Announcements(Topic::Gateways)),
             (3, RequestBody::Announce { topic: Topic::Gateways, id: 1, payload: "".into() }),
             (4, RequestBody::Hash { revision: Revision(0), stale: false }),

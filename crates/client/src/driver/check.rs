@@ -81,6 +81,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         RequestBody::Status
         | RequestBody::Warnings
         | RequestBody::LeaderWarnings
+        | RequestBody::Roster { .. }
         | RequestBody::Announcements(_)
         | RequestBody::Transfer { .. }
         | RequestBody::ListSessions

@@ -106,7 +106,7 @@ fn leaving(list: &MemberList, change: &MemberChange) -> Vec<Incarnation> {
     let ids = match change {
         MemberChange::Replace { old, .. } => slice::from_ref(old),
         MemberChange::Remove { ids, .. } => ids,
-        MemberChange::Add { .. } | MemberChange::Promote { .. } | MemberChange::Move { .. } => &[],
+        _ => &[],
     };
     let records = list.members.iter().map(|member| &member.record);
     records.filter(|record| ids.contains(&record.id)).filter_map(|record| record.directory).collect()

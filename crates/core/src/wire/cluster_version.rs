@@ -37,6 +37,9 @@ pub const DIGESTS: u32 = 2;
 /// The cluster version from which a leader may propose `ExpireLeasesBefore`.
 pub const LEASE_GRACE: u32 = 2;
 
+/// The cluster version from which a configuration holds each member's metadata and next address.
+pub const MEMBER_METADATA: u32 = 2;
+
 /// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionRange {

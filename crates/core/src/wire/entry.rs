@@ -4,6 +4,7 @@
 //! entry:  index u64 | term u64 | timestamp u64 | type u8 | payload
 //!   type 0  no-op          leader u64
 //!   type 1  configuration  cluster u128 | cluster version u32 | list of members, sorted by id
+//!                          since cluster version 0.2, for each member: next address string | metadata bytes
 //!   type 2  command        the rest of the entry, opaque here (see client::Command)
 //! member: id u64 | option incarnation u64 | address string | role u8 | goal u8 | cluster version u32
 //!   role 1 joining, 2 reader, 3 voter; goal 0 none, 1 leave, 2 replaced by (id u64 follows)
@@ -16,10 +17,10 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::cluster_version::{ClusterVersionError, VersionRange};
+use super::cluster_version::{ClusterVersionError, MEMBER_METADATA, VersionRange};
 use super::codec::{DecodeError, Reader, Writer};
 pub use super::high_water_mark::{HighWaterMark, RollbackEvidence};
-use super::layout::{Field, formats, layout, put, take};
+use super::layout::{Field, Omitted, formats, layout, put, take};
 use super::{MAX_CLIENT_FRAME_BYTES, MAX_MEMBERS};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term};
 
@@ -29,6 +30,9 @@ pub const MAX_ENTRY_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + (64 << 10);
 
 /// The size of an entry's index, term, timestamp and type, in bytes.
 pub const ENTRY_HEADER_BYTES: usize = 25;
+
+/// The maximum size of [`MemberRecord::metadata`], in bytes.
+pub const MAX_METADATA_BYTES: usize = 2 << 10;
 
 /// The term and vote: Raft's "persistent state on all servers" (Figure 2 of the paper) except the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -122,7 +126,8 @@ pub struct MemberRecord {
     /// The random id of the node's data directory. `None` means that the node was added but has not joined
     /// yet; the first data directory to connect with this node id is then accepted.
     pub directory: Option<Incarnation>,
-    /// The node's advertised `HOST:PORT`, not resolved. Empty until the node has joined.
+    /// The node's advertised `HOST:PORT`, not resolved. Empty until the node has joined, unless it was invited at
+    /// an address.
     pub address: String,
     /// Whether the node is a voter, a reader or still joining.
     pub role: MemberRole,
@@ -130,9 +135,25 @@ pub struct MemberRecord {
     pub goal: Option<Goal>,
     /// The highest cluster version that the node supports, or 0 until it has joined.
     pub cluster_version: u32,
+    /// The `HOST:PORT` to which an administrator has allowed the node to move, or an empty string. It replaces
+    /// `address` once the leader has reached the node there, so a wrong value cannot lock the node out.
+    pub next_address: String,
+    /// At most [`MAX_METADATA_BYTES`] that describe the member to the program that embeds it. Nodes do not interpret them.
+    pub metadata: Bytes,
 }
 
 impl MemberRecord {
+    /// Creates the record of a node that has not joined yet. If `address` is empty, it may join from any address.
+    pub fn invited(id: NodeId, role: MemberRole, address: String) -> Self {
+        let (next_address, metadata) = Default::default();
+        Self { id, directory: None, address, role, goal: None, cluster_version: 0, next_address, metadata }
+    }
+
+    /// Returns the addresses at which the node is expected: its current one and its next one, if it has them.
+    pub fn addresses(&self) -> impl Iterator<Item = &str> {
+        [self.address.as_str(), &self.next_address].into_iter().filter(|address| !address.is_empty())
+    }
+
     /// Returns the node's id and incarnation, or `None` if it has not joined yet.
     pub fn member(&self) -> Option<Member> {
         Some(Member { id: self.id, incarnation: self.directory? })
@@ -144,12 +165,16 @@ impl MemberRecord {
     }
 }
 
-layout! { struct MemberRecord { id, directory, address, role, goal: Goal, cluster_version } }
+// Clients of version 0.1.0 read this layout in the member list, so only a `Configuration` encodes the newer fields.
+layout! {
+    struct MemberRecord { id, directory, address, role, goal: Goal, cluster_version, next_address: Omitted, metadata: Omitted }
+}
 
 /// The cluster's membership. Entry 1 of every log is a configuration.
 ///
 /// Invariants: there are 1 to [`MAX_MEMBERS`] members with distinct ids in ascending order. At least one is a
-/// voter, and every voter has a data directory.
+/// voter, and every voter has a data directory. Metadata is within its limit. Below the cluster version
+/// [`MEMBER_METADATA`], no member has metadata or a next address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
     /// The cluster that these members form.
@@ -167,11 +192,12 @@ impl Configuration {
         let is_voter = |record: &&MemberRecord| record.role == MemberRole::Voter;
         let has_voters = records.iter().any(|record| is_voter(&record));
         let have_come = records.iter().filter(is_voter).all(|record| record.directory.is_some());
-        (is_distinct && has_voters && have_come && records.len() <= MAX_MEMBERS).then_some(Self {
-            cluster,
-            cluster_version,
-            records,
-        })
+        let is_encodable = records.iter().all(|record| match cluster_version >= MEMBER_METADATA {
+            true => record.metadata.len() <= MAX_METADATA_BYTES,
+            false => record.metadata.is_empty() && record.next_address.is_empty(),
+        });
+        (is_distinct && has_voters && have_come && is_encodable && records.len() <= MAX_MEMBERS)
+            .then_some(Self { cluster, cluster_version, records })
     }
 
     /// Creates a cluster's initial configuration, in which all members are voters. Returns `None` if `voters`
@@ -182,12 +208,9 @@ impl Configuration {
         voters: impl IntoIterator<Item = (Member, String)>,
     ) -> Option<Self> {
         let record = |(Member { id, incarnation }, address)| MemberRecord {
-            id,
             directory: Some(incarnation),
-            address,
-            role: MemberRole::Voter,
-            goal: None,
             cluster_version,
+            ..MemberRecord::invited(id, MemberRole::Voter, address)
         };
         Self::new(cluster, cluster_version, voters.into_iter().map(record).collect())
     }
@@ -226,6 +249,12 @@ impl Field for Configuration {
         put(cluster, out);
         put(cluster_version, out);
         put(records, out);
+        if *cluster_version >= MEMBER_METADATA {
+            for record in records {
+                put(&record.next_address, out);
+                out.byte_string(&record.metadata);
+            }
+        }
     }
 
     /// Decodes a configuration. Fails if its cluster version is too new for this build, because the remaining
@@ -235,7 +264,14 @@ impl Field for Configuration {
         if cluster_version > VersionRange::SUPPORTED.highest {
             return Err(ClusterVersionError { cluster_version, versions: VersionRange::SUPPORTED }.into());
         }
-        let records: Vec<MemberRecord> = take(bytes, "members")?;
+        let mut records: Vec<MemberRecord> = take(bytes, "members")?;
+        if cluster_version >= MEMBER_METADATA {
+            for record in &mut records {
+                record.next_address = take(bytes, "next address")?;
+                // A slice would keep the whole input buffer allocated for as long as the member exists.
+                record.metadata = Bytes::copy_from_slice(&bytes.byte_string("metadata", MAX_METADATA_BYTES)?);
+            }
+        }
         let is_ascending = records.windows(2).all(|pair| pair[0].id < pair[1].id);
         let configuration = is_ascending.then(|| Self::new(cluster, cluster_version, records)).flatten();
         configuration.ok_or(DecodeError::Invalid("configuration"))
@@ -416,12 +452,9 @@ mod tests {
     #[test]
     fn every_entry_type_round_trips() {
         let invited = MemberRecord {
-            id: NodeId(3),
-            directory: None,
-            address: String::new(),
-            role: MemberRole::Joining,
             goal: Some(Goal::ReplacedBy(NodeId(1))),
             cluster_version: 2,
+            ..MemberRecord::invited(NodeId(3), MemberRole::Joining, String::new())
         };
         let bootstrap = Configuration::bootstrap(ClusterId(9), 1, [2, 1].map(voter)).unwrap();
         let records = bootstrap.records().iter().cloned().chain([invited]).collect();

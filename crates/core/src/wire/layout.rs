@@ -345,6 +345,17 @@ impl<T: Field, const MOST: usize> Field<Vec<T>> for UpTo<MOST> {
     }
 }
 
+/// The codec for a field that is not part of a layout. It is decoded as its default value.
+pub(super) struct Omitted;
+
+impl<T: Default> Field<T> for Omitted {
+    fn put(_: &T, _: &mut Writer) {}
+
+    fn take(_: &mut Reader, _: &'static str) -> Result<T, DecodeError> {
+        Ok(T::default())
+    }
+}
+
 /// The codec for a human-readable message. A message can list many addresses, so encoding truncates it to the
 /// receiver's limit.
 pub(super) struct Line;

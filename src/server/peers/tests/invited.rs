@@ -12,7 +12,7 @@ const CLAIMED: usize = 0;
 fn inviting() -> Peers {
     let (directory, address, role) = (None, String::new(), MemberRole::Joining);
     let mut records = cluster_of(&[1]).records().to_vec();
-    records.push(MemberRecord { id: NodeId(2), directory, address, role, goal: None, cluster_version: 0 });
+    records.push(MemberRecord { directory, ..MemberRecord::invited(NodeId(2), role, address) });
     peers(1, &[], Configuration::new(ClusterId(9), 1, records))
 }
 

@@ -36,12 +36,9 @@ pub(super) fn configuration(
     let voters = voters.into_iter().map(|id| (member(NodeId(id)), String::new()));
     let bootstrap = Configuration::bootstrap(ClusterId(7), 1, voters).expect("ids are distinct");
     let learners = learners.into_iter().map(|id| MemberRecord {
-        id: member(NodeId(id)).id,
         directory: Some(Incarnation(id)),
-        address: String::new(),
-        role: MemberRole::Joining,
-        goal: None,
         cluster_version: 1,
+        ..MemberRecord::invited(member(NodeId(id)).id, MemberRole::Joining, String::new())
     });
     let records = bootstrap.records().iter().cloned().chain(learners).collect();
     Configuration::new(bootstrap.cluster, 1, records).expect("ids are distinct")

@@ -1,8 +1,10 @@
 //! Requests and responses for listing and changing the cluster's members.
 
+use bytes::Bytes;
+
 use crate::types::{LogIndex, NodeId, Term};
 use crate::wire::MAX_MEMBERS;
-use crate::wire::entry::MemberRecord;
+use crate::wire::entry::{Configuration, MAX_METADATA_BYTES, MemberRecord};
 use crate::wire::layout::{Line, UpTo, layout};
 
 /// A requested membership change. The leader records the desired result in the configuration, and then
@@ -41,6 +43,27 @@ pub enum MemberChange {
         ids: Vec<NodeId>,
         /// Whether to proceed even if the cluster could not tolerate a voter's failure afterwards.
         force: bool,
+    },
+    /// Invites a new node, which may join only from the given address. It needs cluster version 0.2.
+    Invite {
+        /// The id of the new node.
+        id: NodeId,
+        /// Whether the node should replicate the data without becoming a voter.
+        read_only: bool,
+        /// The node's `HOST:PORT`.
+        address: String,
+        /// The node's [metadata](MemberRecord::metadata).
+        metadata: Bytes,
+    },
+    /// Replaces a member's metadata, and optionally its address. It needs cluster version 0.2.
+    Describe {
+        /// The id of the member.
+        id: NodeId,
+        /// The member's new `HOST:PORT`. If the member is responsive, this becomes its
+        /// [next address](MemberRecord::next_address).
+        address: Option<String>,
+        /// The member's new [metadata](MemberRecord::metadata).
+        metadata: Bytes,
     },
 }
 
@@ -85,6 +108,19 @@ pub struct MemberInfo {
     pub version: String,
 }
 
+/// A node's configuration. Unlike a [`MemberList`], it has the members' metadata, and any node can report it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Roster {
+    /// The committed configuration or, for a stale request, the latest one in the node's log.
+    pub configuration: Configuration,
+    /// The node's term and the configuration's index, on which a change can be based if the node is the leader.
+    pub seen: SeenMembers,
+    /// The leader of that term, if the node knows it.
+    pub leader: Option<NodeId>,
+    /// The members that respond to the leader and are at most one second behind it. A follower lists only itself.
+    pub in_sync: Vec<NodeId>,
+}
+
 layout! {
     enum MemberChange "membership change" {
         1 => Add { id, read_only },
@@ -92,9 +128,12 @@ layout! {
         3 => Replace { old, new },
         4 => Move { id, address },
         5 => Remove { ids: UpTo<MAX_MEMBERS>, force },
+        6 => Invite { id, read_only, address, metadata: UpTo<MAX_METADATA_BYTES> },
+        7 => Describe { id, address, metadata: UpTo<MAX_METADATA_BYTES> },
     }
 }
 
 layout! { struct SeenMembers { term, index } }
 layout! { struct MemberList { seen, members, summary: Line, cluster_version, upgrade: Line } }
 layout! { struct MemberInfo { record, state: Line, lag, version } }
+layout! { struct Roster { configuration, seen, leader, in_sync: UpTo<MAX_MEMBERS> } }

@@ -34,7 +34,7 @@ pub use follow::{
     FollowStage, FollowStep, Following, MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_SOURCE_ADDRESSES,
 };
 pub use limits::{DEFAULT_MAX_LEASES, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS};
-pub use members::{MemberChange, MemberInfo, MemberList, SeenMembers};
+pub use members::{MemberChange, MemberInfo, MemberList, Roster, SeenMembers};
 pub use range::{
     Event, EventKind, ITEM_BYTES, KeyRange, KeyValue, MAX_BOUND_BYTES, Range, RangeEnd, RangeResult,
     RevisionBounds, SortTarget,

@@ -96,6 +96,11 @@ pub enum RequestBody {
     RecordBackup,
     /// Requests the leader's view of the members.
     Members,
+    /// Requests the [configuration](super::Roster). A node of version 0.1.0 responds with `Malformed`.
+    Roster {
+        /// Whether the receiving node responds immediately. Otherwise the leader serves a linearizable read.
+        stale: bool,
+    },
     /// Changes the membership. Only the leader accepts this request, and only if the configuration is still
     /// the one in `seen`. The leader responds once it has committed the intent to make the change, which may
     /// be before the change is complete.
@@ -263,6 +268,7 @@ impl RequestBody {
             | RequestBody::Export(_)
             | RequestBody::RecordBackup
             | RequestBody::Members
+            | RequestBody::Roster { .. }
             | RequestBody::ChangeMembers { .. }
             | RequestBody::History
             | RequestBody::Hash { .. }
@@ -316,6 +322,7 @@ layout! {
         30 => LeaderWarnings,
         31 => Announce { topic, id, payload: UpTo<MAX_ANNOUNCEMENT_BYTES> },
         32 => Announcements(topic),
+        33 => Roster { stale },
     }
 }
 

@@ -6,7 +6,7 @@ use super::announcement::{Announcement, MAX_ANNOUNCEMENTS};
 use super::command::Outcome;
 use super::export::ExportId;
 use super::follow::Following;
-use super::members::MemberList;
+use super::members::{MemberList, Roster};
 use super::range::{Event, ITEM_BYTES, RangeResult};
 use super::status::{NodeStatus, QuotaStatus, SessionInfo, Warning};
 use super::store_error::StoreError;
@@ -89,6 +89,8 @@ pub enum ResponseBody {
     Announcements(Vec<Announcement>),
     /// The leader's view of the members.
     Members(MemberList),
+    /// The responding node's configuration.
+    Roster(Box<Roster>),
     /// The membership change is committed and the leader is carrying it out, or no change was needed. The
     /// text describes the result and the operator's next step.
     MembersChanged(String),
@@ -281,6 +283,9 @@ impl ResponseBody {
             ResponseBody::Announcements(list) => {
                 ITEM_BYTES + list.iter().map(|entry| ITEM_BYTES + entry.payload.len()).sum::<usize>()
             }
+            ResponseBody::Roster(roster) => {
+                roster.configuration.records().iter().map(|record| ITEM_BYTES + record.metadata.len()).sum()
+            }
             ResponseBody::Leases(ids) => ITEM_BYTES + size_of_val(ids.as_slice()),
             ResponseBody::Events { events, .. } => {
                 ITEM_BYTES + events.iter().map(Event::payload_bytes).sum::<usize>()
@@ -318,6 +323,7 @@ layout! {
         26 => Warnings(warnings),
         27 => Hash { hash, compacted },
         28 => Announcements(list: UpTo<MAX_ANNOUNCEMENTS>),
+        29 => Roster(roster),
     }
 }
 
