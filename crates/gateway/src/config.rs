@@ -11,13 +11,13 @@ use http::Uri;
 use jiff::SignedDuration;
 use kvstore_core::wire::address;
 use kvstore_core::wire::client::{MAX_ANNOUNCEMENT_BYTES, MAX_TXN_ITEMS};
-use kvstore_net as net;
 use kvstore_net::tls::Credential;
+use kvstore_net::{self as net, ListenerKind};
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_support::terminal::{ENDPOINTS_VARIABLE, TLS_VARIABLE, VariableError, find_nodes};
 use thiserror::Error;
 
-use crate::server::{AccessConfig, ClusterTls, EtcdTlsFlags, ListenerTls};
+use crate::server::{AccessConfig, ClusterTls, Endpoint, EtcdTlsFlags, ListenerTls, LocalNode, Security};
 use crate::service::{ServiceConfig, Tuning};
 use crate::shares::Limits;
 
@@ -98,22 +98,52 @@ pub struct Flags {
 
 /// Everything that a gateway needs to start.
 pub struct Config {
-    /// The address to listen on.
-    pub listen: SocketAddr,
+    /// Where to listen. The first endpoint serves callers. An endpoint with TLS requires `listen_tls`.
+    pub listen: Vec<Endpoint>,
     /// Whether to listen only after the cluster has replaced etcd.
     pub standby: bool,
     /// The listener's certificate, or `None` to serve plain text.
     pub listen_tls: Option<Box<dyn ListenerTls>>,
     /// The users, or `None` if callers need not be users.
     pub access: Option<AccessConfig>,
-    /// The address of the extra listener for probes and metrics, if any.
-    pub http: Option<SocketAddr>,
     /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
     /// Whether only the watches that ask for progress notifications get them.
     pub no_unrequested_progress: bool,
     /// How to reach the cluster.
     pub service: ServiceConfig,
+    /// The node in this process, which is then the only one that the gateway uses.
+    pub node: Option<Box<dyn LocalNode>>,
+}
+
+impl Config {
+    /// Logs which callers are accepted, and warns of each way to get in without authentication.
+    pub(crate) fn log_exposure(&self) {
+        self.listen_tls.iter().for_each(|tls| tls.log_trust());
+        for &Endpoint { address, kind, security, option } in &self.listen {
+            let exposure = match (kind, &self.listen_tls) {
+                (ListenerKind::Http, _)
+                    if security == Security::Tls || address.ip().to_canonical().is_loopback() =>
+                {
+                    continue;
+                }
+                (ListenerKind::Http, _) => "may read this gateway's /metrics, in plain text",
+                _ if self.access.is_some() => continue,
+                (_, Some(tls)) if !tls.requires_certificate() => {
+                    "has all of this gateway's permissions: add --trusted-ca-file or --access"
+                }
+                (_, Some(_)) if security != Security::Tls => "needs no certificate: remove its http:// URL",
+                _ => continue,
+            };
+            log::warn!("{option}: any client that can reach {address} {exposure}");
+        }
+        if self.access.is_some() && self.service.tls.is_none() && self.node.is_none() {
+            log::warn!(
+                "--access does not protect the nodes: they use plain text, so any client that can reach one has \
+                 every permission. Give them certificates, and add --tls"
+            );
+        }
+    }
 }
 
 /// A file or host name in the options cannot be used. Unlike a usage error, this can end without a change to the
@@ -161,7 +191,7 @@ impl Flags {
             "--listen {listen} is not a loopback address, so anyone who can connect could read and write keys: \
              add --cert-file or --listen-tls, or --insecure to allow that"
         );
-        let http = self.http.as_deref().map(|text| http_address(text, listen)).transpose()?;
+        let http = self.http.as_deref().map(|text| http_endpoint(text, listen)).transpose()?;
         let advertise = self.advertised_urls(listen, serves_tls)?;
         let hosts: Vec<_> =
             advertise.iter().map(|url| host_of(url, serves_tls)).collect::<anyhow::Result<_>>()?;
@@ -177,20 +207,21 @@ impl Flags {
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };
         let tls = self.cluster.credential()?;
-        let service =
-            ServiceConfig { endpoints, tls, advertise, discovers, is_embedded: false, limits, tuning };
+        let service = ServiceConfig { endpoints, tls, advertise, discovers, member: None, limits, tuning };
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let token_ttl = Duration::from_secs(self.auth_token_ttl.into());
+        let security = if serves_tls { Security::Tls } else { Security::Plain };
+        let listen = Endpoint { address: listen, kind: ListenerKind::Main, security, option: "--listen" };
         Ok(Config {
-            listen,
+            listen: [listen].into_iter().chain(http).collect(),
             standby: self.standby,
             listen_tls: self.listener_tls()?,
             access: self.access.map(|path| AccessConfig { path, token_ttl }),
-            http,
             hosts,
             no_unrequested_progress: self.no_unrequested_progress,
             service,
+            node: None,
         })
     }
 
@@ -200,7 +231,7 @@ impl Flags {
                 .with_context(|| Unavailable(format!("--listen-tls {}", path.display())))?;
             return Ok(Some(Box::new(tls)));
         }
-        let tls = self.etcd_tls.open().map_err(|error| Unavailable(format!("{error:#}")))?;
+        let tls = self.etcd_tls.open(Vec::new()).map_err(|error| Unavailable(format!("{error:#}")))?;
         Ok(tls.map(|tls| Box::new(tls) as _))
     }
 
@@ -238,7 +269,7 @@ fn progress_interval(text: &str) -> Result<Duration, &'static str> {
 }
 
 /// Checks the value of `--http`. As on a node, the host is required.
-fn http_address(text: &str, listen: SocketAddr) -> anyhow::Result<SocketAddr> {
+fn http_endpoint(text: &str, listen: SocketAddr) -> anyhow::Result<Endpoint> {
     let name = address::parse(text, "").with_context(|| format!("--http {text:?} is not ADDR:PORT"))?;
     let http = resolve("--http", &name)?;
     let shares_host = http.ip() == listen.ip() || http.ip().is_unspecified() || listen.ip().is_unspecified();
@@ -246,11 +277,11 @@ fn http_address(text: &str, listen: SocketAddr) -> anyhow::Result<SocketAddr> {
         !shares_host || http.port() != listen.port(),
         "--http {text:?} is the port of --listen: choose another port"
     );
-    Ok(http)
+    Ok(Endpoint { address: http, kind: ListenerKind::Http, security: Security::Plain, option: "--http" })
 }
 
 /// Returns the address on which to listen for `name`, which is the `HOST:PORT` of `flag`.
-fn resolve(flag: &str, name: &str) -> anyhow::Result<SocketAddr> {
+pub(crate) fn resolve(flag: &str, name: &str) -> anyhow::Result<SocketAddr> {
     let addresses =
         net::resolve(name).with_context(|| Unavailable(format!("{flag}: cannot resolve {name}")))?;
     // `localhost` has both kinds of address, and clients try IPv4 first or only.

@@ -262,8 +262,8 @@ fn newcomers_are_filled_in(
         }
         let JoinRequest { member, address } = facts.join_requests.get(&record.id)?;
         let takes_it = (record.directory.is_none() || is_lost) && record.member() != Some(*member);
-        // An invitation with metadata was made for one address, which may have changed since the request was sent.
-        if !record.metadata.is_empty() && record.address != *address {
+        // The invitation's address may have changed since the request was checked against it.
+        if is_pinned(record) && record.address != *address {
             return None;
         }
         // If another member has the new node's address, record an empty address until the new node has been
@@ -282,6 +282,12 @@ fn newcomers_are_filled_in(
     })
 }
 
+/// Returns whether only an administrator may change the member's address. This holds for a member with metadata, which
+/// can refer to that address and which the leader could not keep consistent with it.
+fn is_pinned(record: &MemberRecord) -> bool {
+    !record.metadata.is_empty()
+}
+
 /// Returns a step that updates all changed member addresses. It uses a single entry, because members may have
 /// swapped addresses.
 fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
@@ -289,7 +295,9 @@ fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<Memb
         local if local == facts.local => facts.local_address.clone(),
         other => facts.members.get(&other)?.address.clone(),
     };
-    let found = now.records().iter().filter_map(|record| Some((record.id, found(record)?))).collect();
+    let allowed =
+        |record| found(record).filter(|address| !is_pinned(record) || *address == record.next_address);
+    let found = now.records().iter().filter_map(|record| Some((record.id, allowed(record)?))).collect();
     let next = with_addresses(now, &found)?;
     (next != *now).then_some(MembershipStep::Change(next))
 }

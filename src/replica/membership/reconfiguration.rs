@@ -154,12 +154,18 @@ impl Reconfiguration {
             self.commits.pop_front();
         }
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
-        // A new leader's last-contact times are not reliable yet, so wait one election timeout.
-        if raft.log().has_uncommitted_configuration() || now.since(since) < raft.election_min() {
+        let Some(configuration) = raft.configuration() else { return };
+        let facts = self.facts(now, raft, members, space);
+        // A new leader's last-contact times are not reliable yet, so wait one election timeout. That can be longer than
+        // a caller waits for the previous leader's removal, which therefore goes on once all members have responded.
+        let can_finish_removal =
+            configuration.records().iter().any(|record| record.goal == Some(Goal::Leave))
+                && configuration.members().all(|member| facts.is_in_sync(member));
+        let is_too_early = now.since(since) < raft.election_min() && !can_finish_removal;
+        if raft.log().has_uncommitted_configuration() || is_too_early {
             return;
         }
-        let Some(configuration) = raft.configuration() else { return };
-        match next_step(configuration, &self.facts(now, raft, members, space)) {
+        match next_step(configuration, &facts) {
             Some(MembershipStep::Change(next)) => {
                 let raised = Some(next.cluster_version)
                     .filter(|cluster_version| *cluster_version > configuration.cluster_version);

@@ -422,6 +422,61 @@ fn request_vote_of_a_transfer() {
 }
 
 #[test]
+fn roster_with_metadata_and_a_next_address() {
+    let bootstrap = Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+    let mut records = bootstrap.expect("one member").records().to_vec();
+    (records[0].next_address, records[0].metadata) = ("b:2".to_owned(), "m".into());
+    let roster = Roster {
+        configuration: Configuration::new(ClusterId(0xFF), 2, records).expect("one member"),
+        seen: SeenMembers { term: Term(3), index: LogIndex(4) },
+        leader: Some(NodeId(1)),
+        in_sync: vec![NodeId(1)],
+    };
+    let body = ResponseBody::Roster(Box::new(roster));
+    assert_bytes(
+        &Response { id: 7, revision: Revision(1), index: LogIndex(5), term: Term(3), body },
+        "07 00 00 00 00 00 00 00  request id: 7
+         01 00 00 00 00 00 00 00  revision: 1
+         05 00 00 00 00 00 00 00  applied index: 5
+         03 00 00 00 00 00 00 00  term: 3
+         1D  type: roster
+         FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
+         02 00 00 00  cluster version: 2
+         01 00 00 00  members: one
+         01 00 00 00 00 00 00 00  node: 1
+         01 0A 00 00 00 00 00 00 00  its directory: 10
+         03 00 00 00 61 3A 31  address
+         03  role: voter
+         00  goal: none
+         02 00 00 00  cluster version: 2
+         03 00 00 00 62 3A 32  next address of node 1
+         01 00 00 00 6D  metadata of node 1
+         03 00 00 00 00 00 00 00  seen in term: 3
+         04 00 00 00 00 00 00 00  at index: 4
+         01 01 00 00 00 00 00 00 00  leader: 1
+         01 00 00 00 01 00 00 00 00 00 00 00  in sync: node 1",
+    );
+}
+
+#[test]
+fn introduction() {
+    let latest = Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+    assert_bytes(
+        &PeerMessage::Introduction(latest.expect("one member")),
+        "14  type: introduction
+         FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
+         02 00 00 00  cluster version: 2
+         01 00 00 00  members: one
+         01 00 00 00 00 00 00 00  node: 1
+         01 0A 00 00 00 00 00 00 00  its directory: 10
+         03 00 00 00 61 3A 31  address
+         03 00  role: voter, goal: none
+         02 00 00 00  cluster version: 2
+         00 00 00 00 00 00 00 00  no next address, no metadata",
+    );
+}
+
+#[test]
 fn entry_with_the_bootstrap_configuration() {
     let voters = [(member(2, 20), "b:2".to_owned()), (member(1, 10), "a:1".to_owned())];
     let configuration = Configuration::bootstrap(ClusterId(0xFF), 1, voters);

@@ -254,6 +254,7 @@ pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
         17 => raft_message().prop_map(PeerMessage::Raft),
         1 => (any::<u64>(), configuration())
             .prop_map(|(index, configuration)| PeerMessage::JoinAccept(JoinAccept { index: LogIndex(index), configuration })),
+        1 => configuration().prop_map(PeerMessage::Introduction),
         2 => relay_request().prop_map(|request| PeerMessage::RelayRequest(Box::new(request))),
         2 => (any::<u64>(), response()).prop_map(|(boot, response)| {
             PeerMessage::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
@@ -290,6 +291,7 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         1 => Just(RequestBody::RecordBackup),
         1 => Just(RequestBody::Warnings),
         1 => Just(RequestBody::LeaderWarnings),
+        1 => any::<bool>().prop_map(|stale| RequestBody::Roster { stale }),
         1 => Just(RequestBody::Announcements(Topic::Standbys)),
         1 => announcement().prop_map(|Announcement { id, payload, .. }| {
             RequestBody::Announce { topic: Topic::Gateways, id, payload }

@@ -69,6 +69,89 @@ messages! {
         pub members: Vec<Member>,
     }
 
+    /// Adds a member, which is started afterwards.
+    pub struct MemberAddRequest {
+        /// The URLs at which the other members will reach it.
+        #[prost(string, repeated, tag = 1)]
+        #[serde(rename = "peerURLs")]
+        pub peer_urls: Vec<String>,
+        /// Whether the member has no vote until it is promoted.
+        #[prost(bool, tag = 2)]
+        #[serde(rename = "isLearner")]
+        pub is_learner: bool,
+    }
+
+    /// The result of an addition.
+    pub struct MemberAddResponse {
+        /// The state of the cluster when it responded.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+        /// The new member.
+        #[prost(message, optional, tag = 2)]
+        pub member: Option<Member>,
+        /// The members after the change, in order of id.
+        #[prost(message, repeated, tag = 3)]
+        pub members: Vec<Member>,
+    }
+
+    /// Gives a learner a vote.
+    pub struct MemberPromoteRequest {
+        /// The id of the member.
+        #[prost(uint64, tag = 1)]
+        #[serde(rename = "ID")]
+        pub id: u64,
+    }
+
+    /// The result of a promotion.
+    pub struct MemberPromoteResponse {
+        /// The state of the cluster when it responded.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+        /// The members after the change, in order of id.
+        #[prost(message, repeated, tag = 2)]
+        pub members: Vec<Member>,
+    }
+
+    /// Replaces a member's peer URLs.
+    pub struct MemberUpdateRequest {
+        /// The id of the member.
+        #[prost(uint64, tag = 1)]
+        #[serde(rename = "ID")]
+        pub id: u64,
+        /// The URLs at which the other members will reach it.
+        #[prost(string, repeated, tag = 2)]
+        #[serde(rename = "peerURLs")]
+        pub peer_urls: Vec<String>,
+    }
+
+    /// The result of an update.
+    pub struct MemberUpdateResponse {
+        /// The state of the cluster when it responded.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+        /// The members after the change, in order of id.
+        #[prost(message, repeated, tag = 2)]
+        pub members: Vec<Member>,
+    }
+
+    /// Removes a member.
+    pub struct MemberRemoveRequest {
+        /// The id of the member.
+        #[prost(uint64, tag = 1)]
+        #[serde(rename = "ID")]
+        pub id: u64,
+    }
+
+    /// The result of a removal.
+    pub struct MemberRemoveResponse {
+        /// The state of the cluster when it responded.
+        #[prost(message, optional, tag = 1)]
+        pub header: Option<ResponseHeader>,
+        /// The members after the change, in order of id.
+        #[prost(message, repeated, tag = 2)]
+        pub members: Vec<Member>,
+    }
+
     /// Requests the status of the endpoint.
     pub struct StatusRequest {}
 

@@ -161,6 +161,13 @@ methods! {
     Observe(ObserveRequest) -> ObserveResponse, "v3electionpb.Election/Observe", ["election/observe"];
     Resign(ResignRequest) -> ResignResponse, "v3electionpb.Election/Resign", ["election/resign"];
     MemberList(MemberListRequest) -> MemberListResponse, "etcdserverpb.Cluster/MemberList", ["cluster/member/list"];
+    MemberAdd(MemberAddRequest) -> MemberAddResponse, "etcdserverpb.Cluster/MemberAdd", ["cluster/member/add"];
+    MemberPromote(MemberPromoteRequest) -> MemberPromoteResponse, "etcdserverpb.Cluster/MemberPromote",
+        ["cluster/member/promote"];
+    MemberUpdate(MemberUpdateRequest) -> MemberUpdateResponse, "etcdserverpb.Cluster/MemberUpdate",
+        ["cluster/member/update"];
+    MemberRemove(MemberRemoveRequest) -> MemberRemoveResponse, "etcdserverpb.Cluster/MemberRemove",
+        ["cluster/member/remove"];
     Status(StatusRequest) -> StatusResponse, "etcdserverpb.Maintenance/Status", ["maintenance/status"];
     Alarm(AlarmRequest) -> AlarmResponse, "etcdserverpb.Maintenance/Alarm", ["maintenance/alarm"];
     MoveLeader(MoveLeaderRequest) -> MoveLeaderResponse, "etcdserverpb.Maintenance/MoveLeader",
@@ -177,6 +184,12 @@ impl Method {
     #[must_use]
     pub fn is_waiter(self) -> bool {
         matches!(self, Self::Lock | Self::Campaign | Self::Observe)
+    }
+
+    /// Returns whether this method changes the members.
+    #[must_use]
+    pub fn changes_members(self) -> bool {
+        matches!(self, Self::MemberAdd | Self::MemberPromote | Self::MemberUpdate | Self::MemberRemove)
     }
 
     /// Returns whether this method is a health check, which needs no certificate or token.

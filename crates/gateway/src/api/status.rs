@@ -87,6 +87,14 @@ impl Status {
         AUTH_FAILED = INVALID_ARGUMENT, "authentication failed, invalid user ID or password";
         INVALID_AUTH_TOKEN = UNAUTHENTICATED, "invalid auth token";
         BAD_LEADER_TRANSFEREE = FAILED_PRECONDITION, "bad leader transferee";
+        NOT_LEADER = FAILED_PRECONDITION, "not leader";
+        MEMBER_NOT_FOUND = NOT_FOUND, "member not found";
+        MEMBER_BAD_URLS = INVALID_ARGUMENT, "given member URLs are invalid";
+        PEER_URL_EXISTS = FAILED_PRECONDITION, "Peer URLs already exists";
+        MEMBER_NOT_LEARNER = FAILED_PRECONDITION, "can only promote a learner member";
+        LEARNER_NOT_READY = FAILED_PRECONDITION, "can only promote a learner member which is in sync with leader";
+        NOT_ENOUGH_STARTED = FAILED_PRECONDITION, "re-configuration failed due to not enough started members";
+        UNHEALTHY = UNAVAILABLE, "unhealthy cluster";
         EMPTY_KEY = INVALID_ARGUMENT, "key is not provided";
         KEY_NOT_FOUND = INVALID_ARGUMENT, "key not found";
         VALUE_PROVIDED = INVALID_ARGUMENT, "value is provided";

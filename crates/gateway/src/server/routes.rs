@@ -6,35 +6,12 @@ use crate::api::{Code, Method, Status};
 
 const JSON_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
-/// A part of etcd's API that the gateway does not serve.
-struct Unserved {
-    /// The prefixes of its gRPC paths.
-    grpc: &'static [&'static str],
-    /// The prefixes of its JSON paths, after the version.
-    json: &'static [&'static str],
-    /// What to use instead.
-    hint: &'static str,
-}
-
-const UNSERVED: &[Unserved] = &[
-    Unserved {
-        grpc: &["/etcdserverpb.Cluster/Member"],
-        json: &["cluster/member/"],
-        hint: "change the members with `kv_client member`",
-    },
-    Unserved {
-        grpc: &["/etcdserverpb.Maintenance/Downgrade"],
-        json: &["maintenance/downgrade"],
-        hint: "see docs/operating/operations.md for how to change the version of the nodes",
-    },
-];
-
 /// Returns the method at a gRPC path, or the error for a call to that path.
 pub(super) fn grpc_method(path: &str, access_file: Option<&Path>) -> Result<Method, Status> {
     if let Some(method) = Method::ALL.iter().find(|method| method.grpc_path() == path) {
         return Ok(*method);
     }
-    if let Some(status) = unserved(path, |unserved| unserved.grpc) {
+    if let Some(status) = unserved_downgrade(path) {
         return Err(status);
     }
     let name = shorten(path.trim_start_matches('/'));
@@ -56,13 +33,14 @@ pub(super) fn json_method(path: &str, access_file: Option<&Path>) -> Option<Resu
         return Some(Ok(*method));
     }
     let auth = || path.starts_with("auth/").then(|| unserved_auth(path, access_file));
-    unserved(path, |unserved| unserved.json).or_else(auth).map(Err)
+    unserved_downgrade(path).or_else(auth).map(Err)
 }
 
-fn unserved(path: &str, prefixes: fn(&Unserved) -> &'static [&'static str]) -> Option<Status> {
-    let matches = |unserved: &&Unserved| prefixes(unserved).iter().any(|prefix| path.starts_with(prefix));
-    let hint = UNSERVED.iter().find(matches)?.hint;
-    Some(Status::new(Code::UNIMPLEMENTED, format!("kv_gateway does not serve {}: {hint}", shorten(path))))
+/// Returns the error for a gRPC or JSON call of `Downgrade`, or `None` for any other path.
+fn unserved_downgrade(path: &str) -> Option<Status> {
+    let hint = "see docs/operating/operations.md for how to change the version of the nodes";
+    matches!(path, "/etcdserverpb.Maintenance/Downgrade" | "maintenance/downgrade")
+        .then(|| Status::new(Code::UNIMPLEMENTED, format!("kv_gateway does not serve {path}: {hint}")))
 }
 
 /// Returns the error for a call that reads one user or role, or changes any. Only the access file defines users.

@@ -2,11 +2,14 @@
 
 use std::ops::ControlFlow;
 
-use kvstore_client::nonblocking::{Completion, Operation, Outcome, Pager, RequestBody, ResponseBody};
+use kvstore_client::nonblocking::{
+    Completion, Instant, Operation, Outcome, Pager, RequestBody, ResponseBody,
+};
 use kvstore_client::{Error, LeaseId, NodeId, Op, OpResult, Range, Revision, Txn, TxnResult};
 use kvstore_core::types::account::Caller;
 
 use super::cluster::{Cluster, NodeRequest};
+use super::local_member::{self, Change, LocalMember};
 use super::{convert, kv, lease, members};
 use crate::api::{
     AlarmAction, AlarmResponse, Code, CompactionResponse, DefragmentResponse, LeaseGrantResponse,
@@ -59,6 +62,8 @@ pub(super) enum Handler {
     /// The first step of a leadership transfer, which tells a wrong target from a transfer that fails.
     CheckTransferee(NodeId),
     Transfer(NodeId),
+    /// A change of the members, which only a gateway with a [`LocalMember`] serves.
+    ChangeMember(Box<Change>),
 }
 
 /// A method that is served by one write.
@@ -81,6 +86,7 @@ impl Handler {
             Self::Read { pager: Pager::range(range), is_serializable, is_streamed, request_bytes }
         };
         let write = |method, operation| Self::Write { method, operation };
+        let change = |change| Self::ChangeMember(Box::new(change));
         Ok(match request {
             Request::Range(request) => read(request.serializable, kv::range(request)?),
             Request::RangeStream(RangeStreamRequest(request)) => {
@@ -117,6 +123,10 @@ impl Handler {
             }
             Request::LeaseLeases(_) => Self::LeaseLeases,
             Request::MemberList(request) => Self::MemberList { is_serializable: !request.linearizable },
+            Request::MemberAdd(request) => change(Change::add(request.peer_urls, request.is_learner)?),
+            Request::MemberPromote(request) => change(Change::promote(NodeId(request.id))),
+            Request::MemberUpdate(request) => change(Change::update(NodeId(request.id), request.peer_urls)?),
+            Request::MemberRemove(request) => change(Change::remove(NodeId(request.id))),
             Request::Status(_) => Self::Status,
             Request::Hash(_) => Self::Hash(None),
             Request::HashKv(request) => Self::Hash(Some(Revision(convert::unsigned(request.revision)))),
@@ -134,14 +144,21 @@ impl Handler {
     }
 
     /// Returns the next request to the nodes. If `stale` is set, which requires
-    /// [`is_serializable`](Self::is_serializable), it is one that a node can serve without a leader.
-    pub(super) fn request(&self, stale: bool) -> NodeRequest {
+    /// [`is_serializable`](Self::is_serializable), it is one that a node can serve without a leader. `is_member`
+    /// says whether the gateway has a [`LocalMember`].
+    pub(super) fn request(&self, stale: bool, is_member: bool) -> NodeRequest {
         NodeRequest::Other(match self {
             Self::Write { operation, .. } => return NodeRequest::Write(operation.clone()),
             Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
                 pager.request(stale)
             }
             Self::LeaseLeases => RequestBody::ListLeases,
+            Self::ChangeMember(change) => change.request(),
+            Self::MemberList { .. } if is_member => RequestBody::Roster { stale },
+            // A member of etcd serves these from its local state.
+            Self::Status | Self::Defragment | Self::CheckTransferee(_) if is_member => {
+                RequestBody::Roster { stale: true }
+            }
             Self::MemberList { .. } | Self::Status | Self::ListAlarms if stale => RequestBody::Status,
             Self::MemberList { .. } | Self::Status | Self::CheckTransferee(_) => RequestBody::Members,
             Self::ListAlarms | Self::Disarm | Self::Defragment => RequestBody::History,
@@ -174,7 +191,7 @@ impl Handler {
 
     /// Returns whether the next request changes the cluster, and so must not be repeated.
     pub(super) fn has_effect(&self) -> bool {
-        matches!(self, Self::Write { .. } | Self::Transfer(_))
+        matches!(self, Self::Write { .. } | Self::Transfer(_) | Self::ChangeMember(_))
     }
 
     /// Returns whether this is a write that has been applied.
@@ -210,6 +227,11 @@ impl Handler {
     /// Returns the status with which the call ends if it fails with `status`. Once a write has been applied, that
     /// says so, because a caller takes most errors to mean that it was not.
     pub(super) fn failure(&self, status: Status) -> Status {
+        if status == Status::NO_LEADER
+            && matches!(self, Self::ChangeMember(change) if change.may_be_applied())
+        {
+            return Status::TIMED_OUT;
+        }
         let Self::Applied { pager, .. } = self else { return status };
         let Some(lost) = pager.results_lost().as_ref().map(convert::status) else { return status };
         Status::new(lost.code, format!("{}: {}", lost.message, status.message))
@@ -219,9 +241,15 @@ impl Handler {
     /// another request.
     pub(super) fn on_result(
         &mut self,
+        now: Instant,
         result: Result<Completion, Error>,
         cluster: &Cluster,
+        local: Option<&LocalMember>,
     ) -> Result<Option<Response>, Status> {
+        if let (Self::ChangeMember(change), Some(local)) = (&mut *self, local) {
+            let is_complete = change.on_result(now, result.map(|reply| reply.value), local)?;
+            return Ok(is_complete.then(|| change.response(cluster.header(cluster.revision()))));
+        }
         let whole = self.assemble(result).map_err(|error| convert::status(&error))?;
         let Some(Completion { value, revision, index, node, .. }) = whole else {
             if self.assembled_bytes() <= MAX_RESULT_BYTES {
@@ -257,6 +285,12 @@ impl Handler {
             (Self::MemberList { .. }, ResponseBody::Status(status)) => {
                 MemberListResponse { header, members: members::from_status(&status, cluster) }.into()
             }
+            (Self::MemberList { .. }, ResponseBody::Roster(roster)) if let Some(local) = local => {
+                MemberListResponse { header, members: local.list(&roster) }.into()
+            }
+            (Self::Status, ResponseBody::Roster(roster)) => {
+                local_member::status_response(cluster, &roster, index).into()
+            }
             (Self::Status, ResponseBody::Members(_)) => {
                 members::status_response(cluster, Some(node), revision, index).into()
             }
@@ -270,7 +304,9 @@ impl Handler {
                 members::hash_response(header, node, *requested, hash, compacted)
             }
             (Self::Disarm, ResponseBody::History(..)) => AlarmResponse { header, alarms: Vec::new() }.into(),
-            (Self::Defragment, ResponseBody::History(..)) => DefragmentResponse {}.into(),
+            (Self::Defragment, ResponseBody::History(..) | ResponseBody::Roster(_)) => {
+                DefragmentResponse {}.into()
+            }
             (&mut Self::CheckTransferee(to), ResponseBody::Members(list)) => {
                 *self = Self::Transfer(to);
                 return if members::is_voter(&list, to) {
@@ -278,6 +314,10 @@ impl Handler {
                 } else {
                     Err(Status::BAD_LEADER_TRANSFEREE)
                 };
+            }
+            (&mut Self::CheckTransferee(to), ResponseBody::Roster(roster)) => {
+                *self = Self::Transfer(to);
+                return local_member::check_transfer(&roster, node, to).map(|()| None);
             }
             (Self::Transfer(_), ResponseBody::Transferred) => MoveLeaderResponse {}.into(),
             _ => return Err(convert::unexpected_response()),

@@ -9,6 +9,7 @@
 //! | `snapshot` | relays a snapshot in etcd's format from a node |
 //! | `health` | gRPC's standard health checks |
 //! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
+//! | `local_member` | names and changes the members, if the gateway runs in the same process as a node |
 //! | `discovery` | finds the other gateways |
 //! | `succession` | decides whether to serve a restored cluster |
 //!
@@ -25,6 +26,7 @@ mod keep_alive;
 mod kv;
 mod lane;
 mod lease;
+mod local_member;
 mod locks;
 mod members;
 mod snapshot;
@@ -48,12 +50,14 @@ use self::cluster::Cluster;
 use self::discovery::Discovery;
 use self::health::Health;
 use self::keep_alive::KeepAlives;
+use self::local_member::Publication;
+pub use self::local_member::{Attributes, LocalMember};
 use self::locks::{Locks, Steps};
 use self::snapshot::Snapshots;
 use self::succession::Successor;
 use self::unary::UnaryCalls;
 use self::watch::Watches;
-use crate::api::{Method, ResponseHeader, Status};
+use crate::api::{Code, Method, ResponseHeader, Status};
 use crate::call::{CallKey, Input, Output};
 use crate::shares::Limits;
 
@@ -73,8 +77,9 @@ pub struct ServiceConfig {
     pub advertise: Vec<String>,
     /// Whether to announce those URLs to the other gateways, and to report theirs too.
     pub discovers: bool,
-    /// Whether the one endpoint is an embedded node. The service then uses no other node, and acts as that member.
-    pub is_embedded: bool,
+    /// The local member, if the one endpoint is an embedded node. The service then uses no other node, and acts as
+    /// that member.
+    pub member: Option<LocalMember>,
     /// The limits that all callers share.
     pub limits: Limits,
     /// The options that have the same meaning in etcd.
@@ -142,6 +147,7 @@ pub struct Service {
     watches: Watches,
     locks: Locks,
     snapshots: Snapshots,
+    publication: Option<Publication>,
     next_expiry: Instant,
     is_shutting_down: bool,
 }
@@ -151,7 +157,7 @@ impl Service {
     /// tokens, starting at `registration.first_token`. `seed` must be random, because the client ids follow from it.
     ///
     /// # Errors
-    /// Fails if there is no endpoint, or one is not `HOST:PORT`.
+    /// Fails if there is no endpoint, if one is not `HOST:PORT`, or if the member's name and URLs are too long.
     pub fn new(
         config: ServiceConfig,
         registration: Registration,
@@ -164,7 +170,7 @@ impl Service {
             cluster: Cluster::new(
                 connect(&config, &registration, 0, None, &mut rng)?,
                 discovery,
-                config.is_embedded,
+                config.member.is_some(),
                 now,
             ),
             unary: UnaryCalls::new(&config),
@@ -173,6 +179,7 @@ impl Service {
             locks: Locks::new(&config.limits),
             snapshots: Snapshots::new(&config.limits),
             health: Health::default(),
+            publication: config.member.clone().map(Publication::new).transpose()?,
             config,
             registration,
             generation: 0,
@@ -194,6 +201,12 @@ impl Service {
                 if (head.method.is_streaming() || head.method.is_waiter()) && self.is_shutting_down =>
             {
                 return out.finish(call, Err(Status::STOPPED));
+            }
+            Input::Opened(head) if head.method.changes_members() && self.config.member.is_none() => {
+                let path = head.method.grpc_path();
+                let message =
+                    format!("kv_gateway does not serve {path}: change the members with `kv_client member`");
+                return out.finish(call, Err(Status::new(Code::UNIMPLEMENTED, message)));
             }
             Input::Opened(head) => Part::of(head.method),
             Input::Request(request) => Part::of(request.method()),
@@ -244,6 +257,9 @@ impl Service {
             self.next_expiry = now + EXPIRY_INTERVAL;
         }
         self.cluster.start_probes(now);
+        if let Some(publication) = &mut self.publication {
+            publication.start_if_due(now, &mut self.cluster);
+        }
         if self.cluster.is_identified() {
             self.keep_alives.start_queued(now, &mut self.cluster);
             self.unary.start_queued(now, &mut self.cluster, &mut self.locks.intercept(now, out));
@@ -271,6 +287,9 @@ impl Service {
         if self.has_calls_that_expire() {
             due = due.min(self.next_expiry);
         }
+        if let Some(publication) = &self.publication {
+            due = due.min(publication.due(&self.cluster).max(now));
+        }
         due.min(self.cluster.next_probe())
     }
 
@@ -282,6 +301,8 @@ impl Service {
                 self.unary.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
             } else if let Some(call) = self.snapshots.owner(id) {
                 self.snapshots.on_finished(call, result, &mut Turn { now, cluster: &mut self.cluster, out });
+            } else if let Some(publication) = self.publication.take_if(|it| it.has_started(id)) {
+                self.publication = publication.on_finished(now, result.map(|reply| reply.value));
             } else if !self.cluster.finish_probe(now, id, &result) {
                 self.keep_alives.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
             }
@@ -303,7 +324,7 @@ impl Service {
         self.cluster = Cluster::new(
             drivers.expect("the first drivers accepted these endpoints"),
             discovery,
-            self.config.is_embedded,
+            self.config.member.is_some(),
             now,
         );
         self.watches = Watches::new(now, &self.config);
@@ -324,6 +345,16 @@ impl Service {
         self.end_streams(now, Status::STOPPED, out);
     }
 
+    /// Reports that the local node has exited because it was removed, which completes the calls that asked for that.
+    pub fn on_member_removed(&mut self, now: Instant, out: &mut dyn Output) {
+        self.unary.on_member_removed(&mut Turn { now, cluster: &mut self.cluster, out });
+    }
+
+    /// Returns whether the cluster has stored the local member's name and client URLs, or there is no such member.
+    pub fn is_published(&self) -> bool {
+        self.publication.is_none()
+    }
+
     /// Returns whether no call is open, and no waiter is still leaving its queue.
     pub fn is_idle(&self) -> bool {
         !self.has_calls_that_expire() && self.watches.stream_count() == 0
@@ -342,6 +373,12 @@ impl Service {
     /// service makes such a request itself several times per second.
     pub fn is_ready(&self, now: Instant) -> bool {
         self.cluster.is_ready(now) && !self.is_shutting_down
+    }
+
+    /// Returns whether callers gain nothing from waiting any longer for a node that has just started: it serves, or it
+    /// has found no leader. In that case, operators need its status and its serializable reads.
+    pub fn has_started(&self, now: Instant) -> bool {
+        self.cluster.is_ready(now) || self.cluster.is_identified() && self.cluster.is_leaderless(now)
     }
 
     /// Returns whether a `CORRUPT` alarm affects callers: the leader has one, or the cluster does not serve. Any other
@@ -421,7 +458,7 @@ fn connect(
         let mut driver =
             Driver::with_seed(&config.endpoints, config.tls.clone(), registration, rng.next_u64())?;
         driver.dispatcher_mut().become_proxy(successor.cloned());
-        if config.is_embedded {
+        if config.member.is_some() {
             driver.dispatcher_mut().rely_on_relay();
         }
         Ok(driver)

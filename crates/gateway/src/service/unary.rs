@@ -43,7 +43,7 @@ use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::cost::Cost;
 use super::handler::Handler;
 use super::lane::Lane;
-use super::{DEFAULT_TIMEOUT, ServiceConfig, Turn, convert, timeout_status};
+use super::{DEFAULT_TIMEOUT, LocalMember, ServiceConfig, Turn, convert, timeout_status};
 use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
 use crate::shares::{Limit, Permit, Quota};
@@ -131,6 +131,8 @@ enum Stage {
     Queued,
     /// The call has waited for [`Input::Writable`] since this time.
     Blocked(Instant),
+    /// The call polls the nodes, and is queued again by the next [`expire`](UnaryCalls::expire).
+    Paused,
     Started(Started),
 }
 
@@ -186,10 +188,11 @@ pub(super) struct UnaryCalls {
     result_quota: Quota,
     max_txn_ops: usize,
     slow_log: SlowLog,
+    member: Option<LocalMember>,
 }
 
 impl UnaryCalls {
-    pub(super) fn new(ServiceConfig { limits, tuning, .. }: &ServiceConfig) -> Self {
+    pub(super) fn new(ServiceConfig { limits, tuning, member, .. }: &ServiceConfig) -> Self {
         Self {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
@@ -201,6 +204,7 @@ impl UnaryCalls {
             result_quota: limits.quota(Limit::ResultBytes),
             max_txn_ops: tuning.max_txn_ops,
             slow_log: SlowLog::new(tuning.slow_call),
+            member: member.clone(),
         }
     }
 
@@ -324,7 +328,12 @@ impl UnaryCalls {
                 true => call.deadline.min(now + SERIALIZABLE_ATTEMPT),
                 false => call.deadline,
             };
-            match cluster.start(now, deadline, call.head.identity.clone(), call.request()) {
+            match cluster.start(
+                now,
+                deadline,
+                call.head.identity.clone(),
+                call.request(self.member.is_some()),
+            ) {
                 Ok(started) => {
                     call.stage = Stage::Started(started);
                     call.started_at = now;
@@ -376,12 +385,17 @@ impl UnaryCalls {
             }
             Err(_) => {}
         }
-        let response = call.handler.on_result(result, turn.cluster);
+        let response = call.handler.on_result(turn.now, result, turn.cluster, self.member.as_ref());
         if !matches!(response, Ok(None)) {
             self.log_if_slow(turn.now, &call, response.is_ok(), turn.cluster);
         }
         match response {
             Ok(Some(response)) => turn.out.respond(key, response, call.result_permit),
+            // Unlike a page, a further round is no progress, so it does not move the deadline.
+            Ok(None) if let Handler::ChangeMember(change) = &call.handler => {
+                call.stage = if change.is_waiting() { Stage::Paused } else { Stage::Queued };
+                self.put(key, call);
+            }
             Ok(None) => {
                 if let Some(part) = call.handler.take_part() {
                     turn.out.send(key, part);
@@ -416,12 +430,17 @@ impl UnaryCalls {
         Ok(())
     }
 
-    /// Fails the calls whose deadline has passed, and those that require a leader if there is none.
+    /// Fails the calls whose deadline has passed, and those that require a leader if there is none. Queues the
+    /// paused calls.
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         for (key, _) in self.opened.extract_if(.., |_, (_, deadline)| *deadline <= turn.now) {
             turn.out.finish(key, Err(Status::TIMED_OUT));
         }
         for (key, call) in &mut self.calls {
+            if matches!(call.stage, Stage::Paused) {
+                call.stage = Stage::Queued;
+                self.lanes[call.class as usize].add_queued(call.head.caller, *key);
+            }
             if matches!(call.stage, Stage::Blocked(_))
                 && (turn.out.is_reading(*key) || call.handler.is_streamed() && turn.out.is_full(*key))
             {
@@ -445,6 +464,22 @@ impl UnaryCalls {
             self.calls.iter().filter_map(|(key, call)| Some((*key, failure(call)?))).collect();
         for (key, status) in failed {
             self.fail(key, status, turn);
+        }
+    }
+
+    /// Responds to the calls that have removed the local member, whose node can no longer confirm that.
+    pub(super) fn on_member_removed(&mut self, turn: &mut Turn) {
+        for key in self.calls.keys().copied().collect::<Vec<_>>() {
+            if let Handler::ChangeMember(change) = &self.calls[&key].handler
+                && change.is_removing(turn.cluster.member())
+            {
+                let response = change.response(turn.cluster.header(turn.cluster.revision()));
+                let call = self.take(key);
+                if let Stage::Started(started) = call.stage {
+                    turn.cluster.cancel(started.id);
+                }
+                turn.out.respond(key, response, call.result_permit);
+            }
         }
     }
 
@@ -527,7 +562,7 @@ impl UnaryCalls {
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
             Stage::Queued => lane.add_queued(call.head.caller, key),
-            Stage::Blocked(_) => {}
+            Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.insert(started.id, key);
                 lane.add_started(call.head.caller, call.request_bytes);
@@ -541,7 +576,7 @@ impl UnaryCalls {
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
             Stage::Queued => lane.remove_queued(call.head.caller, key),
-            Stage::Blocked(_) => {}
+            Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.remove(&started.id);
                 lane.remove_started(call.head.caller, call.request_bytes);
@@ -553,8 +588,8 @@ impl UnaryCalls {
 
 impl Call {
     /// Returns the next request to the nodes.
-    fn request(&self) -> NodeRequest {
-        let request = self.handler.request(self.is_stale);
+    fn request(&self, is_member: bool) -> NodeRequest {
+        let request = self.handler.request(self.is_stale, is_member);
         if self.class.is_small_read() { request.limited_to(SMALL_RESULT_BYTES) } else { request }
     }
 

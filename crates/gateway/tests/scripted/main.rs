@@ -81,7 +81,7 @@ impl Script {
             tls: None,
             advertise: Vec::new(),
             discovers: false,
-            is_embedded: false,
+            member: None,
             limits: Limits::parse(std::iter::empty()).expect("the defaults are valid"),
             tuning: Tuning::default(),
         };

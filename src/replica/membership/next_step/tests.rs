@@ -7,6 +7,7 @@ use super::*;
 use crate::replica::membership::goals::{ChangePlan, plan};
 
 mod advice;
+mod pinned;
 
 fn member(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id) }

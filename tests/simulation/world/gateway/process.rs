@@ -126,7 +126,7 @@ impl Gateway {
             tls,
             advertise: Vec::new(),
             discovers: false,
-            is_embedded: false,
+            member: None,
             limits: Limits::default(),
             tuning: Tuning::default(),
         };

@@ -73,7 +73,7 @@ fn needs_admin(method: Method) -> bool {
             | Method::AuthDisable
             | Method::UserList
             | Method::RoleList
-    )
+    ) || method.changes_members()
 }
 
 /// Returns whether the gate responds to `method` itself.

@@ -124,7 +124,7 @@ impl Fixture {
             tls: None,
             advertise: Vec::new(),
             discovers: false,
-            is_embedded: false,
+            member: None,
             limits: Limits::parse(limits.iter().copied())?,
             tuning,
         };

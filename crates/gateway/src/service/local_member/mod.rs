@@ -1,0 +1,123 @@
+//! Makes a gateway that runs in the same process as its node behave like one member of etcd.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | this one | the members' names and URLs, and the calls that only read them |
+//! | `change` | adds, promotes, updates and removes members, without I/O |
+//! | `publication` | stores the local member's name and client URLs after each start |
+
+mod change;
+mod publication;
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+use kvstore_client::{LogIndex, NodeId};
+use kvstore_core::wire::client::Roster;
+use kvstore_core::wire::entry::{MemberRecord, MemberRole};
+use prost::Message;
+
+pub(super) use self::change::Change;
+pub(super) use self::publication::Publication;
+use super::cluster::Cluster;
+use super::members;
+use crate::api::{Member, Status, StatusResponse};
+
+/// The limit on the encoded peer URLs of one member, in bytes. The rest of the metadata is for its name and client URLs.
+const MAX_PEER_URL_BYTES: usize = 512;
+
+/// A member's name and URLs. Their protobuf form is the member's [metadata](MemberRecord::metadata), so the field
+/// numbers must not change.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Attributes {
+    /// The name. Launchers take an empty one to mean that the member has never started.
+    #[prost(string, tag = 1)]
+    pub name: String,
+    /// The URLs at which the other members reach it.
+    #[prost(string, repeated, tag = 2)]
+    pub peer_urls: Vec<String>,
+    /// The URLs at which clients reach it.
+    #[prost(string, repeated, tag = 3)]
+    pub client_urls: Vec<String>,
+}
+
+impl Attributes {
+    /// Returns the attributes in `record`, or `None` if none have been stored.
+    fn stored_in(record: &MemberRecord) -> Option<Self> {
+        Self::decode(&record.metadata[..]).ok().filter(|stored| !stored.peer_urls.is_empty())
+    }
+
+    fn to_metadata(&self) -> Bytes {
+        self.encode_to_vec().into()
+    }
+
+    /// Returns whether a peer URL has this `HOST:PORT`, in any spelling.
+    fn is_at(&self, address: &str) -> bool {
+        self.peer_urls.iter().any(|url| peer_address(url).as_deref() == Some(address))
+    }
+}
+
+/// What the command line says about the member whose node runs in this process.
+#[derive(Clone, Debug)]
+pub struct LocalMember {
+    /// The attributes to publish. The peer URLs count only until the cluster has stored some.
+    pub attributes: Attributes,
+    /// The members of `--initial-cluster`, which are listed like this until they have published their attributes.
+    pub initial: Vec<Attributes>,
+}
+
+impl LocalMember {
+    fn attributes_of(&self, record: &MemberRecord) -> Attributes {
+        let configured = || {
+            let mut known = [&self.attributes].into_iter().chain(&self.initial);
+            known.find(|known| known.is_at(&record.address)).cloned()
+        };
+        Attributes::stored_in(record).or_else(configured).unwrap_or_else(|| {
+            let is_secure = self.attributes.peer_urls.iter().any(|url| url.starts_with("https:"));
+            let scheme = if is_secure { "https" } else { "http" };
+            let peer_urls = record.addresses().map(|address| format!("{scheme}://{address}")).collect();
+            Attributes { peer_urls, ..Attributes::default() }
+        })
+    }
+
+    /// Translates the members. A joining member is not a learner, because it gets its vote without a further call.
+    pub(super) fn list(&self, roster: &Roster) -> Vec<Member> {
+        let member = |record: &MemberRecord| {
+            let Attributes { name, peer_urls, client_urls } = self.attributes_of(record);
+            Member {
+                id: record.id.0,
+                name,
+                peer_urls,
+                client_urls,
+                is_learner: record.role == MemberRole::Reader,
+            }
+        };
+        roster.configuration.records().iter().map(member).collect()
+    }
+}
+
+/// Returns the status of the local member, whose node has reported `roster` and its `applied` index.
+pub(super) fn status_response(cluster: &Cluster, roster: &Roster, applied: LogIndex) -> StatusResponse {
+    StatusResponse {
+        is_learner: role(roster, cluster.member()) == Some(MemberRole::Reader),
+        ..members::status_response(cluster, roster.leader, cluster.revision(), applied)
+    }
+}
+
+/// Checks that the member `local` can transfer leadership to the member `to`.
+pub(super) fn check_transfer(roster: &Roster, local: NodeId, to: NodeId) -> Result<(), Status> {
+    match role(roster, to) {
+        _ if roster.leader != Some(local) => Err(Status::NOT_LEADER),
+        Some(MemberRole::Voter) => Ok(()),
+        _ => Err(Status::BAD_LEADER_TRANSFEREE),
+    }
+}
+
+fn role(roster: &Roster, id: NodeId) -> Option<MemberRole> {
+    roster.configuration.record(id).map(|record| record.role)
+}
+
+/// Returns the canonical `HOST:PORT` of a peer URL, or `None` if the URL is invalid.
+fn peer_address(url: &str) -> Option<String> {
+    kvstore_core::wire::address::parse(url.split_once("://")?.1, "")
+}

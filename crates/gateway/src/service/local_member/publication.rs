@@ -1,0 +1,73 @@
+//! Stores the local member's name and client URLs in the configuration. If they are there already, it only reads.
+
+use std::time::Duration;
+
+use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Instant, ResponseBody};
+use kvstore_client::{Error, Rejection};
+use kvstore_core::wire::entry::MAX_METADATA_BYTES;
+use prost::Message;
+
+use super::{Change, LocalMember, MAX_PEER_URL_BYTES};
+use crate::service::cluster::{Cluster, NodeRequest, RequestId};
+
+/// The pause after a conflict. It is short because the members of a new cluster all publish at the same time.
+const CONFLICT_PAUSE: Duration = Duration::from_millis(5);
+/// The pause after any other failure.
+const FAILURE_PAUSE: Duration = Duration::from_millis(100);
+
+/// A publication that is not complete yet. It retries indefinitely.
+pub(crate) struct Publication {
+    local: LocalMember,
+    /// The current attempt. It is created once the member's id is known.
+    change: Option<Change>,
+    /// When to start the next request, or [`Instant::MAX`] while one is in flight.
+    due: Instant,
+    started: Option<RequestId>,
+}
+
+impl Publication {
+    /// Creates the publication of `local`. Fails if its attributes would leave no space for other peer URLs.
+    pub(crate) fn new(local: LocalMember) -> Result<Self, Error> {
+        let (bytes, limit) = (local.attributes.encoded_len(), MAX_METADATA_BYTES - MAX_PEER_URL_BYTES);
+        if bytes > limit {
+            let message =
+                format!("the name and the advertised URLs take {bytes} bytes: shorten them to {limit}");
+            return Err(Rejection::Invalid.error(message));
+        }
+        Ok(Self { local, change: None, due: Instant::ZERO, started: None })
+    }
+
+    /// Returns when [`start_if_due`](Self::start_if_due) has something to do.
+    pub(in crate::service) fn due(&self, cluster: &Cluster) -> Instant {
+        if cluster.is_identified() { self.due } else { Instant::MAX }
+    }
+
+    pub(in crate::service) fn start_if_due(&mut self, now: Instant, cluster: &mut Cluster) {
+        if self.due(cluster) <= now {
+            let request = self.change.get_or_insert_with(|| Change::publish(cluster.member())).request();
+            let started = cluster.start(now, now + DEFAULT_TIMEOUT, None, NodeRequest::Other(request));
+            self.started = Some(started.expect("the attributes are within the limits").id);
+            self.due = Instant::MAX;
+        }
+    }
+
+    /// Returns whether the request `id` belongs to this publication.
+    pub(in crate::service) fn has_started(&self, id: RequestId) -> bool {
+        self.started == Some(id)
+    }
+
+    /// Handles the result of the started request. Returns the publication again unless it is complete.
+    pub(crate) fn on_finished(mut self, now: Instant, result: Result<ResponseBody, Error>) -> Option<Self> {
+        let change = self.change.as_mut().expect("a request has been started");
+        self.due = match change.on_result(now, result, &self.local) {
+            Ok(true) => return None,
+            Ok(false) if change.is_waiting() => now + CONFLICT_PAUSE,
+            Ok(false) => now,
+            Err(status) => {
+                log::debug!("cannot publish this member's name and client URLs yet: {}", status.message);
+                now + FAILURE_PAUSE
+            }
+        };
+        Some(self)
+    }
+}

@@ -1,0 +1,277 @@
+//! Tests the calls that list and change the members.
+
+use std::io::{self, Write};
+use std::net::TcpStream;
+use std::{fs, thread};
+
+use anyhow::{Context, Result};
+use kv_gateway::api::{
+    self, DefragmentRequest, HashKvRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
+    MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, Rpc, Status, StatusRequest,
+};
+use kvstore_support::local_cluster::{Port, free_ports};
+use testkit::setup::eventually;
+
+use crate::harness::{Ca, Member, initial_cluster, leader, new_cluster, running, start_all};
+
+/// A peer URL at which nothing listens.
+const UNUSED_URL: &str = "http://127.0.0.1:1";
+
+fn call<R: Rpc>(at: &Member, request: &R) -> Result<R::Response, Status> {
+    at.client().expect("the member is running").call(request)
+}
+
+fn list(at: &Member) -> Result<Vec<api::Member>> {
+    Ok(call(at, &MemberListRequest { linearizable: true })?.members)
+}
+
+fn listed(at: &Member, id: u64) -> Result<api::Member> {
+    list(at)?.into_iter().find(|member| member.id == id).context("the member is not listed")
+}
+
+fn add(at: &Member, url: &str, is_learner: bool) -> Result<u64, Status> {
+    let response = call(at, &MemberAddRequest { peer_urls: vec![url.to_owned()], is_learner })?;
+    let added = response.member.expect("the response has the new member");
+    assert!(response.members.contains(&added));
+    Ok(added.id)
+}
+
+fn promote(at: &Member, id: u64) -> Result<(), Status> {
+    call(at, &MemberPromoteRequest { id }).map(drop)
+}
+
+fn update(at: &Member, id: u64, url: &str) -> Result<(), Status> {
+    call(at, &MemberUpdateRequest { id, peer_urls: vec![url.to_owned()] }).map(drop)
+}
+
+fn remove(at: &Member, id: u64) -> Result<(), Status> {
+    assert!(call(at, &MemberRemoveRequest { id })?.members.iter().all(|member| member.id != id));
+    Ok(())
+}
+
+/// Sets the options with which `new` joins `others`.
+fn joining<'a>(new: &'a mut Member, others: &[Member]) -> &'a mut Member {
+    let all = initial_cluster(others.iter().chain([&*new]));
+    new.add_options(&["--initial-cluster", &all, "--initial-cluster-state", "existing"])
+}
+
+/// Gives a stopped member another peer URL.
+fn change_peer_port(member: &mut Member, port: Port) {
+    member.peer_port = port;
+    member.options.clear();
+}
+
+#[test]
+fn each_member_reports_itself_and_lists_all_even_without_a_leader() -> Result<()> {
+    let mut members = running(3)?;
+    for member in &members {
+        let (id, name) = (member.id()?, member.name.clone());
+        let (peer_urls, client_urls) = (vec![member.peer_url()], vec![member.client_url()]);
+        assert_eq!(
+            listed(&members[0], id)?,
+            api::Member { id, name, peer_urls, client_urls, is_learner: false }
+        );
+        assert_eq!(call(member, &HashKvRequest::default())?.header.context("no header")?.member_id, id);
+    }
+    let (all, first) = (list(&members[0])?, leader(&members)?);
+    members.iter_mut().try_for_each(Member::kill)?;
+    let alone = &mut members[first];
+    alone.spawn()?;
+    let status = eventually("a status", || alone.client().ok()?.call(&StatusRequest {}).ok())?;
+    assert_eq!((status.leader, status.errors), (0, vec![Status::NO_LEADER.message.into_owned()]));
+    assert_eq!(call(alone, &MemberListRequest::default())?.members, all);
+    call(alone, &DefragmentRequest {})?;
+    Ok(())
+}
+
+#[test]
+fn learner_is_added_started_and_promoted() -> Result<()> {
+    let (members, mut new) = (running(1)?, Member::new("new")?);
+    let first = &members[0];
+    let id = add(first, &new.peer_url(), true)?;
+    let unstarted =
+        api::Member { id, peer_urls: vec![new.peer_url()], is_learner: true, ..Default::default() };
+    assert_eq!(listed(first, id)?, unstarted);
+    assert_eq!(promote(first, id), Err(Status::LEARNER_NOT_READY));
+
+    joining(&mut new, &members).start()?;
+    assert_eq!((new.id()?, listed(first, id)?.name), (id, new.name.clone()));
+    assert!(call(&new, &StatusRequest {})?.is_learner);
+    let transfer = MoveLeaderRequest { target_id: id };
+    assert_eq!(call(first, &transfer), Err(Status::BAD_LEADER_TRANSFEREE));
+
+    promote(first, id)?;
+    assert!(!call(&new, &StatusRequest {})?.is_learner);
+    assert_eq!(promote(&new, id), Err(Status::MEMBER_NOT_LEARNER));
+    assert_eq!(call(&new, &transfer), Err(Status::NOT_LEADER));
+    call(first, &transfer)?;
+    assert_eq!(call(&new, &StatusRequest {})?.leader, id);
+    Ok(())
+}
+
+#[test]
+fn invalid_changes_get_the_errors_of_etcd() -> Result<()> {
+    let member = &running(1)?[0];
+    let long = format!("http://{}:1", "a".repeat(600));
+    for url in ["", "db:2380", "ftp://db:2380", "http://db", "http://db:2380/path", "http://0.0.0.0:1", &long]
+    {
+        assert_eq!(add(member, url, false), Err(Status::MEMBER_BAD_URLS), "{url}");
+    }
+    assert_eq!(call(member, &MemberAddRequest::default()), Err(Status::MEMBER_BAD_URLS));
+    for result in [promote(member, 7), update(member, 7, UNUSED_URL), remove(member, 7)] {
+        assert_eq!(result, Err(Status::MEMBER_NOT_FOUND));
+    }
+    let unstarted = add(member, "http://[::1]:1", false)?;
+    assert_eq!(add(member, "https://[0:0::1]:01", false), Err(Status::PEER_URL_EXISTS));
+    assert_eq!(update(member, unstarted, &member.peer_url()), Err(Status::PEER_URL_EXISTS));
+    assert_eq!(remove(member, member.id()?), Err(Status::NOT_ENOUGH_STARTED));
+    // Unlike in etcd, the unstarted member has not cost the quorum.
+    remove(member, unstarted)?;
+    assert_eq!(list(member)?.len(), 1);
+    Ok(())
+}
+
+#[test]
+fn concurrent_calls_add_each_url_once() -> Result<()> {
+    let members = running(3)?;
+    let results: Vec<_> = thread::scope(|scope| {
+        let start =
+            |(index, at)| scope.spawn(move || add(at, &format!("http://127.0.0.1:{}", 1 + index % 2), false));
+        let calls: Vec<_> = (0..6).zip(members.iter().cycle()).map(start).collect();
+        calls.into_iter().map(|call| call.join().expect("the call does not panic")).collect()
+    });
+    assert_eq!(Vec::from_iter(results.into_iter().filter_map(Result::err)), [Status::PEER_URL_EXISTS; 4]);
+    assert_eq!(list(&members[0])?.len(), 5);
+    Ok(())
+}
+
+#[test]
+fn leader_and_follower_remove_themselves_and_exit() -> Result<()> {
+    let mut members = running(3)?;
+    for offset in [0, 1] {
+        let mut leaving = members.remove((leader(&members)? + offset) % members.len());
+        remove(&leaving, leaving.id()?)?;
+        assert_eq!(list(&members[0])?.len(), members.len());
+        assert!(leaving.wait_for_exit()?.success());
+    }
+    members[0].put("key", "value").map(drop)
+}
+
+/// Some launchers set an election timeout that is as long as etcdctl's deadline. Here it exceeds the call's.
+#[test]
+fn removal_of_the_leader_does_not_wait_for_an_election_timeout() -> Result<()> {
+    let (members, mut new) = (running(1)?, Member::new("new")?);
+    let id = add(&members[0], &new.peer_url(), true)?;
+    joining(&mut new, &members)
+        .add_options(&["--election-timeout=40000", "--heartbeat-interval=20"])
+        .start()?;
+    promote(&new, id)?;
+    Ok(remove(&new, members[0].id()?)?)
+}
+
+#[test]
+fn dead_member_is_replaced_at_the_same_url_with_etcdctl() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].put("key", "value")?;
+    let mut dead = members.remove(leader(&members)?);
+    let old_id = dead.id()?;
+    dead.kill()?;
+    assert_eq!(remove(&members[0], members[1].id()?), Err(Status::UNHEALTHY));
+
+    members[0].etcdctl(&["member", "remove", &format!("{old_id:x}")])?;
+    let advice = members[1].etcdctl(&["member", "add", &dead.name, "--peer-urls", &dead.peer_url()])?;
+    assert!(
+        members.iter().chain([&dead]).all(|member| advice.contains(&initial_cluster([member]))),
+        "{advice}"
+    );
+    fs::remove_dir_all(dead.data_dir())?;
+    joining(&mut dead, &members).start()?;
+    assert_ne!(dead.id()?, old_id);
+    assert_eq!(dead.get("key")?.as_deref(), Some("value"));
+    Ok(())
+}
+
+#[test]
+fn update_survives_a_typo_and_restarts_where_every_vote_is_needed() -> Result<()> {
+    let mut members = running(2)?;
+    let id = members[1].id()?;
+    update(&members[0], id, UNUSED_URL)?;
+    members[1].kill()?;
+    members[1].client_port = free_ports(1)?.remove(0);
+    members[1].start()?;
+    let published = listed(&members[0], id)?;
+    assert_eq!(
+        (published.peer_urls, published.client_urls),
+        (vec![UNUSED_URL.into()], vec![members[1].client_url()])
+    );
+
+    let (old_url, port) = (members[1].peer_url(), free_ports(1)?.remove(0));
+    update(&members[0], id, &format!("http://127.0.0.1:{}", port.number()))?;
+    members[1].kill()?;
+    change_peer_port(&mut members[1], port);
+    members[1].start()?;
+    members[1].put("key", "value")?;
+    eventually("the old URL is free", || add(&members[0], &old_url, true).ok()).map(drop)
+}
+
+#[test]
+fn updated_url_of_a_dead_member_serves_only_its_own_directory() -> Result<()> {
+    let mut members = running(3)?;
+    let mut moved = members.remove(2);
+    let id = moved.id()?;
+    moved.kill()?;
+    change_peer_port(&mut moved, free_ports(1)?.remove(0));
+    update(&members[0], id, &moved.peer_url())?;
+
+    let log = joining(&mut moved, &members).add_options(&["--data-dir", "empty"]).fail_to_start()?;
+    assert!(log.contains("member remove"), "{log}");
+    moved.options.clear();
+    moved.start()?;
+    assert_eq!(moved.id()?, id);
+    Ok(())
+}
+
+#[test]
+fn only_administrators_change_the_members() -> Result<()> {
+    let ca = Ca::new()?;
+    let mut members = new_cluster(1, |member| ca.secure_clients(member))?;
+    let users = "[[user]]\nname = 'root'\nadmin = true\n[[user]]\nname = 'app'\nwrite = ['']\n";
+    fs::write(members[0].directory.path().join("users.toml"), users)?;
+    members[0].add_options(&["--access", "users.toml"]);
+    start_all(&mut members)?;
+    let member = &mut members[0];
+    let id = add(member, UNUSED_URL, true)?;
+
+    member.tls = Some(ca.client("app", &[])?);
+    member.put("key", "value")?;
+    for result in [
+        add(member, "", true).map(drop),
+        promote(member, id),
+        update(member, id, UNUSED_URL),
+        remove(member, id),
+    ] {
+        assert_eq!(result, Err(Status::PERMISSION_DENIED));
+    }
+    assert_eq!(list(member)?.len(), 2);
+    Ok(())
+}
+
+#[test]
+fn members_are_changed_with_json() -> Result<()> {
+    let member = &running(1)?[0];
+    let post = |method: &str, body: &str| -> Result<serde_json::Value> {
+        let mut socket = TcpStream::connect(("127.0.0.1", member.client_port.number()))?;
+        write!(
+            socket,
+            "POST /v3/cluster/member/{method} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        )?;
+        Ok(serde_json::from_str(io::read_to_string(socket)?.split_once("\r\n\r\n").context("no body")?.1)?)
+    };
+    let added = post("add", r#"{"peerURLs": ["http://127.0.0.1:2"], "isLearner": true}"#)?;
+    let body = serde_json::json!({"ID": added["member"]["ID"], "peerURLs": [UNUSED_URL]}).to_string();
+    assert!(post("update", &body)?["members"].to_string().contains(&format!("{UNUSED_URL:?}")));
+    assert_eq!(post("promote", &body)?["message"], *Status::LEARNER_NOT_READY.message);
+    assert_eq!(post("remove", &body)?["members"].as_array().map(Vec::len), Some(1));
+    Ok(())
+}

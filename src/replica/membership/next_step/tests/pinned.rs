@@ -1,0 +1,74 @@
+//! Tests members with metadata, whose addresses only an administrator changes.
+
+use kvstore_core::wire::cluster_version::MEMBER_METADATA;
+
+use super::*;
+
+fn describe(id: u64, address: &str) -> MemberChange {
+    MemberChange::Describe { id: NodeId(id), address: Some(address.to_owned()), metadata: "m".into() }
+}
+
+fn invite(id: u64, address: &str) -> MemberChange {
+    MemberChange::Invite {
+        id: NodeId(id),
+        read_only: false,
+        address: address.to_owned(),
+        metadata: "m".into(),
+    }
+}
+
+fn three() -> Configuration {
+    Configuration::new(ClusterId(1), MEMBER_METADATA, cluster(&[1, 2, 3]).records().to_vec()).unwrap()
+}
+
+fn addresses(now: &Configuration, id: u64) -> Vec<&str> {
+    now.record(NodeId(id)).unwrap().addresses().collect()
+}
+
+#[test]
+fn responsive_member_keeps_its_address_until_it_is_reached_at_the_next_one() {
+    let mistyped = wish(&three(), &[2, 3], &describe(1, "typo:1")).unwrap();
+    let corrected = wish(&mistyped, &[2, 3], &describe(1, "new:1")).unwrap();
+    assert_eq!(addresses(&corrected, 1), ["db1:9001", "new:1"]);
+    assert_eq!(addresses(&wish(&corrected, &[2, 3], &describe(1, "db1:9001")).unwrap(), 1), ["db1:9001"]);
+
+    let found_at = |address: &str| {
+        let known = ClusterFacts { local_address: Some(address.to_owned()), ..facts(&corrected, &[2, 3]) };
+        addresses_are_noted(&corrected, &known)
+    };
+    assert_eq!(found_at("typo:1"), None);
+    let Some(MembershipStep::Change(moved)) = found_at("new:1") else { panic!("the member has not moved") };
+    assert_eq!(addresses(&moved, 1), ["new:1"]);
+}
+
+#[test]
+fn unresponsive_member_moves_immediately_and_keeps_its_directory() {
+    let moved = wish(&three(), &[2], &describe(3, "new3:9001")).unwrap();
+    assert_eq!(addresses(&moved, 3), ["new3:9001"]);
+    assert_eq!(moved.member(NodeId(3)), Some(member(3)));
+    assert!(!moved.record(NodeId(3)).unwrap().is_awaited());
+}
+
+#[test]
+fn invitation_is_filled_only_from_its_address() {
+    for (address, steps) in [("new4:9001", 1), ("elsewhere:9001", 0)] {
+        let now = wish(&three(), &[2, 3], &invite(4, address)).unwrap();
+        assert_eq!(newcomers_are_filled_in(&now, &come(&now, &[2, 3])).count(), steps, "{address}");
+    }
+}
+
+#[test]
+fn taken_address_or_id_and_old_cluster_version_are_rejected() {
+    let now = wish(&three(), &[2, 3], &describe(2, "next:1")).unwrap();
+    for change in [
+        invite(4, "db2:9001"),
+        invite(4, "next:1"),
+        describe(3, "next:1"),
+        invite(3, "free:1"),
+        invite(0, "free:1"),
+    ] {
+        assert!(wish(&now, &[2, 3], &change).is_err(), "{change:?}");
+    }
+    assert!(wish(&now, &[2, 3], &invite(4, "free:1")).is_ok());
+    assert!(wish(&cluster(&[1, 2, 3]), &[2, 3], &invite(4, "free:1")).is_err());
+}
