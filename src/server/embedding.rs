@@ -12,7 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
 use kvstore_core::time::{Clock, Duration, Instant};
+use kvstore_core::types::ClusterId;
 use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_core::wire::survey::SurveyResponse;
 use kvstore_core::worker::Wake;
 use kvstore_net::PipeSocket;
 
@@ -30,6 +32,12 @@ pub struct Embedding {
     pub handle: NodeHandle,
     /// Further `HOST:PORT` addresses on which the node listens for other nodes.
     pub also_listen: Vec<String>,
+    /// The id that the cluster gets if this node bootstraps it, or `None` for a random one. It must be unique.
+    pub new_cluster: Option<ClusterId>,
+    /// Whether the program has ruled out that a cluster exists, so that a new node need not wait for one to dial it.
+    pub skips_bootstrap_delay: bool,
+    /// The TLS of the connections to other nodes, or `None` for plain text.
+    pub peer_tls: Option<Arc<dyn super::PeerTls>>,
 }
 
 /// Controls an embedded node from any thread. All methods work before the node has started, and none waits for it.
@@ -43,6 +51,7 @@ struct Shared {
     wake: Option<Wake>,
     waiting: VecDeque<PipeSocket>,
     is_stopping: bool,
+    survey_response: Option<SurveyResponse>,
     /// The node's latest report, and a clock that started then.
     report: Option<(Report, Clock)>,
 }
@@ -91,6 +100,16 @@ impl NodeHandle {
         }
     }
 
+    /// Sets the response to surveys that arrive before the event loop starts. Until this call, they are rejected. The
+    /// event loop keeps the note, and takes the other fields from its log.
+    pub fn set_survey_response(&self, response: SurveyResponse) {
+        self.lock().survey_response = Some(response);
+    }
+
+    pub(super) fn survey_response(&self) -> Option<SurveyResponse> {
+        self.lock().survey_response.clone()
+    }
+
     pub(super) fn set_wake(&self, wake: Wake) {
         self.lock().wake = Some(wake);
     }
@@ -121,4 +140,29 @@ impl fmt::Debug for NodeHandle {
 /// Returns the rejection for a client that connects to the port of an embedded node.
 pub(super) fn peers_only() -> Reject {
     Reject::new(RejectReason::Certificate, "this port serves only cluster members: use the client port")
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore_net::SocketIo;
+
+    use super::*;
+
+    #[test]
+    fn oldest_waiting_connection_is_closed_at_the_limit() {
+        let handle = NodeHandle::default();
+        let mut clients: Vec<_> = (0..=MAX_WAITING).map(|_| handle.connect().unwrap()).collect();
+        assert_eq!(clients[0].read(&mut [0]).unwrap(), 0);
+        assert_eq!(clients[1].read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    }
+
+    #[test]
+    fn node_counts_as_alive_until_it_reports_a_hung_disk() {
+        let handle = NodeHandle::default();
+        assert_eq!(handle.hang(), None);
+        for (is_disk_hung, expected) in [(false, None), (true, Some("disk hangs"))] {
+            handle.publish(Report { metrics: String::new(), is_disk_hung });
+            assert_eq!(handle.hang(), expected);
+        }
+    }
 }

@@ -7,6 +7,7 @@ use kvstore_core::time::Duration;
 use super::pipe_plan::Mode;
 use super::plan::{DueFault, Plan};
 use super::rng::Rng;
+use super::slowness::Slowness;
 
 /// Everything needed to reproduce a run.
 #[derive(Clone, Debug)]
@@ -62,6 +63,11 @@ impl Case {
         if Rng::new(self.seed, 5_995).chance(150_000) {
             plan.add_flipped_bits();
         }
+        // The deadlines of episodes and repairs assume that a client can avoid a faulty node.
+        let has_deadlines =
+            self.mode == Mode::Gateway || plan.flips_bits || plan.slowness == Some(Slowness::Episodes);
+        // This stream selects none of the seeds that were kept before the simulator had embedded nodes.
+        plan.clients.embeds_node = !has_deadlines && Rng::new(self.seed, 1_388).chance(100_000);
         if !self.is_whole() {
             let kept = faults.iter().filter(|due| !skipped.contains(due.number));
             plan.faults.fixed = Some(kept.cloned().collect());

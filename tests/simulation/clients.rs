@@ -125,6 +125,11 @@ impl Workload {
     pub(crate) fn dispatcher(&mut self) -> Dispatcher {
         let known = self.rng.between(1, self.known.len() as u64) as usize;
         let endpoints = self.rng.shuffled(&self.known);
+        if self.plan.embeds_node {
+            let mut dispatcher = Dispatcher::new(&endpoints[..1], self.rng.u64());
+            dispatcher.rely_on_relay();
+            return dispatcher;
+        }
         Dispatcher::new(&endpoints[..known], self.rng.u64())
     }
 

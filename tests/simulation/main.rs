@@ -165,6 +165,17 @@ fn following_seeds_reach_every_state() {
     }
 }
 
+/// Runs seeds in which each client can reach only one node. `SIM_EMBEDDED=n` runs n of them in each mode.
+#[test]
+fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
+    let (from, count) = (number("SIM_FROM").unwrap_or(1), number("SIM_EMBEDDED").unwrap_or(1));
+    for mode in modes().into_iter().filter(|mode| *mode != Mode::Gateway) {
+        let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.embeds_node);
+        let (_, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
+        assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
+    }
+}
+
 /// Runs seeds with flipped bits until one has had a repair under deadlines. `SIM_FLIPS=n` asks for n such runs, and
 /// `SIM_SLOW=1` skips all seeds without slow machines.
 #[test]

@@ -150,6 +150,7 @@ pub(crate) struct Start {
     pub(crate) timing: Timing,
     pub(crate) limits: NodeLimits,
     pub(crate) max_data_bytes: u64,
+    pub(crate) always_relays: bool,
     pub(crate) snapshots: SnapshotOptions,
     pub(crate) segment_bytes: u64,
     pub(crate) seed: u64,
@@ -297,7 +298,7 @@ impl SimNode {
             memory_bytes: 8 << 30,
             max_data_bytes: start.max_data_bytes,
             fsync: true,
-            always_relays: false,
+            always_relays: start.always_relays,
             snapshots: start.snapshots,
         };
         let local = start.clock.at(now);

@@ -204,6 +204,8 @@ pub(crate) struct ClientPlan {
     pub(crate) named_per_million: u64,
     /// Whether the clients also use transactions, leases, locks and watches.
     pub(crate) coordinates: bool,
+    /// Whether each client uses only one node, which relays its requests as an embedded node does.
+    pub(crate) embeds_node: bool,
 }
 
 /// The schedule of faults.
@@ -495,6 +497,7 @@ fn draw_clients(rng: &mut Rng) -> ClientPlan {
         large_per_million: rng.pick(&[20_000, 20_000, 400_000]),
         named_per_million: rng.pick(&[0, 300_000, 600_000]),
         coordinates: false,
+        embeds_node: false,
     }
 }
 

@@ -32,6 +32,8 @@ pub(crate) struct FreeBytes {
     pub(crate) max_data_bytes: Cell<u64>,
     /// The memory of that node.
     pub(crate) memory_bytes: Cell<u64>,
+    /// Whether that node relays as an embedded one does.
+    pub(crate) always_relays: Cell<bool>,
 }
 
 impl Default for FreeBytes {
@@ -43,6 +45,7 @@ impl Default for FreeBytes {
             rejections: Cell::new(0),
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
+            always_relays: Cell::new(false),
             sync_ms: Cell::new(0),
             sync_left_ms: Cell::new(0),
             max_data_bytes: Cell::new(u64::MAX),

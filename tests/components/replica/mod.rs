@@ -27,6 +27,7 @@ use tempfile::TempDir;
 mod accounts;
 mod backups;
 mod catching_up;
+mod embedded;
 mod full_disk;
 mod leadership_transfer;
 mod leases;
@@ -124,6 +125,7 @@ fn open_with(
 ) -> Replica<LimitedDisk> {
     let path: PathBuf = directory.join(node.to_string());
     let (max_data_bytes, memory_bytes) = (free.max_data_bytes.get(), free.memory_bytes.get());
+    let always_relays = free.always_relays.get();
     let disk = LimitedDisk::open(&path, free);
     let id = NodeId(node as u64 + 1);
     let small = storage::StorageOptions { segment_bytes, ..storage::StorageOptions::default() };
@@ -142,7 +144,7 @@ fn open_with(
         memory_bytes,
         max_data_bytes,
         fsync: true,
-        always_relays: false,
+        always_relays,
         snapshots,
     };
     Replica::new(options, storage, recovered, || now).unwrap()

@@ -84,6 +84,7 @@ impl World {
             timing: self.plan.timing,
             limits: self.plan.limits,
             max_data_bytes,
+            always_relays: self.plan.clients.embeds_node,
             snapshots: self.plan.snapshots,
             segment_bytes: self.plan.disk.segment_bytes,
             seed: self.streams.starts.u64(),

@@ -18,6 +18,7 @@ mod locks;
 mod many_calls;
 mod nodes;
 mod outcomes;
+mod relay;
 mod replacement;
 mod slow_commits;
 mod slow_link;

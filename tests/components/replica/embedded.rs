@@ -1,0 +1,86 @@
+//! Tests of replicas that relay every request for the leader. Node 0 leads, and the client uses only node 1.
+
+use super::*;
+
+fn embedded_cluster() -> World {
+    let disks: Vec<Free> = (0..3).map(|_| Free::default()).collect();
+    disks.iter().for_each(|disk| disk.always_relays.set(true));
+    World::bootstrapped_on(disks, SnapshotOptions::default())
+}
+
+/// Sends a request to node 1, and returns its response if that arrives without time passing.
+fn call(world: &mut World, body: RequestBody) -> Option<ResponseBody> {
+    world.ask(1, 1, body);
+    result(world)
+}
+
+fn result(world: &mut World) -> Option<ResponseBody> {
+    world.settle();
+    world.response(1).map(|(_, response)| response.body)
+}
+
+fn stale_get() -> RequestBody {
+    RequestBody::Get { key: "key".into(), stale: true }
+}
+
+/// Returns a cluster in which node 1 has acknowledged a put that it has not applied.
+fn with_unapplied_put() -> World {
+    let mut world = embedded_cluster();
+    assert_eq!(call(&mut world, put(1, "key", "value")), Some(written(false)));
+    assert!(world.node(1).raft().log().applied() < world.node(0).raft().log().applied());
+    world
+}
+
+#[test]
+fn follower_relays_without_being_asked() {
+    let mut world = embedded_cluster();
+    assert_eq!(call(&mut world, put(1, "key", "value")), Some(written(false)));
+    assert_eq!(call(&mut world, RequestBody::LeaderWarnings), Some(ResponseBody::Warnings(Vec::new())));
+}
+
+#[test]
+fn request_waits_for_the_link_to_the_leader() {
+    let mut world = embedded_cluster();
+    let now = world.now;
+    world.node(1).on_link_down(now, member(1));
+    assert_eq!(call(&mut world, put(1, "key", "value")), None);
+    world.link(1, 0);
+    assert_eq!(result(&mut world), Some(written(false)));
+}
+
+#[test]
+fn relayed_request_is_not_relayed_again() {
+    let mut world = embedded_cluster();
+    world.ask(1, 1, put(1, "key", "value"));
+    world.turn(1);
+    let ((.., request), now) = (world.network.queue.pop_back().unwrap(), world.now);
+    world.node(2).on_message(now, member(2), request);
+    world.turn(2);
+    let sent = world.sent_by(2);
+    let [PeerMessage::RelayResponse(relayed)] = &sent[..] else { panic!("{sent:?}") };
+    assert!(matches!(relayed.response.body, ResponseBody::Error(RequestError::NotLeader { .. })));
+}
+
+#[test]
+fn relayed_write_outlasts_syncs_of_five_seconds() {
+    let mut world = embedded_cluster();
+    world.free.iter().for_each(|disk| disk.sync_ms.set(5_000));
+    assert_eq!(call(&mut world, put(1, "key", "value")), None);
+    (0..1_100).for_each(|_| world.step(10));
+    assert_eq!(result(&mut world), Some(written(false)));
+}
+
+#[test]
+fn stale_read_sees_a_write_that_the_node_has_acknowledged() {
+    let value = call(&mut with_unapplied_put(), stale_get());
+    assert!(matches!(value, Some(ResponseBody::Value(Some(_)))), "{value:?}");
+}
+
+#[test]
+fn stale_read_stops_waiting_for_that_write_once_the_leader_is_lost() {
+    let mut world = with_unapplied_put();
+    world.cut_off.insert(1);
+    assert_eq!(call(&mut world, stale_get()), None);
+    world.pass(300);
+    assert_eq!(result(&mut world), Some(ResponseBody::Value(None)));
+}
