@@ -22,6 +22,7 @@ pub(super) use self::publication::Publication;
 use super::cluster::Cluster;
 use super::members;
 use crate::api::{Member, Status, StatusResponse};
+use crate::url::Url;
 
 /// The limit on the encoded peer URLs of one member, in bytes. The rest of the metadata is for its name and client URLs.
 const MAX_PEER_URL_BYTES: usize = 512;
@@ -119,5 +120,5 @@ fn role(roster: &Roster, id: NodeId) -> Option<MemberRole> {
 
 /// Returns the canonical `HOST:PORT` of a peer URL, or `None` if the URL is invalid.
 fn peer_address(url: &str) -> Option<String> {
-    kvstore_core::wire::address::parse(url.split_once("://")?.1, "")
+    url.parse::<Url>().ok().map(|url| url.address())
 }
