@@ -3,6 +3,7 @@
 //! They share one binary because each binary costs compile time. To run one module, name it:
 //! `cargo test --test components wal_recovery::`.
 
+mod bootstrap_model;
 mod fuzz;
 mod linearizability;
 mod pager;
