@@ -257,7 +257,7 @@ impl<D: Disk> Replica<D> {
             PeerMessage::JoinRequest(join_request) if self.raft.is_leader() => {
                 self.on_join_request(now, join_request)
             }
-            PeerMessage::JoinRequest(_) => {}
+            PeerMessage::JoinRequest(_) | PeerMessage::Introduction(_) => {}
             PeerMessage::RelayRequest(request) => self.on_relay_request(now, from, *request),
             PeerMessage::RelayResponse(response) => {
                 self.relay.on_response(from, *response, &mut self.responses)

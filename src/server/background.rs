@@ -57,6 +57,8 @@ impl Background {
         for (address, found) in self.names.take_found() {
             bus.on_looked_up(now, &address, &found);
         }
+        // This needs no timer, because heartbeats or dials cause turns whenever there are other members.
+        bus.advance_peer_tls(now);
         if let Some(renewal) = &mut self.renewal {
             if let Some(credential) = renewal.take_changed(now) {
                 bus.renew(credential);

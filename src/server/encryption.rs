@@ -1,18 +1,43 @@
 //! Decides which connections use TLS and which certificates are accepted.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::{fmt, io};
 
+use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_core::types::identity::{Identity, Principal};
 use kvstore_core::wire::client::SecurityStatus;
 use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_net::tls::{Credential, Tls};
 
+/// TLS between embedded nodes, with certificates that hold no kvstore identity.
+///
+/// The node does not inspect these certificates, so the handshake must do all checks. A link carries messages both
+/// ways, so the checks must apply to dialled connections as well as to accepted ones.
+pub trait PeerTls: fmt::Debug + Send + Sync {
+    /// Starts TLS on an accepted connection.
+    fn accept(&self) -> Tls;
+
+    /// Starts TLS on a connection to the `HOST:PORT` in `address`. A member's identity rests on this handshake,
+    /// which must check that the certificate is for that host.
+    ///
+    /// # Errors
+    /// Fails if no certificate could name the host.
+    fn dial(&self, address: &str) -> io::Result<Tls>;
+
+    /// Switches to changed certificates, without blocking. Returns whether a certificate that was accepted before
+    /// may be rejected now, in which case the node closes its links and dials again.
+    fn advance(&self, now: Instant) -> bool;
+}
+
 /// A node's TLS policy: its credential, whether it accepts plain text, and which certificates it accepts.
 #[derive(Clone, Debug, Default)]
 pub struct Encryption {
-    /// This node's key and certificates. `None` disables TLS.
+    /// This node's key and certificates.
     credential: Option<Credential>,
+    /// What an embedded node has instead of `credential`. With neither, TLS is disabled.
+    peer_tls: Option<Arc<dyn PeerTls>>,
     /// Whether plain text is accepted in addition to TLS. A plain-text client has all permissions.
     takes_plain: bool,
     /// Whether other machines can connect in plain text.
@@ -31,6 +56,15 @@ impl Encryption {
     /// while it migrates to TLS.
     pub fn new(credential: Credential, takes_plain: bool) -> Self {
         Self { credential: Some(credential), takes_plain, ..Self::default() }
+    }
+
+    /// Requires TLS by the rules of `peer_tls`, on a port that serves only other nodes.
+    pub(crate) fn for_peers(peer_tls: Arc<dyn PeerTls>) -> Self {
+        Self { peer_tls: Some(peer_tls), ..Self::default() }
+    }
+
+    pub(crate) fn peer_tls(&self) -> Option<&dyn PeerTls> {
+        self.peer_tls.as_deref()
     }
 
     /// Records whether other machines can connect in plain text, so that `kv_client status` can report it.
@@ -61,20 +95,23 @@ impl Encryption {
 
     /// Returns whether the node's main port requires TLS.
     pub(crate) fn rejects_plain(&self) -> bool {
-        self.credential.is_some() && !self.takes_plain
+        self.peer_tls.is_some() || self.credential.is_some() && !self.takes_plain
     }
 
     /// Returns the TLS state for an incoming connection, or `None` without TLS.
     pub(crate) fn accept(&self) -> Option<Tls> {
-        self.credential.as_ref().map(Credential::accept)
+        self.credential.as_ref().map(Credential::accept).or_else(|| self.peer_tls().map(PeerTls::accept))
     }
 
-    /// Returns the TLS state for a connection to another node, or `None` without TLS.
-    pub(crate) fn dial(&self) -> Option<Tls> {
-        self.credential.as_ref().map(Credential::dial_as_node)
+    /// Returns the TLS state for a connection to the node at `address`, or `None` without TLS.
+    pub(crate) fn dial(&self, address: &str) -> io::Result<Option<Tls>> {
+        match &self.peer_tls {
+            Some(peer_tls) => peer_tls.dial(address).map(Some),
+            None => Ok(self.credential.as_ref().map(Credential::dial_as_node)),
+        }
     }
 
-    /// Returns the identity in the peer's certificate, or `None` for a plain-text connection.
+    /// Returns the identity in the peer's certificate, or `None` for plain text and under [`PeerTls`].
     ///
     /// # Errors
     /// Rejects a certificate that is missing, has no valid identity, is revoked, or belongs to another

@@ -64,8 +64,12 @@ use signal_hook_mio::v1_0::Signals;
 use self::background::Background;
 use self::config::ServerConfig;
 pub use self::embedding::{Embedding, NodeHandle};
+pub use self::encryption::PeerTls;
 use self::node::Node;
-pub use self::startup::{Ports, RunError, StartError, config, prepare_process, take_ports};
+pub use self::startup::{
+    Ports, RunError, StartError, config, exit_on_second_signal, prepare_process, revision_at, take_ports,
+    write_restored,
+};
 
 /// The poll token for signals. No connection or listener uses this value.
 const SIGNALS: Token = Token(usize::MAX - 1);

@@ -20,6 +20,8 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
+use bytes::Bytes;
+use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::LogIndex;
@@ -28,6 +30,7 @@ use kvstore_core::wire::entry::{HighWaterMark, Member};
 use kvstore_core::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::hello::{Reject, RejectReason, ServerHello};
 use kvstore_core::wire::peer::PeerMessage;
+use kvstore_core::wire::survey::SurveyResponse;
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
 use kvstore_net::tls::{Credential, Tls};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket};
@@ -97,6 +100,8 @@ pub struct MessageBus<S: Socket> {
     steps: ElectionSteps,
     /// Whether the main port rejects clients and HTTP requests.
     serves_only_peers: bool,
+    /// The embedding program's part of each response to a survey.
+    survey_note: Bytes,
     /// Bytes read from unidentified connections in this turn.
     unauthenticated_bytes: usize,
     /// A reusable buffer for the timers that have fired.
@@ -125,6 +130,7 @@ impl<S: Socket> MessageBus<S> {
             inbox: Inbox::new(),
             steps: ElectionSteps::default(),
             serves_only_peers: false,
+            survey_note: Bytes::new(),
             unauthenticated_bytes: 0,
             fired: Vec::new(),
         };
@@ -137,8 +143,9 @@ impl<S: Socket> MessageBus<S> {
         Self { steps, ..self }
     }
 
-    /// Makes the main port reject clients and HTTP requests, whatever their certificates.
-    pub(super) fn serve_only_peers(&mut self) {
+    /// Makes the main port reject clients and HTTP requests, whatever their certificates, and respond to surveys.
+    pub(super) fn serve_only_peers(&mut self, survey_note: Bytes) {
+        self.survey_note = survey_note;
         self.serves_only_peers = true;
     }
 
@@ -332,6 +339,19 @@ impl<S: Socket> MessageBus<S> {
         self.links.peers.may_be_clone(now)
     }
 
+    /// Sends the response to an [`Inbound::Survey`], and closes the connection.
+    pub(super) fn respond_to_survey(&mut self, id: ConnectionId, raft: &Raft) {
+        let response = SurveyResponse {
+            configuration: raft.configuration().cloned(),
+            last_entry: (raft.log().last().term, raft.log().last_index()),
+            is_leader: raft.is_leader(),
+            high_water_marks: self.links.peers.high_water_marks(),
+            note: self.survey_note.clone(),
+        };
+        self.connections.queue(id, FrameKind::SurveyResponse, |out| response.encode(out));
+        self.connections.dismiss(id);
+    }
+
     /// Queues the response to an [`Inbound::Http`].
     pub(super) fn respond_http(&mut self, id: ConnectionId, response: &HttpResponse) {
         self.http.respond(&mut self.connections, id, response);
@@ -365,6 +385,11 @@ impl<S: Socket> MessageBus<S> {
     /// Replaces the credential. Connections that it no longer accepts are closed over the next turns.
     pub(super) fn renew(&mut self, credential: Credential) {
         self.connections.renew(credential);
+    }
+
+    /// Lets an embedded node's TLS follow its files.
+    pub(super) fn advance_peer_tls(&mut self, now: Instant) {
+        self.connections.advance_peer_tls(now);
     }
 
     /// Records why the credential files cannot be reloaded, for `status`. An empty string clears the error.
@@ -537,6 +562,9 @@ impl<S: Socket> MessageBus<S> {
             }
             (ConnectionKind::Dialled(_) | ConnectionKind::Peer, FrameKind::Reject) => {
                 links.on_reject_frame(connections, inbox, id, payload)
+            }
+            (ConnectionKind::Unknown, FrameKind::Survey) if self.serves_only_peers => {
+                inbox.push_back(Inbound::Survey(id))
             }
             (ConnectionKind::Unknown, FrameKind::DialBack) => links.on_dial_back(connections, id, payload)?,
             (ConnectionKind::DialBack(entry), FrameKind::Confirmation) => {

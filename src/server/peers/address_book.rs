@@ -18,13 +18,15 @@
 //!
 //! An address is not reserved for the member that the log lists there. A member that has moved may be at the
 //! address of another member, which may itself have moved or failed.
+//!
+//! An embedded node follows no member to a new address: see `pinning.rs`.
 
 use std::ops::{Index, IndexMut, Range};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_core::wire::entry::{Configuration, Member};
+use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
 use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason};
 use kvstore_net::ConnectionId;
 use rand::rngs::StdRng;
@@ -116,8 +118,13 @@ impl AddressBook {
     }
 
     /// Returns the entry for the address that `hello` advertises, adding it if needed. Returns `None` if the
-    /// book is full.
-    pub(super) fn entry_of_claimed(&mut self, hello: &PeerHello) -> Option<usize> {
+    /// book is full. If addresses are pinned, returns the entry for the node's address in the configuration.
+    pub(super) fn entry_of_claimed(&mut self, view: &ClusterView, hello: &PeerHello) -> Option<usize> {
+        if view.is_pinned {
+            let record = view.membership().record(hello.node)?;
+            return self
+                .find(record.addresses().find(|at| *at == hello.advertise).unwrap_or(&record.address));
+        }
         self.find(&hello.advertise).or_else(|| {
             let claimed = self.iter().filter(|dialler| !dialler.is_of_cluster()).count();
             let dialler = Dialler::unlisted(hello.node, hello.advertise.clone(), Vec::new());
@@ -125,20 +132,20 @@ impl AddressBook {
         })
     }
 
-    /// Adds each member's address from the log to the address book, and dials the new addresses. Returns the
+    /// Adds the addresses of the members in the log and in `introduced`, and dials the new ones. Returns the
     /// existing entries that have just been assigned a member and are waiting to be dialled.
     pub(super) fn place_members(
         &mut self,
         now: Instant,
         view: &ClusterView,
+        introduced: &[MemberRecord],
         effects: &mut Vec<Effect>,
     ) -> Vec<usize> {
         let records = view.membership().configurations.iter().flat_map(Configuration::records);
-        let records: Vec<_> =
-            records.filter(|record| record.id != view.local_id() && !record.address.is_empty()).collect();
-        let noted_at = |address: &str| {
-            records.iter().filter(|record| record.address == address).map(|record| record.id).collect()
-        };
+        let others = records.chain(introduced).filter(|record| record.id != view.local_id());
+        let places = Vec::from_iter(others.flat_map(|record| record.addresses().map(|at| (record.id, at))));
+        let noted_at =
+            |address: &str| places.iter().filter(|(_, at)| *at == address).map(|(id, _)| *id).collect();
         let mut expected = Vec::new();
         for (entry, dialler) in self.diallers.iter_mut().enumerate() {
             let had_member = dialler.has_logged_member();
@@ -147,9 +154,9 @@ impl AddressBook {
                 expected.push(entry);
             }
         }
-        for record in &records {
-            if self.find(&record.address).is_none() {
-                let dialler = Dialler::unlisted(record.id, record.address.clone(), noted_at(&record.address));
+        for &(id, address) in &places {
+            if self.find(address).is_none() {
+                let dialler = Dialler::unlisted(id, address.to_owned(), noted_at(address));
                 if let Some(entry) = self.add_entry(dialler, true) {
                     self.dial(now, entry, effects);
                 }
@@ -329,6 +336,9 @@ impl AddressBook {
 impl AddressBook {
     /// Returns where member `id` may be trusted in addition to its address in the log.
     pub(super) fn elsewhere(&self, view: &ClusterView, id: NodeId) -> AlternateAddresses {
+        if view.is_pinned {
+            return AlternateAddresses::No;
+        }
         let all = self.noted_for(id).map(|dialler| elsewhere_by(view, id, dialler.seen()));
         all.min().unwrap_or(AlternateAddresses::Anywhere)
     }
@@ -342,8 +352,9 @@ impl AddressBook {
         member: Member,
     ) -> Result<(), Reject> {
         let id = member.id;
-        if !view.is_member() || self[entry].is_noted(id) || self.elsewhere(view, id) != AlternateAddresses::No
-        {
+        let is_expected = self[entry].is_noted(id)
+            || self.noted_for(id).next().is_none() && self.may_have_unknown_member(view, entry);
+        if !view.is_member() || is_expected || self.elsewhere(view, id) != AlternateAddresses::No {
             return Ok(());
         }
         self[entry].on_member_at_other_address(member);

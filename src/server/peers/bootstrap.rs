@@ -145,6 +145,15 @@ pub enum WaitReason {
     /// This node has been accepted into a cluster, but has not received any log entry yet.
     #[error("this node has joined the cluster and is waiting for data from the leader")]
     Joined,
+    /// An existing cluster has dialled this embedded node, which was started as a member of a new one.
+    #[error(
+        "the data directory is empty, but an existing cluster has dialled this member. Mount the directory or, if it \
+         is lost, remove the member and add it again"
+    )]
+    Wiped,
+    /// This embedded node expects to join a cluster.
+    #[error("waiting for the other members to accept this one")]
+    NotAccepted,
     /// This node takes no part in a bootstrap, for the given reason.
     #[error("{0}")]
     Veto(Veto),

@@ -53,7 +53,7 @@ impl Peers {
         if self.view.is_member()
             && self.book.elsewhere(&self.view, hello.node) == AlternateAddresses::Anywhere
         {
-            self.book.entry_of_claimed(&hello);
+            self.book.entry_of_claimed(&self.view, &hello);
         }
         let (id, is_of_cluster) = (hello.node, hello.cluster.is_some());
         self.claims.insert(connection, Claim { hello, since: now });
@@ -152,7 +152,9 @@ impl Peers {
         };
         let moved_to = &hello.advertise;
         let noted = view.membership().record(id).map(|record| &record.address);
-        let why = if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
+        let why = if view.is_pinned {
+            format!("it does not respond at {first}; if it has moved, update the member's address")
+        } else if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
             let hint = match view.has_leader {
                 true => format!("run kv_client --port {} member move {id} {moved_to}", view.local_port()),
                 false => format!("restart nodes {local} and {id} with the new addresses in --peers"),

@@ -34,8 +34,10 @@ pub(super) struct ClusterView {
     membership: MembershipView,
     /// Whether this node knows of a current leader.
     pub(super) has_leader: bool,
+    /// Whether members are trusted only at their addresses in the configuration (see `pinning.rs`).
+    pub(super) is_pinned: bool,
     /// The highest boot number and log index observed for each member.
-    high_water_mark: BTreeMap<Member, HighWaterMark>,
+    pub(super) high_water_mark: BTreeMap<Member, HighWaterMark>,
 }
 
 impl ClusterView {
@@ -48,6 +50,7 @@ impl ClusterView {
             identity,
             membership,
             has_leader: false,
+            is_pinned: false,
             high_water_mark: high_water_mark.iter().copied().collect(),
         }
     }
@@ -153,11 +156,13 @@ impl ClusterView {
                 (RejectReason::StaleDirectory, "lacks log entries that it had before")
             }
         };
+        let replace = match self.is_pinned {
+            true => "remove the member, then add it again".to_owned(),
+            false => format!("run kv_client --port {} member replace {node}", self.local_port()),
+        };
         let message = format!(
             "node {node} {what}, so its data directory is an old copy. If node {node} also runs \
-             elsewhere, stop the copy; otherwise move the directory aside and run kv_client --port {} \
-             member replace {node}",
-            self.local_port()
+             elsewhere, stop the copy; otherwise move the directory aside and {replace}"
         );
         Err(Reject::new(reason, message))
     }

@@ -127,7 +127,9 @@ impl Peers {
                 && !self.links.is_linked(member)
                 && self.book.elsewhere(&self.view, member.id) > AlternateAddresses::No
         };
-        let needs_list = self.clone_check.is_in_doubt() || self.view.membership().members().any(is_sought);
+        let needs_list = self.clone_check.is_in_doubt()
+            || self.view.membership().members().any(is_sought)
+            || self.book.may_have_unknown_member(&self.view, entry);
         !self.is_member() || dialler.has_logged_member() || dialler.is_listed() && needs_list
     }
 
@@ -157,7 +159,7 @@ impl Peers {
         }
         if elsewhere == AlternateAddresses::Anywhere {
             for hello in self.claims.values().map(|claim| &claim.hello).filter(|hello| hello.node == id) {
-                self.book.entry_of_claimed(hello);
+                self.book.entry_of_claimed(&self.view, hello);
             }
         }
         for entry in self.book.entries() {
@@ -205,7 +207,7 @@ impl Peers {
     pub(super) fn check_new_addresses(&mut self, now: Instant) {
         let moved: Vec<PeerHello> = self.links.with_new_address(self.view.membership()).cloned().collect();
         for hello in moved {
-            if let Some(entry) = self.book.entry_of_claimed(&hello) {
+            if let Some(entry) = self.book.entry_of_claimed(&self.view, &hello) {
                 self.request_dial_back(now, entry);
             }
         }
@@ -220,7 +222,7 @@ impl Peers {
             self.is_member() && hello.cluster.is_none() && self.view.check_cluster_version(hello).is_ok();
         if may_come
             && self.view.membership().awaits(member)
-            && let Some(entry) = self.book.entry_of_claimed(hello)
+            && let Some(entry) = self.book.entry_of_claimed(&self.view, hello)
         {
             self.book[entry].dial_back_queue.invited = Some(member);
             self.request_dial_back(now, entry);
@@ -264,6 +266,10 @@ impl Peers {
         let dial_back_queue = &mut self.book[entry].dial_back_queue;
         let tried = dial_back_queue.last_tried();
         let Some(asked) = dial_back_queue.on_response(member) else { return };
+        if let Some(invited) = dial_back_queue.invited.as_mut().filter(|_| self.view.is_pinned) {
+            // The address decides which directory joins. Otherwise forged hellos could keep the invited node out.
+            invited.incarnation = member.incarnation;
+        }
         self.on_seen(now, entry, ProbeResult::Node(member));
         self.links.on_found_at(self.book[entry].address(), member, response.boot, &mut self.effects);
         if self.book[entry].take_invited(member) && self.view.membership().awaits(member) {

@@ -29,6 +29,8 @@ pub(super) struct Discovery {
     /// Whether this node has started a bootstrap. It starts at most one.
     has_bootstrapped: bool,
     veto: Option<Veto>,
+    /// The id for the new cluster, or `None` for a random one.
+    pub(super) cluster: Option<ClusterId>,
 }
 
 impl Discovery {
@@ -37,6 +39,7 @@ impl Discovery {
             announced: BTreeSet::new(),
             has_bootstrapped: false,
             veto: Some(Veto::Delay(BOOTSTRAP_DELAY_PAUSES)),
+            cluster: None,
         }
     }
 
@@ -108,8 +111,8 @@ impl Discovery {
         let Decision::Bootstrap(members) = self.decision(view, book) else { return None };
         self.has_bootstrapped = true;
         let voters = members.into_iter().map(|member| (member, advertised_by(view, book, member)));
-        let configuration =
-            Configuration::bootstrap(ClusterId(random.random()), common_cluster_version(view, book), voters);
+        let cluster = self.cluster.unwrap_or_else(|| ClusterId(random.random()));
+        let configuration = Configuration::bootstrap(cluster, common_cluster_version(view, book), voters);
         Some(configuration.expect("the length of --peers is limited, and the ids of its nodes differ"))
     }
 
@@ -122,6 +125,11 @@ impl Discovery {
             return Some(WaitReason::Joined);
         }
         match self.decision(view, book) {
+            // The usual advice names options and commands that an embedded node does not have.
+            Decision::Wait(WaitReason::Veto(Veto::Dialled(..))) if view.is_pinned => Some(WaitReason::Wiped),
+            Decision::Wait(WaitReason::Veto(Veto::Join) | WaitReason::InCluster(..)) if view.is_pinned => {
+                Some(WaitReason::NotAccepted)
+            }
             Decision::Wait(waiting) => Some(waiting),
             Decision::Bootstrap(_) => None,
         }

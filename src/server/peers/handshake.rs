@@ -169,6 +169,7 @@ impl Peers {
         let node = handshaken.member();
         self.links.insert(connection, handshaken);
         self.choose_link(node);
+        self.introduce(self.links.link(node));
         self.check_new_addresses(now);
         self.send_join_accepts();
         self.announce();

@@ -88,7 +88,8 @@ fn is_member_of_cluster(
         // report cannot distinguish the node from a clone, so it counts only if the remote node is still at
         // the address in its log.
         Some(_) if hello.joined > view.membership().committed => {
-            let is_listed = entry.is_some_and(|entry| book[entry].is_listed());
+            let is_listed = entry
+                .is_some_and(|entry| book[entry].is_listed() || book.may_have_unknown_member(view, entry));
             match is_listed || view.membership().vouched.contains(&member) && !hello.has_moved {
                 true => Ok(()),
                 false => Err(not_known_yet(member)),

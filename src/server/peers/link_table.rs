@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, LogIndex, NodeId};
-use kvstore_core::wire::entry::{HighWaterMark, Member};
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
 use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
 use kvstore_core::wire::peer::JoinAccept;
 use kvstore_net::ConnectionId;
@@ -31,6 +31,8 @@ pub(super) struct EstablishedConnection {
     since: Instant,
     /// Whether the current configuration has been sent on this connection.
     is_notified: bool,
+    /// The remote node's latest configuration, if it has sent one.
+    introduction: Option<Configuration>,
 }
 
 impl EstablishedConnection {
@@ -40,7 +42,7 @@ impl EstablishedConnection {
         is_address_verified: bool,
         since: Instant,
     ) -> Self {
-        Self { hello, entry, is_address_verified, since, is_notified: false }
+        Self { hello, entry, is_address_verified, since, is_notified: false, introduction: None }
     }
 
     pub(super) fn member(&self) -> Member {
@@ -84,6 +86,11 @@ impl LinkTable {
         self.handshaken.values().map(|handshaken| &handshaken.hello)
     }
 
+    /// Returns the latest configuration of each linked member that has sent one.
+    pub(super) fn introductions(&self) -> impl Iterator<Item = &Configuration> {
+        self.handshaken.values().filter_map(|handshaken| handshaken.introduction.as_ref())
+    }
+
     pub(super) fn links(&self) -> impl Iterator<Item = (Member, ConnectionId)> {
         self.links.iter().map(|(node, connection)| (*node, *connection))
     }
@@ -125,6 +132,10 @@ impl LinkTable {
     /// Rejects a node that advertises this node's address or the verified address of another node, since it
     /// cannot be reached there.
     pub(super) fn check_advertise(&self, view: &ClusterView, hello: &PeerHello) -> Result<(), Reject> {
+        if view.is_pinned && (view.is_member() || hello.cluster.is_some()) {
+            // Once there is a configuration, advertised addresses are not used, so they may be outdated.
+            return Ok(());
+        }
         let PeerHello { node, advertise, .. } = hello;
         let links = self.links.values().map(|link| &self.handshaken[link]);
         let found = links.filter(|link| link.is_address_verified && link.hello.advertise == *advertise);
@@ -144,6 +155,10 @@ impl LinkTable {
     /// Adds a connection. Call [`Self::choose_link`] next, to restore the invariants.
     pub(super) fn insert(&mut self, connection: ConnectionId, handshaken: EstablishedConnection) {
         self.handshaken.insert(connection, handshaken);
+    }
+
+    pub(super) fn set_introduction(&mut self, link: ConnectionId, configuration: Configuration) {
+        self.handshaken.entry(link).and_modify(|link| link.introduction = Some(configuration));
     }
 
     /// Replaces the hello of a connection that is in the table. Fails if the new hello names another process.

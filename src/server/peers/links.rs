@@ -145,6 +145,10 @@ impl Links {
                 connections.queue(id, FrameKind::Message, |out| message.encode(out));
                 self.drive_bootstrap(connections);
             }
+            Effect::Introduce(id, configuration) => {
+                let message = PeerMessage::Introduction(configuration);
+                connections.queue(id, FrameKind::Message, |out| message.encode(out));
+            }
             Effect::JoinRequest(join_request) => inbox.push_back(Inbound::JoinRequest(join_request)),
             Effect::Up(node, boot, address, versions) => {
                 debug!("established a link to node {node}, boot {boot}");
@@ -296,7 +300,7 @@ impl Links {
         if let ConnectionKind::Dialled(entry) | ConnectionKind::DialBack(entry) = kind
             && !self.plain_fallback.on_connected(entry)
         {
-            connections.start_tls(id)?;
+            connections.start_tls(id, self.peers.address(entry))?;
         }
         if let ConnectionKind::DialBack(entry) = kind {
             let dial_back = self.peers.dial_back(entry);
@@ -436,7 +440,10 @@ impl Links {
         if let PeerMessage::Raft(Message::HeartbeatResponse(response)) = &message {
             self.peer_traffic.on_heartbeat_answered(connections.now(), from.id, response);
         }
-        inbox.push_back(Inbound::Message(from, message));
+        match message {
+            PeerMessage::Introduction(latest) => self.peers.on_introduction(connections.now(), id, latest),
+            message => inbox.push_back(Inbound::Message(from, message)),
+        }
         Ok(())
     }
 

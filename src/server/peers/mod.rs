@@ -36,13 +36,14 @@ mod link_table;
 mod links;
 mod list;
 mod membership;
+mod pinning;
 mod plain_fallback;
 mod rejections;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{BootNumber, LogIndex, NodeId};
+use kvstore_core::types::{BootNumber, ClusterId, LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
 use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject};
@@ -89,6 +90,8 @@ pub enum Effect {
     Reject(ConnectionId, Reject),
     /// Send the current configuration on this link, because the remote member does not have it.
     SendJoinAccept(ConnectionId, JoinAccept),
+    /// Send this configuration on this link, so that a lagging member learns the addresses of the others.
+    Introduce(ConnectionId, Configuration),
     /// A node that the operator has invited with `member add` asks to join the cluster.
     JoinRequest(JoinRequest),
     /// A link (the verified connection to a member) was established or replaced. Carries the member's boot
@@ -185,6 +188,11 @@ impl Peers {
         self.view.is_member()
     }
 
+    /// Returns the furthest progress that is known of each member.
+    pub fn high_water_marks(&self) -> Vec<(Member, HighWaterMark)> {
+        self.view.high_water_mark.clone().into_iter().collect()
+    }
+
     /// Returns the connection that is the link to `node`, if there is one.
     pub fn link(&self, node: Member) -> Option<ConnectionId> {
         self.links.link(node)
@@ -242,7 +250,7 @@ impl Peers {
     /// Returns the hint to log when a dial gets no response. Returns `None` while failed dials are expected:
     /// before this node has a cluster, and while it checks whether it is a clone.
     pub fn hint_if_unresponsive(&self) -> Option<&'static str> {
-        match self.view.has_leader {
+        match self.view.has_leader || self.view.is_pinned {
             _ if !self.is_member() || self.clone_check.is_in_doubt() => None,
             true => Some("retrying"),
             false => {
@@ -280,6 +288,9 @@ impl Peers {
         if previous.since != self.view.membership().since {
             self.links.resend_configuration(|_| true);
         }
+        if previous.configurations.last() != self.view.membership().configurations.last() {
+            self.introduce(Vec::from_iter(self.links.links().map(|(_, link)| link)));
+        }
         self.check_new_addresses(now);
         self.send_join_accepts();
     }
@@ -297,9 +308,11 @@ impl Peers {
     /// Sets whether this node knows of a leader. After losing the leader, searches for unresponsive members
     /// at other addresses.
     pub fn set_has_leader(&mut self, now: Instant, has_leader: bool) {
-        let has_lost_leader = self.view.has_leader && !has_leader;
-        self.view.has_leader = has_leader;
-        if has_lost_leader {
+        if std::mem::replace(&mut self.view.has_leader, has_leader) == has_leader {
+            return;
+        }
+        self.place_introduced(now);
+        if !has_leader {
             let unresponsive = self.book.iter().filter(|dialler| dialler.seen() == ProbeResult::NoResponse);
             let ids: Vec<NodeId> = unresponsive.flat_map(Dialler::noted).copied().collect();
             ids.into_iter().for_each(|id| self.look_elsewhere(now, id));
@@ -320,7 +333,7 @@ impl Peers {
     /// Adds the members' addresses to the address book. Returns the existing entries that have just been
     /// assigned a member and are waiting to be dialled.
     fn place_members(&mut self, now: Instant) -> Vec<usize> {
-        let expected = self.book.place_members(now, &self.view, &mut self.effects);
+        let expected = self.book.place_members(now, &self.view, &self.introduced(), &mut self.effects);
         // An incoming connection may have arrived before its node's address was known, and can be verified
         // now.
         self.book.entries().for_each(|entry| self.request_dial_back(now, entry));
@@ -347,6 +360,13 @@ impl Peers {
     /// Forbids this node to bootstrap, alone or with others (`--join`).
     pub fn forbid_bootstrap(&mut self) {
         self.discovery.forbid_bootstrap();
+    }
+
+    /// Sets the id of the cluster that this node may bootstrap, and whether it does so without first waiting for a
+    /// dial from an existing cluster.
+    pub fn plan_bootstrap(&mut self, cluster: Option<ClusterId>, skips_delay: bool) {
+        self.discovery.cluster = cluster;
+        while skips_delay && self.discovery.advance_delay() {}
     }
 
     /// Advances the countdown that delays a bootstrap, and bootstraps if this node is then ready. Call this

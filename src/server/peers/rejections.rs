@@ -39,7 +39,7 @@ pub(super) fn sender<'a>(view: &ClusterView, rejection: &'a Reject) -> Option<&'
 pub(super) fn is_current_member_at(view: &ClusterView, address: &str, sender: &PeerHello) -> bool {
     let record = view.membership().current_record(sender.member());
     sender.node != view.local_id()
-        && record.is_some_and(|record| record.address == address)
+        && record.is_some_and(|record| record.addresses().any(|at| at == address))
         && view.check_no_rollback(sender).is_ok()
 }
 

@@ -10,6 +10,7 @@ use super::*;
 
 mod bootstrap;
 mod invited;
+mod pinning;
 mod trust;
 mod verification;
 

@@ -61,13 +61,17 @@ pub(in crate::server) fn create_node<D: Disk>(
         &high_water_mark,
         random.random(),
     );
+    if let Some(embedding) = &config.embedded {
+        peers.pin_addresses();
+        peers.plan_bootstrap(embedding.new_cluster, embedding.skips_bootstrap_delay);
+    }
     if config.join {
         peers.forbid_bootstrap();
     }
     let steps = ElectionSteps::new(boot, clock.unix_origin());
     let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now).with_steps(steps);
-    if config.embedded.is_some() {
-        bus.serve_only_peers();
+    if let Some(embedding) = &config.embedded {
+        bus.serve_only_peers(embedding.handle.survey_response().unwrap_or_default().note);
     }
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
 }

@@ -51,13 +51,16 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
         listeners.push((ListenerKind::Http, side.try_clone()?));
     }
     let limits = Limits::for_descriptors(net::raise_descriptor_limit(), config.peers.len());
-    let responder =
-        LoadingResponder::start(listeners, encryption.clone(), limits.unknown, config.embedded.is_some())?;
+    let handle = config.embedded.as_ref().map(|embedding| embedding.handle.clone());
+    let responder = LoadingResponder::start(listeners, encryption.clone(), limits.unknown, handle)?;
     Ok(Ports { main, further, side, encryption, files, responder })
 }
 
 /// Loads this node's credential if `--tls` is given.
 fn encryption(config: &ServerConfig) -> Result<(Encryption, Option<CredentialFiles>), StartError> {
+    if let Some(peer_tls) = config.embedded.as_ref().and_then(|embedding| embedding.peer_tls.clone()) {
+        return Ok((Encryption::for_peers(peer_tls), None));
+    }
     let Some(path) = &config.tls else { return Ok((Encryption::default(), None)) };
     let path = credential_path(path, config.node);
     let (files, credential) = CredentialFiles::open(path.clone(), config.node)

@@ -24,6 +24,7 @@ use kvstore_core::wire::hello::{
     Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Reject, ServerHello,
 };
 use kvstore_core::wire::peer::*;
+use kvstore_core::wire::survey::SurveyResponse;
 
 use super::Format;
 
@@ -329,6 +330,21 @@ fn dial_back_with_two_dials_and_its_confirmation() {
          01 00 00 00 00 00 00 00  boot: 1
          01 00 00 00  its own dials: one
          A1 D1 00 00 00 00 00 00  the first",
+    );
+}
+
+#[test]
+fn survey_response_of_a_node_without_a_cluster() {
+    let response =
+        SurveyResponse { last_entry: (Term(2), LogIndex(3)), note: "hi".into(), ..Default::default() };
+    assert_bytes(
+        &response,
+        "00  no configuration
+         02 00 00 00 00 00 00 00  last term: 2
+         03 00 00 00 00 00 00 00  last index: 3
+         00  not the leader
+         00 00 00 00  no high-water marks
+         02 00 00 00 68 69  note: hi",
     );
 }
 

@@ -14,6 +14,7 @@ use kvstore_core::wire::client::{Command, Outcome, Request, Response};
 use kvstore_core::wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
 use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
 use kvstore_core::wire::peer::PeerMessage;
+use kvstore_core::wire::survey::SurveyResponse;
 use kvstore_core::wire::{DecodeError, Reader, Writer};
 use proptest::collection::vec;
 use proptest::option;
@@ -78,7 +79,7 @@ macro_rules! part {
     )*};
 }
 
-whole!(PeerMessage, Response, Command);
+whole!(SurveyResponse, PeerMessage, Response, Command);
 part!(PeerHello, DialBack, Confirmation, ServerHello: true, Reject, Configuration, HardState, Outcome);
 
 impl Format for Request {

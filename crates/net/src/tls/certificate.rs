@@ -194,7 +194,8 @@ pub struct ClientChain {
 }
 
 impl ClientChain {
-    pub(super) fn read(chain: &[CertificateDer<'_>]) -> Option<Self> {
+    /// Parses a chain that starts with the peer's certificate. Returns `None` if it is empty or damaged.
+    pub fn read(chain: &[CertificateDer<'_>]) -> Option<Self> {
         let chain = chain.iter().map(|der| parse(der).ok()).collect::<Option<Vec<_>>>()?;
         let name = chain.first()?.subject().iter_common_name().last().and_then(|name| name.as_str().ok());
         let common_name = name.filter(|name| !name.is_empty()).map(Arc::from);

@@ -210,8 +210,17 @@ impl Tls {
         explained.map_or_else(|| error.into(), TlsError::Rejected)
     }
 
+    /// Starts TLS with `config` on a connection from one node to another, whose certificate names its `host`.
+    pub fn dial_host(config: &Arc<ClientConfig>, host: ServerName<'static>) -> Self {
+        Self::connect(config, host, vec![NODE_PROTOCOL.to_vec()])
+    }
+
     fn dial(config: &Arc<ClientConfig>, protocols: Vec<Vec<u8>>) -> Self {
-        let connection = ClientConnection::new_with_alpn(config.clone(), node_name(), protocols);
+        Self::connect(config, node_name(), protocols)
+    }
+
+    fn connect(config: &Arc<ClientConfig>, name: ServerName<'static>, protocols: Vec<Vec<u8>>) -> Self {
+        let connection = ClientConnection::new_with_alpn(config.clone(), name, protocols);
         Self::new(HandshakeState::open(
             connection.expect("the configuration was validated when it was built").into(),
         ))

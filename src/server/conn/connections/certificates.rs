@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::identity::Identity;
@@ -33,8 +34,8 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Starts TLS on a connection that this node has dialled, unless this node runs without TLS.
-    pub(crate) fn start_tls(&mut self, id: ConnectionId) -> io::Result<()> {
-        match (self.encryption.dial(), self.get_mut(id)) {
+    pub(crate) fn start_tls(&mut self, id: ConnectionId, address: &str) -> io::Result<()> {
+        match (self.encryption.dial(address)?, self.get_mut(id)) {
             (Some(tls), Some(connection)) => connection.stream.secure(tls),
             _ => Ok(()),
         }
@@ -117,6 +118,15 @@ impl<S: Socket> Connections<S> {
         self.encryption.set_credential(credential);
     }
 
+    /// Lets an embedded node's TLS follow its files, and marks all TLS connections for closing if it now trusts less.
+    /// That includes unfinished handshakes, which still apply the previous rules.
+    pub(crate) fn advance_peer_tls(&mut self, now: Instant) {
+        if self.encryption.peer_tls().is_some_and(|peer_tls| peer_tls.advance(now)) {
+            let secured = self.slots.iter().filter(|(_, connection)| connection.stream.tls().is_some());
+            self.unwanted.extend(secured.map(|(_, connection)| (connection.id, Unwanted::Ca)));
+        }
+    }
+
     /// Records why the credential files cannot be reloaded, for `status`. An empty string clears the error.
     pub(crate) fn set_renewal_error(&mut self, error: &str) {
         self.encryption.set_renewal_error(error);
@@ -129,7 +139,9 @@ impl<S: Socket> Connections<S> {
         for (id, why) in self.unwanted.split_off(kept) {
             let Some(connection) = self.get(id) else { continue };
             let cause = match (connection.kind, why, self.encryption.identify(connection.stream.tls())) {
-                (_, Unwanted::Ca, _) => CloseCause::Local("a CA is no longer trusted"),
+                (_, Unwanted::Ca, _) => {
+                    CloseCause::Local("its certificate or its CA may no longer be trusted")
+                }
                 (_, Unwanted::RemovedNode, _) => {
                     CloseCause::Local("its certificate belongs to a removed node")
                 }

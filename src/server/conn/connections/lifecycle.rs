@@ -326,6 +326,9 @@ impl<S: Socket> Connections<S> {
             Some(_) => {}
         }
         let line = match error {
+            _ if self.encryption.peer_tls().is_some() => {
+                format!("rejected connection on peer endpoint{from}: {error}")
+            }
             TlsError::Rejected(why) => {
                 format!(
                     "a TLS client{from} rejected this node: {why}; check the credential files on both sides"

@@ -7,6 +7,7 @@
 //! | JoinRequest | a member | its leader | - |
 //! | PeerStatus | every member | every other member | - |
 //! | DigestReport | every member | every other member | - |
+//! | Introduction | every member with pinned addresses | every other member | - |
 //! | RelayRequest | follower | leader | RelayResponse, when a client would get its response |
 
 mod digests;
@@ -19,6 +20,7 @@ pub use join::{JoinAccept, JoinRequest};
 pub use relay::{RelayRequest, RelayResponse};
 pub use status::{Capacity, DiskSpace, PeerStatus, SpaceLevel};
 
+use super::entry::Configuration;
 use super::layout::{formats, layout};
 use super::raft::Message;
 
@@ -40,6 +42,9 @@ pub enum PeerMessage {
     RelayResponse(Box<RelayResponse>),
     /// Reports digests of the sender's state. It is sent from cluster version 0.2 on.
     DigestReport(DigestReport),
+    /// The sender's latest configuration, committed or not, from which a lagging member learns the addresses of
+    /// the others. Only embedded nodes send it, and version 0.1.0 has none.
+    Introduction(Configuration),
 }
 
 layout! {
@@ -50,6 +55,7 @@ layout! {
         17 => RelayRequest(fields),
         18 => RelayResponse(fields),
         19 => DigestReport(fields),
+        20 => Introduction(fields),
     } else Raft
 }
 formats! { whole PeerMessage }
