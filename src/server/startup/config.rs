@@ -9,6 +9,7 @@ use clap::Args;
 use kvstore_core::time::Duration;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::{MAX_MEMBERS, address};
+use kvstore_storage::StorageOptions;
 use kvstore_support::process::memory_limit_bytes;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use thiserror::Error;
@@ -191,6 +192,15 @@ pub struct Timing {
     pub election_max: Duration,
 }
 
+impl Default for Timing {
+    fn default() -> Self {
+        let (min, max) = election(DEFAULT_ELECTION_MS).expect("the default range is valid");
+        let [heartbeat, election_min, election_max] =
+            [DEFAULT_HEARTBEAT_MS, min, max].map(Duration::from_millis);
+        Self { heartbeat, election_min, election_max }
+    }
+}
+
 /// An invalid flag or combination of flags.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ConfigError {
@@ -346,6 +356,11 @@ impl ServerConfig {
             fsync: !flags.unsafe_no_fsync,
             embedded: None,
         })
+    }
+
+    /// Returns the options with which to open the data directory.
+    pub fn storage_options(&self) -> StorageOptions {
+        StorageOptions { sync: self.fsync, ..StorageOptions::for_log(self.snapshot_log_bytes) }
     }
 
     /// Returns whether other machines can connect to this node in plain text.

@@ -1,15 +1,38 @@
 //! Reads etcd's flags, `ETCD_*` variables and YAML file into validated [`Settings`].
+//!
+//! `flags` is the table of all flags. `values` collects their texts from the three sources, so that the rest of this
+//! module treats all sources alike. clap is not used, because it cannot parse Go's long flags with a single dash.
 
-use std::collections::BTreeMap;
+mod flags;
+mod security;
+mod tuning;
+mod values;
+mod yaml;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use kvstore::server::Timing;
+use anyhow::{Context, Result, ensure};
+use kvstore::server::config::Timing;
 use log::LevelFilter;
 use rustls::SupportedCipherSuite;
 
+use self::values::{Values, items};
 use crate::server::{AccessConfig, EtcdTlsFlags};
 use crate::service::Tuning;
 use crate::url::Url;
+
+const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+
+/// What the command line asks for.
+pub enum Invocation {
+    /// Write this text, the help or the version, to standard output and exit.
+    Print(String),
+    /// Run a member.
+    Serve(Box<Settings>),
+}
 
 /// The settings of a member, with all defaults filled in. The files that they name have not been read yet.
 pub struct Settings {
@@ -94,4 +117,129 @@ pub struct PeerTlsSettings {
     pub allowed_cns: Vec<String>,
     /// Unless it is empty, a peer's certificate must be valid for one of these hosts.
     pub allowed_hostnames: Vec<String>,
+}
+
+/// Reads the `arguments` after the program's name, the environment and any configuration file, for a node that may
+/// use `memory_bytes`.
+///
+/// # Errors
+/// Describes the first setting that is unknown, invalid or unsupported, or that restricts access but would not be
+/// enforced.
+pub fn read(
+    arguments: impl Iterator<Item = OsString>,
+    variables: impl Iterator<Item = (OsString, OsString)>,
+    memory_bytes: u64,
+) -> Result<Invocation> {
+    let mut values = Values::default();
+    if let Some(text) = values.add_arguments(arguments)? {
+        return Ok(Invocation::Print(text));
+    }
+    values.add_variables(variables)?;
+    values.apply_file()?;
+    values.check_support()?;
+    Ok(Invocation::Serve(Box::new(Settings::new(values, memory_bytes)?)))
+}
+
+impl Settings {
+    fn new(mut values: Values, memory_bytes: u64) -> Result<Self> {
+        let name = values.text("name").unwrap_or("default").to_owned();
+        let advertise_peer_urls = values.urls("initial-advertise-peer-urls", DEFAULT_PEER_URL)?;
+        let initial_cluster =
+            values.parse("initial-cluster", "a list of NAME=http[s]://HOST:PORT", members)?;
+        let state = values.choice("initial-cluster-state", &[("new", false), ("existing", true)])?;
+        let listen_client_urls = values.urls("listen-client-urls", DEFAULT_CLIENT_URL)?;
+        let listen_client_http_urls = values.urls("listen-client-http-urls", "")?;
+        let listen_metrics_urls = values.urls("listen-metrics-urls", "")?;
+        // The default would send clients to the wrong address. etcd does not apply this rule to its file.
+        let must_advertise = values.text("listen-client-urls").is_some() && !values.is_from_file;
+        ensure!(
+            !must_advertise || values.text("advertise-client-urls").is_some(),
+            "--listen-client-urls requires --advertise-client-urls"
+        );
+        let client_urls = || listen_client_urls.iter().chain(&listen_client_http_urls);
+        let has_https = client_urls().chain(&listen_metrics_urls).any(Url::is_https);
+        let hosts = values.list("host-whitelist");
+        // With TLS, a browser checks the name itself.
+        let allows_any_host =
+            hosts.is_empty() || hosts.iter().any(|host| host == "*") || client_urls().all(Url::is_https);
+        Ok(Self {
+            data_dir: values.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
+            wal_dir: values.path("wal-dir"),
+            listen_peer_urls: values.urls("listen-peer-urls", DEFAULT_PEER_URL)?,
+            listen_client_urls,
+            listen_client_http_urls,
+            listen_metrics_urls,
+            initial_cluster: initial_cluster
+                .unwrap_or_else(|| [(name.clone(), advertise_peer_urls.clone())].into()),
+            name,
+            advertise_peer_urls,
+            advertise_client_urls: values.urls("advertise-client-urls", DEFAULT_CLIENT_URL)?,
+            initial_cluster_token: values.raw("initial-cluster-token").unwrap_or("etcd-cluster").to_owned(),
+            is_existing: state.unwrap_or(false),
+            force_new_cluster: values.is_on("force-new-cluster"),
+            client_tls: security::client_tls(&values, has_https)?,
+            auto_tls: values.is_on("auto-tls"),
+            client_allowed_hostnames: values.list("client-cert-allowed-hostname"),
+            peer_tls: security::peer_tls(&values),
+            cipher_suites: security::cipher_suites(&values)?,
+            access: security::access(&values)?,
+            hosts: (!allows_any_host).then_some(hosts),
+            timing: tuning::timing(&values)?,
+            memory_bytes,
+            max_data_bytes: tuning::quota(&mut values, memory_bytes)?,
+            fsync: !values.is_on("unsafe-no-fsync"),
+            tuning: tuning::gateway(&mut values)?,
+            log_level: tuning::log_level(&values)?,
+            log_outputs: tuning::log_outputs(&values),
+            warnings: values.into_warnings(),
+        })
+    }
+
+    /// Checks `--initial-cluster` for a member without data. On later starts the list is often outdated, and that is
+    /// no error. This can block on DNS.
+    ///
+    /// # Errors
+    /// Fails if the list has an address twice, or does not have this member at its advertised URLs.
+    pub fn check_initial_cluster(&self) -> Result<()> {
+        let mut addresses = BTreeSet::new();
+        for url in self.initial_cluster.values().flatten() {
+            ensure!(
+                addresses.insert(url.address()),
+                "--initial-cluster has {url} twice: give each member its own"
+            );
+        }
+        let name = &self.name;
+        let listed = self.initial_cluster.get(name);
+        let listed =
+            listed.with_context(|| format!("--initial-cluster lacks {name:?}: add it, or correct --name"))?;
+        for (urls, others) in [(listed, &self.advertise_peer_urls), (&self.advertise_peer_urls, listed)] {
+            for url in urls {
+                ensure!(
+                    others.iter().any(|other| is_same_listener(url, other)),
+                    "only one of --initial-cluster and --initial-advertise-peer-urls has {url} for {name:?}: \
+                     make them equal"
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Parses `--initial-cluster`, in which a member with several URLs appears several times.
+fn members(text: &str) -> Option<BTreeMap<String, Vec<Url>>> {
+    let mut members = BTreeMap::<_, Vec<Url>>::new();
+    for item in items(text) {
+        let (name, url) = item.split_once('=')?;
+        let urls = members.entry(name.to_owned()).or_default();
+        urls.push(url.parse().ok()?);
+        urls.sort();
+    }
+    Some(members)
+}
+
+/// Returns whether two URLs lead to the same listener. etcd accepts a name in one flag and its address in the other.
+fn is_same_listener(one: &Url, other: &Url) -> bool {
+    let resolve = |url: &Url| BTreeSet::from_iter(kvstore_net::resolve(&url.address()).unwrap_or_default());
+    one.is_https() == other.is_https()
+        && (one.address() == other.address() || !resolve(one).is_disjoint(&resolve(other)))
 }
