@@ -4,3 +4,6 @@ mod harness;
 mod listeners;
 mod members;
 mod process;
+mod relay;
+mod start;
+mod peers;

@@ -8,12 +8,12 @@ use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
-use kvstore_net::tls::{NOTICE_SECONDS, Revoked, Tls, day, unix_now};
+use kvstore_net::tls::{Revoked, Tls, unix_now};
 use kvstore_support::REMINDER_PERIOD;
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 
-use super::standard::{ClientCas, ServerCertificate, server_config};
+use super::standard::{ServerCertificate, TrustedCas, server_config, warn_of_expiry};
 use super::{Authentication, Certified, Expiries, ListenerTls, TrustChange, missing, rejected};
 use crate::reload::Reloading;
 
@@ -22,21 +22,21 @@ use crate::reload::Reloading;
 pub struct EtcdTlsFlags {
     /// Serve TLS with this certificate, followed by any intermediate CAs, as etcd does
     #[arg(long, value_name = "FILE", conflicts_with_all = ["listen_tls", "insecure"])]
-    cert_file: Option<PathBuf>,
+    pub(crate) cert_file: Option<PathBuf>,
     /// The private key of --cert-file
     #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
+    pub(crate) key_file: Option<PathBuf>,
     /// Require a certificate from one of these CAs from every caller
     #[arg(long, value_name = "FILE")]
-    trusted_ca_file: Option<PathBuf>,
+    pub(crate) trusted_ca_file: Option<PathBuf>,
     /// Take the common name in a caller's certificate as its user name
     // etcd's manifests write `--client-cert-auth=true`.
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
-    client_cert_auth: Option<bool>,
+    pub(crate) client_cert_auth: Option<bool>,
     /// Reject the certificates in this certificate revocation list (PEM or DER)
     #[arg(long, value_name = "FILE")]
-    client_crl_file: Option<PathBuf>,
+    pub(crate) client_crl_file: Option<PathBuf>,
 }
 
 impl EtcdTlsFlags {
@@ -58,11 +58,12 @@ impl EtcdTlsFlags {
         Ok(self.cert_file.is_some())
     }
 
-    /// Reads the files, if the options enable TLS.
+    /// Reads the files, if the options enable TLS. Unless `allowed_hosts` is empty, a caller's certificate must be valid
+    /// for one of them.
     ///
     /// # Errors
     /// Fails if a file is unusable. The error names it.
-    pub fn open(&self) -> anyhow::Result<Option<EtcdTls>> {
+    pub fn open(&self, allowed_hosts: Vec<String>) -> anyhow::Result<Option<EtcdTls>> {
         let Some((certificate, key)) = self.cert_file.as_ref().zip(self.key_file.as_ref()) else {
             return Ok(None);
         };
@@ -71,8 +72,9 @@ impl EtcdTlsFlags {
                 ServerCertificate::parse(chain, key, unix_now()).map_err(Error::msg)
             })?;
         let cas = self.trusted_ca_file.as_ref().map(|path| {
-            Reloading::open([("--trusted-ca-file", path)], |[text]| {
-                ClientCas::parse(text).map(Arc::new).map_err(Error::msg)
+            Reloading::open([("--trusted-ca-file", path)], move |[text]| {
+                let cas = TrustedCas::parse(text).map_err(Error::msg)?;
+                Ok(Arc::new(cas.with_allowed_hosts(allowed_hosts.clone())))
             })
         });
         let revoked = self.client_crl_file.as_ref().map(|path| {
@@ -98,7 +100,7 @@ impl EtcdTlsFlags {
 /// Invariant: `config` was built from the current `certificate` and `cas`.
 pub struct EtcdTls {
     certificate: Reloading<ServerCertificate>,
-    cas: Option<Reloading<Arc<ClientCas>>>,
+    cas: Option<Reloading<Arc<TrustedCas>>>,
     revoked: Option<Reloading<Revoked>>,
     config: Arc<ServerConfig>,
     /// Whether a certificate's common name identifies a user.
@@ -108,14 +110,11 @@ pub struct EtcdTls {
 }
 
 impl EtcdTls {
-    fn warn_of_expiry(&self) {
-        let now = unix_now();
-        for (name, at) in self.expiries().cas.into_iter().chain([self.certificate.get().expiry()]) {
-            if at.saturating_sub(now) < NOTICE_SECONDS {
-                let verb = if at > now { "is valid until" } else { "expired on" };
-                log::warn!("{name} {verb} {}: replace it with a renewed one", day(at));
-            }
-        }
+    /// Creates a listener with a self-signed certificate for `hosts`, which accepts every caller.
+    pub(crate) fn self_signed(hosts: Vec<String>) -> anyhow::Result<Self> {
+        let certificate = Reloading::fixed(ServerCertificate::self_signed(hosts)?);
+        let (config, next_reminder) = (server_config(certificate.get(), None), Instant::MAX);
+        Ok(Self { certificate, cas: None, revoked: None, config, names_users: false, next_reminder })
     }
 }
 
@@ -146,7 +145,7 @@ impl ListenerTls for EtcdTls {
         }
         if now >= self.next_reminder {
             self.next_reminder = now + REMINDER_PERIOD;
-            self.warn_of_expiry();
+            warn_of_expiry(self.expiries().cas.into_iter().chain([self.certificate.get().expiry()]));
         }
         if has_lost_ca == Some(true) {
             Some(TrustChange::LostCa)

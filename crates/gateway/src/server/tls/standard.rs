@@ -1,7 +1,7 @@
 //! TLS for a gateway whose certificates come from any tool, and so hold no kvstore identity.
 //!
 //! Such certificates were usually made for a Go server, so the rules for a client's certificate are those of Go's
-//! `crypto/x509`. `rustls` verifies the chain, except in the three cases that [`ClientCas`] lists.
+//! `crypto/x509`. `rustls` verifies the chain, except in the three cases that [`TrustedCas`] lists.
 
 use std::sync::Arc;
 
@@ -10,10 +10,11 @@ use kvstore_net::tls::chain::ChainCertificate;
 use kvstore_net::tls::rejection::{self, seconds};
 use kvstore_net::tls::signers::{self, Side};
 use kvstore_net::tls::verifier::{self, record};
-use kvstore_net::tls::{Revoked, gateway_config, pem, provider};
+use kvstore_net::tls::{NOTICE_SECONDS, Revoked, day, gateway_config, pem, provider, unix_now};
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{self, CryptoProvider};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, TrustAnchor, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoClientAuth, ParsedCertificate, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -27,8 +28,8 @@ use x509_parser::prelude::{X509Certificate, X509Version};
 
 /// A server's private key, and the certificates that it presents.
 #[derive(Debug)]
-pub(super) struct ServerCertificate {
-    key: Arc<CertifiedKey>,
+pub(crate) struct ServerCertificate {
+    pub(crate) key: Arc<CertifiedKey>,
     first_to_expire: ChainCertificate,
 }
 
@@ -39,7 +40,12 @@ impl ServerCertificate {
     /// # Errors
     /// Returns the reason if a file is damaged, the key does not match or has an unsupported type, or the
     /// certificate is not a server's or is not valid at `now`, in seconds since 1970.
-    pub(super) fn parse(certificates: &[u8], key: &[u8], now: i64) -> Result<Self, String> {
+    pub(crate) fn parse(certificates: &[u8], key: &[u8], now: i64) -> Result<Self, String> {
+        Self::parse_for(Side::Server, certificates, key, now)
+    }
+
+    /// Like [`Self::parse`], but with `Side::Client` for the certificate with which a server dials its peers.
+    pub(crate) fn parse_for(side: Side, certificates: &[u8], key: &[u8], now: i64) -> Result<Self, String> {
         let chain = read_certificates(certificates).map_err(|why| format!("the certificate file: {why}"))?;
         let keys = pem::parse(key).map_err(|error| format!("the key file: {error}"))?.keys;
         let key = keys.first().ok_or("the key file has no private key in PEM format")?;
@@ -55,8 +61,9 @@ impl ServerCertificate {
         if !key.public_key().is_some_and(|public| is_match(&public)) {
             return Err(format!("the private key does not match {leaf}, which is the first in its file"));
         }
-        if !may_serve(&leaf.der) {
-            return Err(format!("{leaf} is not a server's: its extended key usage lacks serverAuth"));
+        if !is_usable_by(side, &leaf.der) {
+            let role = role(side);
+            return Err(format!("{leaf} is not a {role}'s: its extended key usage lacks {role}Auth"));
         }
         if let Some(why) = leaf.validity_error(now) {
             return Err(format!("{leaf} {why}"));
@@ -66,15 +73,58 @@ impl ServerCertificate {
         Ok(Self { key: Arc::new(CertifiedKey::new(chain, key)), first_to_expire })
     }
 
+    /// Generates a key, and a certificate for `hosts` that no CA has signed. It encrypts, but identifies nothing.
+    ///
+    /// # Errors
+    /// Fails if a host is not ASCII.
+    pub(crate) fn self_signed(hosts: Vec<String>) -> anyhow::Result<Self> {
+        let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(hosts)?;
+        Self::parse(cert.pem().as_bytes(), signing_key.serialize_pem().as_bytes(), unix_now())
+            .map_err(anyhow::Error::msg)
+    }
+
     /// Returns the server's certificate, followed by any intermediate CAs.
-    pub(super) fn chain(&self) -> &[CertificateDer<'static>] {
+    pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
         &self.key.cert
     }
 
     /// Describes the presented certificate that expires first, and returns that time in seconds since 1970.
-    pub(super) fn expiry(&self) -> (String, i64) {
+    pub(crate) fn expiry(&self) -> (String, i64) {
         (self.first_to_expire.to_string(), self.first_to_expire.expires)
     }
+}
+
+/// Logs the certificates that expire within 30 days. Each item is a description and a time in seconds since 1970.
+pub(crate) fn warn_of_expiry(expiries: impl Iterator<Item = (String, i64)>) {
+    let now = unix_now();
+    for (name, at) in expiries {
+        if at.saturating_sub(now) < NOTICE_SECONDS {
+            let verb = if at > now { "is valid until" } else { "expired on" };
+            log::warn!("{name} {verb} {}: replace it with a renewed one", day(at));
+        }
+    }
+}
+
+/// Returns whether the extended key usage of a certificate, if it has one, allows `side`.
+fn is_usable_by(side: Side, der: &[u8]) -> bool {
+    match side {
+        Side::Client => may_connect(der),
+        Side::Server => may_serve(der),
+    }
+}
+
+fn role(side: Side) -> &'static str {
+    match side {
+        Side::Client => "client",
+        Side::Server => "server",
+    }
+}
+
+/// Returns whether an alternative name in `certificate` matches `host`, which is a DNS name or an IP address.
+pub(crate) fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    let name = ServerName::try_from(host.trim_matches(['[', ']'])).ok();
+    let certificate = ParsedCertificate::try_from(certificate).ok();
+    certificate.zip(name).is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
 }
 
 /// Returns the certificates in a PEM file, of which there is at least one.
@@ -92,15 +142,15 @@ fn read_certificates(text: &[u8]) -> Result<Vec<ChainCertificate>, String> {
 
 /// Returns the configuration of a listener that presents `certificate`. With `cas`, every client must present a
 /// certificate that they accept. Without, no client is asked for one.
-pub(super) fn server_config(
+pub(crate) fn server_config(
     certificate: &ServerCertificate,
-    cas: Option<&Arc<ClientCas>>,
+    cas: Option<&Arc<TrustedCas>>,
 ) -> Arc<ServerConfig> {
     let clients = cas.map_or::<Arc<dyn ClientCertVerifier>, _>(Arc::new(NoClientAuth), |cas| cas.clone());
     gateway_config(clients, Arc::new(SingleCertAndKey::from(certificate.key.clone())), &super::PROTOCOLS)
 }
 
-/// The certificates that a server trusts to identify its clients.
+/// The certificates that a server trusts to identify its clients or its peers. The default trusts none.
 ///
 /// Like Go, and unlike `rustls`, it accepts:
 /// - a certificate that is itself trusted, such as a self-signed one;
@@ -109,28 +159,35 @@ pub(super) fn server_config(
 ///
 /// Also like Go, it rejects the clients of a trusted certificate that is expired, is not a CA's, or is only for
 /// servers, and it enforces each signer's key usage and path length.
-#[derive(Debug)]
-pub(super) struct ClientCas {
+#[derive(Debug, Default)]
+pub(crate) struct TrustedCas {
     trusted: Vec<Trusted>,
     /// The names from which a client selects its certificate.
     subjects: Vec<DistinguishedName>,
-    provider: Arc<CryptoProvider>,
+    /// Unless this is empty, a client's certificate must be valid for one of these hosts.
+    allowed_hosts: Vec<String>,
 }
 
 #[derive(Debug)]
 struct Trusted {
     certificate: ChainCertificate,
     anchor: TrustAnchor<'static>,
-    /// Whether the certificate may sign those of clients while it is valid.
-    may_sign: bool,
 }
 
-impl ClientCas {
+impl Trusted {
+    /// Returns whether the certificate may sign those of `side` while it is valid.
+    fn may_sign(&self, side: Side) -> bool {
+        let ca = &self.certificate;
+        ca.kind != CertificateKind::Owner && ca.max_cas_below.is_some() && is_usable_by(side, &ca.der)
+    }
+}
+
+impl TrustedCas {
     /// Parses a PEM file with one or more certificates.
     ///
     /// # Errors
     /// Returns the reason if the file has no certificate, or is damaged.
-    pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
+    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
         let (mut store, mut trusted) = (RootCertStore::empty(), Vec::new());
         let certificates = read_certificates(text)?;
         for ca in &certificates {
@@ -138,17 +195,19 @@ impl ClientCas {
         }
         let subjects = store.subjects();
         for (certificate, anchor) in certificates.into_iter().zip(store.roots) {
-            let may_sign = certificate.kind != CertificateKind::Owner
-                && certificate.max_cas_below.is_some()
-                && may_connect(&certificate.der);
-            trusted.push(Trusted { certificate, anchor, may_sign });
+            trusted.push(Trusted { certificate, anchor });
         }
-        Ok(Self { trusted, subjects, provider: provider() })
+        Ok(Self { trusted, subjects, allowed_hosts: Vec::new() })
+    }
+
+    /// Accepts only clients whose certificate is valid for one of `allowed_hosts`, unless that list is empty.
+    pub(crate) fn with_allowed_hosts(self, allowed_hosts: Vec<String>) -> Self {
+        Self { allowed_hosts, ..self }
     }
 
     /// Describes each trusted certificate, and returns when it expires, in seconds since 1970. Skips a certificate
     /// if a renewed one is also trusted.
-    pub(super) fn expiries(&self) -> impl Iterator<Item = (String, i64)> {
+    pub(crate) fn expiries(&self) -> impl Iterator<Item = (String, i64)> {
         let is_renewed = |old: &Trusted| {
             self.trusted
                 .iter()
@@ -160,19 +219,44 @@ impl ClientCas {
 
     /// Returns whether these CAs include all of `other`. A CA that was renewed with the same name and key counts
     /// as the same CA.
-    pub(super) fn trusts_all_of(&self, other: &Self) -> bool {
+    pub(crate) fn trusts_all_of(&self, other: &Self) -> bool {
         let is_kept = |old: &Trusted| {
             self.trusted.iter().any(|new| {
                 new.anchor == old.anchor
-                    && new.may_sign == old.may_sign
+                    && [Side::Client, Side::Server]
+                        .iter()
+                        .all(|side| new.may_sign(*side) == old.may_sign(*side))
                     && new.certificate.max_cas_below >= old.certificate.max_cas_below
             })
         };
         other.trusted.iter().all(is_kept)
     }
 
+    /// Verifies the chain that `side` has presented, and records the reason for a rejection. It does not compare a
+    /// server's certificate with the dialled host.
+    pub(crate) fn verify_and_explain(
+        &self,
+        side: Side,
+        leaf: &CertificateDer<'_>,
+        shown: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let hosts = &self.allowed_hosts;
+        if !hosts.is_empty() && !hosts.iter().any(|host| is_valid_for(leaf, host)) {
+            let why = format!("the certificate is not valid for an allowed host ({})", hosts.join(", "));
+            return record(Err(CertificateError::NotValidForName.into()), |_| why);
+        }
+        record(self.verify(side, leaf, shown, now), |error| {
+            let is_unknown = *error == CertificateError::UnknownIssuer;
+            let of_issuer =
+                is_unknown.then(|| self.explain_issuer(side, leaf, shown, seconds(now))).flatten();
+            of_issuer.unwrap_or_else(|| rejection::explain(error, leaf, shown, &[]))
+        })
+    }
+
     fn verify(
         &self,
+        side: Side,
         der: &CertificateDer<'_>,
         shown: &[CertificateDer<'_>],
         now: UnixTime,
@@ -180,30 +264,36 @@ impl ClientCas {
         let between = check_intermediate(shown, &Revoked::default()).map_err(verifier::rejection)?;
         let leaf = parse(der).map_err(verifier::rejection)?;
         let cas = self.trusted.iter();
-        let cas = cas.filter(|ca| ca.may_sign && ca.certificate.validity_error(seconds(now)).is_none());
+        let cas = cas.filter(|ca| ca.may_sign(side) && ca.certificate.validity_error(seconds(now)).is_none());
         // `ParsedCertificate` rejects unknown critical extensions. Version 1 has no extensions.
         let is_irregular =
             leaf.version() == X509Version::V1 || leaf.is_ca() && ParsedCertificate::try_from(der).is_ok();
         if self.trusted.iter().any(|trusted| trusted.certificate.der == *der) {
-            return Ok(check_period_and_usage(der, &leaf, now)?);
+            return Ok(check_period_and_usage(side, der, &leaf, now)?);
         }
         if is_irregular {
             match check_issuer(der, &leaf, cas.clone()) {
                 // `rustls` rejects this chain too, and its error says which certificate to replace.
                 Err(CertificateError::UnknownIssuer) if !between.is_empty() => {}
-                result => return Ok(result.and_then(|()| check_period_and_usage(der, &leaf, now))?),
+                result => return Ok(result.and_then(|()| check_period_and_usage(side, der, &leaf, now))?),
             }
         }
-        let roots = Arc::new(cas.clone().map(|ca| ca.anchor.clone()).collect());
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots, self.provider.clone()).build();
-        // Building fails only if there is no CA.
-        verifier.map_err(|_| CertificateError::UnknownIssuer)?.verify_client_cert(der, between, now)?;
-        signers::check(Side::Client, der, between, cas.map(|ca| &ca.certificate), now)
+        let roots = Arc::<RootCertStore>::new(cas.clone().map(|ca| ca.anchor.clone()).collect());
+        if let Side::Server = side {
+            let algorithms = provider().signature_verification_algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(&der.try_into()?, &roots, between, now, algorithms)?;
+        } else {
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
+            // Building fails only if there is no CA.
+            verifier.map_err(|_| CertificateError::UnknownIssuer)?.verify_client_cert(der, between, now)?;
+        }
+        signers::check(side, der, between, cas.map(|ca| &ca.certificate), now)
     }
 
     /// Explains why the chain from `leaf` has no trusted issuer, if that issuer is in the file but cannot sign.
     fn explain_issuer(
         &self,
+        side: Side,
         leaf: &CertificateDer<'_>,
         shown: &[CertificateDer<'_>],
         now: i64,
@@ -212,11 +302,12 @@ impl ClientCas {
         let chain = chain.collect::<Option<Vec<_>>>()?;
         let issuers =
             self.trusted.iter().filter(|ca| chain.iter().any(|one| one.issuer == ca.certificate.subject));
-        let reasons = issuers.map(|Trusted { certificate: ca, may_sign, .. }| {
-            let why = match may_sign {
+        let reasons = issuers.map(|issuer| {
+            let (ca, role) = (&issuer.certificate, role(side));
+            let why = match issuer.may_sign(side) {
                 true => ca.validity_error(now)?,
                 false => {
-                    "cannot sign for clients: it needs CA:TRUE, and keyCertSign and clientAuth if it lists usages".to_owned()
+                    format!("cannot sign for {role}s: it needs CA:TRUE, and keyCertSign and {role}Auth if it lists usages")
                 }
             };
             Some(format!("{} depends on {ca}, which {why}", chain[0]))
@@ -253,6 +344,7 @@ fn check_issuer<'a>(
 }
 
 fn check_period_and_usage(
+    side: Side,
     der: &[u8],
     leaf: &X509Certificate<'_>,
     time: UnixTime,
@@ -266,17 +358,18 @@ fn check_period_and_usage(
         Err(CertificateError::NotValidYetContext { time, not_before })
     } else if time > not_after {
         Err(CertificateError::ExpiredContext { time, not_after })
-    } else if !may_connect(der) {
-        Err(CertificateError::InvalidPurposeContext {
-            required: ExtendedKeyPurpose::ClientAuth,
-            presented: Vec::new(),
-        })
+    } else if !is_usable_by(side, der) {
+        let required = match side {
+            Side::Client => ExtendedKeyPurpose::ClientAuth,
+            Side::Server => ExtendedKeyPurpose::ServerAuth,
+        };
+        Err(CertificateError::InvalidPurposeContext { required, presented: Vec::new() })
     } else {
         Ok(())
     }
 }
 
-impl ClientCertVerifier for ClientCas {
+impl ClientCertVerifier for TrustedCas {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &self.subjects
     }
@@ -287,11 +380,7 @@ impl ClientCertVerifier for ClientCas {
         shown: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        record(self.verify(leaf, shown, now).map(|()| ClientCertVerified::assertion()), |error| {
-            let is_unknown = *error == CertificateError::UnknownIssuer;
-            let of_issuer = is_unknown.then(|| self.explain_issuer(leaf, shown, seconds(now))).flatten();
-            of_issuer.unwrap_or_else(|| rejection::explain(error, leaf, shown, &[]))
-        })
+        self.verify_and_explain(Side::Client, leaf, shown, now).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -300,7 +389,7 @@ impl ClientCertVerifier for ClientCas {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let supported = &self.provider.signature_verification_algorithms;
+        let supported = &provider().signature_verification_algorithms;
         let parsed = parse(certificate).map_err(verifier::rejection)?;
         let result = if parsed.version() == X509Version::V1 {
             // `rustls` cannot read the certificate, and takes a bare key only in TLS 1.3.
@@ -323,7 +412,7 @@ impl ClientCertVerifier for ClientCas {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let supported = &self.provider.signature_verification_algorithms;
+        let supported = &provider().signature_verification_algorithms;
         let parsed = parse(certificate).map_err(verifier::rejection)?;
         let key = parsed.public_key().raw.into();
         let result = crypto::verify_tls13_signature_with_raw_key(message, &key, signature, supported);
@@ -331,7 +420,7 @@ impl ClientCertVerifier for ClientCas {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
 }
 
@@ -356,8 +445,8 @@ mod tests {
         UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds.cast_unsigned()))
     }
 
-    fn cas(certificates: &[&str]) -> ClientCas {
-        ClientCas::parse(certificates.concat().as_bytes()).unwrap()
+    fn cas(certificates: &[&str]) -> TrustedCas {
+        TrustedCas::parse(certificates.concat().as_bytes()).unwrap()
     }
 
     #[test]
@@ -399,7 +488,7 @@ mod tests {
             client.distinguished_name.push(DnType::CommonName, "client");
             (client.is_ca, client.custom_extensions) = (CA, vec![extension]);
             let client = client.signed_by(&client_key, &issuer).unwrap();
-            assert_eq!(trusted.verify(client.der(), &[], at(YEAR_2040)).is_err(), is_critical);
+            assert_eq!(trusted.verify(Side::Client, client.der(), &[], at(YEAR_2040)).is_err(), is_critical);
         }
     }
 
@@ -410,7 +499,7 @@ mod tests {
         let first = parse(der).unwrap().validity().not_before.timestamp();
         for (now, expected) in [(first - 1, false), (first, true), (YEAR_2040, true), (YEAR_2040 + 1, false)]
         {
-            assert_eq!(trusted.verify(der, &[], at(now)).is_ok(), expected, "{now}");
+            assert_eq!(trusted.verify(Side::Client, der, &[], at(now)).is_ok(), expected, "{now}");
         }
     }
 }

@@ -1,0 +1,377 @@
+//! Tests TLS between members, and attacks the peer port.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+
+use anyhow::{Context, Result, ensure};
+use bytes::BytesMut;
+use kv_gateway::api::{MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest};
+use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello};
+use kvstore_core::wire::{Reader, Writer};
+use kvstore_support::local_cluster::TIMEOUT;
+use rcgen::{
+    CertificateParams, CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams,
+};
+use testkit::setup::eventually;
+
+use crate::harness::{Ca, Member, initial_cluster, new_cluster, running, start_all};
+
+fn send(stream: &mut TcpStream, kind: FrameKind, payload: impl FnOnce(&mut Writer)) -> Result<()> {
+    let mut out = Writer::default();
+    frame::encode(kind, &mut out, payload);
+    Ok(stream.write_all(out.as_slice())?)
+}
+
+fn receive(stream: &mut TcpStream) -> Result<Frame> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    let (mut input, mut chunk) = (BytesMut::new(), [0; 4096]);
+    loop {
+        if let Some(frame) = frame::cut(&mut input, 1 << 20)? {
+            return Ok(frame);
+        }
+        let length = stream.read(&mut chunk)?;
+        ensure!(length > 0, "the connection was closed");
+        input.extend_from_slice(&chunk[..length]);
+    }
+}
+
+/// Sends one frame in plain text to the peer port of `member`, and returns the first frame of the response.
+fn ask(member: &Member, kind: FrameKind, payload: impl FnOnce(&mut Writer)) -> Result<Frame> {
+    let mut stream = TcpStream::connect(("127.0.0.1", member.peer_port.number()))?;
+    send(&mut stream, kind, payload)?;
+    receive(&mut stream)
+}
+
+/// Sends a dial-back, with which anyone can learn the identity of a member without TLS.
+fn dial_back(member: &Member) -> Result<Frame> {
+    let request = DialBack { node: NodeId(1), advertise: "h:1".to_owned(), dials: Vec::new() };
+    ask(member, FrameKind::DialBack, |out| request.encode(out))
+}
+
+/// An attacker that poses as a member, and confirms every dial-back that reaches its port.
+struct Impostor {
+    listener: TcpListener,
+    hello: PeerHello,
+    was_dialled: bool,
+}
+
+impl Impostor {
+    fn listen(port: u16, node: NodeId, incarnation: Incarnation) -> Result<Self> {
+        let listener = TcpListener::bind(("127.0.0.1", port))?;
+        listener.set_nonblocking(true)?;
+        let hello = PeerHello {
+            cluster: None,
+            node,
+            incarnation,
+            boot: BootNumber(1000),
+            last_index: LogIndex(1000),
+            dial: DialNumber(7),
+            advertise: listener.local_addr()?.to_string(),
+            met: Vec::new(),
+            joined: LogIndex(1),
+            has_moved: false,
+            committed_voters: None,
+            versions: VersionRange::SUPPORTED,
+        };
+        Ok(Self { listener, hello, was_dialled: false })
+    }
+
+    /// Dials `target`, and returns whether it accepts the connection as a link.
+    fn gets_link(&mut self, target: &Member) -> Result<bool> {
+        let hello = self.hello.clone();
+        std::thread::scope(|scope| {
+            let dial = scope.spawn(|| ask(target, FrameKind::PeerHello, |out| hello.encode(out)));
+            eventually("a response to the hello", || {
+                self.confirm_dial_backs();
+                dial.is_finished().then_some(())
+            })?;
+            Ok(dial.join().ok().context("the dial has panicked")??.kind == FrameKind::PeerHello)
+        })
+    }
+
+    fn confirm_dial_backs(&mut self) {
+        let PeerHello { node, incarnation, boot, dial, .. } = self.hello;
+        let confirmation = Confirmation { node, incarnation, boot, dials: vec![dial] };
+        while let Ok((mut stream, _)) = self.listener.accept() {
+            self.was_dialled = true;
+            if receive(&mut stream).is_ok_and(|frame| frame.kind == FrameKind::DialBack) {
+                // The member may have given up, in which case it dials back again.
+                let _ = send(&mut stream, FrameKind::Confirmation, |out| confirmation.encode(out));
+            }
+        }
+    }
+}
+
+/// Adds a member to the cluster of `known`, and returns it with its id. It is not started.
+fn invite(known: &Member, name: &str, is_learner: bool) -> Result<(Member, NodeId)> {
+    let mut new = Member::new(name)?;
+    let request = MemberAddRequest { peer_urls: vec![new.peer_url()], is_learner };
+    let id = known.client()?.call(&request)?.member.context("no member")?.id;
+    let list = initial_cluster([known, &new]);
+    new.add_options(&["--initial-cluster", &list, "--initial-cluster-state=existing"]);
+    Ok((new, NodeId(id)))
+}
+
+fn present(member: &mut Member, file: &str) {
+    member.add_options(&["--peer-cert-file", file, "--peer-key-file", file]);
+}
+
+fn has_locally(member: &Member, key: &'static str) -> Result<bool> {
+    let range = RangeRequest { key: key.into(), serializable: true, ..Default::default() };
+    Ok(member.client()?.call(&range)?.count == 1)
+}
+
+fn assert_replicates(members: &[Member]) -> Result<()> {
+    members[0].put("key", "value")?;
+    for member in members {
+        assert_eq!(member.get("key")?.as_deref(), Some("value"));
+    }
+    Ok(())
+}
+
+#[test]
+fn impostor_cannot_replace_a_dead_member_from_another_address() -> Result<()> {
+    let mut members = running(3)?;
+    let victim = Confirmation::decode(&mut Reader::new(dial_back(&members[2])?.payload))?;
+    members[2].kill()?;
+    let mut impostor = Impostor::listen(0, victim.node, victim.incarnation)?;
+    members[0].put("secret", "1")?;
+    assert!(!impostor.gets_link(&members[0])?);
+    // A member without a leader must not lower its guard.
+    members[1].kill()?;
+    assert!(!impostor.gets_link(&members[0])?);
+    assert!(!impostor.was_dialled);
+
+    // The same attack succeeds at the member's address, so nothing else has stopped it.
+    let mut control = Impostor::listen(members[2].peer_port.number(), victim.node, victim.incarnation)?;
+    eventually("a link from the member's address", || control.gets_link(&members[0]).ok()?.then_some(()))
+}
+
+#[test]
+fn impostor_cannot_use_an_invitation_from_another_address() -> Result<()> {
+    let mut members = running(1)?;
+    let (mut invited, id) = invite(&members[0], "invited", false)?;
+    let mut impostor = Impostor::listen(0, id, Incarnation(666))?;
+    assert!(!impostor.gets_link(&members[0])?);
+    invited.start()?;
+    assert!(!impostor.gets_link(&members[0])?);
+    assert!(!impostor.was_dialled);
+    members.push(invited);
+    assert_replicates(&members)
+}
+
+#[test]
+fn forged_hellos_do_not_stop_a_member() -> Result<()> {
+    let members = running(1)?;
+    let local = Confirmation::decode(&mut Reader::new(dial_back(&members[0])?.payload))?;
+    let own = Impostor::listen(0, local.node, local.incarnation)?.hello;
+    let response = ask(&members[0], FrameKind::PeerHello, |out| own.encode(out))?;
+    let cluster = PeerHello::decode(&mut Reader::new(response.payload))?.cluster;
+    for cluster in [cluster, None, Some(ClusterId(1))] {
+        for node in [local.node, NodeId(1)] {
+            let hello = PeerHello {
+                cluster,
+                node,
+                incarnation: Incarnation(1),
+                joined: LogIndex(999),
+                ..own.clone()
+            };
+            assert_eq!(
+                ask(&members[0], FrameKind::PeerHello, |out| hello.encode(out))?.kind,
+                FrameKind::Reject
+            );
+        }
+    }
+    assert_replicates(&members)
+}
+
+#[test]
+fn lagging_member_catches_up_from_leaders_that_it_has_never_met() -> Result<()> {
+    let mut members = running(1)?;
+    let (mut lagging, _) = invite(&members[0], "lagging", true)?;
+    lagging.start()?;
+    lagging.terminate()?;
+    let (mut second, NodeId(target_id)) = invite(&members[0], "second", false)?;
+    second.start()?;
+    eventually("it votes and leads", || {
+        members[0].client().ok()?.call(&MoveLeaderRequest { target_id }).ok()
+    })?;
+    second.put("key", "1")?;
+    lagging.start()?;
+    assert_eq!(lagging.get("key")?.as_deref(), Some("1"));
+
+    // Once no known member is left, the operator has to name a new one.
+    lagging.terminate()?;
+    let (mut third, _) = invite(&second, "third", false)?;
+    third.start()?;
+    members.push(second);
+    for old in &mut members {
+        let request = MemberRemoveRequest { id: old.id()? };
+        eventually("another member votes", || third.client().ok()?.call(&request).ok())?;
+        old.wait_for_exit()?;
+    }
+    let list = initial_cluster([&lagging, &third]);
+    lagging.add_options(&["--initial-cluster", &list]).start()?;
+    assert_replicates(&[third, lagging])
+}
+
+#[test]
+fn members_keep_their_addresses_when_they_restart_without_the_initial_options() -> Result<()> {
+    let mut members = running(2)?;
+    // The second restart would fail if a leader had stored the default address during the first.
+    for _ in 0..2 {
+        for member in &mut members {
+            member.kill()?;
+            let list = format!("--initial-cluster={}=http://localhost:2380", member.name);
+            member.add_options(&["--initial-advertise-peer-urls=http://localhost:2380", &list]);
+        }
+        start_all(&mut members)?;
+        assert_replicates(&members)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn auto_tls_replicates_and_rejects_plain_text() -> Result<()> {
+    let mut members = new_cluster(2, |member| {
+        member.add_options(&["--peer-auto-tls"]).peer_scheme = "https";
+        Ok(())
+    })?;
+    start_all(&mut members)?;
+    assert_eq!(dial_back(&members[0])?.kind, FrameKind::Reject);
+    assert_replicates(&members)
+}
+
+#[test]
+fn member_dials_with_its_client_certificate_and_within_its_tls_versions() -> Result<()> {
+    let ca = Ca::new()?;
+    let mut members = new_cluster(2, |member| ca.secure_peers(member))?;
+    let file = ca.issue("dialler", &[])?;
+    members[0].add_options(&["--peer-client-cert-file", &file, "--peer-client-key-file", &file]);
+    members[0].add_options(&["--tls-max-version=TLS1.2"]);
+    start_all(&mut members)?;
+    assert_replicates(&members)?;
+    for (option, reason) in
+        [("--peer-cert-allowed-cn=peer", "dialler"), ("--tls-min-version=TLS1.3", "TLS version")]
+    {
+        members[1].kill()?;
+        members[1].add_options(&[option]).spawn()?;
+        members[1].wait_for_log(reason)?;
+    }
+    Ok(())
+}
+
+/// The attacker has the member's address, and even its data directory.
+#[test]
+fn member_with_a_wrong_certificate_gets_no_link_in_either_direction() -> Result<()> {
+    let (ca, other_ca) = (Ca::new()?, Ca::new()?);
+    let mut members = new_cluster(3, |member| ca.secure_peers(member))?;
+    for member in &mut members[..2] {
+        member.add_options(&["--peer-cert-allowed-cn=other,peer"]);
+    }
+    start_all(&mut members)?;
+    members[2].kill()?;
+    members[0].put("secret", "1")?;
+    for (file, reason, rejection) in [
+        (
+            ca.issue("client", &["127.0.0.1"])?,
+            "not in --peer-cert-allowed-cn",
+            "does not accept this certificate",
+        ),
+        (ca.issue("peer", &["192.0.2.1"])?, "is not valid for 127.0.0.1", "cannot verify a connection"),
+        (other_ca.issue("peer", &["127.0.0.1"])?, "untrusted CA", "does not trust the CA"),
+    ] {
+        present(&mut members[2], &file);
+        members[2].spawn()?;
+        for (from, to, text) in [(0, 2, reason), (2, 0, rejection)] {
+            let address = format!("127.0.0.1:{}", members[to].peer_port.number());
+            let is_failed_dial = |line: &str| line.contains(&address) && line.contains(text);
+            eventually(text, || members[from].log().lines().any(is_failed_dial).then_some(()))?;
+        }
+        members[2].kill()?;
+    }
+    ca.secure_peers(&mut members[2])?;
+    members[2].start()?;
+    assert!(members[2].get("secret")?.is_some());
+    Ok(())
+}
+
+/// Returns a revocation list for the certificate in `file`, or an empty one. Members do not check its signature.
+fn revocation_list(file: Option<&str>) -> Result<String> {
+    let (this_update, next_update) = (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2090, 1, 1));
+    let mut revoked_certs = Vec::new();
+    if let Some(file) = file {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&fs::read(file)?)?;
+        let serial_number = pem.parse_x509()?.raw_serial().to_vec().into();
+        revoked_certs.push(RevokedCertParams {
+            serial_number,
+            revocation_time: this_update,
+            reason_code: None,
+            invalidity_date: None,
+        });
+    }
+    let list = CertificateRevocationListParams {
+        this_update,
+        next_update,
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs,
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    Ok(list.signed_by(&Issuer::new(CertificateParams::default(), KeyPair::generate()?))?.pem()?)
+}
+
+#[test]
+fn revocation_closes_links_and_a_renewed_certificate_restores_them() -> Result<()> {
+    let ca = Ca::new()?;
+    let (stolen, list) = (ca.issue("peer", &["127.0.0.1"])?, ca.path() + ".crl");
+    fs::write(&list, revocation_list(None)?)?;
+    let mut members = new_cluster(3, |member| ca.secure_peers(member))?;
+    for member in &mut members[..2] {
+        member.add_options(&["--peer-crl-file", &list]);
+    }
+    present(&mut members[2], &stolen);
+    start_all(&mut members)?;
+
+    fs::write(&list, revocation_list(Some(&stolen))?)?;
+    members[..2].iter().try_for_each(|member| member.wait_for_log("was revoked").map(drop))?;
+    assert_replicates(&members[..2])?;
+    assert!(!has_locally(&members[2], "key")?);
+
+    fs::rename(ca.issue("peer", &["127.0.0.1"])?, &stolen)?;
+    eventually("the member catches up", || has_locally(&members[2], "key").ok()?.then_some(()))
+}
+
+#[test]
+fn peer_options_that_would_not_protect_the_port_stop_the_start() -> Result<()> {
+    let ca = Ca::new()?;
+    let file = ca.issue("peer", &["127.0.0.1"])?;
+    let certificate = format!("--peer-cert-file={file} --peer-key-file={file}");
+    let cas = format!("--peer-trusted-ca-file={}", ca.path());
+    for (scheme, options, error) in [
+        ("https", String::new(), "requires --peer-cert-file"),
+        ("https", format!("--peer-cert-file={file}"), "--peer-key-file"),
+        ("http", format!("{certificate} {cas}"), "--peer-trusted-ca-file requires https"),
+        ("https", format!("{certificate} --listen-peer-urls=http://127.0.0.1:0"), "requires https"),
+        (
+            "https",
+            format!("{certificate} --listen-peer-urls=https://127.0.0.1:0,http://127.0.0.2:0"),
+            "requires https",
+        ),
+        ("https", format!("--peer-auto-tls {cas}"), "requires --peer-cert-file"),
+        ("https", format!("{certificate} --peer-client-cert-auth"), "requires --peer-trusted-ca-file"),
+        ("https", "--peer-auto-tls --peer-cert-allowed-cn=a".to_owned(), "requires --peer-trusted-ca-file"),
+        ("http", "--peer-cert-allowed-hostname=a".to_owned(), "requires --peer-trusted-ca-file"),
+        ("http", format!("--peer-crl-file={file}"), "requires --peer-trusted-ca-file"),
+    ] {
+        let mut member = Member::new("m0")?;
+        member.add_options(&Vec::from_iter(options.split_whitespace())).peer_scheme = scheme;
+        assert!(member.fail_to_start()?.contains(error), "{options}");
+        assert!(!member.data_dir().exists());
+    }
+    Ok(())
+}
