@@ -167,7 +167,8 @@ impl Change {
         result: Result<ResponseBody, Error>,
         local: &LocalMember,
     ) -> Result<bool, Status> {
-        (self.proposal, self.is_waiting) = (None, result.is_err());
+        let has_proposed = self.proposal.take().is_some();
+        self.is_waiting = result.is_err();
         match result {
             Ok(ResponseBody::Roster(roster)) => {
                 self.members = local.list(&roster);
@@ -182,7 +183,10 @@ impl Change {
             Ok(ResponseBody::MembersChanged(_)) => self.effect = Effect::Committed,
             Ok(_) => return Err(convert::unexpected_response()),
             Err(Error::MembersMoved) => {}
-            Err(Error::Unknown { .. }) => self.effect = Effect::Unknown,
+            // The next read shows whether the proposal was committed.
+            Err(error) if has_proposed && (error.is_transient() || !error.is_definite()) => {
+                self.effect = Effect::Unknown
+            }
             Err(error @ Error::Rejected { reason: Rejection::Members, .. }) => {
                 return Err(self.rejection(&error));
             }

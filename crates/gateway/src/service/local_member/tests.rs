@@ -1,7 +1,7 @@
 //! Tests the interleavings of a change that real processes produce only by chance.
 
 use kvstore_client::nonblocking::{Instant, RequestBody, ResponseBody};
-use kvstore_client::{Error, Term, UnknownReason};
+use kvstore_client::{Error, Term};
 use kvstore_core::types::{ClusterId, Incarnation};
 use kvstore_core::wire::client::{MemberChange, SeenMembers};
 use kvstore_core::wire::cluster_version::MEMBER_METADATA;
@@ -56,7 +56,7 @@ fn propose(change: &mut Change, others: &[MemberRecord], result: Result<(), Erro
 }
 
 fn lost() -> Result<(), Error> {
-    Err(Error::Unknown { identity: None, reason: UnknownReason::Deadline })
+    Err(Error::TimedOut)
 }
 
 #[test]
