@@ -70,7 +70,13 @@ impl<D: Disk> Replica<D> {
     /// confirmations. Followers can then write their logs while this node writes its log.
     fn send_entries_and_heartbeats(&self, turn: &mut Turn, transport: &mut impl Transport) {
         send(transport, std::mem::take(&mut turn.messages));
-        transport.flush();
+        // A follower that receives entries waits for its sync before it reads again. Relayed responses that came
+        // just after the entries would wait too, so step 2 flushes both together. After a long turn, the
+        // heartbeats matter more.
+        let may_respond = self.relay.owes_responses() && self.raft.log().peek_to_apply().is_some();
+        if !(self.relay.is_automatic && may_respond) || self.is_scan_due {
+            transport.flush();
+        }
     }
 
     /// Step 2: applies the committed entries and responds. They are durable on a majority, so they need not wait

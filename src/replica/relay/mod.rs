@@ -160,6 +160,11 @@ impl Relay {
         PendingRequest::new(now, ClientConnection::RELAY, account, identity, request)
     }
 
+    /// Returns whether a follower awaits a response from this node.
+    pub(super) fn owes_responses(&self) -> bool {
+        !self.received.is_empty()
+    }
+
     fn send_response(&mut self, response: Response) {
         let Some(Received { follower, boot, request, account }) = self.received.remove(&response.id) else {
             return;
@@ -195,7 +200,7 @@ impl Relay {
 
     /// Takes the responses to relayed requests out of `responses`, and sends what the links have capacity for.
     pub(super) fn send(&mut self, responses: &mut Responses, transport: &mut impl Transport) {
-        if !self.received.is_empty() {
+        if self.owes_responses() {
             responses.take_of(ClientConnection::RELAY).for_each(|response| self.send_response(response));
         }
         self.outbox.send(transport);

@@ -62,6 +62,26 @@ fn relayed_request_is_not_relayed_again() {
 }
 
 #[test]
+fn leader_flushes_a_relayed_response_together_with_the_next_entries() {
+    let mut world = embedded_cluster();
+    world.ask(1, 1, put(1, "key", "value"));
+    // The request, its entry and the acknowledgement each take one turn.
+    for node in [1, 0, 1] {
+        world.turn(node);
+        world.deliver_all();
+    }
+    world.ask(0, 2, put(2, "key", "other"));
+    world.network.first_flush = None;
+    world.turn(0);
+    let sent = world.sent_by(0);
+    let flushed = &sent[..world.network.first_flush.unwrap()];
+    assert!(
+        matches!(flushed, [PeerMessage::Raft(Message::AppendEntries(_)), .., PeerMessage::RelayResponse(_)]),
+        "{flushed:?}"
+    );
+}
+
+#[test]
 fn relayed_write_outlasts_syncs_of_five_seconds() {
     let mut world = embedded_cluster();
     world.free.iter().for_each(|disk| disk.sync_ms.set(5_000));

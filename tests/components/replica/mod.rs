@@ -66,6 +66,8 @@ struct World {
 
 #[derive(Default)]
 struct Network {
+    /// The length of `queue` at the first flush since a test reset this field.
+    first_flush: Option<usize>,
     sender: usize,
     queue: VecDeque<(usize, NodeId, PeerMessage)>,
     responses: Vec<(usize, Response)>,
@@ -94,7 +96,9 @@ impl Transport for Network {
         !self.full.contains(&client)
     }
 
-    fn flush(&mut self) {}
+    fn flush(&mut self) {
+        self.first_flush.get_or_insert(self.queue.len());
+    }
 
     fn resources(&self) -> Vec<ResourceUsage> {
         self.looked_up.set(self.looked_up.get() + 1);

@@ -3,7 +3,8 @@
 mod harness;
 mod listeners;
 mod members;
+mod peers;
 mod process;
 mod relay;
+mod settings;
 mod start;
-mod peers;
