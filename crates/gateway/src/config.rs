@@ -203,6 +203,7 @@ impl Flags {
         let default = Tuning::default();
         let tuning = Tuning {
             max_txn_ops: self.max_txn_ops.map_or(default.max_txn_ops, usize::from),
+            max_write_bytes: None,
             progress_interval: self.watch_progress_notify_interval.unwrap_or(default.progress_interval),
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };

@@ -36,6 +36,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
 
 /// A request in the nodes' own protocol.
+#[derive(Clone)]
 pub(super) enum NodeRequest {
     /// A write, which the driver applies at most once.
     Write(Operation),
@@ -141,6 +142,9 @@ pub(super) struct Cluster {
     /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
     /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
     failing_since: Option<Instant>,
+    /// When the node counts as started: after a linearizable read, or [`LEADERLESS_AFTER`] after the last other response
+    /// to a probe. A node that reaches the leader but is still catching up therefore does not count.
+    pub(super) started_at: Instant,
     /// The addresses of the voters or, until a leader has responded, of all members.
     voters: Vec<String>,
     succession: Succession,
@@ -179,6 +183,7 @@ impl Cluster {
             warnings: Vec::new(),
             last_success: None,
             failing_since: None,
+            started_at: Instant::MAX,
             voters: Vec::new(),
             succession: Succession::default(),
             successor: None,
@@ -430,6 +435,8 @@ impl Cluster {
         match result {
             Ok(reply) => {
                 self.on_success(now, probe, reply);
+                let is_current = matches!(reply.value, ResponseBody::History(..));
+                self.started_at = if is_current { now } else { now + LEADERLESS_AFTER };
                 match &reply.value {
                     ResponseBody::Members(list) => self.on_members(list),
                     ResponseBody::Status(status) => {

@@ -91,6 +91,8 @@ pub struct ServiceConfig {
 pub struct Tuning {
     /// The most compares in a transaction, and operations in each of its branches.
     pub max_txn_ops: usize,
+    /// The most bytes of keys and values in a write, or `None` to apply only the nodes' limit.
+    pub max_write_bytes: Option<usize>,
     /// How often an idle watch with `progress_notify` is sent its progress. It must not be zero.
     pub progress_interval: Duration,
     /// The duration from which a unary call is logged as slow, or zero to log none.
@@ -100,7 +102,7 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         let slow_call = Duration::from_millis(DEFAULT_SLOW_CALL_MS.into());
-        Self { max_txn_ops: 128, progress_interval: Duration::from_secs(5), slow_call }
+        Self { max_txn_ops: 128, max_write_bytes: None, progress_interval: Duration::from_secs(5), slow_call }
     }
 }
 
@@ -378,7 +380,7 @@ impl Service {
     /// Returns whether callers gain nothing from waiting any longer for a node that has just started: it serves, or it
     /// has found no leader. In that case, operators need its status and its serializable reads.
     pub fn has_started(&self, now: Instant) -> bool {
-        self.cluster.is_ready(now) || self.cluster.is_identified() && self.cluster.is_leaderless(now)
+        now >= self.cluster.started_at
     }
 
     /// Returns whether a `CORRUPT` alarm affects callers: the leader has one, or the cluster does not serve. Any other

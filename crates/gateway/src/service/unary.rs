@@ -187,6 +187,7 @@ pub(super) struct UnaryCalls {
     request_quota: Quota,
     result_quota: Quota,
     max_txn_ops: usize,
+    max_write_bytes: Option<usize>,
     slow_log: SlowLog,
     member: Option<LocalMember>,
 }
@@ -203,6 +204,7 @@ impl UnaryCalls {
             request_quota: limits.quota(Limit::RequestBytes),
             result_quota: limits.quota(Limit::ResultBytes),
             max_txn_ops: tuning.max_txn_ops,
+            max_write_bytes: tuning.max_write_bytes,
             slow_log: SlowLog::new(tuning.slow_call),
             member: member.clone(),
         }
@@ -261,6 +263,11 @@ impl UnaryCalls {
     ) -> Result<(), Status> {
         let (cost, key_prefix) = (Cost::of(&request), KeyPrefix::of(first_key(&request).unwrap_or_default()));
         let handler = Handler::new(request, head.caller, self.max_txn_ops)?;
+        if let Handler::Write { operation, .. } = &handler
+            && self.max_write_bytes.is_some_and(|limit| operation.payload_bytes() > limit)
+        {
+            return Err(Status::REQUEST_TOO_LARGE);
+        }
         let (request_bytes, is_leaderless) = (handler.request_bytes(), cluster.is_leaderless(now));
         if head.requires_leader && is_leaderless {
             return Err(Status::NO_LEADER);

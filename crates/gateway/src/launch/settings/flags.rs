@@ -30,7 +30,8 @@ pub(super) struct Flag {
 /// The groups of flags, each with its heading in `--help`. A flag without `=` is a boolean. A leading `?` means that
 /// the flag is also accepted with the prefix `experimental-`, which etcd 3.6 has dropped.
 const TABLE: &[(&str, Treatment, &str)] = &[
-    ("Member", Used, "config-file=FILE name=NAME data-dir=DIR wal-dir=DIR log-level=LEVEL log-outputs=LIST"),
+    ("Member", Used, "config-file=FILE name=NAME data-dir=DIR wal-dir=DIR"),
+    ("Log", Used, "log-level=LEVEL log-format=json|console log-outputs=LIST"),
     (
         "Listeners",
         Used,
@@ -54,7 +55,7 @@ const TABLE: &[(&str, Treatment, &str)] = &[
         "Client security",
         Security,
         "cert-file=FILE key-file=FILE trusted-ca-file=FILE client-cert-auth client-crl-file=FILE
-         client-cert-allowed-hostname=LIST auto-tls host-whitelist=LIST",
+         client-cert-allowed-hostname=LIST auto-tls host-whitelist=LIST enable-grpc-gateway",
     ),
     (
         "Peer security",
@@ -86,7 +87,7 @@ const TABLE: &[(&str, Treatment, &str)] = &[
         "Connections",
         Ignored,
         "max-concurrent-streams= grpc-keepalive-min-time= grpc-keepalive-interval= grpc-keepalive-timeout=
-         socket-reuse-port socket-reuse-address raft-read-timeout= raft-write-timeout= enable-grpc-gateway
+         socket-reuse-port socket-reuse-address raft-read-timeout= raft-write-timeout=
          experimental-set-member-localaddr",
     ),
     // The gateway rejects every request from a web page, hashes no passwords, and does not dial itself.
@@ -99,7 +100,7 @@ const TABLE: &[(&str, Treatment, &str)] = &[
     (
         "Diagnostics",
         Ignored,
-        "logger= log-format= log-output= log-package-levels= debug enable-log-rotation
+        "logger= log-output= log-package-levels= debug enable-log-rotation
          log-rotation-config-json= metrics= enable-pprof ?warning-apply-duration= ?enable-distributed-tracing
          ?distributed-tracing-address= ?distributed-tracing-service-name= ?distributed-tracing-instance-id=
          ?distributed-tracing-sampling-rate=",

@@ -5,6 +5,8 @@
 
 mod flags;
 mod security;
+#[cfg(test)]
+mod tests;
 mod tuning;
 mod values;
 mod yaml;
@@ -15,6 +17,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::server::config::Timing;
+use kvstore_support::terminal::log_writer::Format;
 use log::LevelFilter;
 use rustls::SupportedCipherSuite;
 
@@ -82,12 +85,16 @@ pub struct Settings {
     pub memory_bytes: u64,
     /// The quota, in bytes. It fits `memory_bytes`.
     pub max_data_bytes: u64,
+    /// How long to keep the history, in milliseconds.
+    pub history_age_ms: u64,
     /// Whether writes are synced to disk.
     pub fsync: bool,
     /// The gateway's limits and intervals.
     pub tuning: Tuning,
     /// The least severe level to log.
     pub log_level: LevelFilter,
+    /// The form of a log line.
+    pub log_format: Format,
     /// Where to log: `stderr`, `stdout`, or the paths of files. It is never empty.
     pub log_outputs: Vec<String>,
     /// Lines to log once the logger exists, such as the list of ignored flags.
@@ -148,8 +155,12 @@ impl Settings {
             values.parse("initial-cluster", "a list of NAME=http[s]://HOST:PORT", members)?;
         let state = values.choice("initial-cluster-state", &[("new", false), ("existing", true)])?;
         let listen_client_urls = values.urls("listen-client-urls", DEFAULT_CLIENT_URL)?;
-        let listen_client_http_urls = values.urls("listen-client-http-urls", "")?;
-        let listen_metrics_urls = values.urls("listen-metrics-urls", "")?;
+        let mut listen_client_http_urls = values.urls("listen-client-http-urls", "")?;
+        let mut listen_metrics_urls = values.urls("listen-metrics-urls", "")?;
+        // etcd then serves no keys at those URLs, so operators leave them without TLS.
+        if values.text("enable-grpc-gateway") == Some("false") {
+            listen_metrics_urls.append(&mut listen_client_http_urls);
+        }
         // The default would send clients to the wrong address. etcd does not apply this rule to its file.
         let must_advertise = values.text("listen-client-urls").is_some() && !values.is_from_file;
         ensure!(
@@ -162,6 +173,7 @@ impl Settings {
         // With TLS, a browser checks the name itself.
         let allows_any_host =
             hosts.is_empty() || hosts.iter().any(|host| host == "*") || client_urls().all(Url::is_https);
+        let log_format = values.choice("log-format", &[("json", Format::Json), ("console", Format::Text)])?;
         Ok(Self {
             data_dir: values.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
             wal_dir: values.path("wal-dir"),
@@ -187,9 +199,11 @@ impl Settings {
             timing: tuning::timing(&values)?,
             memory_bytes,
             max_data_bytes: tuning::quota(&mut values, memory_bytes)?,
+            history_age_ms: tuning::history_age_ms(&mut values)?,
             fsync: !values.is_on("unsafe-no-fsync"),
             tuning: tuning::gateway(&mut values)?,
             log_level: tuning::log_level(&values)?,
+            log_format: log_format.unwrap_or(Format::Json),
             log_outputs: tuning::log_outputs(&values),
             warnings: values.into_warnings(),
         })

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use kvstore::kv::DEFAULT_HISTORY_AGE_MS;
 use kvstore::server::config::{Timing, default_max_data_bytes};
+use kvstore_core::wire::MAX_REQUEST_BYTES;
 use kvstore_core::wire::client::MAX_TXN_ITEMS;
 use log::LevelFilter;
 
@@ -49,15 +51,29 @@ pub(super) fn quota(values: &mut Values, memory_bytes: u64) -> Result<u64> {
 pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
     let default = Tuning::default();
     let max_txn_ops = values.limit("max-txn-ops", MAX_TXN_ITEMS as u64 / 3, "which is kvstore's limit")?;
+    let max_write_bytes =
+        values.limit("max-request-bytes", MAX_REQUEST_BYTES as u64, "which is kvstore's limit")?;
     let progress = values.duration("watch-progress-notify-interval", NANOSECOND)?;
     let progress = progress.unwrap_or(default.progress_interval);
     Ok(Tuning {
         max_txn_ops: max_txn_ops.map_or(Ok(default.max_txn_ops), usize::try_from)?.max(2),
+        max_write_bytes: max_write_bytes.map(usize::try_from).transpose()?,
         progress_interval: progress.clamp(Duration::from_millis(100), Duration::from_hours(24)),
         slow_call: values
             .duration("warning-unary-request-duration", NANOSECOND)?
             .unwrap_or(default.slow_call),
     })
+}
+
+/// Returns how long to keep the history, in milliseconds. It is in memory, so there is always a limit.
+pub(super) fn history_age_ms(values: &mut Values) -> Result<u64> {
+    if values.choice("auto-compaction-mode", &[("periodic", false), ("revision", true)])? == Some(true) {
+        let minutes = DEFAULT_HISTORY_AGE_MS / 60_000;
+        values.warn(format!("kvstore cannot compact by revision, so it keeps {minutes} minutes of history"));
+        return Ok(DEFAULT_HISTORY_AGE_MS);
+    }
+    let age = values.duration("auto-compaction-retention", Duration::from_hours(1))?;
+    Ok(age.map_or(DEFAULT_HISTORY_AGE_MS, |age| age.as_millis().try_into().unwrap_or(u64::MAX)))
 }
 
 pub(super) fn log_level(values: &Values) -> Result<LevelFilter> {

@@ -109,7 +109,7 @@ impl Values {
             self.set(flag, text, format!("{key} in {path}"))?;
         }
         for Value { flag, text, source } in replaced.into_values() {
-            if self.text(flag.name).unwrap_or(if flag.is_switch { "false" } else { "" }) != text {
+            if self.text(flag.name).unwrap_or_default() != text {
                 ensure!(
                     flag.treatment != Treatment::Security,
                     "{source} would not be enforced, because --config-file replaces it: move it into {path}"

@@ -158,7 +158,10 @@ impl JsonProtocol {
         }
         if self.shared.hosts.as_ref().is_some_and(|names| head.check_host(names).is_err()) {
             let host = routes::shorten(head.header("host").unwrap_or_default());
-            let message = format!("kv_gateway does not serve the host {host:?}: add its URL to --advertise");
+            let message = format!(
+                "kv_gateway does not serve the host {host:?}: add its URL to --advertise, or its name to \
+                 kv_etcd's --host-whitelist"
+            );
             return Err(Status::new(Code::PERMISSION_DENIED, message));
         }
         let page = Page::at(head);

@@ -65,6 +65,8 @@ pub struct LocalMember {
     pub attributes: Attributes,
     /// The members of `--initial-cluster`, which are listed like this until they have published their attributes.
     pub initial: Vec<Attributes>,
+    /// How long the cluster should keep its history, in milliseconds. The member that starts last decides.
+    pub history_age_ms: u64,
 }
 
 impl LocalMember {

@@ -1,9 +1,11 @@
-//! Stores the local member's name and client URLs in the configuration. If they are there already, it only reads.
+//! Stores the local member's name and client URLs in the configuration, and then its age limit for the history. If
+//! they are there already, it only reads.
 
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Instant, ResponseBody};
+use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Instant, RequestBody, ResponseBody};
 use kvstore_client::{Error, Rejection};
+use kvstore_core::wire::client::Operation;
 use kvstore_core::wire::entry::MAX_METADATA_BYTES;
 use prost::Message;
 
@@ -15,11 +17,13 @@ const CONFLICT_PAUSE: Duration = Duration::from_millis(5);
 /// The pause after any other failure.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
-/// A publication that is not complete yet. It retries indefinitely.
+/// A publication that is not complete yet. It retries the attributes indefinitely.
 pub(crate) struct Publication {
     local: LocalMember,
     /// The current attempt. It is created once the member's id is known.
     change: Option<Change>,
+    /// The next request for the history's age limit, once `change` is complete.
+    history_request: Option<NodeRequest>,
     /// When to start the next request, or [`Instant::MAX`] while one is in flight.
     due: Instant,
     started: Option<RequestId>,
@@ -34,7 +38,7 @@ impl Publication {
                 format!("the name and the advertised URLs take {bytes} bytes: shorten them to {limit}");
             return Err(Rejection::Invalid.error(message));
         }
-        Ok(Self { local, change: None, due: Instant::ZERO, started: None })
+        Ok(Self { local, change: None, history_request: None, due: Instant::ZERO, started: None })
     }
 
     /// Returns when [`start_if_due`](Self::start_if_due) has something to do.
@@ -44,8 +48,10 @@ impl Publication {
 
     pub(in crate::service) fn start_if_due(&mut self, now: Instant, cluster: &mut Cluster) {
         if self.due(cluster) <= now {
-            let request = self.change.get_or_insert_with(|| Change::publish(cluster.member())).request();
-            let started = cluster.start(now, now + DEFAULT_TIMEOUT, None, NodeRequest::Other(request));
+            let change = self.change.get_or_insert_with(|| Change::publish(cluster.member()));
+            let request =
+                self.history_request.clone().unwrap_or_else(|| NodeRequest::Other(change.request()));
+            let started = cluster.start(now, now + DEFAULT_TIMEOUT, None, request);
             self.started = Some(started.expect("the attributes are within the limits").id);
             self.due = Instant::MAX;
         }
@@ -58,9 +64,15 @@ impl Publication {
 
     /// Handles the result of the started request. Returns the publication again unless it is complete.
     pub(crate) fn on_finished(mut self, now: Instant, result: Result<ResponseBody, Error>) -> Option<Self> {
+        if self.history_request.is_some() {
+            return self.on_history_result(now, result);
+        }
         let change = self.change.as_mut().expect("a request has been started");
         self.due = match change.on_result(now, result, &self.local) {
-            Ok(true) => return None,
+            Ok(true) => {
+                self.history_request = Some(NodeRequest::Other(RequestBody::History));
+                now
+            }
             Ok(false) if change.is_waiting() => now + CONFLICT_PAUSE,
             Ok(false) => now,
             Err(status) => {
@@ -69,5 +81,25 @@ impl Publication {
             }
         };
         Some(self)
+    }
+
+    fn on_history_result(mut self, now: Instant, result: Result<ResponseBody, Error>) -> Option<Self> {
+        let max_age_ms = self.local.history_age_ms;
+        match result {
+            Ok(ResponseBody::History(history, ..)) if history.max_age_ms != max_age_ms => {
+                log::info!(
+                    "changing the history's age limit from {} ms to {max_age_ms} ms",
+                    history.max_age_ms
+                );
+                self.history_request = Some(NodeRequest::Write(Operation::SetHistoryAge { max_age_ms }));
+                return Some(Self { due: now, ..self });
+            }
+            Ok(_) => {}
+            // A cluster that rejects writes must not keep a member from becoming ready.
+            Err(error) => {
+                log::warn!("cannot apply --auto-compaction-retention until the next start: {error}")
+            }
+        }
+        None
     }
 }

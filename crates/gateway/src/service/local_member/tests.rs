@@ -16,7 +16,7 @@ fn urls(id: u64) -> Vec<String> {
 
 fn local() -> LocalMember {
     let named = |id| Attributes { name: format!("m{id}"), peer_urls: urls(id), client_urls: Vec::new() };
-    LocalMember { attributes: named(1), initial: vec![named(1), named(2)] }
+    LocalMember { attributes: named(1), initial: vec![named(1), named(2)], history_age_ms: 1 }
 }
 
 fn record(id: u64, role: MemberRole) -> MemberRecord {

@@ -1,0 +1,232 @@
+//! Tests the settings from text to [`Settings`].
+
+use std::time::Duration;
+
+use super::*;
+
+const MEMORY_BYTES: u64 = 1_064 << 20;
+
+/// Reads a command line, in which the words that start with `ETCD_` are variables.
+fn parse(line: &str) -> Result<Settings> {
+    let (variables, arguments): (Vec<_>, Vec<_>) =
+        line.split_whitespace().partition(|word| word.starts_with("ETCD_"));
+    let variables = variables.iter().filter_map(|word| word.split_once('='));
+    let variables = variables.map(|(name, text)| (name.into(), text.into()));
+    match read(arguments.iter().map(OsString::from), variables, MEMORY_BYTES)? {
+        Invocation::Serve(settings) => Ok(*settings),
+        Invocation::Print(text) => panic!("printed {text}"),
+    }
+}
+
+fn parse_file(yaml: &str, line: &str) -> Result<Settings> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(&file, yaml)?;
+    parse(&format!("ETCD_CONFIG_FILE={} {line}", file.path().display()))
+}
+
+#[track_caller]
+fn assert_fails<T>(result: Result<T>, expected: &str) {
+    let message = result.err().map(|error| format!("{error:#}")).unwrap_or_default();
+    assert!(message.contains(expected), "{message:?} lacks {expected:?}");
+}
+
+fn joined(urls: &[Url]) -> String {
+    Vec::from_iter(urls.iter().map(Url::to_string)).join(",")
+}
+
+#[test]
+fn the_settings_of_launchers_are_accepted() -> Result<()> {
+    for paragraph in include_str!("launchers.txt").split("\n\n").skip(1) {
+        let (launcher, text) = paragraph.split_once('\n').unwrap();
+        let settings =
+            if text.contains(": ") { parse_file(text, "") } else { parse(text) }.context(launcher)?;
+        settings.check_initial_cluster().context(launcher)?;
+        assert!(!settings.warnings.concat().contains("unknown"), "{launcher}: {:?}", settings.warnings);
+    }
+    Ok(())
+}
+
+#[test]
+fn names_and_urls_default_as_in_etcd() -> Result<()> {
+    let settings = parse("")?;
+    assert_eq!(settings.data_dir, PathBuf::from("default.etcd"));
+    assert_eq!(joined(&settings.listen_client_urls), "http://localhost:2379");
+    assert_eq!(joined(&settings.initial_cluster["default"]), "http://localhost:2380");
+    assert_eq!(settings.initial_cluster_token, "etcd-cluster");
+    assert!(settings.fsync && !settings.is_existing && settings.warnings.is_empty());
+
+    let settings = parse("--name a --initial-advertise-peer-urls http://b:1,http://a:1,http://b:1")?;
+    assert_eq!(joined(&settings.initial_cluster["a"]), "http://a:1,http://b:1");
+    assert_eq!(joined(&parse("--listen-peer-urls=,")?.listen_peer_urls), "http://localhost:2380");
+    Ok(())
+}
+
+#[test]
+fn flags_have_the_syntax_of_go() -> Result<()> {
+    let settings =
+        parse("-name a -unsafe-no-fsync --name --help --force-new-cluster=F --initial-cluster-token=")?;
+    assert_eq!((&*settings.name, &*settings.initial_cluster_token), ("--help", ""));
+    assert!(!settings.fsync && !settings.force_new_cluster);
+    assert_eq!(parse("--name a ETCD_NAME=a")?.name, "a");
+    assert_eq!(parse("ETCD_INITIAL_CLUSTER_TOKEN=")?.initial_cluster_token, "etcd-cluster");
+    Ok(())
+}
+
+#[test]
+fn one_line_names_what_is_ignored_without_its_values() -> Result<()> {
+    let settings = parse("--pre-vote ETCD_DISCOVERY_PASSWORD=secret ETCD_PORT=tcp://10.0.0.1:2379")?;
+    let list = "--discovery-password, --pre-vote, ETCD_PORT (unknown)";
+    assert_eq!(settings.warnings, [format!("ignoring settings that have no effect in kvstore: {list}")]);
+    Ok(())
+}
+
+#[test]
+fn an_invalid_setting_is_named() {
+    for (line, expected) in [
+        ("--nmae=a", "unknown flag --nmae"),
+        ("--experimental-name=a", "unknown flag"),
+        ("--name", "--name needs a value"),
+        ("--force-new-cluster false", "unexpected argument \"false\""),
+        ("grpc-proxy start", "grpc-proxy is not supported"),
+        ("--proxy on", "--proxy is not supported"),
+        ("ETCD_DISCOVERY_SRV=example", "ETCD_DISCOVERY_SRV is not supported"),
+        ("--name a ETCD_NAME=b", "ETCD_NAME contradicts --name"),
+        ("ETCD_CLIENT_CERT_AUTH=ture", "\"ture\" for ETCD_CLIENT_CERT_AUTH"),
+        ("--initial-cluster-state old", "expected new or existing"),
+        ("--initial-cluster http://a:1", "NAME="),
+        ("--listen-peer-urls unix://a:1", "for --listen-peer-urls"),
+        ("--listen-client-urls http://a:1", "requires --advertise-client-urls"),
+        ("--heartbeat-interval 0", "invalid --heartbeat-interval 0"),
+        ("--heartbeat-interval 201", "invalid --heartbeat-interval 201"),
+        ("--election-timeout 50001", "invalid --election-timeout"),
+        ("--quota-backend-bytes 8G", "a whole number"),
+        ("--auto-compaction-retention -1h", "a duration"),
+        ("--auto-compaction-retention 18446744073709551615", "a duration"),
+        ("--config-file /missing", "cannot read --config-file /missing"),
+    ] {
+        assert_fails(parse(line), expected);
+    }
+}
+
+#[test]
+fn security_that_would_not_be_enforced_stops_the_start() {
+    for (line, expected) in [
+        ("--cert-file c --key-file k", "would not be enforced"),
+        ("ETCD_AUTO_TLS=1", "would not be enforced"),
+        ("--listen-metrics-urls https://a:1", "requires --cert-file"),
+        ("--client-cert-auth", "requires --trusted-ca-file"),
+        ("--client-cert-allowed-hostname a", "requires --trusted-ca-file"),
+        ("--auto-tls --listen-metrics-urls https://a:1 --trusted-ca-file ca", "requires --cert-file"),
+        ("ETCD_PEER_CA_FILE=ca", "not supported"),
+        ("--access users --auth-token jwt", "expected simple"),
+        ("--tls-min-version TLS1.3 --tls-max-version TLS1.2", "is above"),
+        ("--tls-min-version TLS1.3 --cipher-suites TLS_AES_128_GCM_SHA256", "does not apply"),
+        ("--cipher-suites AES", "unknown suite"),
+        ("--tls-max-version TLS1.2 --cipher-suites TLS_RSA_WITH_AES_128_CBC_SHA", "no supported suite"),
+    ] {
+        assert_fails(parse(line), expected);
+    }
+    for line in ["--access users", "ETCD_PEER_CERT_ALLOWED_CN=a", "--enable-grpc-gateway=false"] {
+        assert_fails(parse_file("name: a", line), "would not be enforced");
+    }
+    assert_fails(parse_file("client-transport-security: {allowed-cn: [a]}", ""), "unknown key");
+    assert!(parse_file("access: users", "--access users").unwrap().access.is_some());
+}
+
+#[test]
+fn cipher_suites_restrict_only_tls_1_2() -> Result<()> {
+    let count = |line: &str| {
+        let suites = parse(line)?.cipher_suites;
+        let tls13 = suites.iter().filter(|suite| suite.tls13().is_some()).count();
+        anyhow::Ok((suites.len() - tls13, tls13))
+    };
+    assert_eq!(count("--tls-min-version TLS1.3")?, (0, 3));
+    assert_eq!(count("--tls-max-version TLS1.2")?, (6, 0));
+    let list =
+        "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA";
+    assert_eq!(count(&format!("--cipher-suites {list}"))?, (1, 3));
+    Ok(())
+}
+
+#[test]
+fn the_file_replaces_flags_and_variables() -> Result<()> {
+    let yaml = "
+name: 007
+data-dir:
+discovery: ''
+peer-transport-security:
+  cert-file: ~
+  client-cert-auth: yes
+  allowed-cn: [etcd peer, 'null']
+log-outputs: [default, stderr, a.log]
+watch-progress-notify-interval: 7000000000";
+    let settings = parse_file(yaml, "--name a ETCD_DATA_DIR=d")?;
+    assert_eq!(settings.data_dir, PathBuf::from("007.etcd"));
+    assert!(settings.peer_tls.client_cert_auth && settings.peer_tls.cert_file.is_none());
+    assert_eq!(settings.peer_tls.allowed_cns, ["etcd peer", "null"]);
+    assert_eq!(settings.log_outputs, ["a.log", "stderr"]);
+    assert_eq!(settings.tuning.progress_interval, Duration::from_secs(7));
+    assert!(settings.warnings[0].ends_with("ETCD_DATA_DIR (replaced by --config-file)"));
+    assert_eq!(parse_file(r#"{"name": "json"}"#, "")?.name, "json");
+    assert_eq!(parse_file("---\n# empty\n", "")?.name, "default");
+    Ok(())
+}
+
+#[test]
+fn a_malformed_file_is_rejected() {
+    for (yaml, expected) in [
+        ("ETCD_NAME=a", "line 1 is not of the form"),
+        ("- name", "is not of the form"),
+        ("name: &a x\ndata-dir: *a", "line 2 has an alias"),
+        ("name: [[a]]", "nested list"),
+        ("name: {a: b}", "unknown key name.a"),
+        ("name: 'a", "invalid --config-file"),
+    ] {
+        assert_fails(parse_file(yaml, ""), expected);
+    }
+}
+
+#[test]
+fn timeouts_are_those_of_kvstore_unless_one_is_set() -> Result<()> {
+    for (line, expected) in [
+        ("", [30, 150, 250]),
+        ("--election-timeout 5000", [100, 5_000, 10_000]),
+        ("--heartbeat-interval 200", [200, 1_000, 2_000]),
+    ] {
+        let Timing { heartbeat, election_min, election_max } = parse(line)?.timing;
+        assert_eq!([heartbeat, election_min, election_max], expected.map(Duration::from_millis));
+    }
+    Ok(())
+}
+
+#[test]
+fn the_quota_is_lowered_to_fit_the_memory() -> Result<()> {
+    for (flag, bytes, warnings) in
+        [(0, 300 << 20, 0), (-1, 300 << 20, 0), (9, 9, 0), (8_i64 << 30, 300 << 20, 1)]
+    {
+        let settings = parse(&format!("--quota-backend-bytes {flag}"))?;
+        assert_eq!((settings.max_data_bytes, settings.warnings.len()), (bytes, warnings));
+    }
+    Ok(())
+}
+
+#[test]
+fn retention_is_in_hours_unless_it_has_a_unit() -> Result<()> {
+    for (text, minutes) in
+        [("2", 120), ("1h30m", 90), ("0.5h", 30), ("0", 10), ("9 -auto-compaction-mode revision", 10)]
+    {
+        assert_eq!(parse(&format!("--auto-compaction-retention {text}"))?.history_age_ms, minutes * 60_000);
+    }
+    Ok(())
+}
+
+#[test]
+fn the_initial_cluster_must_list_the_member_at_its_urls() -> Result<()> {
+    let check =
+        |list: &str| parse(&format!("--name a --initial-cluster {list}")).unwrap().check_initial_cluster();
+    assert_fails(check("b=http://localhost:2380"), "lacks \"a\"");
+    assert_fails(check("a=http://localhost:2381"), "make them equal");
+    assert_fails(check("a=https://localhost:2380"), "make them equal");
+    assert_fails(check("a=http://localhost:2380,b=http://LOCALHOST:2380"), "twice");
+    check("a=http://127.0.0.1:2380,b=http://b:2380,")
+}
