@@ -1,6 +1,6 @@
 //! The interface between an *embedded* node and the program that runs it on one of its threads.
 //!
-//! That program is the node's only client, and decides itself whom it serves. An embedded node therefore differs from
+//! That program is the node's only client, and decides which callers to serve. An embedded node therefore differs from
 //! a standalone one in three ways:
 //!
 //! * Its port serves only other nodes. The program connects with [`NodeHandle::connect`].

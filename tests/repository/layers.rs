@@ -14,7 +14,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// Each crate in `crates/`, and the others that it or its tests may depend on. None may depend on the node.
+/// Each crate in `crates/`, and the others that it or its tests may depend on.
 const CRATES: &[(&str, &str)] = &[
     ("core", ""),
     ("net", "core"),
@@ -22,7 +22,7 @@ const CRATES: &[(&str, &str)] = &[
     ("client", "core net"),
     ("support", "core net client"),
     ("testkit", "core net storage client support"),
-    ("gateway", "core net client support testkit"),
+    ("gateway", "core net storage client support testkit kvstore"),
 ];
 
 /// The modules that are layers inside their crate, and the parts of kvstore that each may import.
@@ -283,6 +283,17 @@ fn imports_respect_the_layers() {
     );
     let found = forbidden(&imports);
     assert!(found.is_empty(), "move the code to a higher layer, or pass in what it needs: {found:#?}");
+}
+
+/// Even in `kv_etcd`, the gateway reaches the node's state only as a client.
+#[test]
+fn only_the_launch_module_of_the_gateway_uses_the_node() {
+    let mut imports = imports(&sources(Path::new("crates/gateway/src")));
+    imports.retain(|Import { target, .. }| is_within(target, "kvstore") || is_within(target, "kvstore_storage"));
+    assert!(!imports.is_empty(), "the sources were not found");
+    for Import { file, target } in imports {
+        assert!(file.starts_with("crates/gateway/src/launch/"), "{file} uses {target}");
+    }
 }
 
 #[test]

@@ -86,10 +86,11 @@ fn main() -> ExitCode {
 fn serve(config: Config) -> anyhow::Result<()> {
     allocator::start_purging(None).context("cannot start a thread")?;
     let log = log_writer::init();
+    let address = config.listen[0].address;
     let result = Server::start(config).and_then(|server| {
         // The event loop handles signals from here on, and lets the calls in flight finish.
         pid_one::stop_exiting_on_signal();
-        announce_ready(&format!("kv_gateway: listening on {}", server.address()));
+        announce_ready(&format!("kv_gateway: listening on {address}"));
         server.run().context("the event loop failed")
     });
     log.flush();

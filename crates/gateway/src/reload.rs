@@ -17,7 +17,8 @@ pub struct Reloading<T> {
     value: T,
     /// The options and their paths, for the log.
     name: String,
-    reloader: Reloader<T>,
+    /// `None` if the value has no files.
+    reloader: Option<Reloader<T>>,
 }
 
 impl<T: Send + 'static> Reloading<T> {
@@ -42,7 +43,12 @@ impl<T: Send + 'static> Reloading<T> {
         };
         // The thread need not wake the event loop, because the service's probes cause several turns per second.
         let reloader = Reloader::start(reload, || (), Instant::ZERO).context("cannot start a thread")?;
-        Ok(Self { value, name, reloader })
+        Ok(Self { value, name, reloader: Some(reloader) })
+    }
+
+    /// Wraps a value that has no files, and so never changes.
+    pub fn fixed(value: T) -> Self {
+        Self { value, name: String::new(), reloader: None }
     }
 
     /// Returns the value that is in force.
@@ -52,8 +58,9 @@ impl<T: Send + 'static> Reloading<T> {
 
     /// Switches to changed files, and then returns the previous value. The event loop must call it in every turn.
     pub fn advance(&mut self, now: Instant) -> Option<T> {
-        self.reloader.on_time(now);
-        let changed = self.reloader.take_changed(now)?;
+        let reloader = self.reloader.as_mut()?;
+        reloader.on_time(now);
+        let changed = reloader.take_changed(now)?;
         log::info!("reloaded {}", self.name);
         Some(std::mem::replace(&mut self.value, changed))
     }

@@ -90,6 +90,14 @@ impl Limits {
         settings.into_iter().map(parse).collect::<anyhow::Result<_>>().map(Self)
     }
 
+    /// Returns the limits of a gateway that shares `memory_bytes` with a node. The limits in bytes shrink in proportion
+    /// below 6 GiB, but not below an eighth, so that they still hold the largest request.
+    pub fn for_memory(memory_bytes: u64) -> Self {
+        let eighths = (memory_bytes / (768 << 20)).clamp(1, 8) as usize;
+        let limits = [Limit::RequestBytes, Limit::ResultBytes, Limit::EventBytes, Limit::BufferBytes];
+        Self(limits.map(|limit| (limit, limit.default_value() / 8 * eighths)).into())
+    }
+
     /// Returns the value of `limit`.
     pub fn get(&self, limit: Limit) -> usize {
         self.0.iter().rfind(|(set, _)| *set == limit).map_or(limit.default_value(), |(_, value)| *value)

@@ -23,7 +23,7 @@ use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
 use kvstore_core::types::Incarnation;
 use kvstore_core::wire::address;
-use kvstore_storage::{FileDisk, Storage, StorageOptions, has_joined};
+use kvstore_storage::{FileDisk, Storage, has_joined};
 use kvstore_support::local_cluster::cleanup::end_with;
 use kvstore_support::terminal::allocator::{self, Allocator};
 use kvstore_support::terminal::log_writer::{self, write_with_timeout};
@@ -136,7 +136,7 @@ fn run_node(flags: Flags, ends_with: Option<i32>, invocation: &Invocation) -> Ex
     }
     // Prepare the process before spawning the log thread, because growing the file descriptor table is much
     // slower once the process has several threads.
-    let prepared = prepare_process(&config).map_err(anyhow::Error::from);
+    let prepared = prepare_process(config.peers.len()).map_err(anyhow::Error::from);
     let log = log_writer::init();
     let result = prepared.and_then(|()| ends_with.map_or(Ok(()), end_with)).and_then(|()| serve(&config));
     log.flush();
@@ -196,7 +196,7 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
     }
     let ports = take_ports(config)?;
     let disk = FileDisk::open(&config.data_dir)?;
-    let options = StorageOptions { sync: config.fsync, ..StorageOptions::for_log(config.snapshot_log_bytes) };
+    let options = config.storage_options();
     let (storage, recovered) = Storage::open(disk, config.node, options, Incarnation(rand::random()))?;
     let server = Server::open(config, ports, storage, recovered, rand::random())?;
     // The event loop handles signals from here on, and transfers leadership before it exits.

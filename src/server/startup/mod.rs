@@ -2,7 +2,7 @@
 //!
 //! [`config`] validates the command line, and `process` sets up signals and the limit on open files.
 //! `listen_address` binds the ports before anything is written to disk, and `loading` serves them while the
-//! data directory is loaded. `assembly` then creates the node.
+//! data directory is loaded. `assembly` then creates the node. `restored` writes a data directory from existing data.
 
 mod assembly;
 pub mod config;
@@ -10,9 +10,11 @@ mod error;
 mod listen_address;
 mod loading;
 mod process;
+mod restored;
 
 pub(super) use self::assembly::create_node;
 pub use self::error::{RunError, StartError};
 pub use self::listen_address::{Ports, take_ports};
 pub(super) use self::process::leave_signals;
-pub use self::process::prepare_process;
+pub use self::process::{exit_on_second_signal, prepare_process};
+pub use self::restored::{revision_at, write_restored};

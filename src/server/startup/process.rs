@@ -9,7 +9,6 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::flag;
 use signal_hook_mio::v1_0::Signals;
 
-use super::config::ServerConfig;
 use super::error::StartError;
 use crate::server::conn::Limits;
 
@@ -22,10 +21,10 @@ const FORCED_EXIT_STATUS: i32 = 1;
 /// milliseconds to grow the descriptor table.
 ///
 /// # Errors
-/// Fails if the limit on open files is too low for a node with these peers.
-pub fn prepare_process(config: &ServerConfig) -> Result<(), StartError> {
+/// Fails if the limit on open files is too low for a node with this number of `peers`.
+pub fn prepare_process(peers: usize) -> Result<(), StartError> {
     ignore_signals()?;
-    let (allowed, needed) = (net::raise_descriptor_limit(), Limits::least_descriptors(config.peers.len()));
+    let (allowed, needed) = (net::raise_descriptor_limit(), Limits::least_descriptors(peers));
     drop(net::above_connections(io::stderr()));
     if allowed < needed { Err(StartError::Descriptors { allowed, needed }) } else { Ok(()) }
 }
@@ -47,17 +46,24 @@ fn exits_on_hangup() -> bool {
     io::stderr().is_terminal()
 }
 
-/// Registers the shutdown signals and returns a source that the event loop can poll for them.
-///
-/// A second SIGTERM or SIGINT exits from within the signal handler, even if the loop is blocked in a sync. A
+/// Makes a second SIGTERM or SIGINT exit from within the signal handler, even if the loop is blocked in a sync. A
 /// second SIGHUP does not, because closing a terminal can send it twice: once from the shell and once from
 /// the kernel.
-pub(crate) fn leave_signals() -> io::Result<Signals> {
+///
+/// # Errors
+/// Fails if the operating system rejects a handler.
+pub fn exit_on_second_signal() -> io::Result<()> {
     let shutdown_requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT] {
         flag::register_conditional_shutdown(signal, FORCED_EXIT_STATUS, Arc::clone(&shutdown_requested))?;
         flag::register(signal, Arc::clone(&shutdown_requested))?;
     }
+    Ok(())
+}
+
+/// Registers the shutdown signals and returns a source that the event loop can poll for them.
+pub(crate) fn leave_signals() -> io::Result<Signals> {
+    exit_on_second_signal()?;
     let signals = Signals::new([SIGTERM, SIGINT])?;
     if exits_on_hangup() {
         signals.add_signal(SIGHUP)?;

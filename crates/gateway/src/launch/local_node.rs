@@ -9,12 +9,26 @@ use kvstore_client::nonblocking::{ClientSocket, Network};
 use mio::net::UnixStream;
 use mio::{Registry, Token};
 
-/// The endpoint to give to a driver that uses [`network`]. A driver needs one, but it is never dialled.
-pub const ENDPOINT: &str = "0.0.0.0:1";
+use crate::server::LocalNode;
 
-/// Returns a network in which every connection leads to `node`, and has its events in `registry`.
-pub fn network(registry: Registry, node: NodeHandle) -> Arc<dyn Network> {
-    Arc::new(LocalNetwork { registry, node })
+/// The endpoint to give to a driver of the local node. A driver needs one, but it is never dialled.
+pub(super) const ENDPOINT: &str = "0.0.0.0:1";
+
+impl LocalNode for NodeHandle {
+    fn network(&self, registry: Registry) -> Arc<dyn Network> {
+        Arc::new(LocalNetwork { registry, node: self.clone() })
+    }
+
+    fn metrics(&self) -> String {
+        // The page ends with the metrics of the process, which the gateway reports too.
+        let mut page = NodeHandle::metrics(self);
+        page.truncate(page.find("# HELP process_").unwrap_or(page.len()));
+        page
+    }
+
+    fn hang(&self) -> Option<&'static str> {
+        NodeHandle::hang(self)
+    }
 }
 
 #[derive(Debug)]

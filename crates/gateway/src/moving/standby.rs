@@ -34,13 +34,14 @@ pub(crate) fn wait_for_switch(
     clock: &Clock,
     mut reload_users: impl FnMut(Instant),
 ) -> Result<()> {
-    for address in [config.listen].into_iter().chain(config.http) {
+    for address in config.listen.iter().map(|endpoint| endpoint.address) {
         check_local(address).with_context(|| format!("cannot listen on {address}"))?;
     }
-    let (id, addresses) = (rand::random(), reachable_addresses(config.listen, &config.service.advertise));
+    let listen = config.listen[0].address;
+    let (id, addresses) = (rand::random(), reachable_addresses(listen, &config.service.advertise));
     let cluster =
         Client::connect(Options::new(&config.service.endpoints).with_tls(config.service.tls.clone()))?;
-    announce_ready(&format!("kv_gateway: standing by for {}", config.listen));
+    announce_ready(&format!("kv_gateway: standing by for {listen}"));
     let mut logged = String::new();
     loop {
         reload_users(clock.now());

@@ -7,12 +7,12 @@ use std::rc::Rc;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
-use kvstore_net::tls::Tls;
+use kvstore_net::tls::{FIRST_BYTE, Tls};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 
 use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
 use super::metrics::Traffic;
-use super::protocol::{self, Protocol, Shared};
+use super::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
 use super::tls::{Certified, ListenerTls};
 
 /// The bytes after which a connection stops writing until the next turn.
@@ -44,6 +44,10 @@ pub(super) struct Connection {
     pub(super) peer: Option<SocketAddr>,
     stream: Stream<TcpSocket>,
     phase: Phase,
+    /// Whether the next byte is the first, and may begin a TLS handshake.
+    may_start_tls: bool,
+    /// Whether the input waits for the end of [`Shared::is_starting`].
+    is_held: bool,
     /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
     has_more_output: bool,
     /// The time until which the caller counts as reading, and the bytes that it has taken since that was set.
@@ -56,12 +60,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Wraps an accepted socket, which must begin with a TLS handshake if there is a `listener`.
-    pub(super) fn new(now: Instant, id: u64, socket: TcpSocket, listener: Option<&dyn ListenerTls>) -> Self {
-        let mut stream = Stream::connected(socket);
-        if let Some(listener) = listener {
-            stream.secure(listener.accept()).expect("no input has been read that could be invalid");
-        }
+    /// Wraps an accepted stream. With `may_start_tls`, it switches to TLS if the caller begins with a handshake.
+    pub(super) fn new(now: Instant, id: u64, stream: Stream<TcpSocket>, may_start_tls: bool) -> Self {
         let phase = Phase::Detecting { until: now + FIRST_BYTES_TIMEOUT };
         Self {
             id,
@@ -69,6 +69,8 @@ impl Connection {
             peer: stream.socket().peer_address(),
             stream,
             phase,
+            may_start_tls,
+            is_held: false,
             has_more_output: false,
             reading: (now, 0),
             is_authenticated: false,
@@ -136,14 +138,26 @@ impl Connection {
         if !self.wants_input() && (self.stream.is_read_closed() || self.stream.is_write_closed()) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if !self.wants_input() || !self.stream.is_readable() || self.stream.read(buffer)? == 0 {
+        let is_released = !shared.is_starting.get() && std::mem::take(&mut self.is_held);
+        let has_read = self.wants_input() && self.stream.is_readable() && self.stream.read(buffer)? > 0;
+        if !has_read && !is_released {
             return Ok(());
+        }
+        if std::mem::take(&mut self.may_start_tls)
+            && self.stream.input.starts_with(&[FIRST_BYTE])
+            && let Some(listener) = listener
+        {
+            self.stream.secure(listener.accept())?;
         }
         // A TLS record may be incomplete, or hold no data.
         if self.stream.input.is_empty() {
             return Ok(());
         }
         if let Phase::Detecting { .. } = self.phase {
+            self.is_held = shared.is_starting.get() && self.stream.input.starts_with(HTTP2_PREFACE);
+            if self.is_held {
+                return Ok(());
+            }
             let authentication = match listener.zip(self.stream.tls()) {
                 Some((listener, tls)) => listener.authenticate(tls),
                 None => Ok(Certified::default()),
@@ -170,7 +184,7 @@ impl Connection {
     }
 
     fn wants_input(&self) -> bool {
-        !matches!(&self.phase, Phase::Open(protocol) if !protocol.wants_input())
+        !self.is_held && !matches!(&self.phase, Phase::Open(protocol) if !protocol.wants_input())
     }
 
     /// Writes output until the socket blocks or the turn's share is used. If the protocol has ended, adds the

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_net::{Readiness, TcpSocket};
+use kvstore_net::{Readiness, Stream, TcpSocket};
 use kvstore_support::RateLimitedLog;
 
 use super::connection::Connection;
@@ -15,6 +15,7 @@ use super::limits::{
     CONNECTION_UNSENT_BYTES, HANDSHAKE_STEPS_PER_TURN, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
     OVER_BUDGET_GRACE, READING_BYTES, READING_TIME, STALL_TIMEOUT,
 };
+use super::listener::Security;
 use super::metrics::{ConnectionMetrics, Traffic};
 use super::protocol::{Protocol, Shared};
 use super::tls::{self, ListenerTls, TrustChange};
@@ -121,7 +122,7 @@ impl Connections {
     }
 
     /// Adds a connection. At the limit, closes the one that has been idle longest, or else the new one.
-    pub(super) fn add(&mut self, now: Instant, id: u64, socket: TcpSocket, tls: Option<&dyn ListenerTls>) {
+    pub(super) fn add(&mut self, now: Instant, id: u64, stream: Stream<TcpSocket>, security: Security) {
         if self.unauthenticated.len() >= MAX_UNAUTHENTICATED.min(self.quota.max() / 2)
             && let Some(&oldest) = self.unauthenticated.first()
         {
@@ -142,11 +143,11 @@ impl Connections {
             self.close(now, oldest);
         }
         // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to read nothing.
-        if let Err(error) = socket.limit_unsent() {
+        if let Err(error) = stream.socket().limit_unsent() {
             log::debug!("cannot limit the unsent bytes of connection {id}: {error}");
         }
-        let connection = Connection::new(now, id, socket, tls);
-        self.unauthenticated.extend(tls.map(|_| id));
+        let connection = Connection::new(now, id, stream, security == Security::Either);
+        self.unauthenticated.extend((security != Security::Plain).then_some(id));
         let entry = Entry {
             connection,
             is_scheduled: false,
@@ -175,6 +176,13 @@ impl Connections {
             self.scheduled.push(id);
         }
         Some(entry)
+    }
+
+    /// Gives every connection a turn.
+    pub(super) fn schedule_all(&mut self) {
+        for id in self.entries.keys().copied().collect::<Vec<_>>() {
+            self.schedule(id);
+        }
     }
 
     /// Handles the timers that are due, and returns the connections that may have input.
@@ -440,7 +448,11 @@ impl Connections {
     fn close_after_error(&mut self, now: Instant, id: u64, result: io::Result<()>) {
         if let Err(error) = result {
             match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-                Some(error) => self.log_rejection(now, id, &tls::explain(error)),
+                Some(error) => {
+                    // Operators search their logs for the phrase with which etcd reports a failed handshake.
+                    let reason = format!("{} (rejected connection on client endpoint)", tls::explain(error));
+                    self.log_rejection(now, id, &reason);
+                }
                 None => log::debug!("closing connection {id}: {error}"),
             }
             self.close(now, id);
@@ -479,11 +491,8 @@ impl Connections {
 
     /// Asks every caller to leave once its calls have ended.
     pub(super) fn shut_down(&mut self, now: Instant) {
-        for id in self.entries.keys().copied().collect::<Vec<_>>() {
-            if let Some(entry) = self.schedule(id) {
-                entry.connection.shut_down(now);
-            }
-        }
+        self.schedule_all();
+        self.entries.values_mut().for_each(|entry| entry.connection.shut_down(now));
     }
 
     /// Returns the time at which the next turn is due if no event arrives.

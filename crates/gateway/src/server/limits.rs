@@ -75,3 +75,5 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that calls in flight get to finish after SIGTERM.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time in which a removed member sends its last responses. Its node has stopped, so no further call can finish.
+pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);

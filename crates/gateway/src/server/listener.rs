@@ -1,7 +1,9 @@
-//! The listening sockets: `--listen` for callers, and `--http` for probes.
+//! The listening sockets, for callers and for probes.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
+use std::ops::RangeFrom;
+use std::os::fd::AsFd;
 
 use anyhow::Context;
 use kvstore_core::time::{Duration, Instant};
@@ -11,7 +13,7 @@ use mio::Registry;
 use super::limits::MAX_PROBE_CONNECTIONS;
 use crate::moving::standby;
 
-/// The most connections of callers that are accepted in one turn.
+/// The most connections of callers that are accepted on one endpoint in one turn.
 const ACCEPTS_PER_TURN: usize = 64;
 /// The same for `--http`. During a flood, a connection therefore has eight turns before newer ones evict it.
 const PROBE_ACCEPTS_PER_TURN: usize = MAX_PROBE_CONNECTIONS / 8;
@@ -19,81 +21,93 @@ const PROBE_ACCEPTS_PER_TURN: usize = MAX_PROBE_CONNECTIONS / 8;
 /// attempts to listen on `--http`.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Accepts connections on both addresses, and gives each an id that is never reused.
+/// An address on which the gateway listens, and what it serves there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    /// The address. With port 0, the operating system chooses a port.
+    pub address: SocketAddr,
+    /// [`ListenerKind::Main`] serves callers, and [`ListenerKind::Http`] only probes and metrics.
+    pub kind: ListenerKind,
+    /// Whether connections use TLS.
+    pub security: Security,
+    /// The option that gave the address, for messages.
+    pub option: &'static str,
+}
+
+/// Whether the connections to an [`Endpoint`] use TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Security {
+    /// None does.
+    Plain,
+    /// All do.
+    Tls,
+    /// The first byte of each connection decides. Only an endpoint for callers supports this.
+    Either,
+}
+
+/// Accepts connections on one endpoint. All listeners share the poll token [`net::LISTENER`].
 pub(super) struct Listener {
-    driver: TcpDriver,
-    /// The time at which to accept callers' connections even without an event.
-    main_due: Instant,
-    /// The same for `--http`.
-    http_due: Instant,
-    /// The address of `--http` while another process has it.
-    busy_http: Option<SocketAddr>,
-    next_id: u64,
+    /// The endpoint, with the port that was chosen for port 0.
+    pub(super) endpoint: Endpoint,
+    /// The socket, or `None` while another process has the address.
+    driver: Option<TcpDriver>,
+    /// The time at which to accept connections even without an event.
+    pub(super) due: Instant,
 }
 
 impl Listener {
-    /// Listens on both addresses. With `waits`, an address that is in use is tried until it is free. Callers do not
-    /// wait for `http`, which an etcd that was restarted on private ports may keep.
-    pub(super) fn open(
-        registry: Registry,
-        main: SocketAddr,
-        http: Option<SocketAddr>,
-        waits: bool,
-    ) -> anyhow::Result<Self> {
-        let take = if waits { standby::take_when_free } else { Port::take };
-        let port = take(main).with_context(|| format!("cannot listen on {main}"))?;
-        let mut driver = TcpDriver::listen(registry, port)?;
-        let (mut busy_http, mut http_due) = (None, Instant::MAX);
-        if let Some(http) = http {
-            match Port::take(http) {
-                Err(error) if waits => {
-                    log::warn!("--http: cannot listen on {http} yet: {error}");
-                    (busy_http, http_due) = (Some(http), Instant::ZERO);
-                }
-                port => driver
-                    .listen_for_http(port.with_context(|| format!("--http: cannot listen on {http}"))?)?,
+    /// Listens on `endpoint`. With `waits`, an address that is in use is tried until it is free. Callers do not wait
+    /// for an endpoint for probes, which an etcd that was restarted on private ports may keep.
+    pub(super) fn open(registry: &Registry, mut endpoint: Endpoint, waits: bool) -> anyhow::Result<Self> {
+        let Endpoint { address, kind, option, .. } = endpoint;
+        let take = if waits && kind == ListenerKind::Main { standby::take_when_free } else { Port::take };
+        let port = match take(address) {
+            Err(error) if waits && kind == ListenerKind::Http => {
+                log::warn!("{option}: cannot listen on {address} yet: {error}");
+                return Ok(Self { endpoint, driver: None, due: Instant::ZERO });
             }
-        }
-        Ok(Self { driver, main_due: Instant::MAX, http_due, busy_http, next_id: 0 })
-    }
-
-    /// Records that connections are waiting on the listener `kind`, so that the next turn accepts them.
-    pub(super) fn on_event(&mut self, kind: ListenerKind) {
-        match kind {
-            ListenerKind::Main => self.main_due = Instant::ZERO,
-            ListenerKind::Http => self.http_due = Instant::ZERO,
-        }
-    }
-
-    /// Accepts one turn's share of the waiting connections, and passes each to `add` with its id.
-    pub(super) fn accept(&mut self, now: Instant, kind: ListenerKind, mut add: impl FnMut(u64, TcpSocket)) {
-        if let Some(http) = self.busy_http.filter(|_| now >= self.http_due) {
-            match Port::take(http).and_then(|port| self.driver.listen_for_http(port)) {
-                Ok(()) => self.busy_http = None,
-                Err(_) => self.http_due = now + ACCEPT_RETRY,
+            port if kind == ListenerKind::Main => {
+                port.with_context(|| format!("cannot listen on {address}"))?
             }
-        }
-        let (due, limit) = match kind {
-            ListenerKind::Main => (&mut self.main_due, ACCEPTS_PER_TURN),
-            ListenerKind::Http => (&mut self.http_due, PROBE_ACCEPTS_PER_TURN),
+            port => port.with_context(|| format!("{option}: cannot listen on {address}"))?,
         };
-        for _ in 0..limit {
-            if now < *due {
-                return;
+        endpoint.address = TcpListener::from(port.as_fd().try_clone_to_owned()?).local_addr()?;
+        Ok(Self {
+            endpoint,
+            driver: Some(TcpDriver::listen(registry.try_clone()?, port)?),
+            due: Instant::MAX,
+        })
+    }
+
+    /// Accepts one turn's share of the waiting connections, and passes each to `add` with an id from `ids`.
+    pub(super) fn accept(
+        &mut self,
+        now: Instant,
+        registry: &Registry,
+        ids: &mut RangeFrom<u64>,
+        mut add: impl FnMut(u64, TcpSocket),
+    ) {
+        if self.driver.is_none() && now >= self.due {
+            match Self::open(registry, self.endpoint, false) {
+                Ok(listener) => *self = listener,
+                Err(_) => self.due = now + ACCEPT_RETRY,
             }
-            let id = self.next_id;
-            self.next_id += 1;
-            match TcpSocket::accept(&mut self.driver, kind, ConnectionId::from_u64(id)) {
+        }
+        let Some(driver) = self.driver.as_mut().filter(|_| now >= self.due) else { return };
+        let limit = match self.endpoint.kind {
+            ListenerKind::Main => ACCEPTS_PER_TURN,
+            ListenerKind::Http => PROBE_ACCEPTS_PER_TURN,
+        };
+        for id in ids.take(limit) {
+            match TcpSocket::accept(driver, ListenerKind::Main, ConnectionId::from_u64(id)) {
                 Ok(socket) => add(id, socket),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => *due = Instant::MAX,
-                Err(error) if net::is_exhausted(&error) => *due = now + ACCEPT_RETRY,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.due = Instant::MAX,
+                Err(error) if net::is_exhausted(&error) => self.due = now + ACCEPT_RETRY,
                 Err(error) => log::debug!("cannot accept a connection: {error}"),
             }
+            if now < self.due {
+                return;
+            }
         }
-    }
-
-    /// Returns the time at which [`accept`](Self::accept) is due even without an event.
-    pub(super) fn next_turn(&self) -> Instant {
-        self.main_due.min(self.http_due)
     }
 }

@@ -17,31 +17,32 @@ mod pieces;
 mod probes;
 pub mod protocol;
 mod routes;
-mod tls;
+pub(crate) mod tls;
 
 use std::cell::OnceCell;
 use std::io;
-use std::net::SocketAddr;
+use std::ops::RangeFrom;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use anyhow::Context;
 use bytes::Bytes;
-use kvstore_client::nonblocking::Registration;
+use kvstore_client::nonblocking::{Network, Registration};
 use kvstore_core::time::{Clock, Instant};
 use kvstore_core::worker::Wake;
 use kvstore_net::tls::Credential;
-use kvstore_net::{self as net, HTTP_LISTENER, LISTENER, ListenerKind};
+use kvstore_net::{self as net, LISTENER, ListenerKind, Stream};
 use kvstore_support::http1;
-use mio::{Events, Interest, Poll, Token, Waker};
+use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook_mio::v1_0::Signals;
 
 pub use self::access::AccessConfig;
 use self::access::Gate;
 use self::connections::{Connections, TurnOutput};
-use self::limits::SHUTDOWN_TIMEOUT;
+use self::limits::{REMOVAL_TIMEOUT, SHUTDOWN_TIMEOUT};
 use self::listener::Listener;
+pub use self::listener::{Endpoint, Security};
 pub use self::metrics::CallMetrics;
 pub use self::pages::Page;
 use self::probes::Probes;
@@ -63,15 +64,35 @@ const WAKER: Token = Token(SERVICE_TOKENS.0 - 1);
 /// The file descriptors that callers may not use, so that the gateway can always reach the nodes and
 /// serve `--http`.
 const RESERVED_DESCRIPTORS: u64 = 256;
+/// The further descriptors that are left to a node in the same process, for its files and unverified connections.
+const NODE_DESCRIPTORS: u64 = 2_048;
+
+/// A node that runs in the gateway's process. No method may block.
+pub trait LocalNode {
+    /// Returns a network in which every connection leads to the node, and has its events in `registry`.
+    fn network(&self, registry: Registry) -> Arc<dyn Network>;
+
+    /// Returns the node's metrics, in Prometheus' text format.
+    fn metrics(&self) -> String;
+
+    /// Returns the reason if the node is stuck, so that only a restart can help.
+    fn hang(&self) -> Option<&'static str>;
+}
 
 /// A gateway that is listening.
 pub struct Server {
     poll: Poll,
     clock: Clock,
     signals: Signals,
-    address: SocketAddr,
-    /// The listener, until the shutdown begins.
-    listener: Option<Listener>,
+    events: Events,
+    wake: Wake,
+    /// The time at which the next turn is due even without an event.
+    next_turn: Instant,
+    /// The listeners, until the shutdown begins.
+    listeners: Vec<Listener>,
+    /// The ids for new connections. None is reused.
+    ids: RangeFrom<u64>,
+    node: Option<Box<dyn LocalNode>>,
     /// The listener's certificate, or `None` if it serves plain text.
     tls: Option<Box<dyn ListenerTls>>,
     /// The credential for the nodes. Its clones in the service keep it up to date.
@@ -95,7 +116,8 @@ impl Server {
     /// Fails if an address cannot be bound, or if the endpoints or the access file are not valid.
     pub fn start(mut config: Config) -> anyhow::Result<Self> {
         let descriptors = net::raise_descriptor_limit();
-        let for_callers = descriptors - RESERVED_DESCRIPTORS.min(descriptors / 2);
+        let reserved = RESERVED_DESCRIPTORS + config.node.as_ref().map_or(0, |_| NODE_DESCRIPTORS);
+        let for_callers = descriptors - reserved.min(descriptors / 2);
         let (poll, clock) = (Poll::new().context("cannot create the event loop")?, Clock::start());
         let waker = Waker::new(poll.registry(), WAKER)?;
         // If the wake-up fails, the next turn collects the result.
@@ -103,46 +125,29 @@ impl Server {
         let access_file = config.access.as_ref().map(|access| access.path.clone());
         let mut gate = Gate::start(config.access.clone(), config.service.tls.as_ref(), &wake)?;
 
-        let address = config.listen;
         if config.standby {
             standby::wait_for_switch(&mut config, &clock, |now| gate.reload_while_idle(now))?;
         }
-        let listener = Listener::open(poll.registry().try_clone()?, address, config.http, config.standby)?;
+        let open = |endpoint: &Endpoint| Listener::open(poll.registry(), *endpoint, config.standby);
+        let listeners = config.listen.iter().map(open).collect::<anyhow::Result<_>>()?;
         // Until here, a signal ends the process immediately.
         let mut signals = Signals::new([SIGTERM, SIGINT]).context("cannot handle signals")?;
         poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
-        if let Some(http) = config.http.filter(|http| !http.ip().to_canonical().is_loopback()) {
-            log::warn!(
-                "--http: any client that can reach {http} may read this gateway's /metrics, in plain text"
-            );
-        }
-
-        if let Some(tls) = &config.listen_tls {
-            tls.log_trust();
-            if !tls.requires_certificate() && access_file.is_none() {
-                log::warn!(
-                    "any client that can reach {address} has all of this gateway's permissions: add \
-                     --trusted-ca-file or --access"
-                );
-            }
-        }
-
-        if access_file.is_some() && config.service.tls.is_none() {
-            log::warn!(
-                "--access does not protect the nodes: they use plain text, so any client that can reach one has \
-                 every permission. Give them certificates, and add --tls"
-            );
-        }
+        config.log_exposure();
 
         let shared = Rc::new(Shared {
             hosts: config.hosts,
             access_file,
             no_unrequested_progress: config.no_unrequested_progress,
+            is_starting: config.node.is_some().into(),
             ..Shared::default()
         });
         let max_connections = config.service.limits.get(Limit::Connections).min(for_callers as usize);
         let budget_bytes = config.service.limits.get(Limit::BufferBytes);
-        let registry = Arc::new(poll.registry().try_clone()?);
+        let registry = match &config.node {
+            Some(node) => node.network(poll.registry().try_clone()?),
+            None => Arc::new(poll.registry().try_clone()?),
+        };
         let registration = Registration { registry, first_token: SERVICE_TOKENS };
         Ok(Self {
             tls: config.listen_tls,
@@ -153,8 +158,12 @@ impl Server {
             poll,
             clock,
             signals,
-            address,
-            listener: Some(listener),
+            events: Events::with_capacity(1024),
+            wake,
+            next_turn: Instant::ZERO,
+            listeners,
+            ids: 0..,
+            node: config.node,
             probes: Probes::default(),
             metrics_page: OnceCell::new(),
             shared,
@@ -162,9 +171,28 @@ impl Server {
         })
     }
 
-    /// Returns the address that the gateway listens on.
-    pub fn address(&self) -> SocketAddr {
-        self.address
+    /// Returns the endpoints that the gateway listens on.
+    pub fn endpoints(&self) -> impl Iterator<Item = Endpoint> {
+        self.listeners.iter().map(|listener| listener.endpoint)
+    }
+
+    /// Returns a function with which another thread makes [`step`](Self::step) return.
+    pub fn waker(&self) -> Wake {
+        Arc::clone(&self.wake)
+    }
+
+    /// Returns whether calls can succeed, and the member list has the local member's current name and URLs.
+    pub fn is_ready(&self) -> bool {
+        !self.shared.is_starting.get()
+            && self.service.is_ready(self.clock.now())
+            && self.service.is_published()
+    }
+
+    /// Begins a short shutdown, because the local node has been removed from the cluster and has stopped.
+    pub fn on_member_removed(&mut self) {
+        let now = self.clock.now();
+        self.service.on_member_removed(now, &mut TurnOutput { connections: &mut self.connections, now });
+        self.shut_down(now, now + REMOVAL_TIMEOUT);
     }
 
     /// Serves callers until SIGTERM or SIGINT, and then until the calls in flight have finished.
@@ -172,33 +200,44 @@ impl Server {
     /// # Errors
     /// Fails if the operating system cannot poll the sockets.
     pub fn run(mut self) -> io::Result<()> {
-        let mut events = Events::with_capacity(1024);
-        loop {
-            let due = self.turn(self.clock.now());
-            let is_drained = self.listener.is_none() && self.connections.is_empty() && self.service.is_idle();
-            let now = self.clock.now();
-            if is_drained || now >= self.exit_at {
-                self.service.close(now);
-                return Ok(());
-            }
-            match self.poll.poll(&mut events, (due < Instant::MAX).then(|| due.since(now))) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                result => result?,
-            }
-            for event in &events {
-                match event.token() {
-                    LISTENER => self.on_listener_event(ListenerKind::Main),
-                    HTTP_LISTENER => self.on_listener_event(ListenerKind::Http),
-                    WAKER => {}
-                    SIGNALS => self.on_signals(self.clock.now()),
-                    token if token >= SERVICE_TOKENS => self.service.on_event(token, net::readiness(event)),
-                    Token(id) => {
-                        self.connections.on_event(id as u64, net::readiness(event));
-                        self.probes.on_event(id as u64, net::readiness(event));
-                    }
+        while self.step()? {}
+        Ok(())
+    }
+
+    /// Waits for an event or a timer, and runs one turn. Returns `false` once the shutdown is complete.
+    ///
+    /// # Errors
+    /// Fails if the operating system cannot poll the sockets.
+    pub fn step(&mut self) -> io::Result<bool> {
+        let timeout = (self.next_turn < Instant::MAX).then(|| self.next_turn.since(self.clock.now()));
+        match self.poll.poll(&mut self.events, timeout) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(true),
+            result => result?,
+        }
+        let mut has_signals = false;
+        for event in &self.events {
+            match event.token() {
+                LISTENER => self.listeners.iter_mut().for_each(|listener| listener.due = Instant::ZERO),
+                WAKER => {}
+                SIGNALS => has_signals = true,
+                token if token >= SERVICE_TOKENS => self.service.on_event(token, net::readiness(event)),
+                Token(id) => {
+                    self.connections.on_event(id as u64, net::readiness(event));
+                    self.probes.on_event(id as u64, net::readiness(event));
                 }
             }
         }
+        let now = self.clock.now();
+        if has_signals {
+            self.on_signals(now);
+        }
+        self.next_turn = self.turn(now);
+        let is_drained = self.listeners.is_empty() && self.connections.is_empty() && self.service.is_idle();
+        if is_drained || now >= self.exit_at {
+            self.service.close(now);
+            return Ok(false);
+        }
+        Ok(true)
     }
 
     /// Runs one turn, and returns the time at which the next one is due.
@@ -218,6 +257,10 @@ impl Server {
         let gate_due = self.gate.turn(&mut self.service, out);
         let service_due = self.service.turn(now, out);
         self.connections.end_turn(now);
+        if self.shared.is_starting.get() && self.service.has_started(now) {
+            self.shared.is_starting.set(false);
+            self.connections.schedule_all();
+        }
         let probes_due = self.serve_probes(now);
         service_due
             .min(self.connections.next_turn())
@@ -236,21 +279,26 @@ impl Server {
         self.connections.continue_handshakes(now, tls);
     }
 
-    fn on_listener_event(&mut self, kind: ListenerKind) {
-        if let Some(listener) = &mut self.listener {
-            listener.on_event(kind);
-        }
-    }
-
     /// Accepts waiting connections, and returns the time at which to do so again even without an event.
     fn accept(&mut self, now: Instant) -> Instant {
-        let Some(listener) = &mut self.listener else { return Instant::MAX };
-        if self.connections.may_accept() {
-            let tls = self.tls.as_deref();
-            listener.accept(now, ListenerKind::Main, |id, socket| self.connections.add(now, id, socket, tls));
+        for listener in &mut self.listeners {
+            let Endpoint { kind, security, .. } = listener.endpoint;
+            if kind == ListenerKind::Main && !self.connections.may_accept() {
+                continue;
+            }
+            listener.accept(now, self.poll.registry(), &mut self.ids, |id, socket| {
+                let mut stream = Stream::connected(socket);
+                if security == Security::Tls {
+                    let tls = self.tls.as_ref().expect("an endpoint with TLS has a certificate");
+                    stream.secure(tls.accept()).expect("no input has been read that could be invalid");
+                }
+                match kind {
+                    ListenerKind::Main => self.connections.add(now, id, stream, security),
+                    ListenerKind::Http => self.probes.add(now, id, stream),
+                }
+            });
         }
-        listener.accept(now, ListenerKind::Http, |id, socket| self.probes.add(now, id, socket));
-        listener.next_turn()
+        self.listeners.iter().map(|listener| listener.due).min().unwrap_or(Instant::MAX)
     }
 
     /// Handles everything that a connection has received.
@@ -274,18 +322,19 @@ impl Server {
     /// Serves the `--http` listener, and returns when that is due again.
     fn serve_probes(&mut self, now: Instant) -> Instant {
         let mut probes = std::mem::take(&mut self.probes);
-        let due = probes.turn(now, |page| self.render(page, now));
+        let due = probes.turn(now, self.tls.as_deref(), |page| self.render(page, now));
         self.probes = probes;
         due
     }
 
     fn render(&self, page: Page, now: Instant) -> http1::Response {
+        if let Some(reason) = self.node.as_ref().and_then(|node| node.hang()).filter(|_| page.is_probe()) {
+            return http1::Response::json(503, format!(r#"{{"health":"false","reason":"{reason}"}}"#));
+        }
         if page == Page::Health && self.service.is_corrupt(now) {
             return http1::Response::json(503, r#"{"health":"false","reason":"ALARM CORRUPT"}"#);
         }
-        page.render(self.service.is_ready(now), || {
-            self.metrics_page.get_or_init(|| self.metrics(now).into()).clone()
-        })
+        page.render(self.is_ready(), || self.metrics_page.get_or_init(|| self.metrics(now).into()).clone())
     }
 
     /// Returns the `/metrics` page.
@@ -296,29 +345,38 @@ impl Server {
             ("listener", listener.as_ref().map(|listener| listener.serving)),
             ("ca", listener.iter().flat_map(|listener| &listener.cas).map(|(_, at)| *at).min()),
         ];
-        metrics::render(
+        let page = metrics::render(
             &self.shared.metrics,
             self.connections.metrics(),
             &self.service.metrics(now),
             &certificates,
-        )
+        );
+        page + &self.node.as_ref().map(|node| node.metrics()).unwrap_or_default()
     }
 
     fn on_signals(&mut self, now: Instant) {
         for signal in self.signals.pending() {
-            if self.listener.take().is_none() {
+            if self.shared.is_stopping.get() {
                 self.exit_at = now;
                 return;
             }
             let name = if signal == SIGINT { "SIGINT" } else { "SIGTERM" };
             log::info!("received {name}, shutting down (send it again to exit immediately)");
-            self.exit_at = now + SHUTDOWN_TIMEOUT;
-            self.shared.is_stopping.set(true);
-            // GOAWAY goes first, so that a client does not reopen its streams on the same connection.
-            self.connections.shut_down(now);
-            let out = &mut TurnOutput { connections: &mut self.connections, now };
-            self.gate.shut_down(out);
-            self.service.shut_down(now, out);
+            self.shut_down(now, now + SHUTDOWN_TIMEOUT);
         }
+    }
+
+    /// Stops listening and ends all streams. The calls in flight may finish until `exit_at`.
+    fn shut_down(&mut self, now: Instant, exit_at: Instant) {
+        (self.next_turn, self.exit_at) = (now, self.exit_at.min(exit_at));
+        if self.shared.is_stopping.replace(true) {
+            return;
+        }
+        self.listeners.clear();
+        // GOAWAY goes first, so that a client does not reopen its streams on the same connection.
+        self.connections.shut_down(now);
+        let out = &mut TurnOutput { connections: &mut self.connections, now };
+        self.gate.shut_down(out);
+        self.service.shut_down(now, out);
     }
 }

@@ -1,4 +1,4 @@
-//! The connections to the `--http` listener, which serves probes and Prometheus without authentication.
+//! The connections to the `--http` listener, which serves probes and Prometheus without a login.
 //!
 //! They are kept apart from the callers' connections, so that neither kind can evict the other. Each serves one
 //! request, which limits a turn to one page per connection.
@@ -12,37 +12,47 @@ use kvstore_support::http1::{Head, MAX_HEAD_BYTES, Responder, Response};
 
 use super::limits::{MAX_PROBE_CONNECTIONS, PROBE_TIMEOUT};
 use super::pages::Page;
+use super::tls::ListenerTls;
 
 struct Probe {
     stream: Stream<TcpSocket>,
     closes_at: Instant,
+    has_responded: bool,
 }
 
 impl Probe {
     /// Returns whether more of the request can be read. Nothing is read once there is a response.
     fn has_input(&self) -> bool {
-        self.stream.is_readable() && !self.stream.has_output()
+        self.stream.is_readable() && !self.has_responded
     }
 
     /// Reads at most once, and writes the response. Returns whether the connection must stay open.
-    fn advance(&mut self, render: impl FnOnce(Page) -> Response) -> io::Result<bool> {
+    fn advance(
+        &mut self,
+        tls: Option<&dyn ListenerTls>,
+        render: impl FnOnce(Page) -> Response,
+    ) -> io::Result<bool> {
         if self.has_input() {
             self.stream.read(&mut [0; MAX_HEAD_BYTES])?;
+            self.stream.respond_to_hello()?;
             if let Some(head) = Head::take(&mut self.stream.input).transpose() {
                 let omits_body = head.as_ref().is_ok_and(|head| head.responder.omits_body);
-                let response = head.and_then(|head| self.route(&head)).map_or_else(|error| error, render);
+                let response =
+                    head.and_then(|head| self.route(&head, tls)).map_or_else(|error| error, render);
                 let mut bytes = Vec::new();
                 Responder { omits_body, ..Responder::LAST }.respond(&response, &[], &mut bytes);
                 self.stream.output().put(&bytes);
+                self.has_responded = true;
             }
         }
-        let has_response = self.stream.has_output();
         self.stream.flush()?;
-        Ok(!has_response || self.stream.has_output())
+        Ok(!self.has_responded || self.stream.has_output())
     }
 
-    fn route(&self, head: &Head) -> Result<Page, Response> {
-        if self.stream.socket().is_at_loopback() {
+    fn route(&self, head: &Head, listener: Option<&dyn ListenerTls>) -> Result<Page, Response> {
+        if let Some((listener, tls)) = listener.zip(self.stream.tls()) {
+            listener.authenticate(tls).map_err(|_| Response::plain(403))?;
+        } else if self.stream.socket().is_at_loopback() {
             head.check_host(&[])?;
         }
         match (Page::at(head), head.method.as_str()) {
@@ -62,12 +72,12 @@ pub(super) struct Probes(BTreeMap<u64, Probe>);
 
 impl Probes {
     /// Adds a connection. At the limit, closes the oldest one, because a real probe needs only a turn or two.
-    pub(super) fn add(&mut self, now: Instant, id: u64, socket: TcpSocket) {
+    pub(super) fn add(&mut self, now: Instant, id: u64, stream: Stream<TcpSocket>) {
         assert!(self.0.last_key_value().is_none_or(|(newest, _)| *newest < id), "ids increase");
         if self.0.len() == MAX_PROBE_CONNECTIONS {
             self.0.pop_first();
         }
-        self.0.insert(id, Probe { stream: Stream::connected(socket), closes_at: now + PROBE_TIMEOUT });
+        self.0.insert(id, Probe { stream, closes_at: now + PROBE_TIMEOUT, has_responded: false });
     }
 
     /// Records the readiness of a connection. Ignores an id that is not in this table.
@@ -78,8 +88,13 @@ impl Probes {
     }
 
     /// Serves the requests that have arrived, and returns the time at which the next turn is due.
-    pub(super) fn turn(&mut self, now: Instant, render: impl Fn(Page) -> Response) -> Instant {
-        self.0.retain(|_, probe| probe.advance(&render).unwrap_or(false) && now < probe.closes_at);
+    pub(super) fn turn(
+        &mut self,
+        now: Instant,
+        tls: Option<&dyn ListenerTls>,
+        render: impl Fn(Page) -> Response,
+    ) -> Instant {
+        self.0.retain(|_, probe| probe.advance(tls, &render).unwrap_or(false) && now < probe.closes_at);
         if self.0.values().any(Probe::has_input) {
             return now;
         }

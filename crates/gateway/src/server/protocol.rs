@@ -30,6 +30,9 @@ pub struct Shared {
     pub access_file: Option<PathBuf>,
     /// Whether only the watches that ask for progress notifications get them.
     pub no_unrequested_progress: bool,
+    /// Whether the node in this process cannot serve yet. HTTP/2 connections then get no `SETTINGS` frame, without
+    /// which a gRPC client keeps using its other endpoints, or waits. Closing them would make it back off for a second.
+    pub is_starting: Cell<bool>,
     /// Whether the gateway is shutting down, and so rejects new streaming calls.
     pub is_stopping: Cell<bool>,
     /// The numbers and durations of calls.

@@ -14,7 +14,9 @@ use std::time::Duration;
 use std::{env, panic, thread};
 
 use env_logger::Target;
-use log::{LevelFilter, warn};
+use env_logger::fmt::Formatter;
+use log::{LevelFilter, Record, warn};
+use serde_json::Value;
 
 use super::stderr;
 
@@ -39,13 +41,31 @@ pub struct LogWriter {
 
 /// Starts the log thread and installs the logger. The filter comes from `RUST_LOG` and defaults to `info`.
 pub fn init() -> LogWriter {
+    init_with(LevelFilter::Info, Format::Text, vec![Box::new(stderr())])
+}
+
+/// The form of a log line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// The time, the level and the message.
+    Text,
+    /// An object with the fields `level`, `ts`, `caller` and `msg`.
+    Json,
+}
+
+/// Like [`init`], but writes each line to all `outputs`, and logs up to `level` unless `RUST_LOG` is set.
+pub fn init_with(level: LevelFilter, format: Format, outputs: Vec<Box<dyn Write + Send>>) -> LogWriter {
     let (queue, orders) = mpsc::sync_channel(QUEUE_LINES);
-    thread::spawn(move || write_out(&orders));
+    thread::spawn(move || write_out(&orders, outputs));
     let writer = LogWriter { queue, dropped: 0 };
     report_panics(writer.clone());
-    let wanted = env::var("RUST_LOG").unwrap_or_default();
+    let wanted = env::var("RUST_LOG").unwrap_or_else(|_| level.to_string());
     let filters = check(&wanted);
-    env_logger::Builder::new()
+    let mut builder = env_logger::Builder::new();
+    if format == Format::Json {
+        builder.format(write_json);
+    }
+    builder
         .parse_filters(filters.unwrap_or("info"))
         .format_timestamp_millis()
         .format_target(false)
@@ -58,6 +78,13 @@ pub fn init() -> LogWriter {
         );
     }
     writer
+}
+
+fn write_json(out: &mut Formatter, record: &Record<'_>) -> io::Result<()> {
+    let (level, time) = (record.level().as_str().to_lowercase(), out.timestamp_micros());
+    let caller = Value::from(format!("{}:{}", record.target(), record.line().unwrap_or(0)));
+    let message = Value::from(record.args().to_string());
+    writeln!(out, r#"{{"level":"{level}","ts":"{time}","caller":{caller},"msg":{message}}}"#)
 }
 
 /// Writes `line` and a newline to `stream` on a helper thread, and waits at most one second for the
@@ -118,11 +145,11 @@ fn check(wanted: &str) -> Result<&str, &str> {
     }
 }
 
-fn write_out(orders: &Receiver<Order>) {
+fn write_out(orders: &Receiver<Order>, mut outputs: Vec<Box<dyn Write + Send>>) {
     for order in orders {
         match order {
-            // If stderr is closed, there is nowhere to report the error.
-            Order::Line(line) => _ = stderr().write_all(&line),
+            // If an output is closed, there is nowhere to report the error.
+            Order::Line(line) => outputs.iter_mut().for_each(|output| _ = output.write_all(&line)),
             Order::Flush(done) => _ = done.try_send(()),
         }
     }

@@ -36,6 +36,11 @@ pub fn ignore_file_size_signal() {
 /// Reports that a server has started: prints `line` to stdout, and notifies systemd if it started the process.
 pub fn announce_ready(line: &str) {
     log_writer::write_with_timeout(stdout, line);
+    notify_systemd();
+}
+
+/// Reports to systemd that the server is ready, if systemd started the process.
+pub fn notify_systemd() {
     if let Err(error) = sd_notify::notify(&[NotifyState::Ready]) {
         log::warn!("cannot notify systemd through NOTIFY_SOCKET: {error}");
     }

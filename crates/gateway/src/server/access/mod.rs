@@ -451,7 +451,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let _caller = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (socket, address) = listener.accept().unwrap();
-        let connection = Connection::new(Instant::ZERO, 1, socket.into(), None);
+        let connection =
+            Connection::new(Instant::ZERO, 1, kvstore_net::Stream::connected(socket.into()), false);
         assert_eq!(login_host(&connection), passwords::host_at(address.ip()));
     }
 }

@@ -26,7 +26,7 @@ impl Files {
         let others = ["listen_tls", "insecure"].map(clap::Arg::new);
         let matches =
             EtcdTlsFlags::augment_args(Command::new("test").args(others)).try_get_matches_from(words)?;
-        Ok(EtcdTlsFlags::from_arg_matches(&matches)?.open()?.expect("there is a certificate"))
+        Ok(EtcdTlsFlags::from_arg_matches(&matches)?.open(Vec::new())?.expect("there is a certificate"))
     }
 
     /// Configures a client that trusts `ca.crt`. It does not check that `key` belongs to `certificate`.

@@ -1,0 +1,122 @@
+//! Turns the settings into the configurations of the node and the gateway.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use kvstore::replica::Budget;
+use kvstore::server::config::{DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig};
+use kvstore::server::{Embedding, NodeHandle};
+use kvstore_core::types::NodeId;
+use kvstore_net::ListenerKind;
+
+use super::settings::Settings;
+use super::{local_node, peer_tls};
+use crate::config::{Config, resolve};
+use crate::server::{Endpoint, EtcdTls, ListenerTls, Security};
+use crate::service::{Attributes, LocalMember, ServiceConfig};
+use crate::shares::Limits;
+use crate::url::Url;
+
+/// Reads the peer certificates, and returns the node's configuration. [`start::open`](super::start::open) completes
+/// it with what depends on the data directory: the id, the advertised address and the peers.
+pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConfig> {
+    let also_listen = settings.listen_peer_urls[1..].iter().map(Url::address).collect();
+    let embedding =
+        Embedding { handle, also_listen, peer_tls: peer_tls::open(settings)?, ..Embedding::default() };
+    Ok(ServerConfig {
+        node: NodeId::MIN,
+        listen: settings.listen_peer_urls[0].address(),
+        advertise: settings.advertise_peer_urls[0].address(),
+        peers: Vec::new(),
+        join: false,
+        outdated: None,
+        data_dir: settings.data_dir.clone(),
+        timing: settings.timing,
+        snapshot_log_bytes: DEFAULT_SNAPSHOT_LOG_KIB << 10,
+        http: None,
+        upgrade_after: Duration::from_secs(DEFAULT_UPGRADE_AFTER_SECS.into()),
+        slow_call: settings.tuning.slow_call,
+        max_watches: Budget::for_memory(settings.memory_bytes).watches,
+        memory_bytes: settings.memory_bytes,
+        max_data_bytes: settings.max_data_bytes,
+        tls: None,
+        insecure: false,
+        fsync: settings.fsync,
+        embedded: Some(embedding),
+    })
+}
+
+/// Reads the certificates for clients, and returns the configuration of a gateway for `node`.
+pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
+    let listen = endpoints(settings)?;
+    let member = local_member(settings);
+    Ok(Config {
+        listen_tls: listener_tls(settings, &listen)?,
+        listen,
+        standby: false,
+        access: settings.access.clone(),
+        hosts: settings.hosts.clone(),
+        no_unrequested_progress: false,
+        service: ServiceConfig {
+            endpoints: vec![local_node::ENDPOINT.to_owned()],
+            tls: None,
+            advertise: member.attributes.client_urls.clone(),
+            discovers: false,
+            member: Some(member),
+            limits: Limits::for_memory(settings.memory_bytes),
+            tuning: settings.tuning,
+        },
+        node: Some(Box::new(node)),
+    })
+}
+
+fn local_member(settings: &Settings) -> LocalMember {
+    let describe = |name: &str, peer_urls: &[Url], client_urls: &[Url]| Attributes {
+        name: name.to_owned(),
+        peer_urls: peer_urls.iter().map(Url::to_string).collect(),
+        client_urls: client_urls.iter().map(Url::to_string).collect(),
+    };
+    LocalMember {
+        attributes: describe(&settings.name, &settings.advertise_peer_urls, &settings.advertise_client_urls),
+        initial: settings.initial_cluster.iter().map(|(name, urls)| describe(name, urls, &[])).collect(),
+        history_age_ms: settings.history_age_ms,
+    }
+}
+
+/// Resolves the client and metrics URLs. Client URLs with the same address share one endpoint.
+fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
+    let mut endpoints: Vec<Endpoint> = Vec::new();
+    for (option, urls, kind) in [
+        ("--listen-client-urls", &settings.listen_client_urls, ListenerKind::Main),
+        ("--listen-client-http-urls", &settings.listen_client_http_urls, ListenerKind::Main),
+        ("--listen-metrics-urls", &settings.listen_metrics_urls, ListenerKind::Http),
+    ] {
+        for url in urls {
+            let address = resolve(option, &url.address())?;
+            let security = if url.is_https() { Security::Tls } else { Security::Plain };
+            // A metrics URL never shares: its plain text would open a client port that requires certificates.
+            match endpoints.iter_mut().find(|other| other.address == address && kind == ListenerKind::Main) {
+                Some(other) if other.security != security => other.security = Security::Either,
+                Some(_) => {}
+                None => endpoints.push(Endpoint { address, kind, security, option }),
+            }
+        }
+    }
+    Ok(endpoints)
+}
+
+fn listener_tls(settings: &Settings, endpoints: &[Endpoint]) -> Result<Option<Box<dyn ListenerTls>>> {
+    if let Some(tls) = settings.client_tls.open(settings.client_allowed_hostnames.clone())? {
+        return Ok(Some(Box::new(tls)));
+    }
+    let Some(secure) = endpoints.iter().find(|endpoint| endpoint.security != Security::Plain) else {
+        return Ok(None);
+    };
+    ensure!(
+        settings.auto_tls,
+        "{} has an https URL: add --cert-file and --key-file, or --auto-tls",
+        secure.option
+    );
+    let hosts = settings.advertise_client_urls.iter().map(|url| url.host().to_owned());
+    Ok(Some(Box::new(EtcdTls::self_signed(hosts.collect())?)))
+}

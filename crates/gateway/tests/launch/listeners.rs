@@ -1,0 +1,131 @@
+//! Tests the client and metrics URLs, and their TLS options.
+
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use kv_gateway::api::StatusRequest;
+use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
+use kvstore_support::local_cluster::free_ports;
+
+use crate::harness::{Ca, Member, http_get, output_of};
+
+/// Requests `url` without verifying the server.
+fn curl(url: &str, options: &[&str]) -> Result<String> {
+    testkit::require_program("curl");
+    output_of(Command::new("curl").args(["-sSk", "--fail", "--noproxy", "*", url]).args(options))
+}
+
+fn is_served(url: &str, tls: Option<&TlsFiles>) -> bool {
+    GrpcClient::connect(url, tls).is_ok_and(|mut client| client.call(&StatusRequest {}).is_ok())
+}
+
+#[test]
+fn each_port_serves_exactly_the_schemes_of_its_urls() -> Result<()> {
+    let (ca, mut member, ports) = (Ca::new()?, Member::new("m")?, free_ports(4)?);
+    let [secure, plain, both, json] =
+        [0, 1, 2, 3].map(|index| format!("127.0.0.1:{}", ports[index].number()));
+    ca.secure_clients(&mut member)?;
+    let urls = format!("https://{secure},http://{plain},http://{both},https://{both}");
+    member.add_options(&[
+        "--listen-client-urls",
+        &urls,
+        "--listen-client-http-urls",
+        &format!("http://{json}"),
+    ]);
+    member.start()?;
+    let anonymous = TlsFiles { ca: ca.path().into(), certificate: None, key: None };
+    for (address, has_plain, has_tls) in [(&secure, false, true), (&plain, true, false), (&both, true, true)]
+    {
+        assert_eq!(is_served(&format!("http://{address}"), None), has_plain, "{address}");
+        assert_eq!(is_served(&format!("https://{address}"), member.tls.as_ref()), has_tls, "{address}");
+        assert!(!is_served(&format!("https://{address}"), Some(&anonymous)), "{address}");
+        assert_eq!(member.log().contains(&format!("{address} needs no certificate")), has_plain);
+    }
+    assert!(curl(&format!("http://{json}/v3/kv/put"), &["-d", r#"{"key":"YQ=="}"#])?.contains("revision"));
+    Ok(())
+}
+
+#[test]
+fn https_metrics_url_requires_a_certificate_and_serves_no_calls() -> Result<()> {
+    let (ca, mut member, port) = (Ca::new()?, Member::new("m")?, free_ports(1)?.remove(0));
+    let (url, certificate) = (format!("https://127.0.0.1:{}", port.number()), ca.issue("prometheus", &[])?);
+    ca.secure_clients(&mut member)?;
+    member.add_options(&["--listen-metrics-urls", &url]).start()?;
+    assert!(curl(&format!("{url}/metrics"), &["--cert", &certificate])?.contains("etcd_server_has_leader 1"));
+    assert!(curl(&format!("{url}/metrics"), &[]).is_err());
+    assert!(http_get(port.number(), "/metrics").is_err());
+    assert!(curl(&format!("{url}/v3/kv/put"), &["--cert", &certificate, "-d", r#"{"key":"YQ=="}"#]).is_err());
+    Ok(())
+}
+
+#[test]
+fn port_0_is_replaced_by_a_free_port_that_the_log_reports() -> Result<()> {
+    let mut member = Member::new("m")?;
+    member.add_options(&["--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"]);
+    member.start()?;
+    let line = member.wait_for_log("--listen-client-urls: listening on ")?;
+    let address = line.split([' ', '"']).find(|word| word.starts_with("127.0.0.1:")).context("no address")?;
+    assert!(is_served(&format!("http://{address}"), None));
+    Ok(())
+}
+
+#[test]
+fn allowed_hostname_rejects_other_certificates_of_the_same_ca() -> Result<()> {
+    let (ca, mut member) = (Ca::new()?, Member::new("m")?);
+    ca.secure_clients(&mut member)?;
+    member.add_options(&["--client-cert-allowed-hostname", "api.example"]).start()?;
+    let url = member.client_url();
+    assert!(is_served(&url, Some(&ca.client("any", &["api.example"])?)));
+    assert!(!is_served(&url, Some(&ca.client("api.example", &["other.example"])?)));
+    member.wait_for_log("not valid for an allowed host")?;
+    let other_ca = Ca::new()?;
+    let foreign = TlsFiles { ca: ca.path().into(), ..other_ca.client("any", &["api.example"])? };
+    assert!(!is_served(&url, Some(&foreign)));
+    Ok(())
+}
+
+#[test]
+fn versions_and_cipher_suites_are_enforced() -> Result<()> {
+    let clients: [&[&str]; 3] = [
+        &["--tlsv1.3"],
+        &["--tls-max", "1.2", "--ciphers", "ECDHE-ECDSA-AES128-GCM-SHA256"],
+        &["--tls-max", "1.2", "--ciphers", "ECDHE-ECDSA-CHACHA20-POLY1305"],
+    ];
+    for (option, expected) in [
+        ("--tls-min-version=TLS1.2", [true, true, true]),
+        ("--tls-min-version=TLS1.3", [true, false, false]),
+        ("--tls-max-version=TLS1.2", [false, true, true]),
+        ("--cipher-suites=TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305", [true, false, true]),
+    ] {
+        let mut member = Member::new("m")?;
+        let url = member.client_url().replace("http:", "https:");
+        member.add_options(&["--listen-client-urls", &url, "--auto-tls", option]).start()?;
+        assert_eq!(
+            clients.map(|client| curl(&format!("{url}/version"), client).is_ok()),
+            expected,
+            "{option}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn tls_options_that_cannot_take_effect_stop_the_start() -> Result<()> {
+    let ca = Ca::new()?;
+    let file = ca.issue("m", &[])?;
+    let cases: [(&[&str], &str); 3] = [
+        (&[], "--cert-file"),
+        (&["--auto-tls", "--trusted-ca-file", &ca.path()], "--cert-file"),
+        (
+            &["--cert-file", &file, "--key-file", &file, "--client-cert-allowed-hostname=a"],
+            "--trusted-ca-file",
+        ),
+    ];
+    for (options, hint) in cases {
+        let mut member = Member::new("m")?;
+        let url = member.client_url().replace("http:", "https:");
+        let log = member.add_options(&["--listen-client-urls", &url]).add_options(options).fail_to_start()?;
+        assert!(log.contains(hint) && !member.data_dir().exists(), "{options:?}");
+    }
+    Ok(())
+}
