@@ -1,4 +1,4 @@
-# Shortcuts for cargo commands. `make` builds build/kvstore, build/kv_client and build/kv_gateway.
+# Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
 
 .PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity slow conformance moves machines ci clean
 
@@ -10,7 +10,7 @@ FUZZ_SECONDS ?= 60
 all:
 	cargo build --release
 	mkdir -p build
-	cp -f target/release/kvstore target/release/kv_client target/release/kv_gateway build/
+	cp -f target/release/kvstore target/release/kv_client target/release/kv_gateway target/release/kv_etcd build/
 
 # Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/operating/deploy/debian.md.
 deb: all
@@ -51,12 +51,13 @@ fuzz:
 		RUSTC_BOOTSTRAP=1 cargo fuzz run -s none $$target -- -max_total_time=$(FUZZ_SECONDS) || exit 1; \
 	done
 
-# Runs etcd's Go client against etcd and against kvstore behind kv_gateway, and plots a leader kill. Needs the Debian
+# Runs etcd's Go client against etcd, kvstore behind kv_gateway, and kv_etcd, and plots a leader kill. Needs the Debian
 # packages golang-go, golang-etcd-server-dev and python3-matplotlib, and downloads etcd. Naming the bench in the first
 # command gives both commands the same features, so that nothing is compiled twice.
 compare:
-	cargo build --release --bin kv_gateway --bench system
+	cargo build --release --bin kv_gateway --bin kv_etcd --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --etcd-kills 10
+	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --kv-etcd --etcd-kills 10
 	python3 benches/system/plot.py docs/plots/leader-kill.jsonl
 
 # Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it downloads.
@@ -71,8 +72,8 @@ slow:
 	cargo build --release --bin kv_gateway --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- slow $(OPTIONS)
 
-# Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client against kv_gateway.
-# Without NAME, it then moves 100,000 keys from etcd and back.
+# Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client against kv_gateway,
+# and etcd's end-to-end tests against kv_etcd. Without NAME, it then moves 100,000 keys from etcd and back.
 # `make conformance BINARIES=target/debug` uses binaries that are already built. See docs/internals/testing.md.
 conformance: $(if $(BINARIES),,all)
 	tests/conformance/run $(NAME)

@@ -3,7 +3,7 @@
 //! - An [`Image`] is the file system that the Dockerfile produces, but with the test build's binaries.
 //! - A [`Network`] is a private network with a DNS server whose records the test sets.
 //! - A [`Host`] has an address and a host name on a network.
-//! - A [`Container`] runs on a host as PID 1, on a read-only copy of the image and without privileges.
+//! - A [`Container`] runs on a host as PID 1, on a read-only copy of the image and as the image's user.
 //!
 //! Everything lives in private namespaces, so tests can run in parallel and the machine is not changed. Each
 //! namespace is held by a process that reads a pipe from the test, so it disappears even if the test is killed.
@@ -78,35 +78,57 @@ pub(crate) fn output_of(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// The file system and settings of the Dockerfile's last stage.
+/// The file system and settings of one of the Dockerfile's images.
 pub(crate) struct Image {
     directory: TempDir,
     user: (u32, u32),
     working_directory: String,
     entrypoint: Vec<String>,
+    /// The arguments of a container that sets neither an entrypoint nor arguments.
+    default_arguments: Vec<String>,
 }
 
 impl Image {
-    /// Assembles the image with the script that the Dockerfile runs. Fails on an instruction in the last
-    /// stage that the sandbox does not implement.
+    /// Assembles the default image.
     pub(crate) fn build() -> Result<Image> {
-        let directory = TempDir::new()?;
-        let mut image =
-            Image { directory, user: (0, 0), working_directory: "/".to_owned(), entrypoint: Vec::new() };
+        Image::build_stage("kvstore", None)
+    }
+
+    /// Assembles the image that replaces etcd's, with etcd's tools from the `PATH`.
+    pub(crate) fn build_etcd() -> Result<Image> {
+        let etcdutl = testkit::find_program("etcdutl").context("etcdutl is not in PATH")?;
+        Image::build_stage("etcd", etcdutl.parent())
+    }
+
+    /// Assembles the stage `name` with the script that the Dockerfile runs. Fails on an instruction that the
+    /// sandbox does not implement.
+    fn build_stage(name: &str, etcd_tools: Option<&Path>) -> Result<Image> {
+        let mut image = Image {
+            directory: TempDir::new()?,
+            user: (0, 0),
+            working_directory: "/".to_owned(),
+            entrypoint: Vec::new(),
+            default_arguments: Vec::new(),
+        };
         let dockerfile = fs::read_to_string(repository_path("deploy/container/Dockerfile"))?;
-        let (_, last_stage) = dockerfile.split_once("\nFROM scratch\n").context("no stage FROM scratch")?;
-        for line in last_stage.lines().filter(|line| !line.starts_with('#')) {
+        let (_, stage) =
+            dockerfile.split_once(&format!("\nFROM scratch AS {name}\n")).context("no such stage")?;
+        for line in stage.lines().take_while(|line| !line.is_empty()).filter(|line| !line.starts_with('#')) {
             match line.split_once(' ') {
                 Some(("USER", ids)) => image.user = parse_user(ids)?,
                 Some(("WORKDIR", path)) => image.working_directory = path.to_owned(),
                 Some(("ENTRYPOINT", words)) => image.entrypoint = serde_json::from_str(words)?,
-                Some(("COPY", "--from=build /image /") | ("EXPOSE" | "LABEL", _)) => {}
+                Some(("CMD", words)) => image.default_arguments = serde_json::from_str(words)?,
+                Some(
+                    ("COPY", "--from=build /image /" | "--from=build-etcd /etcd-image /")
+                    | ("EXPOSE" | "LABEL", _),
+                ) => {}
                 _ => bail!("the sandbox does not implement `{line}`"),
             }
         }
         let binaries = setup::program().with_file_name("");
         let script = repository_path("deploy/container/assemble-root");
-        output_of(Command::new(script).arg(binaries).arg(image.root()))?;
+        output_of(Command::new(script).arg(binaries).arg(image.root()).args(etcd_tools))?;
         Ok(image)
     }
 
@@ -348,6 +370,9 @@ impl Host {
         command.arg("--root").arg(&root);
         command.arg("--wd").arg(&image.working_directory);
         command.args(spec.entrypoint.as_ref().unwrap_or(&image.entrypoint)).args(&spec.arguments);
+        if spec.entrypoint.is_none() && spec.arguments.is_empty() {
+            command.args(&image.default_arguments);
+        }
 
         let log = File::create(directory.path().join("log"))?;
         command.stdin(stdin.map_or_else(Stdio::null, Stdio::from));
@@ -382,7 +407,10 @@ impl Drop for Host {
 fn executed_pid(directory: &Path) -> Option<Pid> {
     let pid = fs::read_to_string(directory.join("pid")).ok()?.strip_suffix('\n')?.parse().ok()?;
     let running = fs::metadata(format!("/proc/{pid}/exe")).ok()?;
-    let mut programs = fs::read_dir(directory.join("root/usr/bin")).ok()?.flatten();
+    let mut programs = ["root/usr/bin", "root/usr/local/bin"]
+        .iter()
+        .find_map(|path| fs::read_dir(directory.join(path)).ok())?
+        .flatten();
     let is_running = |file: fs::Metadata| (file.dev(), file.ino()) == (running.dev(), running.ino());
     programs.any(|program| program.metadata().is_ok_and(is_running)).then(|| Pid::from_raw(pid))?
 }
@@ -402,7 +430,7 @@ impl Mount {
     }
 
     /// Returns a writable mount of `source` at `target`.
-    fn writable(source: impl Into<PathBuf>, target: &str) -> Mount {
+    pub(crate) fn writable(source: impl Into<PathBuf>, target: &str) -> Mount {
         Mount { read_only: false, ..Mount::read_only(source, target) }
     }
 }

@@ -174,7 +174,6 @@ def fail_power(machines, victim, role):
         assert longest_gap(client.watched) <= STALL_LIMIT_SECONDS, row
     step(f"booting {victim.name}")
     victim.power_on()
-    debian.wait_for_nodes(victim.lab)
     wait_for_control_plane(victim)
     return row
 
@@ -222,8 +221,10 @@ def kubeadm_move(lab):
         declare_external(first)
         renew_certificates(first)
     rows.append(fail_power(machines, debian.leader(lab), "the leader"))
+    debian.wait_for_nodes(lab)
     leader = debian.leader(lab)
     rows.append(fail_power(machines, next(machine for machine in others if machine is not leader), "a follower"))
+    debian.wait_for_nodes(lab)
     with no_restarts(machines):
         rows.append(move_back(machines))
     print_table(rows)

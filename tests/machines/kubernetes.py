@@ -5,12 +5,15 @@ A lab has no registry, so this module builds the images from Kubernetes' program
 
 import json
 import re
+import shlex
 from functools import cache
 
-from lab import fetched, shell, step, wait_until
+from lab import ROOT, fetched, shell, step, wait_until
 
 # An image with busybox, for pods that act as applications.
 BUSYBOX = "docker.io/library/busybox:lab"
+# The repository to which the guide pushes the image that replaces etcd's.
+OUR_REPOSITORY = "registry.example/kvstore"
 KUBEADM_API = "kubeadm.k8s.io/v1beta4"
 # The checks of the kernel and the CPUs would examine the host, and pods must be able to run on a control plane.
 REGISTRATION = {"imagePullPolicy": "Never", "taints": [], "ignorePreflightErrors": ["SystemVerification", "NumCPU"]}
@@ -65,22 +68,38 @@ def version():
 
 
 @cache
-def image_names():
-    """Returns the name of each image that kubeadm uses, by the name of its program."""
+def default_image_names():
+    """Returns the name of each image that kubeadm uses by default, by the name of its program."""
     listed = shell(f"{fetched('tools')}/bin/kubeadm config images list --kubernetes-version {version()}")
-    names = {re.search(r"([\w-]+):", name)[1]: name for name in listed.split()}
+    return {re.search(r"([\w-]+):", name)[1]: name for name in listed.split()}
+
+
+@cache
+def image_names():
+    """Returns `default_image_names`, but with the tag of the lab's etcd."""
+    names = default_image_names()
     # kubeadm chooses etcd's options by the tag, so the tag must be the true version.
     etcd_version = shell(f"{fetched('etcd')}/bin/etcd --version").split()[2]
     return names | {"etcd": re.sub(":.*", f":{etcd_version}-0", names["etcd"])}
 
 
-def import_root(machine, name, root, **config):
-    """Creates the image `name` from the directory `root` on `machine`. `config` has OCI fields, such as `User`."""
-    _import_layer(machine, name, f"--directory {root} .", config)
+def import_stage(machine, name, stage, *arguments):
+    """Creates the image `name` as the Dockerfile's `stage` does. `arguments` are further ones for `assemble-root`."""
+    root = machine.lab.directory / f"{stage}-root"
+    shell(shlex.join(map(str, [ROOT / "deploy/container/assemble-root", machine.lab.build, root, *arguments])))
+    machine.copy_in(root)
+    text = (ROOT / "deploy/container/Dockerfile").read_text().split(f"\nFROM scratch AS {stage}\n")[1].split("\n\n")[0]
+    fields = {"USER": "User", "WORKDIR": "WorkingDir", "ENTRYPOINT": "Entrypoint", "CMD": "Cmd"}
+    config = {
+        fields[instruction]: json.loads(value) if value.startswith("[") else value
+        for instruction, value in re.findall(r"^([A-Z]+) (.*)", text, re.MULTILINE)
+        if instruction not in ("COPY", "EXPOSE")
+    }
+    _import_layer(machine, name, f"--directory {root.name} .", config)
 
 
 def import_programs(machine, name, programs, **config):
-    """Creates the image `name` from `programs` on the machine's PATH, and their libraries. See `import_root`."""
+    """Creates the image `name` from `programs` on the machine's PATH, and their libraries. `config` has OCI fields."""
     paths = machine.run(f"which {' '.join(programs)}").split()
     libraries = re.findall(r"(/\S+) \(0x", machine.attempt(f"ldd {' '.join(paths)}").stdout)
     # ldd calls some of Kubernetes' programs static, although they need the loader.
@@ -121,6 +140,9 @@ def _build_images(builder):
         import_programs(builder, names[program], [program, *helpers], Entrypoint=[program])
         builder.run(f"rm /usr/local/bin/{program}")
     import_programs(builder, names["etcd"], ["etcd"])
+    new, converted = (re.sub(".*(?=/)", OUR_REPOSITORY, tags["etcd"], count=1) for tags in (default_image_names(), names))
+    import_stage(builder, new, "etcd", fetched("etcd") / "bin")
+    builder.run(f"ctr --namespace k8s.io images tag {new} {converted}")
     import_programs(builder, BUSYBOX, ["busybox"], Entrypoint=["busybox"])
     # `kubeadm upgrade` checks the cluster with a job that runs `pause -v`, which must exit.
     pause = ["busybox", "sh", "-c", '[ "$1" = -v ] || exec busybox sleep 365d', "pause"]
@@ -158,17 +180,16 @@ def configuration(cluster, kubelet=None):
     return "\n---\n".join([f"{cluster}kubernetesVersion: {version()}", *map(json.dumps, documents)])
 
 
-def init(machine, kubelet=None):
+def init(machine, kubelet=None, etcd=None):
     """Creates a cluster with a stacked etcd on `machine`, and waits until it can run pods.
 
-    `kubelet` is as for `configuration`. Afterwards, `kubectl` works on the machine and on the workstation.
+    `kubelet` is as for `configuration`. `etcd` is that section of the ClusterConfiguration, as YAML text.
+    Afterwards, `kubectl` works on the machine and on the workstation.
     """
     prepare(machine)
     step(f"kubeadm init on {machine.name}")
-    cluster = (
-        f"apiVersion: {KUBEADM_API}\nkind: ClusterConfiguration\ncontrolPlaneEndpoint: {machine.address}\n"
-        f"etcd:\n  local:\n    imageTag: {image_names()['etcd'].split(':')[1]}\n"
-    )
+    etcd = etcd or f"etcd:\n  local:\n    imageTag: {image_names()['etcd'].split(':')[1]}\n"
+    cluster = f"apiVersion: {KUBEADM_API}\nkind: ClusterConfiguration\ncontrolPlaneEndpoint: {machine.address}\n{etcd}"
     machine.write("kubeadm.yaml", configuration(cluster, kubelet))
     machine.run("kubeadm init --config kubeadm.yaml")
     configure_kubectl(machine, machine.lab.workstation)
@@ -197,19 +218,24 @@ def start_dns(machine):
 
 def join(first, machines):
     """Adds `machines` as control planes to the cluster that was created on `first`."""
-    key = first.run("kubeadm init phase upload-certs --upload-certs --config kubeadm.yaml").split()[-1]
     for machine in machines:
         prepare(machine)
-        step(f"kubeadm join on {machine.name}")
-        token = first.run("kubeadm token create").strip()
-        server = {"apiServerEndpoint": f"{first.address}:6443", "token": token, "unsafeSkipCAVerification": True}
-        settings = {
-            "apiVersion": KUBEADM_API,
-            "kind": "JoinConfiguration",
-            "nodeRegistration": REGISTRATION,
-            "discovery": {"bootstrapToken": server},
-            "controlPlane": {"certificateKey": key},
-        }
-        machine.write("kubeadm.yaml", json.dumps(settings))
-        machine.run("kubeadm join --config kubeadm.yaml")
-        configure_kubectl(machine)
+        join_prepared(first, machine)
+
+
+def join_prepared(first, machine):
+    """Adds one control plane on which `prepare` has run, such as one that was reset."""
+    step(f"kubeadm join on {machine.name}")
+    key = first.run("kubeadm init phase upload-certs --upload-certs --config kubeadm.yaml").split()[-1]
+    token = first.run("kubeadm token create").strip()
+    server = {"apiServerEndpoint": f"{first.address}:6443", "token": token, "unsafeSkipCAVerification": True}
+    settings = {
+        "apiVersion": KUBEADM_API,
+        "kind": "JoinConfiguration",
+        "nodeRegistration": REGISTRATION,
+        "discovery": {"bootstrapToken": server},
+        "controlPlane": {"certificateKey": key},
+    }
+    machine.write("kubeadm.yaml", json.dumps(settings))
+    machine.run("kubeadm join --config kubeadm.yaml")
+    configure_kubectl(machine)

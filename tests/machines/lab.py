@@ -58,7 +58,7 @@ def shell(script):
 
 @cache
 def fetched(name):
-    """Returns the directory of `.ci/fetch NAME`. A lab has no network, so `run` must list NAME in `DOWNLOADS`."""
+    """Returns the directory of `.ci/fetch NAME`. A lab has no network, so `run` must have fetched NAME already."""
     # After Ctrl-C, `check_output` would kill the script before it has removed its temporary files.
     with subprocess.Popen([ROOT / ".ci/fetch", name], text=True, stdout=subprocess.PIPE) as fetch:
         directory = fetch.stdout.read().strip()

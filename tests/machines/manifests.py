@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 import guide
 import kubernetes
-from lab import ROOT, TIMEOUT_SECONDS, CommandError, in_parallel, shell, step, wait_until
+from lab import ROOT, TIMEOUT_SECONDS, CommandError, in_parallel, step, wait_until
 
 MANIFEST = "deploy/kubernetes/kvstore.yaml"
 APPLICATION = "deployment/application"
@@ -460,16 +460,8 @@ def create_command(*objects):
 
 
 def import_images(machine):
-    """Builds our image as the Dockerfile's last stage does, and an application's image with both clients."""
-    root = machine.lab.directory / "image-root"
-    shell(f"'{ROOT}/deploy/container/assemble-root' {machine.lab.build} {root}")
-    machine.copy_in(root)
-    last_stage = (ROOT / "deploy/container/Dockerfile").read_text().split("\nFROM scratch\n")[1]
-    settings = dict(re.findall(r"^([A-Z]+) (.*)", last_stage, re.MULTILINE))
-    assert set(settings) == {"COPY", "USER", "WORKDIR", "ENTRYPOINT"}, f"the Dockerfile has changed: {settings}"
-    entrypoint = json.loads(settings["ENTRYPOINT"])
-    config = {"User": settings["USER"], "WorkingDir": settings["WORKDIR"], "Entrypoint": entrypoint}
-    kubernetes.import_root(machine, "docker.io/library/kvstore:latest", root.name, **config)
+    """Builds our image, and an application's image with both clients."""
+    kubernetes.import_stage(machine, "docker.io/library/kvstore:latest", "kvstore")
     machine.run("ctr --namespace k8s.io images tag docker.io/library/kvstore:{latest,new}")
     programs = ["busybox", "etcdctl", "kv_client"]
     kubernetes.import_programs(machine, APPLICATION_IMAGE, programs, Entrypoint=["busybox", "sleep", "365d"])

@@ -1,5 +1,6 @@
 //! Tests the image and `compose.yaml` by running the commands of `docs/operating/deploy/container.md` in the sandbox.
 
+mod etcd_image;
 mod project;
 
 use std::fs;
