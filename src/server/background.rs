@@ -47,6 +47,8 @@ impl Background {
                 bus.on_looked_up(now, &address, &Err(error));
             }
         }
+        // This needs no timer, because heartbeats or dials cause turns whenever there are other members.
+        bus.advance_peer_tls(now);
         let renewal = self.renewal.as_mut().zip(bus.credential());
         self.next_wake = renewal.map(|(renewal, credential)| renewal.on_time(now, credential));
     }
@@ -57,8 +59,6 @@ impl Background {
         for (address, found) in self.names.take_found() {
             bus.on_looked_up(now, &address, &found);
         }
-        // This needs no timer, because heartbeats or dials cause turns whenever there are other members.
-        bus.advance_peer_tls(now);
         if let Some(renewal) = &mut self.renewal {
             if let Some(credential) = renewal.take_changed(now) {
                 bus.renew(credential);

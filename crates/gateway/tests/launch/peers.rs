@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
@@ -12,6 +13,7 @@ use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello};
 use kvstore_core::wire::{Reader, Writer};
+use kvstore_net::tls::RELOAD_PERIOD;
 use kvstore_support::local_cluster::TIMEOUT;
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams,
@@ -338,7 +340,9 @@ fn revocation_closes_links_and_a_renewed_certificate_restores_them() -> Result<(
     start_all(&mut members)?;
 
     fs::write(&list, revocation_list(Some(&stolen))?)?;
+    let revoked_at = Instant::now();
     members[..2].iter().try_for_each(|member| member.wait_for_log("was revoked").map(drop))?;
+    assert!(revoked_at.elapsed() < 6 * RELOAD_PERIOD, "an idle member needs only two reads of the file");
     assert_replicates(&members[..2])?;
     assert!(!has_locally(&members[2], "key")?);
 
