@@ -181,10 +181,10 @@ impl StateMachine {
     /// history, is at `revision`, and follows no other store.
     ///
     /// # Panics
-    /// If `revision` is not above the current one.
+    /// If `revision` is below the current one.
     #[must_use]
     pub fn into_restored(mut self, cluster: ClusterId, revision: Revision) -> Self {
-        assert!(revision > self.revision(), "a restore must raise the revision");
+        assert!(revision >= self.revision(), "a restore must not lower the revision");
         self.keyspace.restart_history(revision);
         self.abandon_source();
         Self { cluster, ..self }

@@ -31,6 +31,8 @@ pub enum Inbound {
     ClientGone(ClientConnection),
     /// An HTTP client requested a page and waits for the response.
     Http(ConnectionId, HttpRoute),
+    /// A program that is about to start a node sent a survey and waits for the response.
+    Survey(ConnectionId),
     /// A link (the verified connection to a member) was established or replaced. Carries the member's boot
     /// number, its advertised address (empty unless verified), and the cluster versions that it supports.
     LinkUp(Member, BootNumber, String, VersionRange),

@@ -264,6 +264,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
                     let response = self.pages.show(now, page, &node, || self.bus.may_watch(id));
                     self.bus.respond_http(id, &response);
                 }
+                Inbound::Survey(id) => self.bus.respond_to_survey(id, self.replica.raft()),
                 Inbound::LinkUp(node, boot, address, versions) => {
                     self.replica.on_link_up(now, node, boot, &address, versions);
                 }

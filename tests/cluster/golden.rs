@@ -125,6 +125,9 @@ fn decode_and_encode(frame: &Frame) -> Result<(String, Writer)> {
         FrameKind::PeerHello => describe!(PeerHello::decode(reader)?),
         FrameKind::DialBack => describe!(DialBack::decode(reader)?),
         FrameKind::Confirmation => describe!(Confirmation::decode(reader)?),
+        FrameKind::Survey | FrameKind::SurveyResponse => {
+            anyhow::bail!("only embedded nodes take part in surveys")
+        }
         FrameKind::Reject => describe!(Reject::decode(reader)?),
         FrameKind::Message => match PeerMessage::decode(payload)? {
             PeerMessage::Raft(message) => describe!(message),

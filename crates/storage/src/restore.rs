@@ -1,5 +1,4 @@
-//! Creates a data directory from restored state. The result is a one-member cluster that can serve as soon as
-//! it starts.
+//! Creates a data directory from restored state. The result is the first member of a new cluster.
 //!
 //! The directory is written through the normal storage code: a new log, and a snapshot that a record refers
 //! to. A marker file exists until the restore is complete. A node does not start in a directory with that
@@ -39,7 +38,7 @@ pub enum RestoreError {
 }
 
 /// Turns an empty directory into the data directory of `node`. The configuration in `snapshot` must list
-/// `node`, with `incarnation`, as its only member. `state` yields the chunks of the serialized state machine.
+/// `node`, with `incarnation`, as a voter. `state` yields the chunks of the serialized state machine.
 ///
 /// # Errors
 /// See [`RestoreError`]. A node cannot start from a partially restored directory.

@@ -6,32 +6,25 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use anyhow::{Context, ensure};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, CommandFactory};
-use kvstore::kv::{SessionLimits, SnapshotWriter, StateMachine};
+use kvstore::kv::{SessionLimits, StateMachine};
 use kvstore::replica::whole_state;
 use kvstore::server::config::{Flags, ServerConfig};
+use kvstore::server::{revision_at, write_restored};
 use kvstore_core::types::{ClusterId, Incarnation, Revision, Term};
-use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, Snapshot};
 use kvstore_storage::{
-    BackupError, Damage, FileDisk, Loss, OpenError, RestoreError, Salvaged, StorageOptions, inspect, restore,
-    salvage,
+    BackupError, Damage, FileDisk, Loss, OpenError, RestoreError, Salvaged, inspect, salvage,
 };
 use kvstore_support::terminal::{ProgressReporter, ignore_broken_pipe, print_error, shell_word, stdout};
 
 use crate::inspect::{BackupFile, STDIN_PATH, rejection, watch_reading};
 use crate::{Cli, wrong_usage};
-
-/// The time from which [`revision_at`] counts: the start of 2026, in Unix time.
-const REVISION_EPOCH: Duration = Duration::from_secs(1_767_225_600);
-/// The time in which [`revision_at`] rises by one. It reaches 10^14 in 2057. Lua's JSON encoder, which APISIX
-/// uses, rounds numbers from there on.
-const REVISION_TICK: Duration = Duration::from_micros(10);
 
 /// The arguments of `kvstore restore`: the source, and the options of the new node.
 #[derive(Debug, Args)]
@@ -135,16 +128,6 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     }
 }
 
-/// Returns the revision at which a cluster starts if it is restored at `time`.
-///
-/// A backup does not say how far its cluster went on, or whether it has been restored before. But a cluster that
-/// averages less than one revision per [`REVISION_TICK`] stays below this function for all its life. So a restored
-/// cluster repeats no revision, and therefore no fencing token, of any earlier one.
-fn revision_at(time: SystemTime) -> Revision {
-    let elapsed = time.duration_since(SystemTime::UNIX_EPOCH + REVISION_EPOCH).unwrap_or_default();
-    Revision((elapsed.as_micros() / REVISION_TICK.as_micros()) as u64)
-}
-
 /// Reads a stopped node's snapshot and log, including uncommitted entries. Also returns text for the final
 /// report that says how complete the data is.
 fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(RestoredState, String)> {
@@ -204,14 +187,10 @@ fn make((term, state): RestoredState, cluster: ClusterId, config: &ServerConfig)
     let voter = (member, config.advertise.clone());
     let configuration = Configuration::bootstrap(cluster, VersionRange::SUPPORTED.highest, [voter]);
     let configuration = configuration.context("cannot create a single-member configuration")?;
-    let snapshot = Snapshot { index: state.index(), term, timestamp: state.cluster_time(), configuration };
     let _progress = ProgressReporter::begin("kvstore", || "writing the data directory".to_owned());
     let is_new = !config.data_dir.exists();
     let disk = FileDisk::open(&config.data_dir)?;
-    let options = StorageOptions { sync: config.fsync, ..StorageOptions::for_log(config.snapshot_log_bytes) };
-    let mut writer = SnapshotWriter::new(state);
-    let slices = std::iter::from_fn(move || writer.next_slice(MAX_SNAPSHOT_CHUNK_BYTES));
-    let restored = restore(disk, config.node, options, member.incarnation, snapshot, slices);
+    let restored = write_restored(disk, config.storage_options(), member, configuration, term, state);
     let is_anothers = matches!(restored, Err(RestoreError::Place(BackupError::NotEmpty { .. })));
     if restored.is_err() && is_new && !is_anothers {
         _ = fs::remove_dir_all(&config.data_dir);
@@ -280,12 +259,5 @@ mod tests {
             start_command(&reported, Path::new("data/node-2")),
             line.replace("--host", "--join --host")
         );
-    }
-
-    #[test]
-    fn restored_revisions_have_14_digits_until_2057() {
-        let start_of_2057 = SystemTime::UNIX_EPOCH + Duration::from_secs(2_745_532_800);
-        assert!(revision_at(start_of_2057).0 < 10_u64.pow(14));
-        assert_eq!(revision_at(SystemTime::UNIX_EPOCH), Revision(0));
     }
 }

@@ -31,6 +31,7 @@ const LEASE_BUCKET: &[u8] = b"lease";
 const META_BUCKET: &[u8] = b"meta";
 const AUTH_BUCKET: &[u8] = b"auth";
 const USERS_BUCKET: &[u8] = b"authUsers";
+const MEMBERS_BUCKET: &[u8] = b"members";
 const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
 
+use bytes::Bytes;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 use prost::Message;
@@ -14,8 +15,8 @@ use ring::digest::{Context, SHA256};
 use super::bolt::{BoltReader, Entry};
 use super::{
     AUTH_BUCKET, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION, KEY_BUCKET,
-    KeyValueRecord, LEASE_BUCKET, LeaseRecord, META_BUCKET, SCHEDULED_COMPACTION, USERS_BUCKET,
-    parse_revision_key,
+    KeyValueRecord, LEASE_BUCKET, LeaseRecord, MEMBERS_BUCKET, META_BUCKET, SCHEDULED_COMPACTION,
+    USERS_BUCKET, parse_revision_key,
 };
 use crate::kv::{BuildError, StateBuilder, StateMachine};
 
@@ -38,6 +39,13 @@ pub struct EtcdSnapshot {
     /// Whether the file had a checksum, which matched. `member/snap/db` has none, and neither has a snapshot that
     /// has lost its end.
     pub has_checksum: bool,
+    /// Whether etcd required its clients to authenticate.
+    pub has_authentication: bool,
+    /// The index of the last entry of etcd's log that the file includes. `None` before etcd 3.5, which did not store
+    /// the index after every entry.
+    pub applied_index: Option<u64>,
+    /// etcd's description of each member, in JSON.
+    pub members: Vec<Bytes>,
     /// What the operator should know before using `state`, as one or two sentences each.
     pub warnings: Vec<String>,
 }
@@ -59,17 +67,30 @@ impl EtcdSnapshot {
                     .to_owned(),
             );
         }
-        let [keys, leases, meta, auth, users] =
-            database.buckets([KEY_BUCKET, LEASE_BUCKET, META_BUCKET, AUTH_BUCKET, USERS_BUCKET])?;
+        let [keys, leases, meta, auth, users, members_bucket] = database.buckets([
+            KEY_BUCKET,
+            LEASE_BUCKET,
+            META_BUCKET,
+            AUTH_BUCKET,
+            USERS_BUCKET,
+            MEMBERS_BUCKET,
+        ])?;
         if keys.is_none() || meta.is_none() {
             return Err(Error::NotEtcd);
         }
         let (locations, last_change) = locate_pairs(&mut database, keys)?;
+        let (compacted, applied_index) = read_meta(&mut database, meta)?;
         // A compaction removes deletes, so the last change can be older than the store's revision.
-        let mut builder = StateBuilder::new(last_change.max(compacted_revision(&mut database, meta)?));
+        let mut builder = StateBuilder::new(last_change.max(compacted));
         add_leases(&mut database, leases, &mut builder)?;
         warnings.extend(add_pairs(&mut database, locations, &mut builder)?);
-        warnings.extend(describe_users(&mut database, auth, users)?);
+        let (has_authentication, warning) = describe_users(&mut database, auth, users)?;
+        warnings.extend(warning);
+        let mut members = Vec::new();
+        database.for_each(members_bucket, |entry| {
+            members.push(entry.value);
+            Ok(())
+        })?;
         let state = builder.finish();
         let (count, limit) = (state.leases.len(), state.leases.limit());
         if limit > DEFAULT_MAX_LEASES {
@@ -78,7 +99,7 @@ impl EtcdSnapshot {
                  with `kv_client lease limit`"
             ));
         }
-        Ok(Self { state, file_bytes, has_checksum, warnings })
+        Ok(Self { state, file_bytes, has_checksum, has_authentication, applied_index, members, warnings })
     }
 }
 
@@ -131,20 +152,25 @@ fn locate_pairs(
     Ok((locations, last_change))
 }
 
-/// Returns the revision of the latest compaction, whether or not it has finished.
-fn compacted_revision(
+/// Returns the revision of the latest compaction, whether or not it has finished, and
+/// [`EtcdSnapshot::applied_index`].
+fn read_meta(
     database: &mut BoltReader<impl Read + Seek>,
     meta: Option<Entry>,
-) -> Result<Revision, Error> {
-    let mut latest = Revision::FIRST;
+) -> Result<(Revision, Option<u64>), Error> {
+    let (mut latest, mut index, mut has_term) = (Revision::FIRST, None, false);
     database.for_each(meta, |entry| {
         if [FINISHED_COMPACTION, SCHEDULED_COMPACTION].contains(&&entry.key[..]) {
             let parsed = parse_revision_key(&entry.value);
             latest = latest.max(parsed.ok_or(entry.damaged("the compacted revision cannot be decoded"))?.0);
+        } else if entry.key == "consistent_index" {
+            index = entry.value.first_chunk().copied().map(u64::from_be_bytes);
         }
+        // This key is new in etcd 3.5.
+        has_term |= entry.key == "term";
         Ok(())
     })?;
-    Ok(latest)
+    Ok((latest, index.filter(|_| has_term)))
 }
 
 fn add_leases(
@@ -198,12 +224,12 @@ fn add_pairs(
     }))
 }
 
-/// Returns a warning if etcd had users, or had authentication on.
+/// Returns whether etcd had authentication on, and a warning if it did or if it had users.
 fn describe_users(
     database: &mut BoltReader<impl Read + Seek>,
     auth: Option<Entry>,
     users: Option<Entry>,
-) -> Result<Option<String>, Error> {
+) -> Result<(bool, Option<String>), Error> {
     let (mut is_enabled, mut count) = (false, 0_u64);
     database.for_each(auth, |entry| {
         is_enabled |= entry.key == "authEnabled" && entry.value[..] == [1];
@@ -214,12 +240,13 @@ fn describe_users(
         Ok(())
     })?;
     let state = if is_enabled { "on" } else { "off" };
-    Ok((is_enabled || count > 0).then(|| {
+    let warning = (is_enabled || count > 0).then(|| {
         format!(
             "etcd's users and roles are not carried over (authentication: {state}, users: {count}). List them in \
              the file for `kv_gateway --access`"
         )
-    }))
+    });
+    Ok((is_enabled, warning))
 }
 
 fn describe_key(key: &[u8]) -> String {

@@ -15,6 +15,7 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
 use kvstore_core::time::{Clock, Instant};
+use kvstore_core::wire::MAX_HELLO_BYTES;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_core::worker::Worker;
@@ -25,6 +26,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use crate::server::conn::HANDSHAKE_TIMEOUT;
+use crate::server::embedding::NodeHandle;
 use crate::server::encryption::Encryption;
 use crate::server::http::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin, yes_or_no};
 
@@ -37,8 +39,8 @@ pub(crate) struct LoadingResponder {
 }
 
 impl LoadingResponder {
-    /// Starts serving `listeners`, with at most `max_connections` open at a time. The port of a node that `is_embedded`
-    /// serves no pages.
+    /// Starts serving `listeners`, with at most `max_connections` open at a time. The port of an `embedded` node
+    /// serves surveys instead of pages.
     ///
     /// # Errors
     /// The process cannot open another file or start another thread.
@@ -46,7 +48,7 @@ impl LoadingResponder {
         listeners: Vec<(ListenerKind, Port)>,
         encryption: Encryption,
         max_connections: usize,
-        is_embedded: bool,
+        embedded: Option<NodeHandle>,
     ) -> io::Result<Self> {
         let (stop, stopped) = UnixStream::pair()?;
         let serve = |responder: ResponderThread| {
@@ -56,7 +58,7 @@ impl LoadingResponder {
         };
         let (stop_signal, connections) = (Some(stopped), VecDeque::new());
         let responder =
-            ResponderThread { listeners, stop_signal, encryption, connections, max_connections, is_embedded };
+            ResponderThread { listeners, stop_signal, encryption, connections, max_connections, embedded };
         let submitted = Worker::start("loading", 1, serve, || ())?.submit(responder);
         assert!(submitted.is_ok(), "a new worker accepts one job");
         Ok(Self { stop })
@@ -82,7 +84,7 @@ struct ResponderThread {
     encryption: Encryption,
     connections: VecDeque<EarlyConnection>,
     max_connections: usize,
-    is_embedded: bool,
+    embedded: Option<NodeHandle>,
 }
 
 impl ResponderThread {
@@ -133,7 +135,7 @@ impl ResponderThread {
             self.connections.push_back(EarlyConnection {
                 stream,
                 listener: *listener,
-                serves_pages: !self.is_embedded,
+                embedded: self.embedded.clone(),
                 deadline,
                 responded: None,
             });
@@ -145,7 +147,7 @@ impl ResponderThread {
 struct EarlyConnection {
     stream: Stream<TcpSocket>,
     listener: ListenerKind,
-    serves_pages: bool,
+    embedded: Option<NodeHandle>,
     deadline: Instant,
     /// What to do after the response, or `None` if no response has been queued yet.
     responded: Option<AfterResponse>,
@@ -178,7 +180,15 @@ impl EarlyConnection {
     fn respond(&mut self, encryption: &Encryption) -> Option<AfterResponse> {
         let stream = &mut self.stream;
         let (is_main, is_plain) = (self.listener == ListenerKind::Main, stream.tls().is_none());
-        if !(http::is_first_byte(*stream.input.first()?) && self.serves_pages) && is_main {
+        if !(http::is_first_byte(*stream.input.first()?) && self.embedded.is_none()) && is_main {
+            if let Some(response) = self.embedded.as_ref().and_then(NodeHandle::survey_response)
+                && !(is_plain && encryption.rejects_plain())
+                && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES)
+                && frame?.kind == FrameKind::Survey
+            {
+                frame::encode(FrameKind::SurveyResponse, stream.output(), |out| response.encode(out));
+                return Some(AfterResponse::Close);
+            }
             let rejection = Reject::new(RejectReason::Loading, "the node is loading its data directory");
             frame::encode(FrameKind::Reject, stream.output(), |out| rejection.encode(out));
             return Some(AfterResponse::Reject);

@@ -53,6 +53,10 @@ pub enum FrameKind {
     /// A [`super::hello::Confirmation`], in which a node confirms the connections that it opened, in response
     /// to a `DialBack` frame. The sender then closes the connection.
     Confirmation = 9,
+    /// Asks an embedded node to describe its log. The payload is ignored.
+    Survey = 10,
+    /// A [`super::survey::SurveyResponse`], after which the sender closes the connection.
+    SurveyResponse = 11,
 }
 
 impl FrameKind {
@@ -62,7 +66,7 @@ impl FrameKind {
         };
         let kinds =
             [PeerHello, ClientHello, ServerHello, Reject, Message, Request, Response, DialBack, Confirmation];
-        kinds.into_iter().find(|kind| *kind as u8 == byte)
+        kinds.into_iter().chain([Self::Survey, Self::SurveyResponse]).find(|kind| *kind as u8 == byte)
     }
 }
 

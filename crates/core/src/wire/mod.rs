@@ -23,6 +23,7 @@ mod high_water_mark;
 pub mod layout;
 pub mod peer;
 pub(crate) mod raft;
+pub mod survey;
 
 pub use codec::{DecodeError, Reader, Writer};
 

@@ -1,0 +1,424 @@
+//! First starts, imports of etcd's data, `--force-new-cluster`, and the directories that a member must reject.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Mutex;
+
+use anyhow::{Context, Result, ensure};
+use kv_gateway::api::StatusRequest;
+use rustix::process::Signal;
+use testkit::setup::eventually;
+
+use crate::harness::{
+    Ca, KV_ETCD, Member, READY, initial_cluster, new_cluster, output_of, running, start_all,
+};
+
+const WAITING: &str = "a first start needs all members";
+
+fn file(member: &Member, name: &str) -> PathBuf {
+    member.data_dir().join("member").join(name)
+}
+
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    output_of(Command::new("cp").arg("-a").args([from, to])).map(drop)
+}
+
+/// Copies the data directory of a stopped member, and returns a function that replaces the directory by the copy.
+fn back_up(member: &Member) -> Result<impl FnOnce() -> Result<()> + use<>> {
+    let (data, backup) = (member.data_dir(), member.directory.path().join("backup"));
+    copy(&data, &backup)?;
+    Ok(move || {
+        fs::remove_dir_all(&data)?;
+        Ok(fs::rename(backup, data)?)
+    })
+}
+
+fn fails_with(member: &mut Member, text: &str) -> Result<()> {
+    let log = member.fail_to_start()?;
+    ensure!(log.contains(text) && !log.contains(READY), "expected {text:?} in {log}");
+    Ok(())
+}
+
+/// Starts two members whose plans conflict, and checks that the first to notice exits with `text`.
+fn conflict(members: &mut [Member], text: &str) -> Result<()> {
+    members.iter_mut().try_for_each(Member::spawn)?;
+    let first = eventually("an exit", || members.iter().position(|member| !member.is_running()))?;
+    assert_eq!(members[first].wait_for_exit()?.code(), Some(1));
+    assert!(members.iter().all(|member| !member.log().contains(READY)));
+    members[first].wait_for_log(text).map(drop)
+}
+
+/// Returns the cluster id, the member id and the revision.
+fn header(member: &Member) -> Result<(u64, u64, i64)> {
+    let header = member.client()?.call(&StatusRequest {})?.header.context("no header")?;
+    Ok((header.cluster_id, header.member_id, header.revision))
+}
+
+fn all_have(members: &[Member], key: &str, value: &str) -> Result<()> {
+    for member in members {
+        assert_eq!(member.get(key)?.as_deref(), Some(value), "on {}", member.name);
+    }
+    Ok(())
+}
+
+/// Starts etcd on all of `members`, and writes `key`.
+fn start_etcd(members: &mut [Member]) -> Result<()> {
+    testkit::require_etcd();
+    members.iter_mut().for_each(|member| member.program = "etcd".into());
+    start_all(members)?;
+    members[0].put("key", "etcd").map(drop)
+}
+
+fn running_etcd(size: usize) -> Result<Vec<Member>> {
+    let mut members = new_cluster(size, |_| Ok(()))?;
+    start_etcd(&mut members)?;
+    Ok(members)
+}
+
+/// Stops etcd cleanly on all of `members`, and selects `kv_etcd` for their next start.
+fn stop_etcd(members: &mut [Member]) -> Result<()> {
+    // etcd installs its signal handler shortly after it starts to serve.
+    members.iter().try_for_each(|member| member.wait_for_log("notifying init daemon").map(drop))?;
+    for member in members {
+        member.terminate()?;
+        member.program = KV_ETCD.into();
+    }
+    Ok(())
+}
+
+fn save(member: &Member, name: &str) -> Result<String> {
+    let path = member.directory.path().join(name).display().to_string();
+    member.etcdctl(&["snapshot", "save", &path])?;
+    Ok(path)
+}
+
+/// Replaces the data directory of `member`, which is one of `all`, by a restored one.
+fn restore(member: &Member, all: &[Member], snapshot: &str, options: &[&str]) -> Result<()> {
+    _ = fs::remove_dir_all(member.data_dir());
+    let mut command = Command::new("etcdutl");
+    command
+        .args(["snapshot", "restore", snapshot, "--name", &member.name, "--data-dir"])
+        .arg(member.data_dir());
+    command.args([
+        "--initial-cluster",
+        &initial_cluster(all),
+        "--initial-advertise-peer-urls",
+        &member.peer_url(),
+    ]);
+    output_of(command.args(options)).map(drop)
+}
+
+/// Adds the last of `members` through the first, and starts it with an empty directory.
+fn add_last(members: &mut [Member]) -> Result<()> {
+    let list = initial_cluster(&*members);
+    let (new, old) = members.split_last_mut().context("no members")?;
+    old[0].etcdctl(&["member", "add", &new.name, "--peer-urls", &new.peer_url()])?;
+    _ = fs::remove_dir_all(new.data_dir());
+    new.add_options(&["--initial-cluster", &list, "--initial-cluster-state=existing"]).start()
+}
+
+#[test]
+fn new_cluster_names_the_missing_member_and_gets_the_ids_of_etcd() -> Result<()> {
+    let mut members = running_etcd(3)?;
+    let (cluster, id, _) = header(&members[1])?;
+    stop_etcd(&mut members)?;
+    members.iter().try_for_each(|member| fs::remove_dir_all(member.data_dir()))?;
+    members[..2].iter_mut().try_for_each(Member::spawn)?;
+    assert!(members[0].wait_for_log(WAITING)?.contains(&format!(":{}", members[2].peer_port.number())));
+    members[2].start()?;
+    members[1].wait_for_log(READY)?;
+    assert_eq!(header(&members[1])?, (cluster, id, 1));
+    Ok(())
+}
+
+#[test]
+fn different_tokens_are_rejected_and_can_be_corrected() -> Result<()> {
+    let mut members = new_cluster(2, |_| Ok(()))?;
+    members[1].add_options(&["--initial-cluster-token=other"]);
+    conflict(&mut members, "another cluster token")?;
+    members.iter_mut().filter(|member| member.pid().is_ok()).try_for_each(Member::kill)?;
+    members[0].add_options(&["--initial-cluster-token=other"]);
+    start_all(&mut members)
+}
+
+#[test]
+fn wiped_member_is_rejected_until_it_is_added_again() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].put("key", "kept")?;
+    let id = members[2].id()?;
+    members[2].terminate()?;
+    fs::remove_dir_all(file(&members[2], ""))?;
+    fails_with(&mut members[2], "has none of its data")?;
+    fails_with(members[2].add_options(&["--initial-cluster-state=existing"]), "has none of its data")?;
+    members[0].etcdctl(&["member", "remove", &format!("{id:x}")])?;
+    add_last(&mut members)?;
+    all_have(&members, "key", "kept")
+}
+
+#[test]
+fn wiped_first_member_that_lists_only_itself_forms_no_second_cluster() -> Result<()> {
+    let mut members = running(1)?;
+    members.push(Member::new("second")?);
+    add_last(&mut members)?;
+    members[0].kill()?;
+    fs::remove_dir_all(members[0].data_dir())?;
+    members[0].spawn()?;
+    members[0].wait_for_log("an existing cluster has dialled this member")?;
+    assert!(!members[0].log().contains(READY));
+    Ok(())
+}
+
+#[test]
+fn frozen_peer_does_not_block_a_restart() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].terminate()?;
+    members[2].signal(Signal::STOP)?;
+    members[0].start()
+}
+
+#[test]
+fn restore_on_all_members_keeps_revision_and_leases() -> Result<()> {
+    let mut members = running(3)?;
+    let granted = members[0].etcdctl(&["lease", "grant", "600"])?;
+    let lease = granted.split(' ').nth(1).context("no lease")?;
+    members[0].etcdctl(&["put", "leased", "1", "--lease", lease])?;
+    let revision = members[0].put("key", "saved")?;
+    let snapshot = save(&members[0], "snapshot")?;
+    members[0].put("key", "later")?;
+
+    members[0].terminate()?;
+    restore(&members[0], &members, &snapshot, &[])?;
+    fails_with(&mut members[0], "stop all members first")?;
+    members[1..].iter_mut().try_for_each(Member::kill)?;
+    members[1..].iter().try_for_each(|member| restore(member, &members, &snapshot, &[]))?;
+    start_all(&mut members)?;
+    all_have(&members, "key", "saved")?;
+    assert_eq!(members[1].put("key", "new")?, revision + 1);
+
+    members.iter_mut().try_for_each(Member::kill)?;
+    start_all(&mut members)?;
+    all_have(&members, "key", "new")?;
+    assert!(members[2].etcdctl(&["lease", "timetolive", lease, "--keys"])?.contains("leased"));
+    Ok(())
+}
+
+#[test]
+fn restore_on_one_member_takes_a_bumped_revision() -> Result<()> {
+    let mut members = running(1)?;
+    let revision = members[0].put("key", "saved")?;
+    let snapshot = save(&members[0], "snapshot")?;
+    members[0].kill()?;
+    restore(&members[0], &members, &snapshot, &["--bump-revision=1000", "--mark-compacted"])?;
+    members[0].start()?;
+    assert_eq!(header(&members[0])?.2, revision + 1000);
+    all_have(&members, "key", "saved")
+}
+
+#[test]
+fn members_with_different_data_form_no_cluster() -> Result<()> {
+    let source = running(1)?.remove(0);
+    let older = save(&source, "older")?;
+    source.put("key", "value")?;
+    for other in [Some(save(&source, "newer")?), None] {
+        let mut members = new_cluster(2, |_| Ok(()))?;
+        restore(&members[0], &members, &older, &[])?;
+        other.iter().try_for_each(|snapshot| restore(&members[1], &members, snapshot, &[]))?;
+        conflict(&mut members, "Restore the same snapshot")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn conversion_takes_the_latest_data_and_the_members_from_etcd() -> Result<()> {
+    let mut members = running_etcd(3)?;
+    // The member with the lowest id would win a tie, so it is the one that lags.
+    members.sort_by_cached_key(|member| member.id().ok());
+    let (cluster, id, _) = header(&members[0])?;
+    stop_etcd(&mut members[..1])?;
+    let (mut client, acknowledged) = (members[1].client()?, Mutex::new(0));
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let put = kv_gateway::api::PutRequest { key: "load".into(), ..Default::default() };
+            while let Ok(response) = client.call(&put) {
+                *acknowledged.lock().unwrap() = response.header.unwrap().revision;
+            }
+        });
+        let loaded = eventually("writes", || {
+            (*acknowledged.lock().unwrap() > 20 || writer.is_finished()).then_some(())
+        });
+        stop_etcd(&mut members[1..]).and(loaded)
+    })?;
+    let database = fs::read(file(&members[1], "snap/db"))?;
+    // As under kubeadm, the flags do not list the other members.
+    members.iter_mut().for_each(|member| member.options.clear());
+    start_all(&mut members)?;
+    all_have(&members, "load", "")?;
+    let converted = header(&members[0])?;
+    assert_eq!((converted.0, converted.1), (cluster, id));
+    assert!(converted.2 >= acknowledged.into_inner()?);
+    assert!(fs::read(file(&members[1], "snap/db"))? == database);
+    Ok(())
+}
+
+#[test]
+fn live_etcd_peers_are_detected_with_and_without_tls() -> Result<()> {
+    for ca in [None, Some(Ca::new()?)] {
+        let mut members = new_cluster(2, |member| ca.iter().try_for_each(|ca| ca.secure_peers(member)))?;
+        start_etcd(&mut members)?;
+        stop_etcd(&mut members[..1])?;
+        fails_with(&mut members[0], "one member at a time")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn running_or_killed_etcd_is_rejected_until_it_stops_cleanly() -> Result<()> {
+    let mut members = new_cluster(1, |_| Ok(()))?;
+    members[0].add_options(&["--wal-dir=elsewhere"]);
+    start_etcd(&mut members)?;
+    let data = members[0].data_dir().display().to_string();
+    let mut other = Member::new("other")?;
+    fails_with(other.add_options(&["--data-dir", &data]), "etcd is still using")?;
+    members[0].kill()?;
+    fails_with(&mut other, "Check --wal-dir")?;
+    members[0].program = KV_ETCD.into();
+    fails_with(&mut members[0], "not stopped cleanly")?;
+
+    let (database, aside) = (file(&members[0], "snap/db"), file(&members[0], "aside"));
+    start_etcd(&mut members)?;
+    stop_etcd(&mut members)?;
+    let outdated = fs::read(&database)?;
+    start_etcd(&mut members)?;
+    stop_etcd(&mut members)?;
+    fs::rename(&database, &aside)?;
+    fs::write(&database, outdated)?;
+    fails_with(&mut members[0], "may lack acknowledged writes")?;
+    fs::rename(aside, database)?;
+    members[0].start()?;
+    all_have(&members, "key", "etcd")
+}
+
+#[test]
+fn data_that_needed_a_password_is_not_served_without_access_file() -> Result<()> {
+    let mut members = running_etcd(1)?;
+    members[0].etcdctl(&["user", "add", "root:secret"])?;
+    members[0].etcdctl(&["auth", "enable"])?;
+    stop_etcd(&mut members)?;
+    fails_with(&mut members[0], "pass it as --access")
+}
+
+#[test]
+fn imported_files_are_never_served_again() -> Result<()> {
+    let mut members = running_etcd(1)?;
+    stop_etcd(&mut members)?;
+    members[0].start()?;
+    members[0].put("key", "kvstore")?;
+    members[0].kill()?;
+    let (store, aside) = (file(&members[0], "kvstore"), members[0].directory.path().join("aside"));
+    fs::rename(&store, &aside)?;
+    fails_with(&mut members[0], "lack every write since their import")?;
+    fs::rename(aside, store)?;
+
+    start_etcd(&mut members)?;
+    stop_etcd(&mut members)?;
+    fails_with(&mut members[0], "two versions of the data")?;
+    ["snap", "wal"].iter().try_for_each(|name| fs::remove_dir_all(file(&members[0], name)))?;
+    members[0].start()?;
+    all_have(&members, "key", "kvstore")
+}
+
+#[test]
+fn interrupted_replacement_of_the_store_is_undone_or_finished() -> Result<()> {
+    let mut members = running(1)?;
+    let [store, partial, next] =
+        ["kvstore", "kvstore.part", "kvstore.new"].map(|name| file(&members[0], name));
+    let aside = members[0].directory.path().join("aside");
+    members[0].put("key", "replacement")?;
+    members[0].kill()?;
+    copy(&store, &aside)?;
+    members[0].start()?;
+    for (staged, has_store, expected) in
+        [(&partial, true, "old"), (&next, true, "replacement"), (&next, false, "replacement")]
+    {
+        members[0].put("key", "old")?;
+        members[0].kill()?;
+        copy(&aside, staged)?;
+        if !has_store {
+            fs::remove_dir_all(&store)?;
+        }
+        members[0].start()?;
+        all_have(&members, "key", expected)?;
+        assert!(!staged.exists());
+    }
+    Ok(())
+}
+
+#[test]
+fn force_new_cluster_acts_once_and_splits_no_cluster() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].put("key", "kept")?;
+    all_have(&members, "key", "kept")?;
+    let (cluster, id, _) = header(&members[0])?;
+    members[0].terminate()?;
+    let missed = members[1].put("missed", "")?;
+    fails_with(members[0].add_options(&["--force-new-cluster"]), "would create a second cluster")?;
+    members.truncate(1);
+    members[0].start()?;
+    let forced = header(&members[0])?;
+    assert_eq!((forced.0, forced.1), (cluster, id));
+    assert!(forced.2 > missed && file(&members[0], "kvstore.old-1").exists());
+
+    members.push(Member::new("second")?);
+    add_last(&mut members)?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    start_all(&mut members)?;
+    members[0].put("shared", "yes")?;
+    all_have(&members, "shared", "yes")?;
+    all_have(&members, "key", "kept")
+}
+
+#[test]
+fn force_new_cluster_imports_one_member_of_etcd() -> Result<()> {
+    let mut members = running_etcd(2)?;
+    stop_etcd(&mut members[..1])?;
+    members.truncate(1);
+    members[0].add_options(&["--force-new-cluster"]).start()?;
+    all_have(&members, "key", "etcd")
+}
+
+#[test]
+fn copied_back_directory_cannot_lose_a_write() -> Result<()> {
+    let mut members = running(3)?;
+    members[2].terminate()?;
+    members[0].kill()?;
+    let copy_back = back_up(&members[0])?;
+    members[0].start()?;
+    members[0].put("key", "acknowledged")?;
+    members[..2].iter_mut().try_for_each(Member::kill)?;
+    copy_back()?;
+    // These two are a majority, and neither has the write.
+    members[2].spawn()?;
+    members[0].spawn()?;
+    members[0].wait_for_log("the data directory is a copy")?;
+    members[1].start()?;
+    members[2].wait_for_log(READY)?;
+    all_have(&members[1..], "key", "acknowledged")
+}
+
+#[test]
+fn directory_can_move_to_another_disk_but_an_old_copy_is_rejected() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].terminate()?;
+    back_up(&members[0])?()?;
+    let copy_back = back_up(&members[0])?;
+    members[1].put("key", "meanwhile")?;
+    members[0].start()?;
+    all_have(&members, "key", "meanwhile")?;
+    // Without the third member, the second one knows that the first has stored these writes.
+    members[2].terminate()?;
+    members[0].put("key", "later")?;
+    members[0].terminate()?;
+    copy_back()?;
+    fails_with(&mut members[0], "the data directory is an old copy")
+}

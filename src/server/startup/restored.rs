@@ -1,0 +1,57 @@
+//! Creates the data directory of a new cluster from existing data.
+
+use std::time::{Duration, SystemTime};
+
+use kvstore_core::types::{Revision, Term};
+use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
+use kvstore_core::wire::entry::{Configuration, Member, Snapshot};
+use kvstore_storage::{FileDisk, RestoreError, StorageOptions, restore};
+
+use crate::kv::{SnapshotWriter, StateMachine};
+
+/// The time from which [`revision_at`] counts: the start of 2026, in Unix time.
+const REVISION_EPOCH: Duration = Duration::from_secs(1_767_225_600);
+/// The time in which [`revision_at`] rises by one. It reaches 10^14 in 2057. Lua's JSON encoder, which APISIX
+/// uses, rounds numbers from there on.
+const REVISION_TICK: Duration = Duration::from_micros(10);
+
+/// Returns the revision at which a cluster starts if it is restored at `time`.
+///
+/// A backup does not say how far its cluster went on, or whether it has been restored before. But a cluster that
+/// averages less than one revision per 10 µs stays below this function for all its life. So a restored
+/// cluster repeats no revision, and therefore no fencing token, of any earlier one.
+pub fn revision_at(time: SystemTime) -> Revision {
+    let elapsed = time.duration_since(SystemTime::UNIX_EPOCH + REVISION_EPOCH).unwrap_or_default();
+    Revision((elapsed.as_micros() / REVISION_TICK.as_micros()) as u64)
+}
+
+/// Turns the empty directory `disk` into the data directory of `member`. Its log starts with a snapshot of `state`,
+/// whose last entry is from `term`. Any other members of `configuration` must start empty, and receive that snapshot.
+///
+/// # Errors
+/// See [`RestoreError`].
+pub fn write_restored(
+    disk: FileDisk,
+    options: StorageOptions,
+    member: Member,
+    configuration: Configuration,
+    term: Term,
+    state: StateMachine,
+) -> Result<(), RestoreError> {
+    let snapshot = Snapshot { index: state.index(), term, timestamp: state.cluster_time(), configuration };
+    let mut writer = SnapshotWriter::new(state);
+    let slices = std::iter::from_fn(move || writer.next_slice(MAX_SNAPSHOT_CHUNK_BYTES));
+    restore(disk, member.id, options, member.incarnation, snapshot, slices)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restored_revisions_have_14_digits_until_2057() {
+        let start_of_2057 = SystemTime::UNIX_EPOCH + Duration::from_secs(2_745_532_800);
+        assert!(revision_at(start_of_2057).0 < 10_u64.pow(14));
+        assert_eq!(revision_at(SystemTime::UNIX_EPOCH), Revision(0));
+    }
+}
