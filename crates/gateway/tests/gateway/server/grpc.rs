@@ -119,7 +119,6 @@ fn methods_that_are_not_served_name_their_equivalent() {
         assert_status(path, &[], prefixed(&[]), expected);
     }
     for (path, equivalent) in [
-        ("/etcdserverpb.Cluster/MemberAdd", "kv_client member"),
         ("/etcdserverpb.Maintenance/Downgrade", "operations.md"),
         ("/etcdserverpb.Auth/UserAdd", "--access FILE"),
     ] {

@@ -3,7 +3,8 @@
 use anyhow::Result;
 use kv_gateway::api::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmType, Code, DefragmentRequest, DeleteRangeRequest,
-    HealthCheckRequest, MemberListRequest, MoveLeaderRequest, ServingStatus, Status, StatusRequest,
+    HealthCheckRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest, MoveLeaderRequest, ServingStatus, Status, StatusRequest,
 };
 use testkit::setup::{CALM, bootstrapped, bootstrapped_with, eventually};
 
@@ -104,5 +105,24 @@ fn full_store_raises_an_alarm_that_ends_once_keys_are_deleted() -> Result<()> {
     client.call(&DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() })?;
     assert_eq!(client.call(&list)?.alarms, []);
     client.call(&put("b", &value))?;
+    Ok(())
+}
+
+#[test]
+fn standalone_gateway_does_not_change_the_members() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let gateway = Gateway::start_with(&cluster, &[])?;
+    let mut client = gateway.client()?;
+    for status in [
+        client.call(&MemberAddRequest::default()).unwrap_err(),
+        client.call(&MemberPromoteRequest::default()).unwrap_err(),
+        client.call(&MemberUpdateRequest::default()).unwrap_err(),
+        client.call(&MemberRemoveRequest::default()).unwrap_err(),
+    ] {
+        assert!(
+            status.code == Code::UNIMPLEMENTED && status.message.contains("kv_client member"),
+            "{status}"
+        );
+    }
     Ok(())
 }
