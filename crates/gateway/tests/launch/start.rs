@@ -194,7 +194,8 @@ fn restore_on_all_members_keeps_revision_and_leases() -> Result<()> {
     members[1..].iter().try_for_each(|member| restore(member, &members, &snapshot, &[]))?;
     start_all(&mut members)?;
     all_have(&members, "key", "saved")?;
-    assert_eq!(members[1].put("key", "new")?, revision + 1);
+    // A snapshot that kvstore saves ends with one empty revision.
+    assert_eq!(members[1].put("key", "new")?, revision + 2);
 
     members.iter_mut().try_for_each(Member::kill)?;
     start_all(&mut members)?;

@@ -212,7 +212,8 @@ impl Tls {
 
     /// Starts TLS with `config` on a connection from one node to another, whose certificate names its `host`.
     pub fn dial_host(config: &Arc<ClientConfig>, host: ServerName<'static>) -> Self {
-        Self::connect(config, host, vec![NODE_PROTOCOL.to_vec()])
+        // An HTTP server would otherwise abort the handshake, and the caller could not report what runs at the address.
+        Self::connect(config, host, vec![NODE_PROTOCOL.to_vec(), b"http/1.1".to_vec()])
     }
 
     fn dial(config: &Arc<ClientConfig>, protocols: Vec<Vec<u8>>) -> Self {
