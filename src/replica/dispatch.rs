@@ -81,7 +81,6 @@ impl<D: Disk> Replica<D> {
         match timing {
             Timing::Now => self.execute(now, waiter, pending, &mut 0)?,
             Timing::Read => self.on_read(now, pending)?,
-            Timing::Stale if self.lacks_acknowledged_write() => self.on_read(now, pending)?,
             Timing::Stale => self.on_stale_read(now, pending)?,
             Timing::Clock => self.leases.push(pending),
         }
@@ -185,15 +184,6 @@ impl<D: Disk> Replica<D> {
     /// already been relayed is not relayed again, so it cannot circulate.
     fn relays_unasked(&self, pending: &PendingRequest) -> bool {
         self.relay.is_automatic && pending.client != ClientConnection::RELAY
-    }
-
-    /// Returns whether a stale read must get a read index after all, because the leader's response to a write has
-    /// overtaken its commit. A client that uses only this node expects to read what it has written there. Without a
-    /// leader, availability matters more.
-    fn lacks_acknowledged_write(&self) -> bool {
-        self.relay.is_automatic
-            && self.raft.log().applied() < self.relay.acknowledged
-            && self.leader().is_some()
     }
 
     /// Serves a request that `from` has relayed. Only a current member may vouch for a client: a removed node can

@@ -5,7 +5,7 @@ use std::fmt;
 use kvstore_core::time::Duration;
 
 use super::pipe_plan::Mode;
-use super::plan::{DueFault, Plan};
+use super::plan::{DueFault, Fault, Plan};
 use super::rng::Rng;
 use super::slowness::Slowness;
 
@@ -66,8 +66,10 @@ impl Case {
         // The deadlines of episodes and repairs assume that a client can avoid a faulty node.
         let has_deadlines =
             self.mode == Mode::Gateway || plan.flips_bits || plan.slowness == Some(Slowness::Episodes);
+        // No impostor can take the place of a node that runs in its client's process.
+        let may_embed = !has_deadlines && !plan.has(Fault::Clone);
         // This stream selects none of the seeds that were kept before the simulator had embedded nodes.
-        plan.clients.embeds_node = !has_deadlines && Rng::new(self.seed, 1_388).chance(100_000);
+        plan.clients.embeds_node = may_embed && Rng::new(self.seed, 1_388).chance(100_000);
         if !self.is_whole() {
             let kept = faults.iter().filter(|due| !skipped.contains(due.number));
             plan.faults.fixed = Some(kept.cloned().collect());

@@ -20,8 +20,8 @@ use std::collections::BTreeMap;
 
 use kvstore_core::raft::Config;
 use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::BootNumber;
 use kvstore_core::types::account::{Account, Usage};
-use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::client::{Request, RequestError, Response, ResponseBody};
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::peer::{PeerMessage, RelayRequest, RelayResponse};
@@ -70,8 +70,6 @@ pub(super) struct Relay {
     outbox: Outbox,
     /// Whether requests are relayed even if their clients have not asked for that.
     pub(super) is_automatic: bool,
-    /// The highest log index in a relayed response to a change. This node may not have applied it yet.
-    pub(super) acknowledged: LogIndex,
 }
 
 // The follower's side.
@@ -105,9 +103,6 @@ impl Relay {
         let RelayResponse { boot, response } = relayed;
         if boot == self.boot && self.sent.get(&response.id).is_some_and(|sent| sent.leader == from) {
             let waiter = self.finish(response.id);
-            if matches!(response.body, ResponseBody::Written { .. } | ResponseBody::MembersChanged(_)) {
-                self.acknowledged = self.acknowledged.max(response.index);
-            }
             responses.push(waiter.client, Response { id: waiter.request, ..response });
         }
     }
@@ -194,7 +189,6 @@ impl Relay {
             received,
             outbox: Outbox::new(limit.bytes),
             is_automatic,
-            acknowledged: LogIndex::ZERO,
         }
     }
 

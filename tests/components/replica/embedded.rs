@@ -19,18 +19,6 @@ fn result(world: &mut World) -> Option<ResponseBody> {
     world.response(1).map(|(_, response)| response.body)
 }
 
-fn stale_get() -> RequestBody {
-    RequestBody::Get { key: "key".into(), stale: true }
-}
-
-/// Returns a cluster in which node 1 has acknowledged a put that it has not applied.
-fn with_unapplied_put() -> World {
-    let mut world = embedded_cluster();
-    assert_eq!(call(&mut world, put(1, "key", "value")), Some(written(false)));
-    assert!(world.node(1).raft().log().applied() < world.node(0).raft().log().applied());
-    world
-}
-
 #[test]
 fn follower_relays_without_being_asked() {
     let mut world = embedded_cluster();
@@ -88,19 +76,4 @@ fn relayed_write_outlasts_syncs_of_five_seconds() {
     assert_eq!(call(&mut world, put(1, "key", "value")), None);
     (0..1_100).for_each(|_| world.step(10));
     assert_eq!(result(&mut world), Some(written(false)));
-}
-
-#[test]
-fn stale_read_sees_a_write_that_the_node_has_acknowledged() {
-    let value = call(&mut with_unapplied_put(), stale_get());
-    assert!(matches!(value, Some(ResponseBody::Value(Some(_)))), "{value:?}");
-}
-
-#[test]
-fn stale_read_stops_waiting_for_that_write_once_the_leader_is_lost() {
-    let mut world = with_unapplied_put();
-    world.cut_off.insert(1);
-    assert_eq!(call(&mut world, stale_get()), None);
-    world.pass(300);
-    assert_eq!(result(&mut world), Some(ResponseBody::Value(None)));
 }

@@ -238,7 +238,10 @@ impl World {
     /// Returns whether a client knows a healthy node. If it does not, its requests may fail.
     pub(super) fn knows_core(&self, client: usize) -> bool {
         let Phase::Liveness { core } = &self.phase else { return true };
-        self.knows_any(client, core)
+        // A half-connected node may lead without a part of the core, which an embedding client cannot avoid.
+        let leader = self.leader().filter(|_| self.plan.clients.embeds_node);
+        let is_usable = |node: &usize| leader.is_none_or(|leader| self.network.is_open(*node, leader));
+        self.knows_any(client, &Vec::from_iter(core.iter().copied().filter(is_usable)))
     }
 
     /// Whether a client has the present address of one of these nodes.

@@ -251,6 +251,11 @@ impl Cluster {
         self.last_success.is_some_and(|success| now.since(success) < LEADERLESS_AFTER)
     }
 
+    /// Returns whether a probe has failed since the leader was last reached.
+    pub(super) fn is_failing(&self) -> bool {
+        self.failing_since.is_some()
+    }
+
     /// Returns whether no leader has been reachable for about [`LEADERLESS_AFTER`].
     pub(super) fn is_leaderless(&self, now: Instant) -> bool {
         self.failing_since.is_some_and(|failure| now.since(failure) + PROBE_TIMEOUT >= LEADERLESS_AFTER)

@@ -277,7 +277,9 @@ impl UnaryCalls {
         let result_permit = self.result_quota.take(head.caller, 0)?;
         let timeout = if cluster.is_ready(now) { DEFAULT_TIMEOUT } else { OUTAGE_TIMEOUT };
         let deadline = head.deadline.unwrap_or(now + timeout);
-        let is_stale = is_leaderless && handler.is_serializable();
+        // A member has no other node to try, so one failed probe shows that a linearizable attempt would only wait.
+        let is_cut_off = self.member.is_some() && cluster.is_failing() && !head.requires_leader;
+        let is_stale = (is_leaderless || is_cut_off) && handler.is_serializable();
         let (stage, class) = (Stage::Queued, Class::of(&handler, cost));
         let call = Call {
             head,
