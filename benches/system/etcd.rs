@@ -1,18 +1,44 @@
-//! Runs an etcd cluster.
+//! Runs a cluster of etcd, or of `kv_etcd` with the same flags.
 
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kv_gateway::api::{PutRequest, StatusRequest, StatusResponse};
+use kv_gateway::grpc_client::GrpcClient;
 use kvstore_support::local_cluster::proxy::Mesh;
 use kvstore_support::local_cluster::{Port, free_ports};
 use rustix::process::Pid;
-use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::hosts::Hosts;
 
-const PROGRAM: &str = "etcd";
+/// The limit for each wait for the cluster.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A program that takes etcd's flags.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Program {
+    Etcd,
+    KvEtcd,
+}
+
+impl Program {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Program::Etcd => "etcd",
+            Program::KvEtcd => "kv_etcd",
+        }
+    }
+
+    fn path(self) -> PathBuf {
+        match self {
+            Program::Etcd => self.name().into(),
+            Program::KvEtcd => testkit::setup::program().with_file_name(self.name()),
+        }
+    }
+}
 
 /// Returns etcd's version, or prints the reason and returns `None` if [`testkit::ETCD_VERSION`] is not installed.
 pub(crate) fn version() -> Option<String> {
@@ -20,8 +46,9 @@ pub(crate) fn version() -> Option<String> {
     Some(format!("etcd {}", testkit::ETCD_VERSION))
 }
 
-/// The processes of an etcd cluster, which are killed on drop.
+/// The processes of a cluster, which are killed on drop.
 pub(crate) struct Etcd {
+    pub(crate) program: Program,
     processes: Vec<Child>,
     /// The client ports, followed by the peer ports.
     ports: Vec<Port>,
@@ -35,12 +62,17 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    pub(crate) fn start() -> Result<Self> {
-        Self::start_on(Hosts::default(), Vec::new())
+    pub(crate) fn start(program: Program) -> Result<Self> {
+        Self::new(program, Hosts::default(), Vec::new())?.started()
     }
 
-    /// Starts a cluster on `hosts`, whose nodes have the additional `options`.
+    /// Starts etcd on `hosts`, with the additional `options`.
     pub(crate) fn start_on(hosts: Hosts, options: Vec<String>) -> Result<Self> {
+        Self::new(Program::Etcd, hosts, options)?.started()
+    }
+
+    /// Reserves the ports and the directory, but starts no process.
+    pub(crate) fn new(program: Program, hosts: Hosts, options: Vec<String>) -> Result<Self> {
         let (nodes, mesh) = (hosts.nodes, hosts.mesh()?);
         let (ports, directory) = (free_ports(2 * nodes)?, TempDir::with_prefix("kvstore-compare-etcd-")?);
         if let Some(mesh) = &mesh {
@@ -48,21 +80,54 @@ impl Etcd {
             // The proxies recognise only kvstore's nodes, and treat etcd's as clients.
             (0..nodes).for_each(|node| mesh.set_for_clients(node, hosts.link(), hosts.link()));
         }
-        let mut etcd = Self { processes: Vec::new(), ports, leader: 0, directory, options, hosts, mesh };
-        for node in 0..nodes {
-            etcd.processes.push(etcd.spawn(node)?);
+        Ok(Self { program, processes: Vec::new(), ports, leader: 0, directory, options, hosts, mesh })
+    }
+
+    fn started(mut self) -> Result<Self> {
+        self.spawn_all()?;
+        self.settle()?;
+        Ok(self)
+    }
+
+    /// Starts all nodes without waiting for them. None of them may be running.
+    pub(crate) fn spawn_all(&mut self) -> Result<()> {
+        for node in 0..self.hosts.nodes {
+            self.processes.push(self.spawn(node)?);
         }
-        etcd.settle()?;
-        Ok(etcd)
+        Ok(())
+    }
+
+    /// Kills all nodes, and keeps their data.
+    pub(crate) fn kill_all(&mut self) {
+        for mut process in self.processes.drain(..) {
+            let _ = process.kill();
+            let _ = process.wait();
+        }
+    }
+
+    /// Waits until `node` has acknowledged a put.
+    ///
+    /// This does not use the Go client, whose pause of one second after a refused connection would hide the result.
+    pub(crate) fn wait_for_put(&self, node: usize) -> Result<()> {
+        let put = PutRequest { key: "started".into(), ..PutRequest::default() };
+        self.poll("acknowledged put", Duration::from_millis(1), || {
+            self.connect(node)?.call(&put).ok().map(drop)
+        })
+    }
+
+    /// Returns the status of `node`, or `None` if it does not respond.
+    pub(crate) fn status(&self, node: usize) -> Option<StatusResponse> {
+        self.connect(node)?.call(&StatusRequest {}).ok()
     }
 
     /// Waits until all nodes agree on a leader and on the commit index. Returns the leader's index.
     pub(crate) fn settle(&mut self) -> Result<usize> {
-        self.leader = self.wait_for_leader()?;
+        self.leader =
+            self.poll("leader that all nodes know", Duration::from_millis(100), || self.find_leader())?;
         Ok(self.leader)
     }
 
-    /// Waits until `node`, which has been killed, exits. Then starts it again with its data.
+    /// Waits until `node`, which has received a signal, exits. Then starts it again with its data.
     pub(crate) fn restart(&mut self, node: usize) -> Result<()> {
         self.processes[node].wait()?;
         self.processes[node] = self.spawn(node)?;
@@ -94,50 +159,44 @@ impl Etcd {
         let cluster =
             (0..nodes).map(|node| format!("n{node}={}", advertised(node))).collect::<Vec<_>>().join(",");
         let (client, peer) = (url(node), url(nodes + node));
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(self.program.path());
         command.args(["--name", &format!("n{node}"), "--log-level", "error"]);
         command.arg("--data-dir").arg(self.directory.path().join(node.to_string()));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &advertised(node)]);
         command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]).args(&self.options);
-        self.hosts.command(node, command).stdout(Stdio::null()).stderr(Stdio::null()).spawn().context(PROGRAM)
+        let process = self.hosts.command(node, command).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        process.with_context(|| format!("cannot start {}", self.program.path().display()))
     }
 
-    fn wait_for_leader(&self) -> Result<usize> {
-        let deadline = Instant::now() + Duration::from_secs(20);
+    fn connect(&self, node: usize) -> Option<GrpcClient> {
+        GrpcClient::connect(&format!("http://127.0.0.1:{}", self.port(node)), None).ok()
+    }
+
+    /// Calls `look` at each `interval` until it returns a value, which `what` describes.
+    fn poll<T>(&self, what: &str, interval: Duration, look: impl Fn() -> Option<T>) -> Result<T> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            if let Ok(Some(leader)) = self.find_leader() {
-                return Ok(leader);
+            if let Some(value) = look() {
+                return Ok(value);
             }
-            ensure!(Instant::now() < deadline, "{PROGRAM} has no leader that all nodes know");
-            // Poll; this wait is not part of any measurement.
-            std::thread::sleep(Duration::from_millis(100));
+            ensure!(Instant::now() < deadline, "{} has no {what} after {TIMEOUT:?}", self.program.name());
+            std::thread::sleep(interval);
         }
     }
 
-    fn find_leader(&self) -> Result<Option<usize>> {
-        let endpoints: Vec<_> =
-            (0..self.hosts.nodes).map(|node| format!("127.0.0.1:{}", self.port(node))).collect();
-        let mut command = Command::new("etcdctl");
-        command.args(["--endpoints", &endpoints.join(",")]);
-        let output = command.args(["endpoint", "status", "-w", "json"]).output().context("etcdctl")?;
-        let views: Vec<Value> = serde_json::from_slice(&output.stdout)?;
-        let leads = |view: &Value| view["Status"]["leader"] == view["Status"]["header"]["member_id"];
-        let is_shared = |field: &str| {
-            let first = &views[0]["Status"][field];
-            first.is_u64() && views.iter().all(|view| view["Status"][field] == *first)
-        };
-        let agree = views.len() == endpoints.len() && is_shared("leader") && is_shared("raftIndex");
-        let leader = views.iter().find(|view| leads(view)).filter(|_| agree);
-        Ok(leader.and_then(|view| endpoints.iter().position(|endpoint| view["Endpoint"] == **endpoint)))
+    fn find_leader(&self) -> Option<usize> {
+        let views = (0..self.hosts.nodes).map(|node| self.status(node)).collect::<Option<Vec<_>>>()?;
+        let (leader, index) = (views[0].leader, views[0].raft_index);
+        if views.iter().any(|view| (view.leader, view.raft_index) != (leader, index)) {
+            return None;
+        }
+        views.into_iter().position(|view| view.header.is_some_and(|header| header.member_id == leader))
     }
 }
 
 impl Drop for Etcd {
     fn drop(&mut self) {
-        for process in &mut self.processes {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
+        self.kill_all();
     }
 }

@@ -116,11 +116,15 @@ pub(super) fn measure(plan: &Plan, fault: Fault) -> Result<Vec<Row>> {
     for (servers, trials) in sides.iter().zip(&trials) {
         rows.extend(summarise(servers.name(), trials));
     }
-    rows.extend(judge(fault, &trials[0]));
+    // A member of `kv_etcd` takes its endpoint with it, so the targets for a separate gateway do not apply.
+    if !plan.options.kv_etcd {
+        rows.extend(judge(fault, &trials[0]));
+    }
     Ok(rows)
 }
 
-fn summarise(name: &str, trials: &[Trial]) -> [Row; 3] {
+/// Returns the rows for the `trials` of the system `name`.
+pub(super) fn summarise(name: &str, trials: &[Trial]) -> [Row; 3] {
     let failed = trials.iter().map(Trial::failed_calls).sum::<usize>() as f64;
     let calls = trials.iter().map(|trial| trial.calls.len()).sum::<usize>();
     let longest: Vec<f64> = trials.iter().map(Trial::longest_ms).collect();

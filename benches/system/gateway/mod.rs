@@ -9,9 +9,13 @@
 //! for which each caller connects to etcd's leader, so that etcd forwards nothing. A killed member therefore takes an
 //! endpoint with it, and a killed node does not. The part `gateway-kill` shows what losing an endpoint costs
 //! kvstore.
+//!
+//! With `--kv-etcd`, three members of `kv_etcd` replace the nodes and the gateway. They get the same flags as etcd's
+//! members, and the client treats both systems alike.
 
 mod faults;
 mod go;
+mod restarts;
 pub(crate) mod servers;
 mod throughput;
 mod timeline;
@@ -23,7 +27,7 @@ use clap::{Parser, ValueEnum};
 use self::faults::Fault;
 use self::go::GoClient;
 use self::servers::{Kvstore, Servers};
-use crate::etcd::{self, Etcd};
+use crate::etcd::{self, Etcd, Program};
 use crate::table::{self, Row};
 
 /// A measurement that can run by itself.
@@ -41,14 +45,32 @@ enum Part {
     Timeline,
     /// The memory for 10,000 watches
     Watches,
+    /// Failed calls and the longest call while each member is restarted in turn
+    RollingRestart,
+    /// The time from a start to the first put, and the memory of idle members
+    Start,
+}
+
+impl Part {
+    /// Returns whether this part can run with the given value of `--kv-etcd`.
+    fn applies(self, kv_etcd: bool) -> bool {
+        match self {
+            Part::GatewayKill | Part::Timeline => !kv_etcd,
+            Part::RollingRestart | Part::Start => kv_etcd,
+            Part::Throughput | Part::LeaderKill | Part::LeaderFreeze | Part::Watches => true,
+        }
+    }
 }
 
 /// Compares kvstore behind its gateway with etcd.
 #[derive(Debug, Parser)]
 struct Options {
-    /// The parts to run [default: all]
+    /// The parts to run [default: all that apply]
     #[arg(value_enum, value_name = "PART")]
     parts: Vec<Part>,
+    /// Measures three members of `kv_etcd` instead of three nodes and a gateway
+    #[arg(long)]
+    kv_etcd: bool,
     /// In the part `throughput`, the callers share one connection to each endpoint, as in
     /// Kubernetes [default: each has a connection to etcd's leader, or to the gateway]
     #[arg(long)]
@@ -91,11 +113,21 @@ impl Plan {
         if self.is_quick() { quick } else { full }
     }
 
-    /// Starts kvstore with one gateway, and then etcd unless it is skipped.
+    /// Returns `kv_etcd`, and then etcd unless it is skipped.
+    fn programs(&self) -> &'static [Program] {
+        if self.etcd_version.is_some() { &[Program::KvEtcd, Program::Etcd] } else { &[Program::KvEtcd] }
+    }
+
+    /// Starts `kv_etcd` or kvstore with one gateway, and then etcd unless it is skipped.
     fn start_sides(&self) -> Result<Vec<Box<dyn Servers>>> {
-        let mut sides: Vec<Box<dyn Servers>> = vec![Box::new(Kvstore::start(1)?)];
+        let ours: Box<dyn Servers> = if self.options.kv_etcd {
+            Box::new(Etcd::start(Program::KvEtcd)?)
+        } else {
+            Box::new(Kvstore::start(1)?)
+        };
+        let mut sides = vec![ours];
         if self.etcd_version.is_some() {
-            sides.push(Box::new(Etcd::start()?));
+            sides.push(Box::new(Etcd::start(Program::Etcd)?));
         }
         Ok(sides)
     }
@@ -109,13 +141,23 @@ impl Plan {
             Part::GatewayKill => inject(Fault::GatewayKill),
             Part::Timeline => timeline::measure(self),
             Part::Watches => watches::measure(self),
+            Part::RollingRestart => restarts::measure_rolling_restart(self),
+            Part::Start => restarts::measure_start(self),
         }
     }
 }
 
 /// Runs the chosen parts, and prints a table for each.
 pub(crate) fn run(words: &[String]) -> Result<()> {
-    let options = Options::parse_from(["gateway".to_owned()].iter().chain(words));
+    let mut options = Options::parse_from(["gateway".to_owned()].iter().chain(words));
+    let applies = |part: &Part| part.applies(options.kv_etcd);
+    ensure!(
+        options.parts.iter().all(applies),
+        "rolling-restart and start run only with --kv-etcd, and gateway-kill and timeline only without it"
+    );
+    if options.parts.is_empty() {
+        options.parts = Part::value_variants().iter().copied().filter(applies).collect();
+    }
     ensure!(go::is_installed(), "etcd's Go client is missing; install golang-go and golang-etcd-server-dev");
     let plan = Plan::new(options)?;
     table::print_parts(&plan.options.parts, plan.is_quick(), |part| plan.measure(*part))

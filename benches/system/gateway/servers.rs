@@ -5,8 +5,6 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kv_gateway::api::StatusRequest;
-use kv_gateway::grpc_client::GrpcClient;
 use kvstore_support::local_cluster::{Cluster, Port, free_ports, list_of_others};
 use rustix::process::Pid;
 use testkit::setup::program;
@@ -67,7 +65,7 @@ pub(crate) fn memory_mib(process: Pid, field: &str) -> Result<f64> {
 
 impl Servers for Etcd {
     fn name(&self) -> &'static str {
-        "etcd"
+        self.program.name()
     }
 
     fn endpoints(&self) -> Vec<u16> {
@@ -83,8 +81,7 @@ impl Servers for Etcd {
     }
 
     fn term_as_leader(&self, node: usize) -> Option<u64> {
-        let mut client = GrpcClient::connect(&format!("http://127.0.0.1:{}", self.port(node)), None).ok()?;
-        let status = client.call(&StatusRequest {}).ok()?;
+        let status = self.status(node)?;
         (status.header?.member_id == status.leader).then_some(status.raft_term)
     }
 
