@@ -110,6 +110,9 @@ pub struct Config {
     pub hosts: Option<Vec<String>>,
     /// Whether only the watches that ask for progress notifications get them.
     pub no_unrequested_progress: bool,
+    /// The most concurrent calls on one gRPC connection, up to [`MAX_STREAMS`](crate::server::limits::MAX_STREAMS).
+    /// As in etcd, all JSON calls together count as one such connection. With `None`, their number has no such limit.
+    pub max_streams: Option<u32>,
     /// How to reach the cluster.
     pub service: ServiceConfig,
     /// The node in this process, which is then the only one that the gateway uses.
@@ -221,6 +224,7 @@ impl Flags {
             access: self.access.map(|path| AccessConfig { path, token_ttl }),
             hosts,
             no_unrequested_progress: self.no_unrequested_progress,
+            max_streams: None,
             service,
             node: None,
         })

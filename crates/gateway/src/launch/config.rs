@@ -57,6 +57,7 @@ pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
         access: settings.access.clone(),
         hosts: settings.hosts.clone(),
         no_unrequested_progress: false,
+        max_streams: settings.max_streams,
         service: ServiceConfig {
             endpoints: vec![local_node::ENDPOINT.to_owned()],
             tls: None,

@@ -139,6 +139,7 @@ impl Server {
             hosts: config.hosts,
             access_file,
             no_unrequested_progress: config.no_unrequested_progress,
+            max_streams: config.max_streams,
             is_starting: config.node.is_some().into(),
             ..Shared::default()
         });

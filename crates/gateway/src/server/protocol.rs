@@ -30,6 +30,10 @@ pub struct Shared {
     pub access_file: Option<PathBuf>,
     /// Whether only the watches that ask for progress notifications get them.
     pub no_unrequested_progress: bool,
+    /// See [`Config::max_streams`](crate::config::Config::max_streams).
+    pub max_streams: Option<u32>,
+    /// Each JSON call that counts against `max_streams` holds a clone, so the reference count gives their number.
+    pub json_slots: Rc<()>,
     /// Whether the node in this process cannot serve yet. HTTP/2 connections then get no `SETTINGS` frame, without
     /// which a gRPC client keeps using its other endpoints, or waits. Closing them would make it back off for a second.
     pub is_starting: Cell<bool>,

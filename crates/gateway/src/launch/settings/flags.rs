@@ -48,7 +48,8 @@ const TABLE: &[(&str, Treatment, &str)] = &[
         "Timeouts and limits",
         Used,
         "heartbeat-interval=MS election-timeout=MS quota-backend-bytes=BYTES max-request-bytes=BYTES
-         max-txn-ops=N auto-compaction-mode=periodic|revision auto-compaction-retention=HOURS|DURATION
+         max-txn-ops=N max-concurrent-streams=N
+         auto-compaction-mode=periodic|revision auto-compaction-retention=HOURS|DURATION
          ?watch-progress-notify-interval=DURATION ?warning-unary-request-duration=DURATION",
     ),
     (
@@ -86,7 +87,7 @@ const TABLE: &[(&str, Treatment, &str)] = &[
     (
         "Connections",
         Ignored,
-        "max-concurrent-streams= grpc-keepalive-min-time= grpc-keepalive-interval= grpc-keepalive-timeout=
+        "grpc-keepalive-min-time= grpc-keepalive-interval= grpc-keepalive-timeout=
          socket-reuse-port socket-reuse-address raft-read-timeout= raft-write-timeout=
          experimental-set-member-localaddr",
     ),

@@ -83,6 +83,8 @@ pub struct Settings {
     pub timing: Timing,
     /// The memory that the node may use, in bytes.
     pub memory_bytes: u64,
+    /// The value of `--max-concurrent-streams`, unless it is 0.
+    pub max_streams: Option<u32>,
     /// The quota, in bytes. It fits `memory_bytes`.
     pub max_data_bytes: u64,
     /// How long to keep the history, in milliseconds.
@@ -168,7 +170,8 @@ impl Settings {
             "--listen-client-urls requires --advertise-client-urls"
         );
         let client_urls = || listen_client_urls.iter().chain(&listen_client_http_urls);
-        let has_https = client_urls().chain(&listen_metrics_urls).any(Url::is_https);
+        let has_https = client_urls().any(Url::is_https);
+        let has_https_metrics = listen_metrics_urls.iter().any(Url::is_https);
         let hosts = values.list("host-whitelist");
         // With TLS, a browser checks the name itself.
         let allows_any_host =
@@ -189,7 +192,7 @@ impl Settings {
             initial_cluster_token: values.raw("initial-cluster-token").unwrap_or("etcd-cluster").to_owned(),
             is_existing: state.unwrap_or(false),
             force_new_cluster: values.is_on("force-new-cluster"),
-            client_tls: security::client_tls(&values, has_https)?,
+            client_tls: security::client_tls(&values, has_https, has_https_metrics)?,
             auto_tls: values.is_on("auto-tls"),
             client_allowed_hostnames: values.list("client-cert-allowed-hostname"),
             peer_tls: security::peer_tls(&values),
@@ -198,6 +201,7 @@ impl Settings {
             hosts: (!allows_any_host).then_some(hosts),
             timing: tuning::timing(&values)?,
             memory_bytes,
+            max_streams: values.number("max-concurrent-streams")?.filter(|max| *max > 0),
             max_data_bytes: tuning::quota(&mut values, memory_bytes)?,
             history_age_ms: tuning::history_age_ms(&mut values)?,
             fsync: !values.is_on("unsafe-no-fsync"),

@@ -12,8 +12,8 @@ use crate::server::{AccessConfig, EtcdTlsFlags};
 /// etcd's default for `--auth-token-ttl`.
 const TOKEN_TTL_SECONDS: u32 = 300;
 
-/// Returns the files for client TLS. `has_https` says whether any listener for clients or metrics uses them.
-pub(super) fn client_tls(values: &Values, has_https: bool) -> Result<EtcdTlsFlags> {
+/// Returns the files for client TLS. The flags say whether any listener for clients, or for metrics, uses them.
+pub(super) fn client_tls(values: &Values, has_https: bool, has_https_metrics: bool) -> Result<EtcdTlsFlags> {
     let tls = EtcdTlsFlags {
         cert_file: values.path("cert-file"),
         key_file: values.path("key-file"),
@@ -23,8 +23,13 @@ pub(super) fn client_tls(values: &Values, has_https: bool) -> Result<EtcdTlsFlag
     };
     let has_certificate = tls.check()? || values.is_on("auto-tls");
     ensure!(has_certificate || !has_https, "an https URL requires --cert-file and --key-file, or --auto-tls");
+    // etcd exports this error as `ErrMissingClientTLSInfoForMetricsURL`, so programs can look for its text.
     ensure!(
-        has_https || !has_certificate,
+        has_certificate || !has_https_metrics,
+        "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url"
+    );
+    ensure!(
+        has_https || has_https_metrics || !has_certificate,
         "client TLS would not be enforced, because --listen-client-urls has no https URL: change the URLs, \
          or remove the TLS settings"
     );

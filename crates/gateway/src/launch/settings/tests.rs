@@ -113,7 +113,7 @@ fn security_that_would_not_be_enforced_stops_the_start() {
     for (line, expected) in [
         ("--cert-file c --key-file k", "would not be enforced"),
         ("ETCD_AUTO_TLS=1", "would not be enforced"),
-        ("--listen-metrics-urls https://a:1", "requires --cert-file"),
+        ("--listen-metrics-urls https://a:1", "(--cert-file, --key-file) must be provided for metrics"),
         ("--client-cert-auth", "requires --trusted-ca-file"),
         ("--client-cert-allowed-hostname a", "requires --trusted-ca-file"),
         ("--auto-tls --listen-metrics-urls https://a:1 --trusted-ca-file ca", "requires --cert-file"),

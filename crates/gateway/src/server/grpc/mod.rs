@@ -69,7 +69,7 @@ impl GrpcProtocol {
     pub(super) fn new(shared: Rc<Shared>, caller: Caller, authentication: Authentication) -> Self {
         let buffers = Rc::default();
         let handshake = Builder::new()
-            .max_concurrent_streams(MAX_STREAMS)
+            .max_concurrent_streams(shared.max_streams.map_or(MAX_STREAMS, |max| max.min(MAX_STREAMS)))
             .max_header_list_size(MAX_HEAD_BYTES as u32)
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

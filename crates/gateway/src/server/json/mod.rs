@@ -4,6 +4,7 @@ mod response;
 mod splitter;
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
@@ -23,6 +24,9 @@ use super::{access, routes};
 use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallHead, Encoding, Input, SharedResponse};
 
+/// How often a call that waits because of [`Shared::max_streams`] looks for a free slot.
+const SLOT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
 /// What a request asks for.
 #[derive(Debug)]
 enum Target {
@@ -39,6 +43,8 @@ struct Exchange {
     target: Target,
     /// `None` unless the target is a call.
     timer: Option<CallTimer>,
+    /// A clone of [`Shared::json_slots`], once the call counts against the limit.
+    slot: Option<Rc<()>>,
     body: Body,
     splitter: Splitter,
     responder: Responder,
@@ -70,7 +76,7 @@ pub(super) struct JsonProtocol {
     large_sent_bytes: usize,
     exchange: Option<Exchange>,
     next_number: u64,
-    /// The time by which the request that is arriving must be complete.
+    /// The time by which the request that is arriving must be complete, or at which it looks for a slot again.
     deadline: Instant,
     /// Whether anything has changed since `next_event` last returned `None`.
     has_work: bool,
@@ -138,6 +144,7 @@ impl JsonProtocol {
             number: self.next_number,
             target,
             timer: call.as_ref().map(|call| self.shared.metrics.begin(call.method, call.deadline)),
+            slot: None,
             body: head.body,
             splitter: Splitter::default(),
             responder: head.responder,
@@ -189,6 +196,17 @@ impl JsonProtocol {
         if exchange.is_delivered || exchange.is_paused {
             self.deadline = Instant::MAX;
             return Ok(None);
+        }
+        // Public methods are exempt, so that a caller without credentials cannot occupy the slots.
+        if let (Some(max), None, &Target::Call(method)) =
+            (self.shared.max_streams, &exchange.slot, &exchange.target)
+            && !access::is_public(method)
+        {
+            if Rc::strong_count(&self.shared.json_slots) > max as usize {
+                self.deadline = now + SLOT_RETRY_INTERVAL;
+                return Ok(None);
+            }
+            (exchange.slot, self.deadline) = (Some(Rc::clone(&self.shared.json_slots)), Instant::MAX);
         }
         if let Target::Call(method) = exchange.target
             && method.is_streaming()

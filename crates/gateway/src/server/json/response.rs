@@ -70,7 +70,7 @@ pub(super) fn failure(Status { code, message }: &Status) -> http1::Response {
     let message = quote(message);
     http1::Response::json(
         code.http_status(),
-        format!(r#"{{"error":{message},"message":{message},"code":{}}}"#, code.0),
+        format!(r#"{{"error":{message},"code":{},"message":{message}}}"#, code.0),
     )
 }
 

@@ -1,8 +1,12 @@
 //! The exact bytes of HTTP/1.1 exchanges.
 
+use std::rc::Rc;
+use std::time::Duration;
+
 use kv_gateway::api::{KeyValue, PutResponse, RangeResponse, Request, ResponseHeader, Status, WatchResponse};
 use kv_gateway::call::Input;
 use kv_gateway::server::limits::{CALL_UNSENT_BYTES, REQUEST_TIMEOUT};
+use kv_gateway::server::protocol::Shared;
 
 use super::wire::Wire;
 
@@ -35,8 +39,28 @@ fn pipelined_requests_are_served_one_at_a_time() {
     wire.protocol.finish(1, Err(Status::LEASE_NOT_FOUND));
     let (response, error) = (text(&mut wire), "\"etcdserver: requested lease not found\"");
     assert!(response.starts_with("HTTP/1.1 404 Not Found\r\n"));
-    assert!(response.ends_with(&format!(r#"{{"error":{error},"message":{error},"code":5}}"#)), "{response}");
+    assert!(response.ends_with(&format!(r#"{{"error":{error},"code":5,"message":{error}}}"#)), "{response}");
     assert!(!wire.protocol.is_closed());
+}
+
+#[test]
+fn a_call_beyond_max_streams_waits_until_another_ends() {
+    let shared = Rc::new(Shared { max_streams: Some(2), ..Shared::default() });
+    // A caller without credentials takes no slot.
+    let _login = Wire::with_shared(&post("/v3/auth/authenticate", "{}"), &shared);
+    let mut wires = [(); 4].map(|()| Wire::with_shared(&post("/v3/kv/put", "{}"), &shared));
+    let new_requests = |wire: &mut Wire| {
+        wire.wait(Duration::from_secs(1));
+        wire.take_requests().len()
+    };
+    assert_eq!(wires.each_mut().map(new_requests), [1, 1, 0, 0]);
+
+    wires[0].protocol.finish(0, Err(Status::NO_LEADER));
+    assert_eq!(wires.each_mut().map(new_requests), [0, 0, 1, 0]);
+
+    let [_, second, _, mut last] = wires;
+    second.protocol.abort();
+    assert_eq!(new_requests(&mut last), 1);
 }
 
 /// Returns a range of 5 MiB, and its JSON form.
