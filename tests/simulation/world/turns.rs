@@ -382,6 +382,10 @@ impl World {
         } else {
             self.lose_connections_of(node, number, how);
         }
+        // A crash can undo a bootstrap. A client in the node's process does not survive to remember that cluster.
+        if self.plan.clients.embeds_node && !self.is_bootstrapped() {
+            (0..self.plan.clients.count).for_each(|client| self.end_client(client));
+        }
         let longest = match self.phase {
             Phase::Faults => self.plan.longest_fault,
             Phase::Settling | Phase::Liveness { .. } | Phase::Calm => Duration::from_millis(100),
