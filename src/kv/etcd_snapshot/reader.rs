@@ -46,6 +46,8 @@ pub struct EtcdSnapshot {
     pub applied_index: Option<u64>,
     /// etcd's description of each member, in JSON.
     pub members: Vec<Bytes>,
+    /// The ids of the voters and learners in etcd's Raft, in JSON. `None` before etcd 3.5.
+    pub raft_configuration: Option<Bytes>,
     /// What the operator should know before using `state`, as one or two sentences each.
     pub warnings: Vec<String>,
 }
@@ -79,7 +81,7 @@ impl EtcdSnapshot {
             return Err(Error::NotEtcd);
         }
         let (locations, last_change) = locate_pairs(&mut database, keys)?;
-        let (compacted, applied_index) = read_meta(&mut database, meta)?;
+        let (compacted, applied_index, raft_configuration) = read_meta(&mut database, meta)?;
         // A compaction removes deletes, so the last change can be older than the store's revision.
         let mut builder = StateBuilder::new(last_change.max(compacted));
         add_leases(&mut database, leases, &mut builder)?;
@@ -99,7 +101,16 @@ impl EtcdSnapshot {
                  with `kv_client lease limit`"
             ));
         }
-        Ok(Self { state, file_bytes, has_checksum, has_authentication, applied_index, members, warnings })
+        Ok(Self {
+            state,
+            file_bytes,
+            has_checksum,
+            has_authentication,
+            applied_index,
+            members,
+            raft_configuration,
+            warnings,
+        })
     }
 }
 
@@ -152,25 +163,27 @@ fn locate_pairs(
     Ok((locations, last_change))
 }
 
-/// Returns the revision of the latest compaction, whether or not it has finished, and
-/// [`EtcdSnapshot::applied_index`].
+/// Returns the revision of the latest compaction, whether or not it has finished,
+/// [`EtcdSnapshot::applied_index`] and [`EtcdSnapshot::raft_configuration`].
 fn read_meta(
     database: &mut BoltReader<impl Read + Seek>,
     meta: Option<Entry>,
-) -> Result<(Revision, Option<u64>), Error> {
-    let (mut latest, mut index, mut has_term) = (Revision::FIRST, None, false);
+) -> Result<(Revision, Option<u64>, Option<Bytes>), Error> {
+    let (mut latest, mut index, mut configuration, mut has_term) = (Revision::FIRST, None, None, false);
     database.for_each(meta, |entry| {
         if [FINISHED_COMPACTION, SCHEDULED_COMPACTION].contains(&&entry.key[..]) {
             let parsed = parse_revision_key(&entry.value);
             latest = latest.max(parsed.ok_or(entry.damaged("the compacted revision cannot be decoded"))?.0);
         } else if entry.key == "consistent_index" {
             index = entry.value.first_chunk().copied().map(u64::from_be_bytes);
+        } else if entry.key == "confState" {
+            configuration = Some(entry.value);
         }
         // This key is new in etcd 3.5.
         has_term |= entry.key == "term";
         Ok(())
     })?;
-    Ok((latest, index.filter(|_| has_term)))
+    Ok((latest, index.filter(|_| has_term), configuration))
 }
 
 fn add_leases(

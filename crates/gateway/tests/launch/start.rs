@@ -119,6 +119,33 @@ fn add_last(members: &mut [Member]) -> Result<()> {
 }
 
 #[test]
+fn import_distinguishes_a_learner_from_one_that_etcd_has_promoted() -> Result<()> {
+    let mut members = new_cluster(1, |_| Ok(()))?;
+    // By default, etcd rejects a change until its members have been connected for 5 seconds.
+    members[0].add_options(&["--strict-reconfig-check=false"]);
+    start_etcd(&mut members)?;
+    for name in ["promoted", "learner"] {
+        let mut new = Member::new(name)?;
+        members[0].etcdctl(&["member", "add", name, "--learner", "--peer-urls", &new.peer_url()])?;
+        let list = initial_cluster(members.iter().chain([&new]));
+        new.program = "etcd".into();
+        new.add_options(&["--initial-cluster", &list, "--initial-cluster-state=existing"]).start()?;
+        if name == "promoted" {
+            let id = format!("{:x}", new.id()?);
+            eventually("a promotion", || members[0].etcdctl(&["member", "promote", &id]).ok())?;
+        }
+        members.push(new);
+    }
+    stop_etcd(&mut members)?;
+    start_all(&mut members)?;
+    for member in &members {
+        let status = member.client()?.call(&StatusRequest {})?;
+        assert_eq!(status.is_learner, member.name == "learner", "on {}", member.name);
+    }
+    Ok(())
+}
+
+#[test]
 fn new_cluster_names_the_missing_member_and_gets_the_ids_of_etcd() -> Result<()> {
     let mut members = running_etcd(3)?;
     let (cluster, id, _) = header(&members[1])?;

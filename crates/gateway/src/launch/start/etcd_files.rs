@@ -78,6 +78,13 @@ struct StoredMember {
     is_learner: bool,
 }
 
+/// etcd's message `raftpb.ConfState`, with only the voters.
+#[derive(serde::Deserialize)]
+struct RaftConfiguration {
+    #[serde(default)]
+    voters: Vec<u64>,
+}
+
 /// Returns a text that changes whenever etcd runs on `directory` or a snapshot is restored into it, or `None` if it
 /// has no database. Fails if etcd is running there.
 pub(super) fn fingerprint(directory: &Path) -> Result<Option<String>> {
@@ -123,7 +130,9 @@ pub(super) fn read(directory: &Path, wal_dir: Option<&Path>) -> Result<Option<Et
     let database = File::open(&path).map_err(Into::into).and_then(EtcdSnapshot::read);
     let database = database.with_context(|| cannot_read(&path))?;
     ensure!(database.applied_index.is_none_or(|applied| applied >= raft.commit), killed);
-    let members: Option<Vec<_>> = database.members.iter().map(|json| parse_member(json)).collect();
+    let configuration = serde_json::from_slice(database.raft_configuration.as_deref().unwrap_or(b"{}"));
+    let RaftConfiguration { voters } = configuration.with_context(|| cannot_read(&path))?;
+    let members: Option<Vec<_>> = database.members.iter().map(|json| parse_member(json, &voters)).collect();
     let mut members =
         members.filter(|members| members.iter().any(|record| record.id.0 == ids.member)).with_context(
             || format!("{} has no usable member list with this member: {RESTORE}", path.display()),
@@ -162,10 +171,12 @@ fn parse_wal(mut bytes: &[u8]) -> Option<(Ids, RaftState)> {
     ids.zip(raft)
 }
 
-fn parse_member(json: &[u8]) -> Option<MemberRecord> {
+fn parse_member(json: &[u8], voters: &[u64]) -> Option<MemberRecord> {
     let StoredMember { id, peer_urls, is_learner } = serde_json::from_slice(json).ok()?;
     let urls: Vec<Url> = peer_urls.iter().map(|url| url.parse().ok()).collect::<Option<_>>()?;
-    let role = if is_learner { MemberRole::Reader } else { MemberRole::Voter };
+    // etcd 3.5.16 leaves `isLearner` set after a promotion, and kubeadm adds every member as a learner. `voters` is
+    // not enough by itself: etcd 3.4 lacks it, and a restored database may have that of the snapshot's cluster.
+    let role = if is_learner && !voters.contains(&id) { MemberRole::Reader } else { MemberRole::Voter };
     Some(MemberRecord::invited(NodeId(id), role, main_address(&urls)))
 }
 
