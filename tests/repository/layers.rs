@@ -289,7 +289,8 @@ fn imports_respect_the_layers() {
 #[test]
 fn only_the_launch_module_of_the_gateway_uses_the_node() {
     let mut imports = imports(&sources(Path::new("crates/gateway/src")));
-    imports.retain(|Import { target, .. }| is_within(target, "kvstore") || is_within(target, "kvstore_storage"));
+    imports
+        .retain(|Import { target, .. }| is_within(target, "kvstore") || is_within(target, "kvstore_storage"));
     assert!(!imports.is_empty(), "the sources were not found");
     for Import { file, target } in imports {
         assert!(file.starts_with("crates/gateway/src/launch/"), "{file} uses {target}");
