@@ -162,6 +162,17 @@ impl<D: Disk> Replica<D> {
             }
             R::Forwarded { .. } | R::Limited { .. } => unreachable!("a pending request has been unwrapped"),
         };
+        self.respond_within(waiter, body, max_bytes, work_bytes)
+    }
+
+    /// Sends `body` unless its payload exceeds `max_bytes`, and adds its size to `work_bytes`.
+    fn respond_within(
+        &mut self,
+        waiter: Waiter,
+        body: ResponseBody,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> Result<(), RequestError> {
         let result_bytes = body.payload_bytes();
         *work_bytes += result_bytes as u64;
         if result_bytes > max_bytes && !matches!(body, ResponseBody::Error(_)) {

@@ -69,28 +69,7 @@ pub(super) fn plan(
                 }
             })
         }
-        MemberChange::Add { id, read_only } => match now.record(*id) {
-            Some(_) if let Some(new) = successor(now, *id) => {
-                return Err(format!(
-                    "node {new} is replacing node {id}. To keep node {id}, run: member remove {new}"
-                ));
-            }
-            Some(record) if record.role == MemberRole::Reader && !read_only => {
-                return Err(format!("node {id} is read-only. To make it a voter, run: member promote {id}"));
-            }
-            Some(record) if record.role != MemberRole::Reader && *read_only => {
-                return Err(format!(
-                    "node {id} was added as a voter. To make it read-only, run: member remove {id} \
-                     --wait, then add it again"
-                ));
-            }
-            Some(record) if record.goal == Some(Goal::Leave) => with_record(now, *id, stay),
-            Some(_) => return Ok(ChangePlan::Nothing),
-            None if now.records().len() >= MAX_MEMBERS => {
-                return Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"));
-            }
-            None => with_records(now, |records| records.push(invited(*id, *read_only))),
-        },
+        MemberChange::Add { id, read_only } => return add(now, *id, *read_only),
         MemberChange::Promote { id } => match known(now, *id)?.role {
             MemberRole::Reader if let Some(new) = successor(now, *id) => {
                 return Err(format!(
@@ -101,37 +80,73 @@ pub(super) fn plan(
                 record.role = MemberRole::Joining;
                 stay(record);
             }),
-            MemberRole::Joining | MemberRole::Voter => {
-                return plan(now, facts, &MemberChange::Add { id: *id, read_only: false });
-            }
+            MemberRole::Joining | MemberRole::Voter => return add(now, *id, false),
         },
-        MemberChange::Move { id, address } => {
-            let record = known(now, *id)?;
-            if record.address == *address {
-                return Ok(ChangePlan::Nothing);
-            }
-            let is_there =
-                |other: &&MemberRecord| other.address == *address && facts.is_responsive(other.member());
-            if let Some(other) = now.records().iter().find(is_there) {
-                return Err(format!(
-                    "node {} is already running at {address}: give the address at which other nodes \
-                     reach node {id}",
-                    other.id
-                ));
-            }
-            if facts.is_responsive(record.member()) {
-                let found = &record.address;
-                return Err(format!(
-                    "node {id} is still responding at {found}: it cannot be moved, because a wrong \
-                     address would lock it out"
-                ));
-            }
-            with_addresses(now, &BTreeMap::from([(*id, address.clone())]))
-        }
+        MemberChange::Move { id, address } => return move_to(now, facts, *id, address),
         MemberChange::Replace { old, new } => return replace(now, facts, *old, new.unwrap_or(*old)),
         MemberChange::Remove { ids, force } => return remove(now, facts, ids, *force),
     };
+    change_to(next)
+}
+
+/// Returns the plan that proposes `next`, or an error if it is `None`.
+fn change_to(next: Option<Configuration>) -> Result<ChangePlan, String> {
     next.map(ChangePlan::Change).ok_or_else(|| "the change would produce an invalid configuration".to_owned())
+}
+
+/// Plans `member add`, which also cancels a pending removal.
+fn add(now: &Configuration, id: NodeId, read_only: bool) -> Result<ChangePlan, String> {
+    change_to(match now.record(id) {
+        Some(_) if let Some(new) = successor(now, id) => {
+            return Err(format!(
+                "node {new} is replacing node {id}. To keep node {id}, run: member remove {new}"
+            ));
+        }
+        Some(record) if record.role == MemberRole::Reader && !read_only => {
+            return Err(format!("node {id} is read-only. To make it a voter, run: member promote {id}"));
+        }
+        Some(record) if record.role != MemberRole::Reader && read_only => {
+            return Err(format!(
+                "node {id} was added as a voter. To make it read-only, run: member remove {id} \
+                     --wait, then add it again"
+            ));
+        }
+        Some(record) if record.goal == Some(Goal::Leave) => with_record(now, id, stay),
+        Some(_) => return Ok(ChangePlan::Nothing),
+        None if now.records().len() >= MAX_MEMBERS => {
+            return Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"));
+        }
+        None => with_records(now, |records| records.push(invited(id, read_only))),
+    })
+}
+
+/// Plans `member move`.
+fn move_to(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    id: NodeId,
+    address: &str,
+) -> Result<ChangePlan, String> {
+    let record = known(now, id)?;
+    if record.address == address {
+        return Ok(ChangePlan::Nothing);
+    }
+    let is_there = |other: &&MemberRecord| other.address == address && facts.is_responsive(other.member());
+    if let Some(other) = now.records().iter().find(is_there) {
+        return Err(format!(
+            "node {} is already running at {address}: give the address at which other nodes \
+                     reach node {id}",
+            other.id
+        ));
+    }
+    if facts.is_responsive(record.member()) {
+        let found = &record.address;
+        return Err(format!(
+            "node {id} is still responding at {found}: it cannot be moved, because a wrong \
+                     address would lock it out"
+        ));
+    }
+    change_to(with_addresses(now, &BTreeMap::from([(id, address.to_owned())])))
 }
 
 /// Returns whether `change` repeats a `member replace` command that has already completed.

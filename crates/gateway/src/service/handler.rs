@@ -251,7 +251,7 @@ impl Handler {
             return Ok(is_complete.then(|| change.response(cluster.header(cluster.revision()))));
         }
         let whole = self.assemble(result).map_err(|error| convert::status(&error))?;
-        let Some(Completion { value, revision, index, node, .. }) = whole else {
+        let Some(whole) = whole else {
             if self.assembled_bytes() <= MAX_RESULT_BYTES {
                 return Ok(None);
             }
@@ -259,6 +259,16 @@ impl Handler {
                 format!("kvstore: the result exceeds {MAX_RESULT_BYTES} bytes; read it with a limit");
             return Err(self.failure(Status::new(Code::RESOURCE_EXHAUSTED, message)));
         };
+        self.on_whole_result(whole, cluster, local)
+    }
+
+    /// Converts a result whose pages have all arrived. Returns `None` if the call needs another request.
+    fn on_whole_result(
+        &mut self,
+        Completion { value, revision, index, node, .. }: Completion,
+        cluster: &Cluster,
+        local: Option<&LocalMember>,
+    ) -> Result<Option<Response>, Status> {
         let header = cluster.header(revision);
         Ok(Some(match (&mut *self, value) {
             (Self::Read { is_streamed: true, .. }, ResponseBody::Range(result)) => {
