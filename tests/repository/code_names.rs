@@ -12,7 +12,7 @@ const EXCEPTIONS: &str = "
     AnonHugePages epoll_wait REFUSED_STREAM Unavailable AuthEnable TestAlarms
     BOOKMARK ContainerCreating CrashLoopBackOff due_and_never_sent
     TypeError watch_once test_get_key_serializable test_get_prefix_serializable test_member_list test_snapshot
-    test_user_pwd_auth";
+    test_user_pwd_auth TestCtlV3RoleAddTimeout TestCtlV3UserAddTimeout";
 
 /// The names in the repository's files, apart from those in comments.
 #[derive(Default)]
