@@ -70,12 +70,13 @@ const IO: &[(&str, &str)] = &[
     ),
     (
         "kvstore_core::time::Clock",
-        "server/mod.rs server/startup/ client/src/driver/ client/src/shared/ client/src/nonblocking.rs",
+        "server/mod.rs server/embedding.rs server/startup/ client/src/driver/ client/src/shared/ \
+         client/src/nonblocking.rs",
     ),
     (
         "mio",
-        "net/src/tcp.rs server/mod.rs server/startup/ client/src/driver/ client/src/shared/polling.rs \
-         client/src/nonblocking.rs",
+        "net/src/tcp.rs net/src/in_process.rs server/mod.rs server/startup/ client/src/driver/ \
+         client/src/shared/polling.rs client/src/nonblocking.rs",
     ),
     ("socket2", "local_cluster/ net/src/tcp.rs"),
     ("rustls", "net/src/tls/"),
