@@ -287,6 +287,7 @@ impl SimNode {
                 heartbeat,
                 election_min,
                 election_max,
+                resumes_leadership: start.always_relays,
                 seed: start.seed,
                 ..start.limits.raft
             },

@@ -99,6 +99,7 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
             heartbeat: config.timing.heartbeat,
             election_min: config.timing.election_min,
             election_max: config.timing.election_max,
+            resumes_leadership: config.embedded.is_some(),
             ..raft::Config::new(kvstore_core::wire::entry::Member::default(), seed)
         },
         sessions: crate::kv::SessionLimits::STANDARD,

@@ -77,3 +77,25 @@ fn relayed_write_outlasts_syncs_of_five_seconds() {
     (0..1_100).for_each(|_| world.step(10));
     assert_eq!(result(&mut world), Some(written(false)));
 }
+
+#[test]
+fn restarted_leader_campaigns_early_once_all_members_are_back() {
+    let mut world = embedded_cluster();
+    (0..3).for_each(|node| world.kill(node));
+    (0..2).for_each(|node| world.restart(node));
+    world.pass(50);
+    assert_eq!(world.leader(), None, "the third member may know of a rollback");
+    world.restart(2);
+    world.pass(25);
+    assert_eq!(world.leader(), Some(0));
+}
+
+#[test]
+fn restarted_leader_follows_its_successor() {
+    let mut world = embedded_cluster();
+    world.kill(0);
+    world.pass(50);
+    world.restart(0);
+    world.pass(50);
+    assert_eq!(world.node(0).leader(), Some(member(2)));
+}

@@ -139,7 +139,7 @@ fn open_with(
         Storage::open(disk, id, small, Incarnation(id.0 * 11 + drawn)).unwrap();
     let options = ReplicaOptions {
         address: format!("127.0.0.1:{}", 9001 + node),
-        raft: Config::new(Member::default(), id.0),
+        raft: Config { resumes_leadership: always_relays, ..Config::new(Member::default(), id.0) },
         sessions: SessionLimits::STANDARD,
         versions: VersionRange::SUPPORTED,
         upgrade_after: Duration::ZERO,

@@ -17,6 +17,9 @@ pub struct Config {
     pub election_min: Duration,
     /// The maximum election timeout. A leader steps down if it has not heard from a quorum for this long.
     pub election_max: Duration,
+    /// Whether a leader that has restarted shortens its first election timeout once it has links to all members.
+    /// A cluster that restarts as a whole then serves sooner.
+    pub resumes_leadership: bool,
     /// The maximum total size, in bytes, of the entries in one AppendEntries. A larger entry is sent by
     /// itself.
     pub max_append_bytes: usize,
@@ -43,6 +46,7 @@ impl Config {
             heartbeat: Duration::from_millis(30),
             election_min: Duration::from_millis(150),
             election_max: Duration::from_millis(250),
+            resumes_leadership: false,
             max_append_bytes: MAX_APPEND_BYTES,
             window_messages: 64,
             window_bytes: 8 << 20,

@@ -32,6 +32,8 @@ pub(super) struct Follower {
     election_deadline: Instant,
     /// The reason to log for the election that starts if `election_deadline` is reached.
     pub(super) cause: Cause,
+    /// Whether this node led or campaigned before it restarted, and may still [resume](Self::resume).
+    pub(super) may_resume: bool,
     /// The time until which responses to pre-votes are delayed. Set while this node is reconnecting to the
     /// leader and does not know yet whether the leader is dead.
     undecided_until: Option<Instant>,
@@ -54,6 +56,7 @@ impl Follower {
             stalled: Duration::ZERO,
             election_deadline: now + core.election_timeout(),
             cause: Cause::Timeout,
+            may_resume: false,
             undecided_until: None,
             held: Vec::new(),
             transfer_round: None,
@@ -180,6 +183,15 @@ impl Follower {
         }
     }
 
+    /// Shortens the first election timeout of a restarted leader if all members have accepted its links, so that
+    /// none knows its data to be rolled back. A new leader sends a heartbeat on each new link, within the time left.
+    pub(super) fn resume(&mut self, core: &Core, now: Instant) {
+        let is_linked = |member: &Member| *member == core.config.member || core.links.contains(member);
+        if self.may_resume && self.leader.is_none() && core.log.members().iter().all(is_linked) {
+            self.election_deadline = self.election_deadline.min(now + core.config.stagger());
+        }
+    }
+
     /// Handles evidence that `peer`'s process has died. If `peer` was the leader, schedules a pre-vote
     /// without waiting for the election timeout. Each surviving voter waits a different time, to avoid a
     /// split vote.
@@ -197,6 +209,7 @@ impl Follower {
     /// them.
     pub(super) fn forget_leader(&mut self, core: &mut Core) {
         self.leader = None;
+        self.may_resume = false;
         self.undecided_until = None;
         self.transfer_round = None;
         let unread = self.reads.abandon();

@@ -83,6 +83,7 @@ impl Raft {
         let is_empty = core.log.last_index() == LogIndex::ZERO;
         assert!(is_empty || core.log.configuration().is_some(), "the first log entry is not a configuration");
         let mut follower = Follower::new(&mut core, now, now);
+        follower.may_resume = config.resumes_leadership && hard_state.voted_for == Some(config.member);
         // Learners get one timeout to reject this node, in case its data directory has been rolled back.
         if core.is_voter() && core.log.members().len() == 1 {
             follower.campaign_at(now, Cause::OnlyVoter);

@@ -19,6 +19,7 @@ impl Raft {
         match &mut self.role {
             Role::Follower(follower) => {
                 follower.on_link_up(now, peer, &self.core.config);
+                follower.resume(&self.core, now);
                 self.respond_to_held(now);
             }
             Role::Candidate(_) => {}
