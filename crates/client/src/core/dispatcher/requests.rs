@@ -382,8 +382,9 @@ impl Dispatcher {
                 attempt.give_up_at.max(attempt.hedge_at.max(progress_at) + GIVE_UP + delivery * 2);
             if attempt.give_up_at <= now {
                 stalled = Some(attempt.link);
-            } else if route == Route::Leader {
-                // A commit can take many seconds on slow disks. A response to the check keeps the connection open.
+            } else if route == Route::Leader || self.known.relies_on_relay {
+                // A commit can take many seconds on slow disks, and so can a read on a node that lags. A retry there
+                // would only wait for a later index. A response to the check keeps the connection open.
                 attempt.check_at = attempt.hedge_at.max(progress_at) + GIVE_UP / 2;
                 if attempt.check_at <= now {
                     attempt.check_at = now + GIVE_UP / 2;

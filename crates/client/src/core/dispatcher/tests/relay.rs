@@ -38,3 +38,20 @@ fn repeated_rejections_cause_pauses() {
         assert!(script.pull().starts_with("put b seq 1 ack 1, wait "));
     }
 }
+
+#[test]
+fn read_keeps_its_connection_while_a_lagging_node_responds_to_checks() {
+    let mut script = with_put_at_follower();
+    script.written(B, 11, false);
+    script.done();
+    script.get(false);
+    script.pull();
+    script.advance(250);
+    script.pull();
+    for _ in 0..4 {
+        script.advance(500);
+        assert!(script.pull().starts_with("ask b, wait "));
+        assert_eq!(script.sent[B].as_ref().unwrap().body, RequestBody::Status);
+        script.rejected(B, RequestError::Busy(String::new()));
+    }
+}
