@@ -380,6 +380,7 @@ impl Membership {
             seen: SeenMembers { term: raft.term(), index: log.configured_by(index) },
             leader: raft.leader().map(|leader| leader.id),
             in_sync: in_sync.map(|member| member.id).collect(),
+            last_index: log.last_index(),
         }))
     }
 

@@ -447,6 +447,7 @@ fn roster_with_metadata_and_a_next_address() {
         seen: SeenMembers { term: Term(3), index: LogIndex(4) },
         leader: Some(NodeId(1)),
         in_sync: vec![NodeId(1)],
+        last_index: LogIndex(6),
     };
     let body = ResponseBody::Roster(Box::new(roster));
     assert_bytes(
@@ -470,7 +471,8 @@ fn roster_with_metadata_and_a_next_address() {
          03 00 00 00 00 00 00 00  seen in term: 3
          04 00 00 00 00 00 00 00  at index: 4
          01 01 00 00 00 00 00 00 00  leader: 1
-         01 00 00 00 01 00 00 00 00 00 00 00  in sync: node 1",
+         01 00 00 00 01 00 00 00 00 00 00 00  in sync: node 1
+         06 00 00 00 00 00 00 00  last index: 6",
     );
 }
 

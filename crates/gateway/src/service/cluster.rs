@@ -34,6 +34,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again after that
 /// error, so an ordinary election must not cause it.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
+/// How long an embedded node may only lag behind its leader before that counts as an outage. It exceeds three syncs of
+/// the slowest supported disk.
+const MAX_LAG: Duration = Duration::from_secs(20);
 
 /// A request in the nodes' own protocol.
 #[derive(Clone)]
@@ -142,9 +145,12 @@ pub(super) struct Cluster {
     /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
     /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
     failing_since: Option<Instant>,
-    /// When the node counts as started: after a linearizable read, or [`LEADERLESS_AFTER`] after the last other response
-    /// to a probe. A node that reaches the leader but is still catching up therefore does not count.
-    pub(super) started_at: Instant,
+    /// Whether an embedded node has not served a linearizable read yet. A node does not store its commit index, so
+    /// until then its data may be as old as its last snapshot.
+    pub(super) is_catching_up: bool,
+    /// When callers stop waiting for such a node: [`LEADERLESS_AFTER`] after the last successful probe. They
+    /// therefore keep waiting while it reaches the leader.
+    pub(super) wait_until: Instant,
     /// The addresses of the voters or, until a leader has responded, of all members.
     voters: Vec<String>,
     succession: Succession,
@@ -183,7 +189,8 @@ impl Cluster {
             warnings: Vec::new(),
             last_success: None,
             failing_since: None,
-            started_at: Instant::MAX,
+            is_catching_up: is_embedded,
+            wait_until: Instant::MAX,
             voters: Vec::new(),
             succession: Succession::default(),
             successor: None,
@@ -437,12 +444,13 @@ impl Cluster {
     /// shows that it has a majority.
     fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
         let was_identified = self.is_identified();
+        let may_lag = self.is_embedded && self.last_success.is_some_and(|at| now.since(at) < MAX_LAG);
         match result {
             Ok(reply) => {
                 self.on_success(now, probe, reply);
-                let is_current = matches!(reply.value, ResponseBody::History(..));
-                self.started_at = if is_current { now } else { now + LEADERLESS_AFTER };
+                self.wait_until = now + LEADERLESS_AFTER;
                 match &reply.value {
+                    ResponseBody::History(..) => self.is_catching_up = false,
                     ResponseBody::Members(list) => self.on_members(list),
                     ResponseBody::Status(status) => {
                         self.voters = status.members.iter().map(|member| member.address.clone()).collect()
@@ -450,6 +458,8 @@ impl Cluster {
                     _ => {}
                 }
             }
+            // The leader has just responded, and a node that lost it would reject the read. So the node only lags.
+            Err(Error::TimedOut) if may_lag && !probe.is_for_leader => {}
             Err(error) => {
                 self.on_probe_failed(now, error);
                 self.successor =
@@ -493,8 +503,10 @@ impl Cluster {
         if self.failing_since.is_none() {
             // An embedded node that is still starting logs itself what it is waiting for.
             if self.is_identified() || !self.is_embedded {
+                // The hints name options and tools that do not apply to an embedded node.
+                let error = if self.is_embedded { error.to_string() } else { with_hint(error) };
                 // A warning outlasts its cause, so it must not replace the error.
-                log::warn!("the cluster is unavailable: {}{}", with_hint(error), self.diagnosis());
+                log::warn!("the cluster is unavailable: {error}{}", self.diagnosis());
             }
             self.failing_since = Some(now);
         }

@@ -378,9 +378,9 @@ impl Service {
     }
 
     /// Returns whether callers gain nothing from waiting any longer for a node that has just started: it serves, or it
-    /// has found no leader. In that case, operators need its status and its serializable reads.
+    /// has found no leader. In that case, operators need its status and its list of members.
     pub fn has_started(&self, now: Instant) -> bool {
-        now >= self.cluster.started_at
+        !self.cluster.is_catching_up || now >= self.cluster.wait_until
     }
 
     /// Returns whether a `CORRUPT` alarm affects callers: the leader has one, or the cluster does not serve. Any other

@@ -334,15 +334,14 @@ impl UnaryCalls {
                 call.own_class = Some(std::mem::replace(&mut call.class, Class::LargeRead));
             }
             let deadline = match call.may_fall_back() {
+                // A member serves a stale read immediately, so even a short deadline must leave time for one.
+                true if cluster.is_embedded && !call.is_stale => {
+                    now + SERIALIZABLE_ATTEMPT.min(call.deadline.since(now) / 2)
+                }
                 true => call.deadline.min(now + SERIALIZABLE_ATTEMPT),
                 false => call.deadline,
             };
-            match cluster.start(
-                now,
-                deadline,
-                call.head.identity.clone(),
-                call.request(self.member.is_some()),
-            ) {
+            match cluster.start(now, deadline, call.head.identity.clone(), call.request(cluster)) {
                 Ok(started) => {
                     call.stage = Stage::Started(started);
                     call.started_at = now;
@@ -597,8 +596,10 @@ impl UnaryCalls {
 
 impl Call {
     /// Returns the next request to the nodes.
-    fn request(&self, is_member: bool) -> NodeRequest {
-        let request = self.handler.request(self.is_stale, is_member);
+    fn request(&self, cluster: &Cluster) -> NodeRequest {
+        // Keys that a member served before its restart must not appear to be deleted.
+        let lacks_keys = cluster.is_catching_up && matches!(self.handler, Handler::Read { .. });
+        let request = self.handler.request(self.is_stale && !lacks_keys, cluster.is_embedded);
         if self.class.is_small_read() { request.limited_to(SMALL_RESULT_BYTES) } else { request }
     }
 

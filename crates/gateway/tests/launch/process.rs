@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result};
-use kv_gateway::api::RangeRequest;
+use kv_gateway::api::{RangeRequest, StatusRequest};
 use kv_gateway::server::protocol::HTTP2_PREFACE;
 use kvstore_support::local_cluster::{TIMEOUT, free_ports};
 use rustix::process::{Resource, Rlimit, Signal, prlimit};
@@ -121,16 +121,21 @@ fn waiting_member_serves_probes_but_holds_grpc_and_systemd_until_it_is_ready() -
 }
 
 #[test]
-fn member_that_restarts_without_a_majority_serves_its_status_and_serializable_reads() -> Result<()> {
+fn member_that_restarts_without_a_majority_serves_its_status_but_no_outdated_keys() -> Result<()> {
     let mut members = running(2)?;
-    let id = members[0].id()?;
+    members[0].put("key", "value")?;
+    let applied = members[0].client()?.call(&StatusRequest {})?.raft_applied_index;
     members.iter_mut().try_for_each(Member::terminate)?;
     members[0].spawn()?;
     let mut client = eventually("a connection", || members[0].client().ok())?;
-    client.call(&RangeRequest { key: "key".into(), serializable: true, ..Default::default() })?;
-    assert_eq!(members[0].id()?, id);
-    assert!(!members[0].log().contains(READY));
-    members[0].terminate()
+    let read = RangeRequest { key: "key".into(), serializable: true, ..Default::default() };
+    let read = client.start(&read, &[("grpc-timeout", "60S")])?;
+    assert!(client.call(&StatusRequest {})?.raft_index >= applied);
+    let log = members[0].log();
+    assert!(!log.contains(READY) && !log.contains("kv_client status"));
+    members[1].start()?;
+    assert_eq!(client.finish(read)?.count, 1);
+    Ok(())
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests the service without processes, sockets or a clock. Each test plays both the callers and the node, so it can
 //! place any message between any two turns.
 
+mod member;
 mod node;
 mod warnings;
 mod watches;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use kv_gateway::api::{LeaseKeepAliveRequest, Method, Request, Response, Status};
 use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output, SharedResponse};
-use kv_gateway::service::{Service, ServiceConfig, Tuning};
+use kv_gateway::service::{LocalMember, Service, ServiceConfig, Tuning};
 use kv_gateway::shares::Limits;
 use kvstore_client::Revision;
 use kvstore_client::nonblocking::{Instant, Registration, ResponseBody};
@@ -73,6 +74,10 @@ struct Script {
 
 impl Script {
     fn start() -> Self {
+        Self::start_as(None)
+    }
+
+    fn start_as(member: Option<LocalMember>) -> Self {
         let (node, now) = (SharedNode::default(), Instant::ZERO);
         node.lock().revision = Revision(10);
         let registration = Registration { registry: Arc::new(node.clone()), first_token: Token(0) };
@@ -81,7 +86,7 @@ impl Script {
             tls: None,
             advertise: Vec::new(),
             discovers: false,
-            member: None,
+            member,
             limits: Limits::parse(std::iter::empty()).expect("the defaults are valid"),
             tuning: Tuning::default(),
         };
@@ -123,6 +128,10 @@ impl Script {
     }
 
     fn open(&mut self, method: Method) -> CallKey {
+        self.open_with(method, None, false)
+    }
+
+    fn open_with(&mut self, method: Method, deadline: Option<Instant>, requires_leader: bool) -> CallKey {
         self.calls += 1;
         let call = CallKey { connection: 0, number: self.calls };
         let head = CallHead {
@@ -134,8 +143,8 @@ impl Script {
             address: None,
             token: None,
             caller: Caller::new(None, ([127, 0, 0, 1], 0).into(), 0),
-            deadline: None,
-            requires_leader: false,
+            deadline,
+            requires_leader,
         };
         self.input(call, Input::Opened(head));
         call

@@ -45,6 +45,8 @@ pub(crate) struct Node {
     pub(crate) revision: Revision,
     /// The node's warnings, or `None` to reject the request for them as version 0.1.0 does.
     pub(crate) warnings: Option<Vec<Warning>>,
+    /// Returns the response to any other request, or `None` to leave it without one.
+    pub(crate) serve: Option<fn(&RequestBody) -> Option<ResponseBody>>,
     /// The response to new connections in place of a server hello.
     pub(crate) rejection: Option<Reject>,
     /// Whether a socket has been opened, read or written since this was last reset.
@@ -101,6 +103,9 @@ impl Node {
                 self.respond(&request, self.warnings.clone().map_or(unknown, ResponseBody::Warnings));
             }
             RequestBody::Watch { .. } | RequestBody::RenewLease { .. } => self.requests.push(request),
+            _ if let Some(body) = self.serve.and_then(|serve| serve(&request.body)) => {
+                self.respond(&request, body)
+            }
             _ => {}
         }
     }

@@ -119,6 +119,8 @@ pub struct Roster {
     pub leader: Option<NodeId>,
     /// The members that respond to the leader and are at most one second behind it. A follower lists only itself.
     pub in_sync: Vec<NodeId>,
+    /// The index of the last entry in the node's log.
+    pub last_index: LogIndex,
 }
 
 layout! {
@@ -136,4 +138,4 @@ layout! {
 layout! { struct SeenMembers { term, index } }
 layout! { struct MemberList { seen, members, summary: Line, cluster_version, upgrade: Line } }
 layout! { struct MemberInfo { record, state: Line, lag, version } }
-layout! { struct Roster { configuration, seen, leader, in_sync: UpTo<MAX_MEMBERS> } }
+layout! { struct Roster { configuration, seen, leader, in_sync: UpTo<MAX_MEMBERS>, last_index } }

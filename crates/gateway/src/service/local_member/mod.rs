@@ -102,6 +102,8 @@ impl LocalMember {
 /// Returns the status of the local member, whose node has reported `roster` and its `applied` index.
 pub(super) fn status_response(cluster: &Cluster, roster: &Roster, applied: LogIndex) -> StatusResponse {
     StatusResponse {
+        // Operators compare this index to find the most complete member, which may have restarted without a leader.
+        raft_index: roster.last_index.0,
         is_learner: role(roster, cluster.member()) == Some(MemberRole::Reader),
         ..members::status_response(cluster, roster.leader, cluster.revision(), applied)
     }

@@ -34,6 +34,7 @@ fn roster(others: &[MemberRecord]) -> Roster {
         seen: SeenMembers { term: Term(1), index: LogIndex(1) },
         leader: Some(NodeId(1)),
         in_sync: vec![NodeId(1), NodeId(2)],
+        last_index: LogIndex(1),
     }
 }
 
