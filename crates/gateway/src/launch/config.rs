@@ -1,5 +1,6 @@
 //! Turns the settings into the configurations of the node and the gateway.
 
+use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -20,12 +21,12 @@ use crate::url::Url;
 /// Reads the peer certificates, and returns the node's configuration. [`start::open`](super::start::open) completes
 /// it with what depends on the data directory: the id, the advertised address and the peers.
 pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConfig> {
-    let also_listen = settings.listen_peer_urls[1..].iter().map(Url::address).collect();
+    let also_listen = settings.listen_peer_urls[1..].iter().map(listen_address).collect();
     let embedding =
         Embedding { handle, also_listen, peer_tls: peer_tls::open(settings)?, ..Embedding::default() };
     Ok(ServerConfig {
         node: NodeId::MIN,
-        listen: settings.listen_peer_urls[0].address(),
+        listen: listen_address(&settings.listen_peer_urls[0]),
         advertise: settings.advertise_peer_urls[0].address(),
         peers: Vec::new(),
         join: false,
@@ -93,7 +94,7 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
         ("--listen-metrics-urls", &settings.listen_metrics_urls, ListenerKind::Http),
     ] {
         for url in urls {
-            let address = resolve(option, &url.address())?;
+            let address = resolve(option, &listen_address(url))?;
             let security = if url.is_https() { Security::Tls } else { Security::Plain };
             // A metrics URL never shares: its plain text would open a client port that requires certificates.
             match endpoints.iter_mut().find(|other| other.address == address && kind == ListenerKind::Main) {
@@ -104,6 +105,16 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
         }
     }
     Ok(endpoints)
+}
+
+/// Returns the `HOST:PORT` to bind for `url`. As in every Go program, `0.0.0.0` includes IPv6 if the system allows
+/// that. Manifests rely on it in clusters that have only IPv6.
+fn listen_address(url: &Url) -> String {
+    match url.address().strip_prefix("0.0.0.0:") {
+        // Only a socket that serves both families can bind an IPv4-mapped address.
+        Some(port) if UdpSocket::bind("[::ffff:0.0.0.0]:0").is_ok() => format!("[::]:{port}"),
+        _ => url.address(),
+    }
 }
 
 fn listener_tls(settings: &Settings, endpoints: &[Endpoint]) -> Result<Option<Box<dyn ListenerTls>>> {

@@ -208,3 +208,17 @@ fn every_line_of_a_normal_run_is_json_and_none_is_an_error() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn wildcard_address_includes_ipv6_if_the_system_has_it() -> Result<()> {
+    let mut member = Member::new("m")?;
+    let ports = [member.client_port.number(), member.peer_port.number()];
+    let [client, peer] = ports.map(|port| format!("http://0.0.0.0:{port}"));
+    member.add_options(&["--listen-client-urls", &client, "--listen-peer-urls", &peer]).start()?;
+    let has_ipv6 = TcpListener::bind("[::1]:0").is_ok();
+    for port in ports {
+        TcpStream::connect(("127.0.0.1", port))?;
+        assert_eq!(TcpStream::connect(("::1", port)).is_ok(), has_ipv6);
+    }
+    Ok(())
+}
