@@ -141,7 +141,11 @@ impl AddressBook {
         introduced: &[MemberRecord],
         effects: &mut Vec<Effect>,
     ) -> Vec<usize> {
-        let records = view.membership().configurations.iter().flat_map(Configuration::records);
+        // After a restart, `all` reaches back to the last snapshot. Only the last configuration can be uncommitted, so
+        // an address that is in neither of the last two has been given up, and any process may have it now.
+        let all = &view.membership().configurations;
+        let superseded = if view.is_pinned { all.len().saturating_sub(2) } else { 0 };
+        let records = all[superseded..].iter().flat_map(Configuration::records);
         let others = records.chain(introduced).filter(|record| record.id != view.local_id());
         let places = Vec::from_iter(others.flat_map(|record| record.addresses().map(|at| (record.id, at))));
         let noted_at =
@@ -320,6 +324,9 @@ impl AddressBook {
         let is_confirmed = |number: &DialNumber| {
             let entry =
                 self.iter().position(|dialler| dialler.dial().is_some_and(|dial| dial.number == *number));
+            // Otherwise a process at a former member's address could forward the dial, and get this node's link.
+            let entry =
+                entry.filter(|entry| !view.is_pinned || self.is_expected(view, *entry, dial_back.node));
             entry.is_some_and(|entry| self.may_lead_to(view, entry, dial_back.node, &dial_back.advertise))
         };
         let identity = view.identity();
@@ -343,6 +350,13 @@ impl AddressBook {
         all.min().unwrap_or(AlternateAddresses::Anywhere)
     }
 
+    /// Returns whether node `id` is trusted at `entry` without any sign that it has moved.
+    fn is_expected(&self, view: &ClusterView, entry: usize, id: NodeId) -> bool {
+        !view.is_member()
+            || self[entry].is_noted(id)
+            || self.noted_for(id).next().is_none() && self.may_have_unknown_member(view, entry)
+    }
+
     /// Rejects a member that responded at `entry` if the log has a different address for it and the member
     /// may still be running there. The responder could be a clone of that member.
     pub(super) fn check_place(
@@ -352,9 +366,7 @@ impl AddressBook {
         member: Member,
     ) -> Result<(), Reject> {
         let id = member.id;
-        let is_expected = self[entry].is_noted(id)
-            || self.noted_for(id).next().is_none() && self.may_have_unknown_member(view, entry);
-        if !view.is_member() || is_expected || self.elsewhere(view, id) != AlternateAddresses::No {
+        if self.is_expected(view, entry, id) || self.elsewhere(view, id) != AlternateAddresses::No {
             return Ok(());
         }
         self[entry].on_member_at_other_address(member);

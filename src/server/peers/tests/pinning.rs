@@ -142,3 +142,27 @@ fn only_a_pinned_node_sends_its_latest_configuration_on_a_new_link_and_after_a_c
         }
     }
 }
+
+#[test]
+fn dial_of_a_former_members_address_is_not_confirmed_to_a_current_member() {
+    let mut peers = pinned(cluster_of(&[1, 2, 3, 5]));
+    for (address, expected) in [("10.0.0.4:9", false), ("10.0.0.5:9", true)] {
+        let entry = peers.book.find(address).unwrap();
+        let dial = connection(2000 + entry as u32);
+        peers.on_dial(entry, dial);
+        let dials = vec![peers.hello(dial).dial];
+        let dial_back = DialBack { node: NodeId(5), advertise: "10.0.0.5:9".to_owned(), dials };
+        assert_eq!(peers.confirmation(&dial_back).dials == dial_back.dials, expected, "{address}");
+    }
+}
+
+#[test]
+fn removed_member_is_trusted_after_a_restart_only_if_its_removal_may_be_uncommitted() {
+    let log = [cluster_of(&[1, 2, 3, 4]), cluster_of(&[1, 2, 3]), cluster_of(&[1, 2, 3, 5])];
+    for (length, expected) in [(2, true), (3, false)] {
+        let mut peers = pinned(log[0].clone());
+        let configurations = log[..length].to_vec();
+        peers.set_membership(at(0), MembershipView { configurations, ..membership_of(&log[0]) });
+        assert_eq!(links_at(&mut peers, 2, hello(4, 1)), expected, "{length}");
+    }
+}
