@@ -90,6 +90,9 @@ pub trait Protocol {
     /// Stops or resumes the delivery of a call's requests.
     fn pause_requests(&mut self, call: u64, is_paused: bool);
 
+    /// Exempts a call from any limit that it shares with other connections, because its caller has no credentials.
+    fn exempt(&mut self, _call: u64) {}
+
     /// Responds to the last [`Event::Page`].
     fn send_page(&mut self, reply: http1::Response);
 

@@ -1,11 +1,13 @@
 //! Tests the client and metrics URLs, and their TLS options.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::StatusRequest;
 use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
-use kvstore_support::local_cluster::free_ports;
+use kvstore_support::local_cluster::{TIMEOUT, free_ports};
 
 use crate::harness::{Ca, Member, http_get, output_of};
 
@@ -126,6 +128,24 @@ fn tls_options_that_cannot_take_effect_stop_the_start() -> Result<()> {
         let url = member.client_url().replace("http:", "https:");
         let log = member.add_options(&["--listen-client-urls", &url]).add_options(options).fail_to_start()?;
         assert!(log.contains(hint) && !member.data_dir().exists(), "{options:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn watches_without_credentials_do_not_use_up_the_limit_on_json_calls() -> Result<()> {
+    let mut member = Member::new("m0")?;
+    std::fs::write(member.directory.path().join("users.toml"), "[[user]]\nname = 'root'\nadmin = true\n")?;
+    member.add_options(&["--access=users.toml", "--max-concurrent-streams=1"]).start()?;
+    let mut watches = Vec::new();
+    for _ in 0..2 {
+        let mut watch = TcpStream::connect(("127.0.0.1", member.client_port.number()))?;
+        watch.set_read_timeout(Some(TIMEOUT))?;
+        // The body is never completed, so the call stays open after its request is rejected.
+        watch.write_all(b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99\r\n\r\n")?;
+        watch.write_all(br#"{"create_request":{"key":"YQ=="}}"#)?;
+        watch.read_exact(&mut [0]).context("the call waits for a slot")?;
+        watches.push(watch);
     }
     Ok(())
 }

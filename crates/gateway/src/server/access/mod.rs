@@ -169,6 +169,7 @@ impl Gate {
             }
             Ok(()) => service.on_input(out.now, call, Input::Opened(head), out),
             Err(status) if head.method == Method::Watch => {
+                out.connections.with_protocol(call.connection, |protocol| protocol.exempt(call.number));
                 self.served.insert(call, Served::RejectedWatch(status, head.encoding));
             }
             // etcd does not check the token of a renewal, so Patroni does not log in again for one: it demotes its

@@ -43,7 +43,7 @@ struct Exchange {
     target: Target,
     /// `None` unless the target is a call.
     timer: Option<CallTimer>,
-    /// A clone of [`Shared::json_slots`], once the call counts against the limit.
+    /// A clone of [`Shared::json_slots`], once the call counts against the limit. An exempt call has an unrelated `Rc`.
     slot: Option<Rc<()>>,
     body: Body,
     splitter: Splitter,
@@ -466,6 +466,12 @@ impl Protocol for JsonProtocol {
         if let Some(exchange) = self.call(call).filter(|exchange| exchange.is_paused != is_paused) {
             exchange.is_paused = is_paused;
             self.has_work = true;
+        }
+    }
+
+    fn exempt(&mut self, call: u64) {
+        if let Some(exchange) = self.call(call) {
+            exchange.slot = Some(Rc::default());
         }
     }
 
