@@ -28,9 +28,13 @@ use crate::url::Url;
 const DATABASE: &str = "snap/db";
 /// The number of bytes at the start of a database that hold its two meta pages, at the largest page size.
 const META_BYTES: u64 = 128 << 10;
+/// A block of the unused part of a WAL file.
+const ZEROS: &[u8] = &[0; 4096];
 const IDS_RECORD: i64 = 1;
 const STATE_RECORD: i64 = 3;
-const RESTORE: &str = "restore one snapshot on all members with `etcdutl snapshot restore`";
+const CHECKSUM_RECORD: i64 = 4;
+/// The advice for files that cannot be imported.
+pub(super) const RESTORE: &str = "restore one snapshot on all members with `etcdutl snapshot restore`";
 
 /// The content of etcd's data directory.
 pub(super) struct EtcdFiles {
@@ -41,11 +45,14 @@ pub(super) struct EtcdFiles {
     pub(super) database: EtcdSnapshot,
 }
 
-/// etcd's message `walpb.Record`, without its checksum.
+/// etcd's message `walpb.Record`.
 #[derive(Message)]
 struct Record {
     #[prost(int64, tag = 1)]
     kind: i64,
+    /// The CRC-32C of the data of all records up to this one, including those in earlier files.
+    #[prost(uint32, tag = 2)]
+    checksum: u32,
     #[prost(bytes, tag = 3)]
     data: Vec<u8>,
 }
@@ -109,9 +116,7 @@ pub(super) fn fingerprint(directory: &Path) -> Result<Option<String>> {
 pub(super) fn read(directory: &Path, wal_dir: Option<&Path>) -> Result<Option<EtcdFiles>> {
     let (path, wal_dir) = (directory.join(DATABASE), wal_dir.map_or(directory.join("wal"), Path::to_owned));
     let files = list(&wal_dir).with_context(|| cannot_read(&wal_dir))?;
-    let last =
-        |suffix| files.iter().filter(|file| file.extension().is_some_and(|found| found == suffix)).max();
-    let Some(wal) = last("wal") else {
+    let Some(wal) = files.iter().filter(|file| file.extension() == Some("wal".as_ref())).max() else {
         ensure!(
             !path.exists(),
             "etcd's log is missing from {}. Check --wal-dir, or {RESTORE}",
@@ -120,11 +125,14 @@ pub(super) fn read(directory: &Path, wal_dir: Option<&Path>) -> Result<Option<Et
         return Ok(None);
     };
     let killed = format!(
-        "etcd was not stopped cleanly, so {} may lack acknowledged writes. Start etcd again on all members and stop \
-         it with SIGTERM once it serves, or {RESTORE}",
+        "etcd was not stopped cleanly, so {} may lack acknowledged writes. Start etcd again (with \
+         --force-new-cluster if its quorum is lost) and stop it with SIGTERM once it serves, or {RESTORE}",
         path.display()
     );
-    ensure!(last("tmp").is_none(), killed);
+    ensure!(!wal_dir.join("0.tmp").exists(), killed);
+    // etcd alternates between two names and always starts with the first, so the second can outlast a clean stop.
+    let spare = wal_dir.join("1.tmp");
+    ensure!(!spare.exists(), "{killed}. If its last stop was clean, delete {}", spare.display());
     let parsed = parse_wal(&fs::read(wal).with_context(|| cannot_read(wal))?);
     let (ids, raft) = parsed.with_context(|| format!("{} is damaged: {RESTORE}", wal.display()))?;
     let database = File::open(&path).map_err(Into::into).and_then(EtcdSnapshot::read);
@@ -152,23 +160,27 @@ fn cannot_read(path: &Path) -> String {
     format!("cannot read {}", path.display())
 }
 
-/// Returns the ids and the last Raft state in a WAL file, or `None` if it is malformed. Every file repeats both.
+/// Returns the ids and the last Raft state in a WAL file, or `None` if it is damaged. Every file repeats both.
 ///
 /// Each record follows a little-endian word whose low 56 bits are its length, and is padded to a multiple of 8 bytes.
 /// The unused part of the file is zeroed.
 fn parse_wal(mut bytes: &[u8]) -> Option<(Ids, RaftState)> {
-    let (mut ids, mut raft) = (None, None);
+    let (mut ids, mut raft, mut expected) = (None, None, 0);
     while let Some((word, rest)) = bytes.split_first_chunk().filter(|(word, _)| **word != [0; 8]) {
         let length = usize::try_from(u64::from_le_bytes(*word) & (u64::MAX >> 8)).ok()?;
-        let Record { kind, data } = Record::decode(rest.get(..length)?).ok()?;
+        let Record { kind, checksum, data } = Record::decode(rest.get(..length)?).ok()?;
+        expected = crc32c::crc32c_append(expected, &data);
         match kind {
+            CHECKSUM_RECORD if ids.is_none() => expected = checksum,
+            _ if checksum != expected => return None,
             IDS_RECORD => ids = Ids::decode(&data[..]).ok(),
             STATE_RECORD => raft = RaftState::decode(&data[..]).ok(),
             _ => {}
         }
         bytes = rest.get(length.next_multiple_of(8)..)?;
     }
-    ids.zip(raft)
+    // Data after a zeroed word means that a part of the file was lost.
+    ids.zip(raft).filter(|_| bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk)))
 }
 
 fn parse_member(json: &[u8], voters: &[u64]) -> Option<MemberRecord> {
@@ -184,21 +196,39 @@ fn parse_member(json: &[u8], voters: &[u64]) -> Option<MemberRecord> {
 mod tests {
     use super::*;
 
-    fn framed(kind: i64, message: &impl Message) -> Vec<u8> {
-        let record = Record { kind, data: message.encode_to_vec() }.encode_to_vec();
-        let padding = record.len().next_multiple_of(8) - record.len();
-        let word = record.len() as u64 | (0x80 | padding as u64) << 56;
-        [&word.to_le_bytes()[..], &record, &vec![0; padding]].concat()
+    /// Returns the records of a WAL file that continues the checksum of an earlier one, and commits the indexes 5 and 300.
+    fn wal() -> Vec<Vec<u8>> {
+        let state = |commit| (STATE_RECORD, RaftState { term: 2, commit }.encode_to_vec());
+        let ids = (IDS_RECORD, Ids { member: 7, cluster: 8 }.encode_to_vec());
+        let mut checksum = 1234;
+        Vec::from([(CHECKSUM_RECORD, Vec::new()), ids, state(5), state(300)].map(|(kind, data)| {
+            checksum = crc32c::crc32c_append(checksum, &data);
+            let record = Record { kind, checksum, data }.encode_to_vec();
+            let padding = record.len().next_multiple_of(8) - record.len();
+            let word = record.len() as u64 | (0x80 | padding as u64) << 56;
+            [&word.to_le_bytes()[..], &record, &vec![0; padding]].concat()
+        }))
     }
 
     #[test]
-    fn wal_yields_its_last_state_unless_a_record_is_cut_off() {
-        let state = |commit| framed(STATE_RECORD, &RaftState { term: 2, commit });
-        let wal = [framed(IDS_RECORD, &Ids { member: 7, cluster: 8 }), state(5), state(300)].concat();
-        let (ids, raft) = parse_wal(&[&wal[..], &[0; 64]].concat()).unwrap();
+    fn wal_yields_its_last_state() {
+        let (ids, raft) = parse_wal(&[wal().concat(), vec![0; 64]].concat()).unwrap();
         assert_eq!((ids.member, ids.cluster, raft.commit), (7, 8, 300));
-        assert!(parse_wal(&wal[..wal.len() - 1]).is_none());
-        assert!(parse_wal(&[0xFF; 64]).is_none());
+    }
+
+    #[test]
+    fn wal_with_a_truncated_altered_or_zeroed_record_is_rejected() {
+        let damages: [fn(&mut Vec<u8>); 4] = [
+            |record| _ = record.pop(),
+            |record| *record.iter_mut().rfind(|byte| **byte != 0).unwrap() -= 1,
+            |record| record[..8].fill(0),
+            |record| record.fill(0xFF),
+        ];
+        for damage in damages {
+            let mut records = wal();
+            damage(&mut records[3]);
+            assert!(parse_wal(&records.concat()).is_none());
+        }
         assert!(parse_wal(&[]).is_none());
     }
 }
