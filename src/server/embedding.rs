@@ -1,10 +1,11 @@
 //! The interface between an *embedded* node and the program that runs it on one of its threads.
 //!
 //! That program is the node's only client, and decides which callers to serve. An embedded node therefore differs from
-//! a standalone one in three ways:
+//! a standalone one in four ways:
 //!
 //! * Its port serves only other nodes. The program connects with [`NodeHandle::connect`].
 //! * It relays every request for the leader, because its client cannot reach any other node.
+//! * It bootstraps without waiting for a dial from an existing cluster. The program checks [`NodeHandle::early_hello`].
 //! * It handles no signals. The program calls [`NodeHandle::stop`].
 
 use std::collections::VecDeque;
@@ -13,7 +14,7 @@ use std::{fmt, io};
 
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::types::ClusterId;
-use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
 use kvstore_core::wire::survey::SurveyResponse;
 use kvstore_core::worker::Wake;
 use kvstore_net::PipeSocket;
@@ -34,8 +35,6 @@ pub struct Embedding {
     pub also_listen: Vec<String>,
     /// The id that the cluster gets if this node bootstraps it, or `None` for a random one. It must be unique.
     pub new_cluster: Option<ClusterId>,
-    /// Whether the program has ruled out that a cluster exists, so that a new node need not wait for one to dial it.
-    pub skips_bootstrap_delay: bool,
     /// The TLS of the connections to other nodes, or `None` for plain text.
     pub peer_tls: Option<Arc<dyn super::PeerTls>>,
 }
@@ -52,6 +51,7 @@ struct Shared {
     waiting: VecDeque<PipeSocket>,
     is_stopping: bool,
     survey_response: Option<SurveyResponse>,
+    early_hello: Option<PeerHello>,
     /// The node's latest report, and a clock that started then.
     report: Option<(Report, Clock)>,
 }
@@ -104,6 +104,18 @@ impl NodeHandle {
     /// event loop keeps the note, and takes the other fields from its log.
     pub fn set_survey_response(&self, response: SurveyResponse) {
         self.lock().survey_response = Some(response);
+    }
+
+    /// Returns the hello with the longest log among those that arrived before the event loop started. It has passed
+    /// the peers' TLS, if there is any, but is otherwise unverified.
+    pub fn early_hello(&self) -> Option<PeerHello> {
+        self.lock().early_hello.clone()
+    }
+
+    pub(super) fn on_early_hello(&self, hello: PeerHello) {
+        let longest = &mut self.lock().early_hello;
+        longest.take_if(|longest| longest.last_index < hello.last_index);
+        longest.get_or_insert(hello);
     }
 
     pub(super) fn survey_response(&self) -> Option<SurveyResponse> {

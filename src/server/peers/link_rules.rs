@@ -63,10 +63,11 @@ fn is_member_of_cluster(
     let Some(join_record) = view.membership().join_record else { return Ok(()) };
     let (cluster, member) = (join_record.cluster, hello.member());
     if let Some(theirs) = hello.cluster.filter(|theirs| *theirs != cluster) {
-        let message = format!(
-            "node {member} is in cluster {theirs}, not in cluster {cluster}; correct --peers or \
-             --data-dir"
-        );
+        let advice = match view.is_pinned {
+            true => "one side was wiped or restored without the other, so stop the side with the wrong data",
+            false => "correct --peers or --data-dir",
+        };
+        let message = format!("node {member} is in cluster {theirs}, not in cluster {cluster}; {advice}");
         return Err(Reject::new(RejectReason::WrongCluster, message));
     }
     // Check for diverged logs first: a node whose log has diverged must neither replicate entries to the
@@ -182,9 +183,12 @@ fn rejection_of_newcomer(view: &ClusterView, book: &AddressBook, member: Member,
     let id = member.id;
     let command = format!("kv_client --port {} member", view.local_port());
     if view.membership().awaits(member) && book.is_missing_at(address, member) {
+        let advice = match view.is_pinned {
+            true => "make it listen there, or update the member's address",
+            false => "restart it with a --host and --advertise that all members can reach",
+        };
         let message = format!(
-            "node {id} is invited, but node {} cannot reach it at {address}; restart it with a \
-             --host and --advertise that all members can reach",
+            "node {id} is invited, but node {} cannot reach it at {address}; {advice}",
             view.local_id()
         );
         // Use the transient reason `Early`, because the address may have been checked before the invited node

@@ -162,6 +162,7 @@ impl Peers {
         self.book.entries().for_each(|entry| self.book.dial(now, entry, &mut self.effects));
         // This also dials the members whose addresses are not in `--peers`.
         self.place_members(now);
+        self.bootstrap_if_ready();
     }
 
     /// Takes the effects that were queued since the last call.
@@ -362,11 +363,10 @@ impl Peers {
         self.discovery.forbid_bootstrap();
     }
 
-    /// Sets the id of the cluster that this node may bootstrap, and whether it does so without first waiting for a
-    /// dial from an existing cluster.
-    pub fn plan_bootstrap(&mut self, cluster: Option<ClusterId>, skips_delay: bool) {
+    /// Sets the id of the cluster that this node may bootstrap, and skips the wait for a dial from an existing cluster.
+    pub fn plan_bootstrap(&mut self, cluster: Option<ClusterId>) {
         self.discovery.cluster = cluster;
-        while skips_delay && self.discovery.advance_delay() {}
+        while self.discovery.advance_delay() {}
     }
 
     /// Advances the countdown that delays a bootstrap, and bootstraps if this node is then ready. Call this

@@ -63,7 +63,7 @@ pub(in crate::server) fn create_node<D: Disk>(
     );
     if let Some(embedding) = &config.embedded {
         peers.pin_addresses();
-        peers.plan_bootstrap(embedding.new_cluster, embedding.skips_bootstrap_delay);
+        peers.plan_bootstrap(embedding.new_cluster);
     }
     if config.join {
         peers.forbid_bootstrap();

@@ -15,9 +15,9 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
 use kvstore_core::time::{Clock, Instant};
-use kvstore_core::wire::MAX_HELLO_BYTES;
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
+use kvstore_core::wire::{MAX_HELLO_BYTES, Reader};
 use kvstore_core::worker::Worker;
 use kvstore_net::{ListenerKind, Port, Readiness, Socket, Stream, TcpSocket, tls};
 use kvstore_support::http1::{MAX_HEAD_BYTES, Responder};
@@ -181,13 +181,19 @@ impl EarlyConnection {
         let stream = &mut self.stream;
         let (is_main, is_plain) = (self.listener == ListenerKind::Main, stream.tls().is_none());
         if !(http::is_first_byte(*stream.input.first()?) && self.embedded.is_none()) && is_main {
-            if let Some(response) = self.embedded.as_ref().and_then(NodeHandle::survey_response)
+            if let Some(handle) = &self.embedded
                 && !(is_plain && encryption.rejects_plain())
-                && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES)
-                && frame?.kind == FrameKind::Survey
+                && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES).transpose()?
             {
-                frame::encode(FrameKind::SurveyResponse, stream.output(), |out| response.encode(out));
-                return Some(AfterResponse::Close);
+                if let (FrameKind::Survey, Some(response)) = (frame.kind, handle.survey_response()) {
+                    frame::encode(FrameKind::SurveyResponse, stream.output(), |out| response.encode(out));
+                    return Some(AfterResponse::Close);
+                }
+                if frame.kind == FrameKind::PeerHello
+                    && let Ok(hello) = PeerHello::decode(&mut Reader::new(frame.payload))
+                {
+                    handle.on_early_hello(hello);
+                }
             }
             let rejection = Reject::new(RejectReason::Loading, "the node is loading its data directory");
             frame::encode(FrameKind::Reject, stream.output(), |out| rejection.encode(out));

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use testkit::setup::eventually;
 
 use crate::harness::{
-    Ca, KV_ETCD, Member, READY, initial_cluster, new_cluster, output_of, running, start_all,
+    Ca, KV_ETCD, Member, READY, initial_cluster, leader, new_cluster, output_of, running, start_all,
 };
 
 const WAITING: &str = "a first start needs all members";
@@ -184,15 +184,27 @@ fn wiped_member_is_rejected_until_it_is_added_again() -> Result<()> {
 }
 
 #[test]
-fn wiped_first_member_that_lists_only_itself_forms_no_second_cluster() -> Result<()> {
-    let mut members = running(1)?;
-    members.push(Member::new("second")?);
-    add_last(&mut members)?;
-    members[0].kill()?;
-    fs::remove_dir_all(members[0].data_dir())?;
-    members[0].spawn()?;
-    members[0].wait_for_log("an existing cluster has dialled this member")?;
-    assert!(!members[0].log().contains(READY));
+fn wiped_restored_or_copied_first_member_forms_no_second_cluster() -> Result<()> {
+    for case in ["wiped", "restored", "copied"] {
+        let mut members = running(1)?;
+        let snapshot = save(&members[0], "snapshot")?;
+        members[0].kill()?;
+        let copy_back = back_up(&members[0])?;
+        members[0].start()?;
+        members.push(Member::new("second")?);
+        add_last(&mut members)?;
+        members[0].kill()?;
+        match case {
+            "wiped" => fs::remove_dir_all(members[0].data_dir())?,
+            "restored" => restore(&members[0], &members[..1], &snapshot, &[])?,
+            _ => copy_back()?,
+        }
+        fails_with(&mut members[0], "an existing cluster has dialled this member")?;
+        members[1].kill()?;
+        fails_with(&mut members[0], "an existing cluster has dialled this member")?;
+        fs::remove_file(file(&members[0], "kvstore/dialled"))?;
+        members[0].start()?;
+    }
     Ok(())
 }
 
@@ -244,6 +256,16 @@ fn restore_on_one_member_takes_a_bumped_revision() -> Result<()> {
 }
 
 #[test]
+fn members_that_were_each_restored_alone_form_only_one_cluster() -> Result<()> {
+    let source = running(1)?.remove(0);
+    let snapshot = save(&source, "snapshot")?;
+    let mut members = new_cluster(2, |_| Ok(()))?;
+    members.chunks(1).try_for_each(|alone| restore(&alone[0], alone, &snapshot, &[]))?;
+    members[0].start()?;
+    fails_with(&mut members[1], "restored for a cluster of one")
+}
+
+#[test]
 fn members_with_different_data_form_no_cluster() -> Result<()> {
     let source = running(1)?.remove(0);
     let older = save(&source, "older")?;
@@ -290,6 +312,27 @@ fn conversion_takes_the_latest_data_and_the_members_from_etcd() -> Result<()> {
 }
 
 #[test]
+fn conversion_says_what_to_do_about_a_dead_or_moved_member() -> Result<()> {
+    let mut members = running_etcd(3)?;
+    let dead = format!("{:x}", members[2].id()?);
+    stop_etcd(&mut members)?;
+    members[2].add_options(&["--initial-advertise-peer-urls=http://192.0.2.1:2380"]);
+    fails_with(&mut members[2], "if the member has moved, restore")?;
+    let members = &mut members[..2];
+    for member in members.iter_mut() {
+        member.add_options(&["--strict-reconfig-check=false"]).spawn()?;
+        member.wait_for_log("go back to etcd and run `etcdctl member remove`")?;
+    }
+    members.iter_mut().try_for_each(Member::terminate)?;
+    start_etcd(members)?;
+    members[0].etcdctl(&["member", "remove", &dead])?;
+    all_have(members, "key", "etcd")?;
+    stop_etcd(members)?;
+    start_all(members)?;
+    all_have(members, "key", "etcd")
+}
+
+#[test]
 fn live_etcd_peers_are_detected_with_and_without_tls() -> Result<()> {
     for ca in [None, Some(Ca::new()?)] {
         let mut members = new_cluster(2, |member| ca.iter().try_for_each(|ca| ca.secure_peers(member)))?;
@@ -323,6 +366,12 @@ fn running_or_killed_etcd_is_rejected_until_it_stops_cleanly() -> Result<()> {
     fs::write(&database, outdated)?;
     fails_with(&mut members[0], "may lack acknowledged writes")?;
     fs::rename(aside, database)?;
+    let spare = members[0].directory.path().join("elsewhere/1.tmp");
+    fs::write(&spare, "")?;
+    start_etcd(&mut members)?;
+    stop_etcd(&mut members)?;
+    fails_with(&mut members[0], "delete elsewhere/1.tmp")?;
+    fs::remove_file(spare)?;
     members[0].start()?;
     all_have(&members, "key", "etcd")
 }
@@ -354,32 +403,6 @@ fn imported_files_are_never_served_again() -> Result<()> {
     ["snap", "wal"].iter().try_for_each(|name| fs::remove_dir_all(file(&members[0], name)))?;
     members[0].start()?;
     all_have(&members, "key", "kvstore")
-}
-
-#[test]
-fn interrupted_replacement_of_the_store_is_undone_or_finished() -> Result<()> {
-    let mut members = running(1)?;
-    let [store, partial, next] =
-        ["kvstore", "kvstore.part", "kvstore.new"].map(|name| file(&members[0], name));
-    let aside = members[0].directory.path().join("aside");
-    members[0].put("key", "replacement")?;
-    members[0].kill()?;
-    copy(&store, &aside)?;
-    members[0].start()?;
-    for (staged, has_store, expected) in
-        [(&partial, true, "old"), (&next, true, "replacement"), (&next, false, "replacement")]
-    {
-        members[0].put("key", "old")?;
-        members[0].kill()?;
-        copy(&aside, staged)?;
-        if !has_store {
-            fs::remove_dir_all(&store)?;
-        }
-        members[0].start()?;
-        all_have(&members, "key", expected)?;
-        assert!(!staged.exists());
-    }
-    Ok(())
 }
 
 #[test]
@@ -449,4 +472,154 @@ fn directory_can_move_to_another_disk_but_an_old_copy_is_rejected() -> Result<()
     members[0].terminate()?;
     copy_back()?;
     fails_with(&mut members[0], "the data directory is an old copy")
+}
+
+#[test]
+fn all_directories_can_move_although_one_log_is_longer() -> Result<()> {
+    // The long timeout keeps the leader in office after its followers have stopped.
+    let mut members = new_cluster(3, |member| {
+        member.add_options(&["--election-timeout=2000"]);
+        Ok(())
+    })?;
+    start_all(&mut members)?;
+    members[0].put("key", "kept")?;
+    let first = leader(&members)?;
+    members.swap(0, first);
+    members[1..].iter().try_for_each(|member| member.signal(Signal::STOP))?;
+    assert!(members[0].etcdctl(&["put", "uncommitted", "1", "--command-timeout=500ms"]).is_err());
+    for member in &mut members {
+        member.kill()?;
+        member.options.clear();
+        back_up(member)?()?;
+    }
+    start_all(&mut members)?;
+    all_have(&members, "key", "kept")
+}
+
+#[test]
+fn copy_over_the_existing_files_is_noticed() -> Result<()> {
+    let mut members = running(2)?;
+    let backup = members[0].directory.path().join("backup");
+    members[0].kill()?;
+    copy(&members[0].data_dir(), &backup)?;
+    members[0].start()?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    copy(&backup.join("."), &members[0].data_dir())?;
+    members[0].spawn()?;
+    members[0].wait_for_log("the data directory is a copy").map(drop)
+}
+
+#[test]
+fn force_new_cluster_is_rejected_while_a_majority_has_yet_to_elect() -> Result<()> {
+    let mut members = running(3)?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    for member in &mut members[1..] {
+        member.add_options(&["--election-timeout=50000"]).spawn()?;
+    }
+    for member in &members[1..] {
+        eventually("a status", || member.id().ok())?;
+    }
+    fails_with(members[0].add_options(&["--force-new-cluster"]), "would create a second cluster")
+}
+
+#[test]
+fn member_that_ran_etcd_again_gives_up_its_place_in_an_earlier_import() -> Result<()> {
+    let mut members = running_etcd(2)?;
+    stop_etcd(&mut members)?;
+    members[0].spawn()?;
+    members[0].wait_for_log(WAITING)?;
+    members[0].kill()?;
+    let (store, empty) = (file(&members[0], "kvstore"), members[0].directory.path().join("empty"));
+    copy(&store, &empty)?;
+    start_all(&mut members)?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    // This is the state of a member that was killed before it received the imported data.
+    fs::remove_dir_all(&store)?;
+    fs::rename(empty, &store)?;
+    fs::remove_file(store.join("origin"))?;
+
+    let (database, aside) = (file(&members[1], "snap"), file(&members[1], "aside"));
+    start_etcd(&mut members)?;
+    stop_etcd(&mut members)?;
+    fs::rename(database, aside)?;
+    members[1].spawn()?;
+    fails_with(&mut members[0], "has none of its data")
+}
+
+/// The system calls that separate the steps in which a store is written and installed.
+const STEPS: [&str; 2] = ["fsync", "/^rename"];
+
+/// Starts `members` under `strace`, which kills each at its `count`th use of `call`, and restarts the killed ones.
+/// Once all have served, restarts them without `strace`. Returns whether `strace` killed any before it served.
+fn start_with_kill(members: &mut [Member], call: &str, count: u32) -> Result<bool> {
+    if output_of(Command::new("strace").arg("true")).is_err() {
+        testkit::skip("strace is missing, or is not permitted to trace processes");
+    }
+    for member in members.iter_mut() {
+        let mut strace = Command::new("strace");
+        // With `-D`, the member is the child process.
+        strace.args([
+            "-D",
+            "-f",
+            "-o/dev/null",
+            &format!("--inject={call}:signal=KILL:when={count}"),
+            KV_ETCD,
+        ]);
+        member.spawn_command(strace.args(member.command().get_args()))?;
+    }
+    let mut was_killed = false;
+    while let Some(index) = eventually("a kill or a cluster", || {
+        let killed = members.iter().position(|member| !member.is_running());
+        (killed.is_some() || members.iter().all(|member| member.log().contains(READY))).then_some(killed)
+    })? {
+        assert_eq!(members[index].wait_for_exit()?.code(), None, "after {call} number {count}");
+        members[index].spawn()?;
+        was_killed = true;
+    }
+    assert!(was_killed || count > 2, "strace has missed {call}");
+    members.iter_mut().try_for_each(Member::kill)?;
+    start_all(members).map(|()| was_killed)
+}
+
+/// Kills `members` at each step of their start, each time from the current directories, and checks that `key` survives.
+fn kill_at_each_step(members: &mut [Member]) -> Result<()> {
+    for call in STEPS {
+        for count in 1.. {
+            let backups = members.iter().map(back_up).collect::<Result<Vec<_>>>()?;
+            let was_killed = start_with_kill(members, call, count)?;
+            members[0].put("shared", "yes")?;
+            all_have(members, "shared", "yes")?;
+            all_have(members, "key", "kept")?;
+            members.iter_mut().try_for_each(Member::kill)?;
+            backups.into_iter().try_for_each(|copy_back| copy_back())?;
+            if !was_killed {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn import_survives_a_kill_at_each_step() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].put("key", "kept")?;
+    let snapshot = save(&members[0], "snapshot")?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    members.iter().try_for_each(|member| restore(member, &members, &snapshot, &[]))?;
+    // etcdutl fills the WAL file up to 64 MB, which would be slow to copy.
+    for member in &members {
+        let wal = file(member, "wal/0000000000000000-0000000000000000.wal");
+        fs::File::options().write(true).open(wal)?.set_len(64 << 10)?;
+    }
+    kill_at_each_step(&mut members)
+}
+
+#[test]
+fn force_new_cluster_survives_a_kill_at_each_step() -> Result<()> {
+    let mut members = running(2)?;
+    members[0].put("key", "kept")?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    members[0].add_options(&["--force-new-cluster"]);
+    kill_at_each_step(&mut members[..1])
 }

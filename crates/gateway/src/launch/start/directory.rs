@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! member/snap, member/wal    etcd's files, which are only read
-//! member/kvstore             the *store*: the node's data directory, with three more files
+//! member/kvstore             the *store*: the node's data directory, with up to four more files
 //!     id                     the member id, in hex
 //!     origin                 an empty file whose timestamps reveal that the store was copied
 //!     forced                 exists if the last start had --force-new-cluster
+//!     dialled                the address of a member whose dial showed that the store lacks its cluster's data
 //! member/kvstore.part        a store that is being written
 //! member/kvstore.new         a complete store that is about to replace the current one
 //! member/kvstore.old-N       a store that was replaced
@@ -17,7 +18,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use kvstore::kv::StateMachine;
 use kvstore::server::write_restored;
 use kvstore_core::types::{Incarnation, LogIndex, NodeId, Term};
@@ -33,6 +34,7 @@ const IMPORTED: &str = "kvstore.imported";
 const ID: &str = "id";
 const ORIGIN: &str = "origin";
 const FORCED: &str = "forced";
+const DIALLED: &str = "dialled";
 
 /// The node's open data directory.
 pub(super) struct Store {
@@ -89,7 +91,7 @@ impl Directory {
         self.store_path().join(ORIGIN)
     }
 
-    /// Opens the store, if there is one. Fails if it is unclear whether our files or etcd's have the current data.
+    /// Opens the store, if there is a usable one. Fails if it is unclear whether our files or etcd's have the current data.
     pub(super) fn open(&self) -> Result<Option<Store>> {
         let path = self.path.display();
         let imported = fs::read_to_string(self.path.join(IMPORTED)).ok();
@@ -103,8 +105,13 @@ impl Directory {
             return Ok(None);
         }
         let store = self.open_store()?;
+        if store.configuration().is_none() {
+            // A cluster may already list this store. The member must not take that place if the original of a copy
+            // may have received entries, or if etcd may have acknowledged writes that the cluster has not imported.
+            return Ok((!self.is_copy() && is_superseded != Some(false)).then_some(store));
+        }
         ensure!(
-            is_superseded != Some(false) || store.configuration().is_none(),
+            is_superseded != Some(false),
             "{path} has two versions of the data, because etcd or etcdutl wrote to it after kvstore did. Move snap \
              and wal out of it to keep kvstore's data, or move {STORE} out of it on all members to import etcd's"
         );
@@ -181,7 +188,7 @@ impl Directory {
         sync(&self.path)
     }
 
-    /// Records that etcd's database, if there is one, is outdated. Call this before the store gets a log.
+    /// Records that etcd's database, if there is one, is outdated. Call this before other members learn of the store.
     pub(super) fn supersede_etcd(&self) -> Result<()> {
         self.change(|_| {
             self.fingerprint.iter().try_for_each(|text| write_durably(&self.path, IMPORTED, text))
@@ -193,17 +200,35 @@ impl Directory {
         fs::metadata(self.origin_path()).is_ok_and(|file| file.modified().ok() != Some(original_time(&file)))
     }
 
+    /// Records that the member at `address` expects the store to have more data.
+    pub(super) fn mark_as_dialled(&self, address: &str) -> Result<()> {
+        self.change(|_| write_durably(&self.store_path(), DIALLED, address))
+    }
+
+    /// Fails if this start or an earlier one has called [`Self::mark_as_dialled`].
+    pub(super) fn check_never_dialled(&self) -> Result<()> {
+        let file = self.store_path().join(DIALLED);
+        let Ok(address) = fs::read_to_string(&file) else { return Ok(()) };
+        bail!(
+            "an existing cluster has dialled this member from {address:?}, but the data directory lacks that cluster's \
+             data. Put the current directory back, or replace the member: {REPLACE}. To abandon that cluster, stop \
+             its members and delete {}",
+            file.display()
+        )
+    }
+
     /// Returns whether the last start had `--force-new-cluster`.
     pub(super) fn was_forced(&self) -> bool {
         self.store_path().join(FORCED).exists()
     }
 
-    /// Records that the store has passed all checks. An ordinary restart writes nothing, so it works on a full disk.
+    /// Records that the store has passed all checks. An ordinary restart succeeds even on a full disk.
     pub(super) fn finish_start(&self, is_forced: bool) -> Result<()> {
+        // Each start gets a new file, so that an earlier one is noticed even if it is copied over the current one.
+        if let Err(error) = mark_as_original(&self.origin_path()) {
+            log::warn!("cannot renew {}: {error}", self.origin_path().display());
+        }
         self.change(|_| {
-            if self.is_copy() || !self.origin_path().exists() {
-                mark_as_original(&self.origin_path())?;
-            }
             match (self.was_forced(), is_forced) {
                 (false, true) => write_durably(&self.store_path(), FORCED, "")?,
                 (true, false) => fs::remove_file(self.store_path().join(FORCED))?,
@@ -228,10 +253,13 @@ fn original_time(file: &Metadata) -> SystemTime {
     file.created().unwrap_or(SystemTime::UNIX_EPOCH) + Duration::from_secs(2)
 }
 
+/// Replaces the origin file at `path` atomically, so that a crash cannot make the store look like a copy.
 fn mark_as_original(path: &Path) -> io::Result<()> {
-    let file = File::create(path)?;
+    let next = path.with_extension("new");
+    let file = File::create(&next)?;
     file.set_modified(original_time(&file.metadata()?))?;
-    file.sync_all()
+    file.sync_all()?;
+    fs::rename(next, path)
 }
 
 fn write_durably(directory: &Path, name: &str, text: &str) -> io::Result<()> {

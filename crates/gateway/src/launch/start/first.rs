@@ -21,7 +21,7 @@ use kvstore_core::wire::survey::SurveyResponse;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::directory::Store;
-use super::etcd_files::{self, EtcdFiles};
+use super::etcd_files::{self, EtcdFiles, RESTORE};
 use super::survey::Survey;
 use super::{REPLACE, Start, main_address, new_cluster_id, other_addresses};
 use crate::url::Url;
@@ -38,6 +38,8 @@ struct Plan {
     members: Vec<MemberRecord>,
     /// Describes the data. All members must have the same text.
     source: String,
+    /// Whether the data is from `etcdutl snapshot restore`.
+    is_restored: bool,
     /// The index in etcd's log that `data` has reached.
     index: u64,
     /// etcd's data, and the revision at which the new cluster starts.
@@ -65,14 +67,13 @@ enum Outcome {
 impl Start<'_> {
     /// Waits until this member may join or form a cluster, and returns the store with which to start the node.
     pub(super) fn first(&mut self, empty: Option<Store>) -> Result<Store> {
-        // The original may have received entries since it was copied, so the copy must not keep its identity.
-        let empty = empty.filter(|_| !self.directory.is_copy());
         let plan = match etcd_files::read(&self.directory.path, self.settings.wal_dir.as_deref())? {
             Some(files) => self.plan_import(files)?,
             None if self.settings.is_existing => return self.join_existing(empty),
             None => self.plan_bootstrap()?,
         };
         let store = self.directory.empty_store(empty, plan.local)?;
+        self.directory.supersede_etcd()?;
         let ids = plan.members.iter().map(|record| record.id).collect();
         let note = Note { sender: store.member(), ids, source: plan.source.clone(), index: plan.index };
         self.embedding
@@ -85,7 +86,6 @@ impl Start<'_> {
             let record = self.find_place(configuration, Some(&store)).with_context(|| no_place(address))?;
             Ok(Break(Outcome::Join(record, configuration.clone())))
         })?;
-        self.directory.supersede_etcd()?;
         match outcome {
             Outcome::Join(record, configuration) => self.join(Some(store), record, &configuration),
             Outcome::Form(notes) => self.form(store, plan, &notes),
@@ -110,6 +110,7 @@ impl Start<'_> {
             local,
             members,
             source: "an empty data directory".to_owned(),
+            is_restored: false,
             index: 0,
             data: None,
         })
@@ -131,23 +132,33 @@ impl Start<'_> {
         let (local, state) = (NodeId(ids.member), database.state);
         let mut revision = state.revision();
         // A restore writes term 1, and etcd's first election raises it.
-        let source = match raft.term {
-            1 => format!("a snapshot at revision {revision} with hash {:016x}", state.digest()),
-            _ => format!("the data of the stopped etcd cluster {:x}", ids.cluster),
+        let is_restored = raft.term == 1;
+        let source = match is_restored {
+            true => format!("a snapshot at revision {revision} with hash {:016x}", state.digest()),
+            false => format!("the data of the stopped etcd cluster {:x}", ids.cluster),
         };
         if self.settings.force_new_cluster && members.len() > 1 {
-            self.check_no_leader(&members)?;
+            self.check_no_quorum(&members)?;
             revision = revision.max(revision_at(SystemTime::now()));
         }
         if self.settings.force_new_cluster || members.len() == 1 {
             let address = main_address(&self.settings.advertise_peer_urls);
             members = vec![MemberRecord::invited(local, MemberRole::Voter, address)];
         }
+        // etcd 3.5.16 omits a `member update` from its database, so the other members would dial the old address.
+        let record = members.iter().find(|record| record.id == local).expect("etcd lists the local member");
+        ensure!(
+            is_restored || self.advertises(&record.address),
+            "etcd's database has this member at {}, which is not in --initial-advertise-peer-urls. Correct the flag \
+             or, if the member has moved, {RESTORE}",
+            record.address
+        );
         Ok(Plan {
             cluster: ids.cluster,
             local,
             members,
             source,
+            is_restored,
             index: raft.commit,
             data: Some((state, revision)),
         })
@@ -158,10 +169,13 @@ impl Start<'_> {
         let record = members.iter().find(|record| record.id == local).expect("a plan lists the local member");
         self.set_addresses(record.address.clone(), other_addresses(&members, &store));
         let cluster = new_cluster_id(plan.cluster);
+        // A list of one or two is typical of a cluster that has grown since, and that the survey has not reached.
+        let may_have_grown = members.len() < 3;
         let Some((state, revision)) = plan.data else {
+            if may_have_grown {
+                self.check_not_dialled(&store)?;
+            }
             self.embedding.new_cluster = Some(cluster);
-            // A list of one or two is typical of a cluster that has grown since, and that the survey has not reached.
-            self.embedding.skips_bootstrap_delay = members.len() >= 3;
             return Ok(store);
         };
         self.config.join = true;
@@ -177,12 +191,33 @@ impl Start<'_> {
         if importer.id != local {
             return Ok(store);
         }
+        if may_have_grown && !self.settings.force_new_cluster {
+            self.check_not_dialled(&store)?;
+            if plan.is_restored && notes.len() == 1 {
+                self.check_restored_alone()?;
+            }
+        }
         // Only the importer can be the first leader, even in the rare case that a learner was ahead of all voters.
         importer.role = MemberRole::Voter;
         let configuration =
             Configuration::new(cluster, version, members).context("etcd had too many members")?;
         let (member, state) = (store.member(), state.into_restored(cluster, revision));
         self.directory.restored_store(Some(store), member, configuration, (Term(1), state))
+    }
+
+    /// Fails if another member of `--initial-cluster` has a cluster or plans one. By default, `etcdutl` restores a
+    /// cluster of one, so running it on three members would otherwise create three clusters.
+    fn check_restored_alone(&self) -> Result<()> {
+        let survey = self.survey(&self.listed_peers())?;
+        for (address, response) in survey.responses {
+            ensure!(
+                response == SurveyResponse::default(),
+                "the snapshot was restored for a cluster of one, but the member at {address} is running too. Stop all \
+                 members, and pass --name, --initial-cluster and --initial-advertise-peer-urls to `etcdutl snapshot restore`"
+            );
+        }
+        survey.failures.iter().for_each(|peer| log::warn!("the restored cluster does not include {peer}"));
+        Ok(())
     }
 
     /// Joins the cluster of the members in `--initial-cluster`.
@@ -193,6 +228,7 @@ impl Start<'_> {
             "the data directory is empty, and --initial-cluster lists no other member to join. Check that --data-dir \
              is mounted, or use the list that `etcdctl member add` printed"
         );
+        self.embedding.handle.set_survey_response(SurveyResponse::default());
         let (record, configuration) = self.survey_until(&peers, |survey| {
             let Some((address, configuration, is_leader)) = latest_configuration(&survey) else {
                 let empty =
@@ -254,7 +290,7 @@ fn compare_notes(
     let mut notes = vec![local.clone()];
     for (address, response) in responses {
         let Ok(note) = take_whole::<Note>(response.note) else {
-            failures.push(format!("{address} (it is joining another cluster)"));
+            failures.push(format!("{address} (it has no data, and --initial-cluster-state=existing)"));
             continue;
         };
         let (ours, theirs) = (&local.source, &note.source);
@@ -265,12 +301,20 @@ fn compare_notes(
         ensure!(
             note.ids == local.ids,
             "the member at {address} has another cluster token or member list. Use the same --initial-cluster-token \
-             and --initial-cluster on all members, also for `etcdutl snapshot restore`"
+             and --initial-cluster on all members, also for `etcdutl snapshot restore`. Before a conversion, let all \
+             of etcd's members catch up"
         );
         notes.push(note);
     }
     if !failures.is_empty() {
-        return Ok(Continue(format!("a first start needs all members; waiting for {}", failures.join(", "))));
+        let advice = match local.index {
+            0 => "remove it from --initial-cluster on all members",
+            _ => "go back to etcd and run `etcdctl member remove`, or restore a snapshot without it",
+        };
+        return Ok(Continue(format!(
+            "a first start needs all members; waiting for {}. If a member is gone permanently, {advice}",
+            failures.join(", ")
+        )));
     }
     notes.sort_by_key(|note| note.sender);
     ensure!(

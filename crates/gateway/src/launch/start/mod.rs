@@ -14,10 +14,13 @@ mod first;
 mod restart;
 mod survey;
 
-use anyhow::{Context, Result};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow};
 use kvstore::server::config::ServerConfig;
 use kvstore::server::peers::PeerEntry;
-use kvstore::server::{Embedding, Server, take_ports};
+use kvstore::server::{Embedding, Server, StartError, take_ports};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::MemberRecord;
 use kvstore_storage::FileDisk;
@@ -29,6 +32,9 @@ use crate::url::Url;
 /// The advice for a member whose data is lost or unusable.
 const REPLACE: &str = "run `etcdctl member remove` and `etcdctl member add` for it, and start it with an empty data \
                        directory and --initial-cluster-state=existing";
+
+/// The longest pause between a cluster's dials to a missing member.
+const REDIAL_PAUSE: Duration = Duration::from_millis(80);
 
 /// The inputs of a start, and the node's settings as far as they are decided.
 struct Start<'a> {
@@ -44,7 +50,14 @@ struct Start<'a> {
 /// # Errors
 /// Fails if a port or the directory is unusable, or if starting could lose data or create a second cluster.
 pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<Server<FileDisk>> {
-    let ports = take_ports(&config)?;
+    let ports = take_ports(&config).map_err(|error| match error {
+        // The node's advice names the options of `kvstore`.
+        StartError::PortTaken { address } => {
+            anyhow!("--listen-peer-urls: another process is using {address}")
+        }
+        StartError::NotHere { address } => anyhow!("--listen-peer-urls: no network interface has {address}"),
+        error => error.into(),
+    })?;
     let embedding = config.embedded.clone().context("the node is not embedded")?;
     let directory = Directory::lock(&settings.data_dir, config.storage_options())?;
     let mut start = Start { settings, directory, config, embedding };
@@ -69,6 +82,20 @@ impl Start<'_> {
     fn listed_peers(&self) -> Vec<String> {
         let others = self.settings.initial_cluster.iter().filter(|(name, _)| **name != self.settings.name);
         others.map(|(_, urls)| main_address(urls)).filter(|address| !self.advertises(address)).collect()
+    }
+
+    /// Waits 240 ms, and fails if a member with a longer log than that of `store` has dialled this one. Such a dial is
+    /// the only sign of members that neither the settings nor the directory list.
+    ///
+    /// The failure is stored, because a supervisor repeats the start until one happens to get no dial.
+    fn check_not_dialled(&self, store: &Store) -> Result<()> {
+        // A stall of the process could use up a single sleep before the port is read.
+        (0..3).for_each(|_| thread::sleep(REDIAL_PAUSE));
+        let hello = self.embedding.handle.early_hello();
+        if let Some(hello) = hello.filter(|hello| hello.last_index > store.last_entry().1) {
+            self.directory.mark_as_dialled(&hello.advertise)?;
+        }
+        self.directory.check_never_dialled()
     }
 
     /// Sets the address that the node advertises, and those that it dials in addition to the ones in its log.

@@ -4,12 +4,13 @@
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::SystemTime;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use kvstore::kv::SessionLimits;
 use kvstore::replica::whole_state;
 use kvstore::server::revision_at;
-use kvstore_core::types::{Incarnation, LogIndex, Term};
+use kvstore_core::types::{Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord, MemberRole};
+use kvstore_core::wire::layout::{take_whole, to_bytes};
 use kvstore_core::wire::survey::SurveyResponse;
 use kvstore_storage::{FileDisk, inspect};
 
@@ -28,7 +29,7 @@ impl Start<'_> {
         let is_alone = other_addresses(configuration.records(), &store).is_empty();
         if self.settings.force_new_cluster && !is_alone {
             if !self.directory.was_forced() {
-                self.check_no_leader(configuration.records())?;
+                self.check_no_quorum(configuration.records())?;
                 self.set_addresses(advertise, Vec::new());
                 return self.force_new_cluster(store);
             }
@@ -49,13 +50,18 @@ impl Start<'_> {
         Ok(store)
     }
 
-    /// Fails if one of `members` leads a cluster, which `--force-new-cluster` would split.
-    pub(super) fn check_no_leader(&self, members: &[MemberRecord]) -> Result<()> {
+    /// Fails if `members` have a leader or are about to elect one, so that `--force-new-cluster` would split them.
+    pub(super) fn check_no_quorum(&self, members: &[MemberRecord]) -> Result<()> {
         let survey = self.survey(&Vec::from_iter(members.iter().map(|record| record.address.clone())))?;
-        if let Some((address, _)) = survey.responses.iter().find(|(_, response)| response.is_leader) {
-            bail!(
-                "--force-new-cluster would create a second cluster, because the member at {address} is a working \
-                 leader. Remove the flag, or stop the other members first"
+        let is_running = |voter: &&MemberRecord| {
+            survey.responses.iter().any(|(at, found)| *at == voter.address && found.configuration.is_some())
+        };
+        for (address, response) in &survey.responses {
+            let voters = response.configuration.as_ref().map(voters_of).unwrap_or_default();
+            ensure!(
+                !response.is_leader && 2 * voters.iter().filter(is_running).count() <= voters.len(),
+                "--force-new-cluster would create a second cluster, because the member at {address} still has a \
+                 quorum. Remove the flag, or stop the other members first"
             );
         }
         Ok(())
@@ -86,17 +92,21 @@ impl Start<'_> {
     ///
     /// The members' high-water marks are not enough, because they lag, and a crash can lose the latest ones.
     fn clear_copy(&self, store: &Store, configuration: &Configuration) -> Result<()> {
-        let voters = configuration.records().iter().filter(|record| record.role == MemberRole::Voter);
-        let voters = Vec::from_iter(voters.cloned());
+        let voters = voters_of(configuration);
         let (others, last_entry) = (other_addresses(&voters, store), store.last_entry());
-        // The other members may be copies too, and wait for this one.
+        if others.is_empty() {
+            return self.check_not_dialled(store);
+        }
+        // The other members may be copies too, and wait for this one. The note has the id while this one waits.
         self.embedding.handle.set_survey_response(SurveyResponse {
             configuration: Some(configuration.clone()),
             last_entry,
             high_water_marks: store.recovered.peers.clone(),
-            ..Default::default()
+            is_leader: false,
+            note: to_bytes(&store.member().id),
         });
-        let mut check = CopyCheck { voters: voters.len(), last_entry, target: None };
+        let mut check =
+            CopyCheck { local: store.member().id, voters: voters.len(), last_entry, target: None };
         self.survey_until(&others, |mut survey| {
             survey.responses.retain(|(_, response)| {
                 response.configuration.as_ref().is_some_and(|theirs| theirs.cluster == configuration.cluster)
@@ -108,13 +118,19 @@ impl Start<'_> {
                 "the data directory is an old copy: it lacks writes that this member has acknowledged. Put the \
                  current directory back, or replace the member: {REPLACE}"
             );
-            let logs = Vec::from_iter(survey.responses.iter().map(|(_, response)| response.last_entry));
-            if others.is_empty() || check.is_safe(&logs) {
+            // A voter that was added after the copy was made forms majorities that the check does not cover.
+            let later = survey.responses.iter().filter(|(_, response)| response.last_entry > last_entry);
+            let mut current = later.flat_map(|(_, response)| &response.configuration).flat_map(voters_of);
+            let knows_all = current.all(|voter| voters.iter().any(|known| known.id == voter.id));
+            let logs = Vec::from_iter(survey.responses.iter().map(|(_, response)| (response.last_entry, take_whole(response.note.clone()).ok())));
+            if knows_all && check.is_safe(&logs) {
+                self.embedding.handle.set_survey_response(SurveyResponse::default());
                 return Ok(Break(()));
             }
             Ok(Continue(format!(
                 "the data directory is a copy; waiting until the members at {} show that no write depends on it. If \
-                 this member has not run since the copy was made, you may instead delete {} and restart it",
+                 this member has not run since the copy was made, you may instead delete {} and restart it. \
+                 Otherwise, if the wait does not end, {REPLACE}",
                 others.join(", "),
                 self.directory.origin_path().display()
             )))
@@ -122,8 +138,13 @@ impl Start<'_> {
     }
 }
 
+fn voters_of(configuration: &Configuration) -> Vec<MemberRecord> {
+    configuration.records().iter().filter(|record| record.role == MemberRole::Voter).cloned().collect()
+}
+
 /// Decides whether a member may vote although it may have forgotten entries that it has acknowledged.
 struct CopyCheck {
+    local: NodeId,
     /// The number of voters in the cluster.
     voters: usize,
     /// The end of the local log.
@@ -134,17 +155,18 @@ struct CopyCheck {
 }
 
 impl CopyCheck {
-    /// Returns whether voting is safe, given where the `logs` of some other voters end.
-    fn is_safe(&mut self, logs: &[(Term, LogIndex)]) -> bool {
+    /// Returns whether voting is safe, given where the `logs` of some other voters end. A log has its voter's id if
+    /// that voter is a copy that is still waiting.
+    fn is_safe(&mut self, logs: &[((Term, LogIndex), Option<NodeId>)]) -> bool {
         let is_in_every_majority = |count: usize| 2 * count >= self.voters;
         if self.target.is_none() && is_in_every_majority(logs.len()) {
-            self.target = logs.iter().copied().max();
+            self.target = logs.iter().map(|(end, _)| *end).max();
         }
-        // Either nothing is forgotten, or every election includes a voter that remembers it.
-        self.target.is_some_and(|target| {
-            self.last_entry >= target
-                || is_in_every_majority(logs.iter().filter(|end| **end >= target).count())
-        })
+        let Some(target) = self.target else { return false };
+        // A candidate that lacks the target gets no vote from a member that has it, or from one that waits. Only
+        // higher ids count as waiting, so that two copies never rely on each other.
+        let opponents = logs.iter().filter(|(end, waiting)| *end >= target || *waiting > Some(self.local));
+        self.last_entry >= target || is_in_every_majority(opponents.count())
     }
 }
 
@@ -155,8 +177,11 @@ mod tests {
     /// Returns the verdict after each survey, for a copy whose log ends at index 5.
     fn verdicts(voters: usize, surveys: &[&[u64]]) -> Vec<bool> {
         let end = |index: &u64| (Term(1), LogIndex(*index));
-        let mut check = CopyCheck { voters, last_entry: end(&5), target: None };
-        surveys.iter().map(|logs| check.is_safe(&Vec::from_iter(logs.iter().map(end)))).collect()
+        let mut check = CopyCheck { local: NodeId(1), voters, last_entry: end(&5), target: None };
+        surveys
+            .iter()
+            .map(|logs| check.is_safe(&Vec::from_iter(logs.iter().map(|index| (end(index), None)))))
+            .collect()
     }
 
     #[test]
@@ -164,6 +189,15 @@ mod tests {
         assert_eq!(verdicts(2, &[&[], &[9]]), [false, true]);
         assert_eq!(verdicts(3, &[&[5], &[5, 4]]), [false, true]);
         assert_eq!(verdicts(5, &[&[5, 5], &[5, 5, 5]]), [false, true]);
+    }
+
+    #[test]
+    fn only_one_of_two_lagging_copies_starts() {
+        let (behind, ahead) = ((Term(1), LogIndex(5)), (Term(1), LogIndex(6)));
+        for (local, other, expected) in [(1, 2, true), (2, 1, false)] {
+            let mut check = CopyCheck { local: NodeId(local), voters: 3, last_entry: behind, target: None };
+            assert_eq!(check.is_safe(&[(ahead, None), (behind, Some(NodeId(other)))]), expected);
+        }
     }
 
     #[test]
