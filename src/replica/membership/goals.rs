@@ -52,16 +52,24 @@ pub(super) fn plan(
         {
             return Err(format!("node {other} already has the address {address}: remove it first"));
         }
+        MemberChange::Add { id, .. } | MemberChange::Invite { id, .. }
+            if now.record(*id).is_none() && now.records().len() >= MAX_MEMBERS =>
+        {
+            return Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"));
+        }
         MemberChange::Invite { id, read_only, address, metadata } => with_records(now, |records| {
             let (address, metadata) = (address.clone(), Bytes::copy_from_slice(metadata));
             records.push(MemberRecord { address, metadata, ..invited(*id, *read_only) });
         }),
         MemberChange::Describe { id, address, metadata } => {
-            let is_responsive = facts.is_responsive(known(now, *id)?.member());
+            // A wrong address must not cut off a member that runs, or that a majority may need. The only member has no
+            // links to lose, and its old address may be one that no other machine can use.
+            let is_needed = facts.is_responsive(known(now, *id)?.member()) || facts.may_fail(now) < 0;
+            let keeps_address = is_needed && now.members().count() > 1;
             with_record(now, *id, |record| {
                 record.metadata = Bytes::copy_from_slice(metadata);
                 match address.clone() {
-                    Some(address) if is_responsive && address != record.address => {
+                    Some(address) if keeps_address && address != record.address => {
                         record.next_address = address
                     }
                     Some(address) => (record.address, record.next_address) = (address, String::new()),
@@ -113,9 +121,6 @@ fn add(now: &Configuration, id: NodeId, read_only: bool) -> Result<ChangePlan, S
         }
         Some(record) if record.goal == Some(Goal::Leave) => with_record(now, id, stay),
         Some(_) => return Ok(ChangePlan::Nothing),
-        None if now.records().len() >= MAX_MEMBERS => {
-            return Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"));
-        }
         None => with_records(now, |records| records.push(invited(id, read_only))),
     })
 }

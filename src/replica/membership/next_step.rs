@@ -196,12 +196,14 @@ fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<I
 
 /// Returns an unresponsive voter that blocks the promotion of the caught-up member `record`. While a voter is
 /// unresponsive, a promotion is blocked unless it increases the number of failures that the cluster can
-/// survive.
+/// survive. A [pinned](is_pinned) member is never blocked: it serves no reads until it votes, and the program that has
+/// added it may wait for those before it removes the unresponsive voter.
 pub(super) fn held_up_by(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> Option<NodeId> {
     let unresponsive = now.voters().find(|voter| !facts.is_responsive(Some(*voter)))?;
     let next = with_record(now, record.id, |record| record.role = MemberRole::Voter)?;
     let is_ready = record.role == MemberRole::Joining && facts.is_ready(record.member());
-    (is_ready && facts.may_fail(&next) <= facts.may_fail(now)).then_some(unresponsive.id)
+    (is_ready && !is_pinned(record) && facts.may_fail(&next) <= facts.may_fail(now))
+        .then_some(unresponsive.id)
 }
 
 /// Yields the removal of each leaving member other than the leader. The leader goes last, so that one leader

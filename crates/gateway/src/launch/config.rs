@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use kvstore::replica::Budget;
 use kvstore::server::config::{DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig};
 use kvstore::server::{Embedding, NodeHandle};
@@ -49,11 +49,10 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
 
 /// Reads the certificates for clients, and returns the configuration of a gateway for `node`.
 pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
-    let listen = endpoints(settings)?;
     let member = local_member(settings);
     Ok(Config {
-        listen_tls: listener_tls(settings, &listen)?,
-        listen,
+        listen_tls: listener_tls(settings)?,
+        listen: endpoints(settings)?,
         standby: false,
         access: settings.access.clone(),
         hosts: settings.hosts.clone(),
@@ -81,6 +80,7 @@ fn local_member(settings: &Settings) -> LocalMember {
     LocalMember {
         attributes: describe(&settings.name, &settings.advertise_peer_urls, &settings.advertise_client_urls),
         initial: settings.initial_cluster.iter().map(|(name, urls)| describe(name, urls, &[])).collect(),
+        has_peer_tls: settings.listen_peer_urls[0].is_https(),
         history_age_ms: settings.history_age_ms,
     }
 }
@@ -117,18 +117,13 @@ fn listen_address(url: &Url) -> String {
     }
 }
 
-fn listener_tls(settings: &Settings, endpoints: &[Endpoint]) -> Result<Option<Box<dyn ListenerTls>>> {
+fn listener_tls(settings: &Settings) -> Result<Option<Box<dyn ListenerTls>>> {
     if let Some(tls) = settings.client_tls.open(settings.client_allowed_hostnames.clone())? {
         return Ok(Some(Box::new(tls)));
     }
-    let Some(secure) = endpoints.iter().find(|endpoint| endpoint.security != Security::Plain) else {
+    if !settings.auto_tls {
         return Ok(None);
-    };
-    ensure!(
-        settings.auto_tls,
-        "{} has an https URL: add --cert-file and --key-file, or --auto-tls",
-        secure.option
-    );
+    }
     let hosts = settings.advertise_client_urls.iter().map(|url| url.host().to_owned());
     Ok(Some(Box::new(EtcdTls::self_signed(hosts.collect())?)))
 }

@@ -121,6 +121,7 @@ fn invalid_changes_get_the_errors_of_etcd() -> Result<()> {
     for result in [promote(member, 7), update(member, 7, UNUSED_URL), remove(member, 7)] {
         assert_eq!(result, Err(Status::MEMBER_NOT_FOUND));
     }
+    assert!(add(member, "https://db:1", false).is_err_and(|error| error.message.contains("peer TLS")));
     let unstarted = add(member, "http://[::1]:1", false)?;
     assert_eq!(add(member, "https://[0:0::1]:01", false), Err(Status::PEER_URL_EXISTS));
     assert_eq!(update(member, unstarted, &member.peer_url()), Err(Status::PEER_URL_EXISTS));
@@ -189,6 +190,35 @@ fn dead_member_is_replaced_at_the_same_url_with_etcdctl() -> Result<()> {
     assert_ne!(dead.id()?, old_id);
     assert_eq!(dead.get("key")?.as_deref(), Some("value"));
     Ok(())
+}
+
+#[test]
+fn new_member_serves_and_votes_before_a_dead_one_is_removed() -> Result<()> {
+    for is_learner in [false, true] {
+        let (mut members, mut new) = (running(3)?, Member::new("new")?);
+        members[2].kill()?;
+        let id = add(&members[0], &new.peer_url(), is_learner)?;
+        joining(&mut new, &members).start()?;
+        if is_learner {
+            promote(&members[0], id)?;
+        }
+        new.put("key", "value")?;
+        call(&members[leader(&members[..2])?], &MoveLeaderRequest { target_id: id })?;
+    }
+    Ok(())
+}
+
+/// A member that was started without `--initial-advertise-peer-urls` is listed at localhost.
+#[test]
+fn only_member_corrects_its_url_and_grows_without_a_restart() -> Result<()> {
+    let (mut members, mut new) = ([Member::new("first")?], Member::new("new")?);
+    members[0].add_options(&["--initial-advertise-peer-urls", UNUSED_URL, "--initial-cluster="]).start()?;
+    update(&members[0], members[0].id()?, &members[0].peer_url())?;
+    add(&members[0], &new.peer_url(), false)?;
+    joining(&mut new, &members).start()?;
+    members[0].kill()?;
+    members[0].start()?;
+    new.put("key", "value").map(drop)
 }
 
 #[test]

@@ -32,7 +32,12 @@ fn healthy(request: &RequestBody) -> Option<ResponseBody> {
 
 /// Returns a member that has been healthy until now, and from now on responds with `serve`.
 fn member_that_becomes(serve: fn(&RequestBody) -> Option<ResponseBody>) -> Script {
-    let member = LocalMember { attributes: Attributes::default(), initial: Vec::new(), history_age_ms: 1 };
+    let member = LocalMember {
+        attributes: Attributes::default(),
+        initial: Vec::new(),
+        has_peer_tls: false,
+        history_age_ms: 1,
+    };
     let mut script = Script::start_as(Some(member));
     script.node.lock().serve = Some(healthy);
     script.wait_until(|script| script.service.is_ready(script.now));

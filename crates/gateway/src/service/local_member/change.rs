@@ -19,12 +19,14 @@ use crate::api::{
     Response, ResponseHeader, Status,
 };
 use crate::service::convert;
+use crate::url::Url;
 
 /// How long a promotion waits for a member to catch up before it fails. Callers promote a learner as soon as it has
 /// started, when the leader may not have its latest acknowledgement yet.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The lowest id of an added member. etcdctl pads shorter ids with spaces, which breaks scripts that parse its output.
 const MIN_ADDED_ID: u64 = 1 << 60;
+const NO_PEER_TLS: &str = "kvstore: the members do not use peer TLS, so the peer URL must have http";
 
 /// What a [`Change`] does to its member.
 enum Action {
@@ -205,6 +207,12 @@ impl Change {
             (Action::Add { .. }, Some(_)) => Step::Finish,
             (Action::Add { urls, is_learner }, None) => {
                 let address = urls.address_for(id, roster, local)?;
+                // A member with TLS could not join, and one without would be listed as if it had TLS.
+                if !local.has_peer_tls
+                    && urls.urls.iter().any(|url| url.parse().is_ok_and(|url: Url| url.is_https()))
+                {
+                    return Err(Status::new(Code::INVALID_ARGUMENT, NO_PEER_TLS));
+                }
                 let metadata =
                     Attributes { peer_urls: urls.urls.clone(), ..Attributes::default() }.to_metadata();
                 Step::Propose(MemberChange::Invite { id, read_only: *is_learner, address, metadata })
@@ -248,8 +256,6 @@ impl Change {
         roster: &Roster,
         waited: Duration,
     ) -> Result<Step, Status> {
-        let lags = |id| !roster.in_sync.contains(&id);
-        let wait_or = |error| if waited < CATCH_UP_TIMEOUT { Ok(Step::Wait) } else { Err(error) };
         match record.role {
             // A promotion would cancel a removal that another call is waiting for.
             _ if is_leaving(record) => Err(Status::MEMBER_NOT_FOUND),
@@ -258,13 +264,11 @@ impl Change {
             }
             MemberRole::Voter => Ok(Step::Finish),
             MemberRole::Joining => Ok(Step::Wait),
-            MemberRole::Reader if record.directory.is_none() => Err(Status::LEARNER_NOT_READY),
-            MemberRole::Reader if lags(record.id) => wait_or(Status::LEARNER_NOT_READY),
-            // The leader might withhold the vote until that voter is back.
-            MemberRole::Reader if roster.configuration.voters().any(|voter| lags(voter.id)) => {
-                wait_or(Status::UNHEALTHY)
+            MemberRole::Reader if roster.in_sync.contains(&record.id) => {
+                Ok(Step::Propose(MemberChange::Promote { id: record.id }))
             }
-            MemberRole::Reader => Ok(Step::Propose(MemberChange::Promote { id: record.id })),
+            MemberRole::Reader if record.directory.is_some() && waited < CATCH_UP_TIMEOUT => Ok(Step::Wait),
+            MemberRole::Reader => Err(Status::LEARNER_NOT_READY),
         }
     }
 

@@ -65,6 +65,8 @@ pub struct LocalMember {
     pub attributes: Attributes,
     /// The members of `--initial-cluster`, which are listed like this until they have published their attributes.
     pub initial: Vec<Attributes>,
+    /// Whether the members connect to each other with TLS. Either all of them do, or none.
+    pub has_peer_tls: bool,
     /// How long the cluster should keep its history, in milliseconds. The member that starts last decides.
     pub history_age_ms: u64,
 }
@@ -76,8 +78,7 @@ impl LocalMember {
             known.find(|known| known.is_at(&record.address)).cloned()
         };
         Attributes::stored_in(record).or_else(configured).unwrap_or_else(|| {
-            let is_secure = self.attributes.peer_urls.iter().any(|url| url.starts_with("https:"));
-            let scheme = if is_secure { "https" } else { "http" };
+            let scheme = if self.has_peer_tls { "https" } else { "http" };
             let peer_urls = record.addresses().map(|address| format!("{scheme}://{address}")).collect();
             Attributes { peer_urls, ..Attributes::default() }
         })

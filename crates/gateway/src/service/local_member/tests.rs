@@ -16,7 +16,12 @@ fn urls(id: u64) -> Vec<String> {
 
 fn local() -> LocalMember {
     let named = |id| Attributes { name: format!("m{id}"), peer_urls: urls(id), client_urls: Vec::new() };
-    LocalMember { attributes: named(1), initial: vec![named(1), named(2)], history_age_ms: 1 }
+    LocalMember {
+        attributes: named(1),
+        initial: vec![named(1), named(2)],
+        has_peer_tls: false,
+        history_age_ms: 1,
+    }
 }
 
 fn record(id: u64, role: MemberRole) -> MemberRecord {
@@ -86,7 +91,7 @@ fn addition_whose_response_is_lost_adds_one_member() {
 
 #[test]
 fn addition_that_loses_a_race_for_its_url_fails() {
-    let mut change = Change::add(vec!["http://a:1".into(), "https://DB2:2380".into()], false).unwrap();
+    let mut change = Change::add(vec!["http://a:1".into(), "HTTP://DB2:2380".into()], false).unwrap();
     propose(&mut change, &[], Err(Error::MembersMoved));
     assert_eq!(read(&mut change, &[record(2, MemberRole::Joining)]), Err(Status::PEER_URL_EXISTS));
 }
@@ -115,15 +120,13 @@ fn pending_removal_is_awaited_and_survives_a_promotion() {
 }
 
 #[test]
-fn promotion_waits_briefly_for_a_lagging_member() {
-    for (id, role, error) in
-        [(3, MemberRole::Reader, Status::LEARNER_NOT_READY), (2, MemberRole::Voter, Status::UNHEALTHY)]
-    {
-        let (mut change, others) =
-            (Change::promote(NodeId(id)), [record(2, MemberRole::Reader), record(3, role)]);
-        assert_eq!(read(&mut change, &others), Ok(false));
-        assert_eq!(read_at(Instant::ZERO + CATCH_UP_TIMEOUT, &mut change, &others), Err(error));
-    }
+fn promotion_waits_briefly_for_a_lagging_learner() {
+    let (mut change, others) = (Change::promote(NodeId(3)), [record(3, MemberRole::Reader)]);
+    assert_eq!(read(&mut change, &others), Ok(false));
+    assert_eq!(
+        read_at(Instant::ZERO + CATCH_UP_TIMEOUT, &mut change, &others),
+        Err(Status::LEARNER_NOT_READY)
+    );
 }
 
 #[test]

@@ -72,3 +72,15 @@ fn taken_address_or_id_and_old_cluster_version_are_rejected() {
     assert!(wish(&now, &[2, 3], &invite(4, "free:1")).is_ok());
     assert!(wish(&cluster(&[1, 2, 3]), &[2, 3], &invite(4, "free:1")).is_err());
 }
+
+#[test]
+fn member_that_a_majority_needs_keeps_its_address_while_it_pauses() {
+    let mistyped = wish(&three(), &[], &describe(2, "typo:1")).unwrap();
+    assert_eq!(addresses(&mistyped, 2), ["db2:9001", "typo:1"]);
+}
+
+#[test]
+fn invitation_to_a_full_cluster_names_the_limit() {
+    let grown = (4..=32).try_fold(three(), |now, id| wish(&now, &[2, 3], &invite(id, &format!("new:{id}"))));
+    assert_eq!(grown.unwrap_err(), "a cluster has at most 31 members: remove one first");
+}
