@@ -120,6 +120,8 @@ const TABLE: &[(&str, Treatment, &str)] = &[
         Rejected("list the members in --initial-cluster"),
         "discovery= discovery-srv= discovery-token= discovery-endpoints=",
     ),
+    // That image turns authentication on if one of these variables is set.
+    ("Bitnami's image", Rejected("list the users in --access"), "root-password= root-password-file="),
     ("Proxies", Rejected("give the clients the members' URLs"), "proxy="),
     (
         "Removed from etcd",

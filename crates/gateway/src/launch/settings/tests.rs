@@ -117,6 +117,8 @@ fn security_that_would_not_be_enforced_stops_the_start() {
         ("--client-cert-auth", "requires --trusted-ca-file"),
         ("--client-cert-allowed-hostname a", "requires --trusted-ca-file"),
         ("--auto-tls --listen-metrics-urls https://a:1 --trusted-ca-file ca", "requires --cert-file"),
+        ("ETCD_ROOT_PASSWORD=secret", "ETCD_ROOT_PASSWORD is not supported: list the users in --access"),
+        ("--listen-client-http-urls https://a:1", "an https URL requires --cert-file"),
         ("ETCD_PEER_CA_FILE=ca", "not supported"),
         ("--access users --auth-token jwt", "expected simple"),
         ("--tls-min-version TLS1.3 --tls-max-version TLS1.2", "is above"),
