@@ -165,10 +165,12 @@ impl Stream {
     }
 
     /// Returns whether a round of progress notifications may be sent. One busy watch can keep the transport full,
-    /// so it is enough that the caller has read since the last round.
+    /// so it is enough that the caller has read since the last round. Large ranges can keep the connection full, so it
+    /// is also enough that the caller reads those, as long as this stream's unsent responses are within their limit.
     fn may_notify(&self, context: &mut Context) -> bool {
+        let reads_other_calls = context.out.is_reading(self.call) && !context.out.is_full(self.call);
         !matches!(self.progress, Progress::Barrier { .. })
-            && (self.is_reading || context.out.has_own_capacity(self.call))
+            && (self.is_reading || reads_other_calls || context.out.has_own_capacity(self.call))
     }
 
     /// Releases all that the stream holds in the driver and in the totals.

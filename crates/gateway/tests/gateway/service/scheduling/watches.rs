@@ -286,5 +286,12 @@ fn progress_is_sent_after_an_idle_interval_unless_the_caller_does_not_read() -> 
         fixture.service.turn(fixture.clock.now() + interval * round, &mut fixture.callers);
         assert_eq!([reading, stalled].map(|stream| fixture.has_response(stream)), expected);
     }
+    // A connection that is full of other calls' responses holds no notification back, if the caller reads them.
+    fixture.callers.are_reading = true;
+    for (round, is_stream_full) in [(3, true), (4, false)] {
+        fixture.callers.are_full = is_stream_full;
+        fixture.service.turn(fixture.clock.now() + interval * round, &mut fixture.callers);
+        assert_eq!(fixture.has_response(stalled), !is_stream_full);
+    }
     Ok(())
 }
