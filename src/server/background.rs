@@ -48,7 +48,7 @@ impl Background {
             }
         }
         // This needs no timer, because heartbeats or dials cause turns whenever there are other members.
-        bus.advance_peer_tls(now);
+        bus.advance_peer_tls();
         let renewal = self.renewal.as_mut().zip(bus.credential());
         self.next_wake = renewal.map(|(renewal, credential)| renewal.on_time(now, credential));
     }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_core::types::identity::{Identity, Principal};
 use kvstore_core::wire::client::SecurityStatus;
@@ -28,7 +27,7 @@ pub trait PeerTls: fmt::Debug + Send + Sync {
 
     /// Switches to changed certificates, without blocking. Returns whether a certificate that was accepted before
     /// may be rejected now, in which case the node closes its links and dials again.
-    fn advance(&self, now: Instant) -> bool;
+    fn advance(&self) -> bool;
 }
 
 /// A node's TLS policy: its credential, whether it accepts plain text, and which certificates it accepts.

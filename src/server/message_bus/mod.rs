@@ -388,8 +388,8 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Lets an embedded node's TLS follow its files.
-    pub(super) fn advance_peer_tls(&mut self, now: Instant) {
-        self.connections.advance_peer_tls(now);
+    pub(super) fn advance_peer_tls(&mut self) {
+        self.connections.advance_peer_tls();
     }
 
     /// Records why the credential files cannot be reloaded, for `status`. An empty string clears the error.
@@ -519,7 +519,10 @@ impl<S: Socket> MessageBus<S> {
             (true, true) => self.http.begin(&mut self.connections, id, ListenerKind::Main),
             (true, false) => http::reject_plain_text(&mut self.connections, id),
             (false, false) => {
-                let why = "this node requires TLS; pass a credential with --tls FILE";
+                let why = match self.serves_only_peers {
+                    true => "this port requires TLS: use it on all members or on none",
+                    false => "this node requires TLS; pass a credential with --tls FILE",
+                };
                 self.end(id, Reject::new(RejectReason::Certificate, why).into());
             }
         }

@@ -65,6 +65,13 @@ impl Peers {
         if is_of_cluster && !self.view.is_member() {
             return Err(rejection_before_join(&self.view));
         }
+        if self.view.is_pinned {
+            return Err(not_confirmed(
+                &self.view,
+                id,
+                "it is not a known member; if it was removed, stop it",
+            ));
+        }
         let local = self.view.local_id();
         let why = format!(
             "node {local} has no address for it; add {id}=HOST:PORT to --peers of node {local} and \
@@ -183,7 +190,9 @@ impl Peers {
 pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -> Reject {
     let (id, local, at) = (hello.node, view.local_id(), dialler.address());
     let advertise = &hello.advertise;
-    let why = if dialler.has_logged_member() && advertise != at {
+    let why = if view.is_pinned {
+        format!("the member at {at} does not confirm it; if this persists, check the members' addresses")
+    } else if dialler.has_logged_member() && advertise != at {
         format!(
             "node {id} is already running at {at} with the same data directory, so the process at \
              {advertise} is a clone. Stop the clone; to add a node, start it with an empty directory \

@@ -20,7 +20,7 @@ use rcgen::{
 };
 use testkit::setup::eventually;
 
-use crate::harness::{Ca, Member, initial_cluster, new_cluster, running, start_all};
+use crate::harness::{Ca, Member, READY, initial_cluster, new_cluster, running, start_all};
 
 fn send(stream: &mut TcpStream, kind: FrameKind, payload: impl FnOnce(&mut Writer)) -> Result<()> {
     let mut out = Writer::default();
@@ -359,7 +359,9 @@ fn peer_options_that_would_not_protect_the_port_stop_the_start() -> Result<()> {
     for (scheme, options, error) in [
         ("https", String::new(), "requires --peer-cert-file"),
         ("https", format!("--peer-cert-file={file}"), "--peer-key-file"),
-        ("http", format!("{certificate} {cas}"), "--peer-trusted-ca-file requires https"),
+        ("http", certificate.clone(), "--peer-cert-file requires https"),
+        ("http", "--peer-auto-tls".to_owned(), "--peer-auto-tls requires https"),
+        ("http", "--initial-advertise-peer-urls=https://127.0.0.1:1".to_owned(), "requires https"),
         ("https", format!("{certificate} --listen-peer-urls=http://127.0.0.1:0"), "requires https"),
         (
             "https",
@@ -378,4 +380,27 @@ fn peer_options_that_would_not_protect_the_port_stop_the_start() -> Result<()> {
         assert!(!member.data_dir().exists());
     }
     Ok(())
+}
+
+#[test]
+fn member_that_waits_for_its_first_start_picks_up_a_corrected_certificate() -> Result<()> {
+    let ca = Ca::new()?;
+    let mut members = new_cluster(2, |member| ca.secure_peers(member))?;
+    let file = ca.issue("client", &["127.0.0.1"])?;
+    members[0].add_options(&["--peer-cert-allowed-cn=peer"]);
+    present(&mut members[1], &file);
+    members.iter_mut().try_for_each(Member::spawn)?;
+    members[0].wait_for_log("not in --peer-cert-allowed-cn")?;
+    fs::rename(ca.issue("peer", &["127.0.0.1"])?, &file)?;
+    members.iter().try_for_each(|member| member.wait_for_log(READY).map(drop))
+}
+
+#[test]
+fn advice_for_a_wrong_peer_listener_applies_to_kv_etcd() -> Result<()> {
+    let members = running(1)?;
+    let (mut invited, _) = invite(&members[0], "invited", false)?;
+    invited.add_options(&["--listen-peer-urls", &members[0].peer_url()]);
+    assert!(invited.fail_to_start()?.contains("--listen-peer-urls: another process"));
+    invited.add_options(&["--listen-peer-urls=http://127.0.0.1:0"]).spawn()?;
+    invited.wait_for_log("make it listen there").map(drop)
 }

@@ -58,7 +58,9 @@ pub enum TlsError {
     #[error("{0}")]
     Rejected(String),
     /// The peer sent data that is not TLS.
-    #[error("the peer does not use TLS: start the node with --tls, or connect without --tls and KVSTORE_TLS")]
+    #[error(
+        "the peer does not use TLS: use it on both sides or on neither (for `kvstore`, see --tls and KVSTORE_TLS)"
+    )]
     Plain,
     /// The two sides have no TLS version, cipher suite or key exchange in common.
     #[error("the peer must support TLS 1.3 with X25519 or P-256 ({0:?})")]

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::identity::Identity;
@@ -53,7 +52,7 @@ impl<S: Socket> Connections<S> {
             return Ok(true);
         }
         // The rejection is sent in plain text, from which the remote end can tell that this node has no TLS.
-        let why = "the connection uses TLS, but this node was started without --tls FILE";
+        let why = "the connection uses TLS, but this node was started without TLS";
         self.end(id, Reject::new(RejectReason::Certificate, why).into());
         Ok(false)
     }
@@ -120,8 +119,8 @@ impl<S: Socket> Connections<S> {
 
     /// Lets an embedded node's TLS follow its files, and marks all TLS connections for closing if it now trusts less.
     /// That includes unfinished handshakes, which still apply the previous rules.
-    pub(crate) fn advance_peer_tls(&mut self, now: Instant) {
-        if self.encryption.peer_tls().is_some_and(|peer_tls| peer_tls.advance(now)) {
+    pub(crate) fn advance_peer_tls(&mut self) {
+        if self.encryption.peer_tls().is_some_and(|peer_tls| peer_tls.advance()) {
             let secured = self.slots.iter().filter(|(_, connection)| connection.stream.tls().is_some());
             self.unwanted.extend(secured.map(|(_, connection)| (connection.id, Unwanted::Ca)));
         }

@@ -203,7 +203,7 @@ fn node_without_tls_rejects_a_tls_client_in_plain_text() {
     world.ca = Some(TestCa::new());
     let mut client = world.tls_client(1, ALICE);
     world.talk(&mut client);
-    assert!(client.end.unwrap().to_string().contains("does not use TLS: start the node with --tls, or"));
+    assert!(client.end.unwrap().to_string().contains("does not use TLS: use it on both sides"));
     assert!(world.inbound(1).is_empty());
 }
 

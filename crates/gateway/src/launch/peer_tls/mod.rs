@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use anyhow::{Error, Result, ensure};
 use kvstore::server::PeerTls;
-use kvstore_core::time::Instant;
+use kvstore_core::time::{Clock, Instant};
 use kvstore_net::tls::signers::Side;
 use kvstore_net::tls::{Revoked, Tls, gateway_config, provider, unix_now};
 use kvstore_support::REMINDER_PERIOD;
@@ -30,9 +30,6 @@ pub(super) fn open(settings: &Settings) -> Result<Option<Arc<dyn PeerTls>>> {
     let (flags, is_https) = (&settings.peer_tls, settings.listen_peer_urls.iter().all(Url::is_https));
     check(settings, is_https)?;
     if !is_https {
-        if flags.cert_file.is_some() || flags.auto_tls {
-            log::warn!("peers use plain text, because --listen-peer-urls has http. Use https to enable TLS");
-        }
         return Ok(None);
     }
     if flags.cert_file.is_none() {
@@ -48,7 +45,8 @@ pub(super) fn open(settings: &Settings) -> Result<Option<Arc<dyn PeerTls>>> {
 /// Checks that each setting has the others without which it would have no effect.
 fn check(settings: &Settings, is_https: bool) -> Result<()> {
     let flags = &settings.peer_tls;
-    let mut urls = settings.initial_cluster.values().chain([&settings.listen_peer_urls]).flatten();
+    let local = [&settings.listen_peer_urls, &settings.advertise_peer_urls];
+    let mut urls = settings.initial_cluster.values().chain(local).flatten();
     let https_url = ("an https peer URL", urls.any(Url::is_https));
     let listeners = ("https in all of --listen-peer-urls", is_https);
     let certificate = ("--peer-cert-file", flags.cert_file.is_some());
@@ -65,7 +63,8 @@ fn check(settings: &Settings, is_https: bool) -> Result<()> {
         (client_key, client_certificate),
         (client_certificate, certificate),
         (cas, certificate),
-        (cas, listeners),
+        (certificate, listeners),
+        (("--peer-auto-tls", flags.auto_tls), listeners),
         (("--peer-client-cert-auth", flags.client_cert_auth), cas),
         (("--peer-crl-file", flags.crl_file.is_some()), cas),
         (("--peer-cert-allowed-cn", !flags.allowed_cns.is_empty()), cas),
@@ -86,6 +85,8 @@ struct Certificates {
     cas: Reloading<Arc<TrustedCas>>,
     revoked: Reloading<Revoked>,
     verifier: Arc<PeerVerifier>,
+    /// Times the reloads, which begin before the node has a clock.
+    clock: Clock,
     /// When to look for certificates that expire soon.
     next_reminder: Instant,
 }
@@ -112,7 +113,15 @@ impl Certificates {
             revoked: revoked.get().clone(),
             common_names: flags.allowed_cns.clone(),
         });
-        Ok(Self { serving, dialling, cas, revoked, verifier, next_reminder: Instant::ZERO })
+        Ok(Self {
+            serving,
+            dialling,
+            cas,
+            revoked,
+            verifier,
+            clock: Clock::start(),
+            next_reminder: Instant::ZERO,
+        })
     }
 }
 
@@ -172,8 +181,10 @@ impl PeerTls for SharedCertificates {
         Ok(Tls::dial_host(&Arc::new(config), host))
     }
 
-    fn advance(&self, now: Instant) -> bool {
-        let Certificates { serving, dialling, cas, revoked, verifier, next_reminder } = &mut *self.lock();
+    fn advance(&self) -> bool {
+        let Certificates { serving, dialling, cas, revoked, verifier, clock, next_reminder } =
+            &mut *self.lock();
+        let now = clock.now();
         for certificate in dialling.iter_mut().chain([&mut *serving]) {
             certificate.advance(now);
         }

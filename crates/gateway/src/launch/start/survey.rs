@@ -41,6 +41,8 @@ impl Start<'_> {
     /// Asks all `addresses` in parallel. Fails if etcd responds at one of them.
     pub(super) fn survey(&self, addresses: &[String]) -> Result<Survey> {
         let tls = self.embedding.peer_tls.as_deref();
+        // The member may be waiting because of a wrong certificate. It has no links to close yet.
+        _ = tls.map(PeerTls::advance);
         thread::scope(|scope| {
             let threads =
                 Vec::from_iter(addresses.iter().map(|address| scope.spawn(move || ask(address, tls))));
