@@ -186,8 +186,8 @@ impl Checker {
         }
         self.check_commit(node, raft);
         self.check_state(node, replica);
-        for sent in &effects.sends {
-            let (_, PeerMessage::RelayResponse(relayed)) = &sent.what else { continue };
+        for (_, message) in effects.sends.iter().map(|sent| &sent.what).chain(&effects.late_sends) {
+            let PeerMessage::RelayResponse(relayed) = message else { continue };
             let is_write = matches!(relayed.response.body, ResponseBody::Written { .. });
             self.check_response(node, raft, relayed.response.index, is_write);
             self.relayed.extend(is_write.then_some(relayed.response.index));
