@@ -10,7 +10,9 @@ use super::{Phase, SimEvent, ToClient, World};
 use crate::checker::violated;
 use crate::clock::LocalClock;
 use crate::message_node::Input;
-use crate::node::{Connection, Engine, LOG_WAIT, Purpose, Sent, Start, TurnEffects, address, index_of};
+use crate::node::{
+    Connection, Engine, LOG_WAIT, Purpose, Sent, Start, TurnEffects, address, id_of, index_of,
+};
 use crate::pipe_plan::SocketFault;
 use crate::plan::Fault;
 
@@ -384,7 +386,11 @@ impl World {
         }
         // A crash can undo a bootstrap. A client in the node's process does not survive to remember that cluster.
         if self.plan.clients.embeds_node && !self.is_bootstrapped() {
-            (0..self.plan.clients.count).for_each(|client| self.end_client(client));
+            for client in 0..self.plan.clients.count {
+                if self.clients.all[client].dispatcher.members().iter().any(|used| used.id == id_of(node)) {
+                    self.end_client(client);
+                }
+            }
         }
         let longest = match self.phase {
             Phase::Faults => self.plan.longest_fault,
