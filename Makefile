@@ -56,8 +56,8 @@ fuzz:
 # command gives both commands the same features, so that nothing is compiled twice.
 compare:
 	cargo build --release --bin kv_gateway --bin kv_etcd --bench system
-	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --etcd-kills 10
-	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --kv-etcd --etcd-kills 10
+	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --etcd-kills 10 --rounds 8
+	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --kv-etcd --etcd-kills 10 --rounds 8
 	python3 benches/system/plot.py docs/plots/leader-kill.jsonl
 
 # Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it downloads.
