@@ -1,11 +1,14 @@
 //! The interface between an *embedded* node and the program that runs it on one of its threads.
 //!
 //! That program is the node's only client, and decides which callers to serve. An embedded node therefore differs from
-//! a standalone one in four ways:
+//! a standalone one in these ways:
 //!
 //! * Its port serves only other nodes. The program connects with [`NodeHandle::connect`].
 //! * It relays every request for the leader, because its client cannot reach any other node.
-//! * It bootstraps without waiting for a dial from an existing cluster. The program checks [`NodeHandle::early_hello`].
+//! * It trusts another member only at that member's address in the configuration.
+//! * With an empty log, it bootstraps as soon as its peers agree. The program must first rule out that a cluster
+//!   already exists. [`NodeHandle::early_hello`] shows whether a member of one has dialled this node.
+//! * If it was the leader before a restart, it campaigns soon after it has links to all members.
 //! * It handles no signals. The program calls [`NodeHandle::stop`].
 
 use std::collections::VecDeque;

@@ -163,8 +163,8 @@ fn locate_pairs(
     Ok((locations, last_change))
 }
 
-/// Returns the revision of the latest compaction, whether or not it has finished,
-/// [`EtcdSnapshot::applied_index`] and [`EtcdSnapshot::raft_configuration`].
+/// Reads three values from etcd's `meta` bucket: the revision of the latest compaction (even an unfinished one), the
+/// [applied index](EtcdSnapshot::applied_index), and the [Raft configuration](EtcdSnapshot::raft_configuration).
 fn read_meta(
     database: &mut BoltReader<impl Read + Seek>,
     meta: Option<Entry>,

@@ -97,7 +97,7 @@ pub(super) fn plan(
     change_to(next)
 }
 
-/// Returns the plan that proposes `next`, or an error if it is `None`.
+/// Returns the plan that proposes the configuration `next`. Fails for `None`, which stands for an invalid configuration.
 fn change_to(next: Option<Configuration>) -> Result<ChangePlan, String> {
     next.map(ChangePlan::Change).ok_or_else(|| "the change would produce an invalid configuration".to_owned())
 }

@@ -324,7 +324,8 @@ impl AddressBook {
         let is_confirmed = |number: &DialNumber| {
             let entry =
                 self.iter().position(|dialler| dialler.dial().is_some_and(|dial| dial.number == *number));
-            // Otherwise a process at a former member's address could forward the dial, and get this node's link.
+            // With pinned addresses, confirm only a dial to an address where the asking node is expected. A process at a
+            // former member's address could otherwise forward this node's hello, and be accepted as this node.
             let entry =
                 entry.filter(|entry| !view.is_pinned || self.is_expected(view, *entry, dial_back.node));
             entry.is_some_and(|entry| self.may_lead_to(view, entry, dial_back.node, &dial_back.advertise))

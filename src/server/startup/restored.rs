@@ -11,15 +11,15 @@ use crate::kv::{SnapshotWriter, StateMachine};
 
 /// The time from which [`revision_at`] counts: the start of 2026, in Unix time.
 const REVISION_EPOCH: Duration = Duration::from_secs(1_767_225_600);
-/// The time in which [`revision_at`] rises by one. It reaches 10^14 in 2057. Lua's JSON encoder, which APISIX
-/// uses, rounds numbers from there on.
+/// The time in which [`revision_at`] rises by one. At this rate, revisions stay below 10^14 until 2057. That matters
+/// because APISIX encodes them with Lua's JSON library, which rounds larger numbers.
 const REVISION_TICK: Duration = Duration::from_micros(10);
 
 /// Returns the revision at which a cluster starts if it is restored at `time`.
 ///
-/// A backup does not say how far its cluster went on, or whether it has been restored before. But a cluster that
-/// averages less than one revision per 10 µs stays below this function for all its life. So a restored
-/// cluster repeats no revision, and therefore no fencing token, of any earlier one.
+/// A backup does not record which revisions its cluster used afterwards, or whether it has been restored before. But
+/// the revision of a cluster that averages less than one write per 10 µs never reaches the result of this function.
+/// A restored cluster therefore repeats no revision, and no fencing token, of any earlier one.
 pub fn revision_at(time: SystemTime) -> Revision {
     let elapsed = time.duration_since(SystemTime::UNIX_EPOCH + REVISION_EPOCH).unwrap_or_default();
     Revision((elapsed.as_micros() / REVISION_TICK.as_micros()) as u64)
