@@ -3,6 +3,7 @@
 mod harness;
 mod listeners;
 mod members;
+mod peer_port;
 mod peers;
 mod process;
 mod relay;

@@ -1,52 +1,24 @@
 //! Tests TLS between members, and attacks the peer port.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
-use bytes::BytesMut;
+use anyhow::{Context, Result};
 use kv_gateway::api::{MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest};
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId};
+use kvstore_core::wire::Reader;
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::frame::{Frame, FrameKind};
 use kvstore_core::wire::hello::{Confirmation, DialBack, DialNumber, PeerHello};
-use kvstore_core::wire::{Reader, Writer};
 use kvstore_net::tls::RELOAD_PERIOD;
-use kvstore_support::local_cluster::TIMEOUT;
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams,
 };
 use testkit::setup::eventually;
 
 use crate::harness::{Ca, Member, READY, initial_cluster, new_cluster, running, start_all};
-
-fn send(stream: &mut TcpStream, kind: FrameKind, payload: impl FnOnce(&mut Writer)) -> Result<()> {
-    let mut out = Writer::default();
-    frame::encode(kind, &mut out, payload);
-    Ok(stream.write_all(out.as_slice())?)
-}
-
-fn receive(stream: &mut TcpStream) -> Result<Frame> {
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    let (mut input, mut chunk) = (BytesMut::new(), [0; 4096]);
-    loop {
-        if let Some(frame) = frame::cut(&mut input, 1 << 20)? {
-            return Ok(frame);
-        }
-        let length = stream.read(&mut chunk)?;
-        ensure!(length > 0, "the connection was closed");
-        input.extend_from_slice(&chunk[..length]);
-    }
-}
-
-/// Sends one frame in plain text to the peer port of `member`, and returns the first frame of the response.
-fn ask(member: &Member, kind: FrameKind, payload: impl FnOnce(&mut Writer)) -> Result<Frame> {
-    let mut stream = TcpStream::connect(("127.0.0.1", member.peer_port.number()))?;
-    send(&mut stream, kind, payload)?;
-    receive(&mut stream)
-}
+use crate::peer_port::{ask, receive, send};
 
 /// Sends a dial-back, with which anyone can learn the identity of a member without TLS.
 fn dial_back(member: &Member) -> Result<Frame> {

@@ -13,6 +13,7 @@ use testkit::setup::eventually;
 use crate::harness::{
     Ca, KV_ETCD, Member, READY, initial_cluster, leader, new_cluster, output_of, running, start_all,
 };
+use crate::peer_port::survey;
 
 const WAITING: &str = "a first start needs all members";
 
@@ -466,9 +467,15 @@ fn directory_can_move_to_another_disk_but_an_old_copy_is_rejected() -> Result<()
     members[1].put("key", "meanwhile")?;
     members[0].start()?;
     all_have(&members, "key", "meanwhile")?;
-    // Without the third member, the second one knows that the first has stored these writes.
     members[2].terminate()?;
     members[0].put("key", "later")?;
+    // A follower learns how much the leader has stored up to one heartbeat later. Without that proof, the copy
+    // would wait for the third member instead of exiting.
+    let (id, (_, stored)) = (members[0].id()?, survey(&members[0])?.last_entry);
+    eventually("the second member knows how much the first has stored", || {
+        let marks = survey(&members[1]).ok()?.high_water_marks;
+        marks.into_iter().find(|(member, mark)| member.id.0 == id && mark.index >= stored)
+    })?;
     members[0].terminate()?;
     copy_back()?;
     fails_with(&mut members[0], "the data directory is an old copy")

@@ -1,0 +1,44 @@
+//! Exchanges frames with a member's peer port.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use anyhow::{Result, ensure};
+use bytes::BytesMut;
+use kvstore_core::wire::Writer;
+use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::survey::SurveyResponse;
+use kvstore_support::local_cluster::TIMEOUT;
+
+use crate::harness::Member;
+
+pub(crate) fn send(stream: &mut TcpStream, kind: FrameKind, payload: impl FnOnce(&mut Writer)) -> Result<()> {
+    let mut out = Writer::default();
+    frame::encode(kind, &mut out, payload);
+    Ok(stream.write_all(out.as_slice())?)
+}
+
+pub(crate) fn receive(stream: &mut TcpStream) -> Result<Frame> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    let (mut input, mut chunk) = (BytesMut::new(), [0; 4096]);
+    loop {
+        if let Some(frame) = frame::cut(&mut input, 1 << 20)? {
+            return Ok(frame);
+        }
+        let length = stream.read(&mut chunk)?;
+        ensure!(length > 0, "the connection was closed");
+        input.extend_from_slice(&chunk[..length]);
+    }
+}
+
+/// Sends one frame in plain text to the peer port of `member`, and returns the first frame of the response.
+pub(crate) fn ask(member: &Member, kind: FrameKind, payload: impl FnOnce(&mut Writer)) -> Result<Frame> {
+    let mut stream = TcpStream::connect(("127.0.0.1", member.peer_port.number()))?;
+    send(&mut stream, kind, payload)?;
+    receive(&mut stream)
+}
+
+/// Returns what `member` reports about its log to a member that is starting.
+pub(crate) fn survey(member: &Member) -> Result<SurveyResponse> {
+    Ok(SurveyResponse::decode(ask(member, FrameKind::Survey, |_| {})?.payload)?)
+}
