@@ -13,10 +13,10 @@ const LIMITS: &[(&str, usize)] = &[
     ("src", 29_760),
     ("crates/client/src", 7_205),
     ("crates/core/src", 7_850),
-    ("crates/gateway/src", 16_320),
+    ("crates/gateway/src", 16_321),
     ("crates/net/src", 2_540),
     ("crates/storage/src", 3_930),
-    ("crates/support/src", 2_125),
+    ("crates/support/src", 2_124),
 ];
 /// The sum of [`LIMITS`].
 const TOTAL_LIMIT: usize = 69_730;

@@ -21,8 +21,9 @@ use crate::api::{
 use crate::service::convert;
 use crate::url::Url;
 
-/// How long a promotion waits for a member to catch up before it fails. Callers promote a learner as soon as it has
-/// started, when the leader may not have its latest acknowledgement yet.
+/// How long a promotion or a removal waits for a lagging member before it fails. Callers promote a learner as soon as
+/// it has started, when the leader may not have its latest acknowledgement yet. And a busy machine can pause a healthy
+/// voter for an election timeout, after which the leader rejects a removal that relies on that voter.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The lowest id of an added member. etcdctl pads shorter ids with spaces, which breaks scripts that parse its output.
 const MIN_ADDED_ID: u64 = 1 << 60;
@@ -190,7 +191,13 @@ impl Change {
                 self.effect = Effect::Unknown
             }
             Err(error @ Error::Rejected { reason: Rejection::Members, .. }) => {
-                return Err(self.rejection(&error));
+                let status = self.rejection(&error);
+                let has_waited = self.began_at.is_some_and(|at| now.since(at) >= CATCH_UP_TIMEOUT);
+                if status != Status::UNHEALTHY || has_waited {
+                    // etcd's clients compare the text of an error, so the reason goes to the log.
+                    log::warn!("cannot change member {:x}: {error}", self.id.0);
+                    return Err(status);
+                }
             }
             // The local node may be the one that is leaving. The call's deadline limits the retries.
             Err(_) if self.effect != Effect::None => {}
@@ -272,9 +279,8 @@ impl Change {
         }
     }
 
-    /// Translates the leader's rejection. etcd's clients compare the text of an error, so the reason goes to the log.
+    /// Translates the leader's rejection into the status that etcd would return.
     fn rejection(&self, error: &Error) -> Status {
-        log::warn!("cannot change member {:x}: {error}", self.id.0);
         let is_other_voter =
             |member: &Member| member.id != self.id.0 && !member.is_learner && !member.name.is_empty();
         match self.action {

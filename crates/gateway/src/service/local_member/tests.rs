@@ -1,7 +1,7 @@
 //! Tests the interleavings of a change that real processes produce only by chance.
 
 use kvstore_client::nonblocking::{Instant, RequestBody, ResponseBody};
-use kvstore_client::{Error, Term};
+use kvstore_client::{Error, Rejection, Term};
 use kvstore_core::types::{ClusterId, Incarnation};
 use kvstore_core::wire::client::{MemberChange, SeenMembers};
 use kvstore_core::wire::cluster_version::MEMBER_METADATA;
@@ -65,6 +65,10 @@ fn lost() -> Result<(), Error> {
     Err(Error::TimedOut)
 }
 
+fn rejection() -> Error {
+    Rejection::Members.error("the cluster would stop")
+}
+
 #[test]
 fn members_are_listed_from_the_flags_until_they_publish() {
     let members = local().list(&roster(&[record(2, MemberRole::Voter), record(3, MemberRole::Joining)]));
@@ -108,6 +112,24 @@ fn removal_whose_response_is_lost_succeeds() {
     let mut change = Change::remove(NodeId(2));
     propose(&mut change, &[record(2, MemberRole::Voter)], lost());
     assert_eq!(read(&mut change, &[]), Ok(true));
+}
+
+#[test]
+fn removal_succeeds_although_another_voter_was_briefly_unresponsive() {
+    let (mut change, others) = (Change::remove(NodeId(2)), [2, 3].map(|id| record(id, MemberRole::Voter)));
+    propose(&mut change, &others, Err(rejection()));
+    assert!(change.is_waiting() && !change.may_be_applied());
+    propose(&mut change, &others, Ok(()));
+    assert_eq!(read(&mut change, &others[1..]), Ok(true));
+}
+
+#[test]
+fn removal_fails_if_another_voter_stays_unresponsive() {
+    let (mut change, others) = (Change::remove(NodeId(2)), [2, 3].map(|id| record(id, MemberRole::Voter)));
+    propose(&mut change, &others, Err(rejection()));
+    let later = Instant::ZERO + CATCH_UP_TIMEOUT;
+    assert_eq!(read_at(later, &mut change, &others), Ok(false));
+    assert_eq!(change.on_result(later, Err(rejection()), &local()), Err(Status::UNHEALTHY));
 }
 
 #[test]
