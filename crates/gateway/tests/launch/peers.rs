@@ -5,7 +5,9 @@ use std::net::TcpListener;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use kv_gateway::api::{MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest};
+use kv_gateway::api::{
+    MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest, StatusRequest,
+};
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::cluster_version::VersionRange;
@@ -172,7 +174,9 @@ fn lagging_member_catches_up_from_leaders_that_it_has_never_met() -> Result<()> 
     let (mut second, NodeId(target_id)) = invite(&members[0], "second", false)?;
     second.start()?;
     eventually("it votes and leads", || {
-        members[0].client().ok()?.call(&MoveLeaderRequest { target_id }).ok()
+        // A transfer can take effect although its call fails, and every later call then fails too.
+        _ = members[0].client().ok()?.call(&MoveLeaderRequest { target_id });
+        second.client().ok()?.call(&StatusRequest {}).ok().filter(|status| status.leader == target_id)
     })?;
     second.put("key", "1")?;
     lagging.start()?;
