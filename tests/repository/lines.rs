@@ -13,13 +13,13 @@ const LIMITS: &[(&str, usize)] = &[
     ("src", 29_760),
     ("crates/client/src", 7_205),
     ("crates/core/src", 7_850),
-    ("crates/gateway/src", 16_321),
+    ("crates/gateway/src", 16_340),
     ("crates/net/src", 2_540),
     ("crates/storage/src", 3_930),
-    ("crates/support/src", 2_124),
+    ("crates/support/src", 2_125),
 ];
 /// The sum of [`LIMITS`].
-const TOTAL_LIMIT: usize = 69_730;
+const TOTAL_LIMIT: usize = 69_750;
 
 /// Counts the lines of `text` that are not blank, not comments, and not in an item under `#[cfg(test)]`. It relies on
 /// rustfmt, which indents the last line of an item as far as its first.

@@ -22,7 +22,7 @@ use crate::service::convert;
 use crate::url::Url;
 
 /// How long a promotion or a removal waits for a lagging member before it fails. Callers promote a learner as soon as
-/// it has started, when the leader may not have its latest acknowledgement yet. And a busy machine can pause a healthy
+/// it has started, when the leader may not have its latest acknowledgement yet. A busy machine can pause a healthy
 /// voter for an election timeout, after which the leader rejects a removal that relies on that voter.
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The lowest id of an added member. etcdctl pads shorter ids with spaces, which breaks scripts that parse its output.
@@ -103,6 +103,8 @@ pub(crate) struct Change {
     is_waiting: bool,
     /// When the first read finished.
     began_at: Option<Instant>,
+    /// When the leader rejected the removal because of an unresponsive voter. A second rejection is final.
+    rejected_at: Option<Instant>,
     /// The members at the last read.
     members: Vec<Member>,
 }
@@ -116,6 +118,7 @@ impl Change {
             proposal: None,
             is_waiting: false,
             began_at: None,
+            rejected_at: None,
             members: Vec::new(),
         }
     }
@@ -192,10 +195,7 @@ impl Change {
             }
             Err(error @ Error::Rejected { reason: Rejection::Members, .. }) => {
                 let status = self.rejection(&error);
-                let has_waited = self.began_at.is_some_and(|at| now.since(at) >= CATCH_UP_TIMEOUT);
-                if status != Status::UNHEALTHY || has_waited {
-                    // etcd's clients compare the text of an error, so the reason goes to the log.
-                    log::warn!("cannot change member {:x}: {error}", self.id.0);
+                if status != Status::UNHEALTHY || self.rejected_at.replace(now).is_some() {
                     return Err(status);
                 }
             }
@@ -229,6 +229,17 @@ impl Change {
             (Action::Remove, Some(record)) if is_leaving(record) => {
                 self.effect = Effect::Committed;
                 Step::Wait
+            }
+            // A new leader at first counts a frozen voter as responsive, so a retry needs proof that the voter is back.
+            (Action::Remove, Some(_))
+                if let Some(at) = self.rejected_at
+                    && !has_majority_without(id, roster) =>
+            {
+                return if now.since(at) < CATCH_UP_TIMEOUT {
+                    Ok(Step::Wait)
+                } else {
+                    Err(Status::UNHEALTHY)
+                };
             }
             (Action::Remove, Some(_)) => {
                 // A forced removal must also name the members that are already leaving.
@@ -279,8 +290,9 @@ impl Change {
         }
     }
 
-    /// Translates the leader's rejection into the status that etcd would return.
+    /// Translates the leader's rejection. etcd's clients compare the text of an error, so the reason goes to the log.
     fn rejection(&self, error: &Error) -> Status {
+        log::warn!("cannot change member {:x}: {error}", self.id.0);
         let is_other_voter =
             |member: &Member| member.id != self.id.0 && !member.is_learner && !member.name.is_empty();
         match self.action {
@@ -312,4 +324,11 @@ impl Change {
 
 fn is_leaving(record: &MemberRecord) -> bool {
     record.goal == Some(Goal::Leave)
+}
+
+/// Returns whether a majority of the voters that would remain after the removal of `id` is in sync with the leader.
+fn has_majority_without(id: NodeId, roster: &Roster) -> bool {
+    let voters = roster.configuration.records().iter().filter(|record| record.role == MemberRole::Voter);
+    let remaining = voters.filter(|record| record.id != id && !is_leaving(record));
+    2 * remaining.clone().filter(|record| roster.in_sync.contains(&record.id)).count() > remaining.count()
 }

@@ -116,20 +116,27 @@ fn removal_whose_response_is_lost_succeeds() {
 
 #[test]
 fn removal_succeeds_although_another_voter_was_briefly_unresponsive() {
-    let (mut change, others) = (Change::remove(NodeId(2)), [2, 3].map(|id| record(id, MemberRole::Voter)));
+    let (mut change, others) = (Change::remove(NodeId(3)), [2, 3].map(|id| record(id, MemberRole::Voter)));
     propose(&mut change, &others, Err(rejection()));
     assert!(change.is_waiting() && !change.may_be_applied());
     propose(&mut change, &others, Ok(()));
-    assert_eq!(read(&mut change, &others[1..]), Ok(true));
+    assert_eq!(read(&mut change, &others[..1]), Ok(true));
 }
 
 #[test]
-fn removal_fails_if_another_voter_stays_unresponsive() {
+fn rejected_removal_is_not_proposed_again_while_another_voter_lags() {
     let (mut change, others) = (Change::remove(NodeId(2)), [2, 3].map(|id| record(id, MemberRole::Voter)));
     propose(&mut change, &others, Err(rejection()));
-    let later = Instant::ZERO + CATCH_UP_TIMEOUT;
-    assert_eq!(read_at(later, &mut change, &others), Ok(false));
-    assert_eq!(change.on_result(later, Err(rejection()), &local()), Err(Status::UNHEALTHY));
+    assert_eq!((read(&mut change, &others), change.is_waiting()), (Ok(false), true));
+    assert_eq!(read_at(Instant::ZERO + CATCH_UP_TIMEOUT, &mut change, &others), Err(Status::UNHEALTHY));
+}
+
+#[test]
+fn second_rejection_of_a_removal_is_final() {
+    let (mut change, others) = (Change::remove(NodeId(3)), [2, 3].map(|id| record(id, MemberRole::Voter)));
+    propose(&mut change, &others, Err(rejection()));
+    assert_eq!(read(&mut change, &others), Ok(false));
+    assert_eq!(change.on_result(Instant::ZERO, Err(rejection()), &local()), Err(Status::UNHEALTHY));
 }
 
 #[test]
