@@ -3,7 +3,7 @@
 mod code_names;
 mod docs;
 mod layers;
-mod lines;
 mod protocol_doc;
 mod public_api;
 mod readme;
+mod size;
