@@ -56,7 +56,7 @@ use std::sync::Arc;
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
 use kvstore_net::{self as net, ConnectionId, ListenerKind, NodeSocket};
-use kvstore_storage::{Disk, Recovered, Storage};
+use kvstore_storage::{FileDisk, Recovered, Storage};
 use log::{info, warn};
 use mio::{Events, Interest, Poll, Token, Waker};
 use signal_hook_mio::v1_0::Signals;
@@ -79,11 +79,14 @@ const WAKER: Token = Token(usize::MAX - 2);
 /// of clients cannot crowd out a leader's event and delay its heartbeats.
 const EVENTS_PER_POLL: usize = 1 << 17;
 
-/// A node together with its real sockets, clock and signal handling.
-pub struct Server<D: Disk> {
+/// A node together with its real sockets, disk, clock and signal handling.
+///
+/// Programs run a node only through this type. It is not generic, so the node is compiled once, in this
+/// library, and not again in each program.
+pub struct Server {
     clock: Clock,
     reactor: Reactor,
-    node: Node<D, NodeSocket>,
+    node: Node<FileDisk, NodeSocket>,
     directory: String,
     /// The handle of an embedded node, and when the node next reports to it.
     embedded: Option<(NodeHandle, Instant)>,
@@ -100,7 +103,7 @@ struct Reactor {
     is_leaving: bool,
 }
 
-impl<D: Disk> Server<D> {
+impl Server {
     /// Runs the event loop until the node is removed from the cluster, or has received a shutdown signal and
     /// transferred its leadership.
     ///
@@ -179,7 +182,7 @@ impl<D: Disk> Server<D> {
     pub fn open(
         config: &ServerConfig,
         mut ports: Ports,
-        mut storage: Storage<D>,
+        mut storage: Storage<FileDisk>,
         recovered: Recovered,
         seed: [u8; 32],
     ) -> Result<Self, StartError> {
@@ -209,9 +212,9 @@ impl<D: Disk> Server<D> {
 impl Reactor {
     /// Waits up to `timeout` for events and records each connection's readiness, without reading yet. Returns
     /// the time at which the wait ended.
-    fn poll<D: Disk>(
+    fn poll(
         &mut self,
-        node: &mut Node<D, NodeSocket>,
+        node: &mut Node<FileDisk, NodeSocket>,
         clock: &Clock,
         timeout: Option<Duration>,
     ) -> Result<Instant, RunError> {

@@ -17,7 +17,7 @@ const CLIENTS: usize = 1_100;
 
 /// Starts a server on the first free port, in a new temporary directory. Returns it with its address and
 /// directory.
-fn open() -> (Server<FileDisk>, String, TempDir) {
+fn open() -> (Server, String, TempDir) {
     let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
     let flags = |port| Flags {
         id: 1,
@@ -52,7 +52,7 @@ fn open() -> (Server<FileDisk>, String, TempDir) {
     (first..30_000).find_map(start).expect("no free port was found")
 }
 
-impl Server<FileDisk> {
+impl Server {
     /// Polls and runs one turn. Returns how many clients were ready after the poll.
     fn step(&mut self) -> usize {
         let Self { clock, reactor, node, .. } = self;
@@ -69,7 +69,7 @@ impl Server<FileDisk> {
 }
 
 /// Connects `count` clients and waits until the server has accepted each one's hello.
-fn connect(server: &mut Server<FileDisk>, address: &str, count: usize) -> Vec<TcpStream> {
+fn connect(server: &mut Server, address: &str, count: usize) -> Vec<TcpStream> {
     let mut hello = Writer::new();
     frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
     let hello = hello.into_bytes();
@@ -96,7 +96,7 @@ fn turn_reads_at_most_the_shared_client_byte_budget() {
     frame::encode(FrameKind::Request, &mut begun, |out| out.put(&[0; 2 * BYTES]));
     let begun = begun.into_bytes();
     clients.iter_mut().for_each(|client| client.write_all(&begun[..BYTES]).unwrap());
-    let arrived = |server: &mut Server<FileDisk>| {
+    let arrived = |server: &mut Server| {
         server.reactor.poll(&mut server.node, &server.clock, Some(Duration::from_millis(10))).unwrap();
         server.node.bus().ready_clients() == CLIENTS
     };
@@ -111,7 +111,7 @@ fn turn_reads_at_most_the_shared_client_byte_budget() {
 }
 
 /// Starts a server with `CLIENTS` connected clients. Skips the test if the limit on open files is too low.
-fn crowded() -> (Server<FileDisk>, Vec<TcpStream>, TempDir) {
+fn crowded() -> (Server, Vec<TcpStream>, TempDir) {
     let (mut server, address, directory) = open();
     // Both ends of each connection are in this process. The server has already raised the limit as far as it
     // can.

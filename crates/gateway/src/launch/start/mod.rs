@@ -23,7 +23,6 @@ use kvstore::server::peers::PeerEntry;
 use kvstore::server::{Embedding, Server, StartError, take_ports};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::MemberRecord;
-use kvstore_storage::FileDisk;
 
 use self::directory::{Directory, Store};
 use super::settings::Settings;
@@ -49,7 +48,7 @@ struct Start<'a> {
 ///
 /// # Errors
 /// Fails if a port or the directory is unusable, or if starting could lose data or create a second cluster.
-pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<Server<FileDisk>> {
+pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<Server> {
     let ports = take_ports(&config).map_err(|error| match error {
         // The node's advice names the options of `kvstore`.
         StartError::PortTaken { address } => {
