@@ -10,6 +10,7 @@ macro_rules! say {
 }
 
 mod coordination;
+mod election;
 mod quest;
 mod view;
 

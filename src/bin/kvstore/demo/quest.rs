@@ -2,18 +2,18 @@
 //! that a lock and a watch survive a failover.
 
 use std::fmt::Display;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, WriteId};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_support::local_cluster::cleanup::prepare;
 use kvstore_support::local_cluster::stall_detector::StallDetector;
-use kvstore_support::local_cluster::{Cluster, list_of_others, place_of};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others, place_of};
 use rustix::process::Signal;
 
 use super::coordination::{WRITES, survive_leader_kill};
-use super::{OutputError, current_program};
+use super::{OutputError, current_program, election};
 
 /// The time within which a new leader must be elected after the old one is killed.
 const ELECTION_LIMIT: Duration = Duration::from_millis(500);
@@ -28,7 +28,7 @@ pub(super) struct Quest {
     failovers: Vec<Failover>,
 }
 
-/// The timings of one failover, measured from outside the nodes.
+/// The timings of one failover, measured from the signal to the old leader.
 struct Failover {
     what: &'static str,
     struck: Instant,
@@ -131,19 +131,25 @@ impl Quest {
         Ok(next)
     }
 
-    /// Sends `signal` to the leader while a client is connected, and measures the time until the client's
-    /// next write is acknowledged. Returns the new leader.
+    /// Sends `signal` to the leader while a client is connected, and measures the time until another node
+    /// wins the election, and until it acknowledges a write. Returns the new leader.
     fn fail_over(&mut self, leader: usize, signal: Signal, what: &'static str) -> Result<usize> {
         let client = self.cluster.client()?;
         client.put("connected", what)?;
         let struck = Instant::now();
+        let struck_on_wall_clock = SystemTime::now();
         self.cluster.signal(leader, signal)?;
-        client.put("failed over", what)?;
+        // The old leader may still acknowledge a write before the signal takes effect.
+        while place_of(client.put("failed over", what)?.node)? == leader {
+            ensure!(struck.elapsed() < TIMEOUT, "node {} still leads {TIMEOUT:?} after {what}", leader + 1);
+        }
         let first_write = struck.elapsed();
         let line = self.cluster.wait_for(struck, |line| line.text.contains("elected leader"))?;
         let next = line.node;
         ensure!(next != leader, "node {} was elected again", leader + 1);
-        let elected = line.at.duration_since(struck);
+        let elected = election::won_at(&self.cluster, &line)?
+            .duration_since(struck_on_wall_clock)
+            .context("the election is dated before the signal; if the system clock was changed, try again")?;
         self.failovers.push(Failover { what, struck, elected, first_write });
         Ok(next)
     }
@@ -246,7 +252,7 @@ impl Quest {
     }
 
     fn report(&self) -> Result<(), OutputError> {
-        say!("\n  {:<10} {:>14} {:>28}", "fail-over", "elected", "first acknowledged write")?;
+        say!("\n  {:<10} {:>14} {:>28}", "failover", "elected", "first acknowledged write")?;
         for Failover { what, elected, first_write, .. } in &self.failovers {
             say!("  {what:<10} {:>11.1} ms {:>25.1} ms", millis(*elected), millis(*first_write))?;
         }
