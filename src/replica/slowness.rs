@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use kvstore_core::raft::{Cause, Raft, RaftEvent, Stall, StepDown, WriteLatency};
+use kvstore_core::raft::{Cause, MemberProgress, Raft, RaftEvent, Stall, StepDown, WriteLatency};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::client::{Warning, WarningKind};
@@ -36,6 +36,8 @@ enum Topic {
     Pause,
     Timeouts,
     Leadership,
+    /// The member sent nothing, so this node cannot know whether it was slow, paused or disconnected.
+    Unresponsive,
 }
 
 #[derive(Debug, Default)]
@@ -71,8 +73,10 @@ impl Slowness {
 
     fn observe(&mut self, now: Instant, member: Member, topic: Topic, reason: String) {
         let observation = self.observations.entry((member.id, topic)).or_default();
-        (observation.message, observation.seen_at) = (format!("node {member} is slow: {reason}"), now);
-        if now >= observation.next_line_at || topic == Topic::Leadership {
+        let verdict = if topic == Topic::Unresponsive { "was unresponsive" } else { "is slow" };
+        observation.message = format!("node {member} {verdict}: {reason}");
+        observation.seen_at = now;
+        if now >= observation.next_line_at || matches!(topic, Topic::Leadership | Topic::Unresponsive) {
             observation.next_line_at = now + WARNING_TTL;
             log::warn!("{}", observation.message);
         }
@@ -109,9 +113,11 @@ impl Slowness {
             }
             _ => return,
         };
-        // A member without a connection is down, not slow.
-        if member == local || raft.is_linked(member) {
+        if member == local {
             self.observe(now, member, Topic::Leadership, reason);
+        } else if raft.is_linked(member) {
+            // A member without a connection needs no warning, because it is already shown as down.
+            self.observe(now, member, Topic::Unresponsive, reason);
         }
     }
 
@@ -123,10 +129,10 @@ impl Slowness {
         }
         self.checked_at = now;
         self.observations.retain(|_, observation| now.since(observation.seen_at) < WARNING_TTL);
-        self.check_writes(now, raft.member(), raft.write_latency(), SLOW_SYNC, "syncing its log");
+        self.check_writes(now, raft.member(), now, raft.write_latency(), SLOW_SYNC, "syncing its log");
         for member in raft.log().members() {
-            if let Some(progress) = raft.progress_of(member) {
-                self.check_writes(now, member, progress.latency, SLOW_SYNC * 2, "acknowledging entries");
+            if let Some(MemberProgress { heard_at, latency, .. }) = raft.progress_of(member) {
+                self.check_writes(now, member, heard_at, latency, SLOW_SYNC * 2, "acknowledging entries");
             }
         }
         if let Some(Stall { member, length, .. }) = raft.recurring_stall() {
@@ -142,16 +148,19 @@ impl Slowness {
     }
 
     /// Observes a slow write in flight. Earlier writes alone do not count, because an idle disk may have recovered.
+    /// `heard_at` is the last time at which `member` is known to have been reachable.
     fn check_writes(
         &mut self,
         now: Instant,
         member: Member,
+        heard_at: Instant,
         latency: WriteLatency,
         limit: Duration,
         work: &str,
     ) {
         let (typical, pending) = (latency.typical(), latency.pending(now));
-        if pending >= LONG_WAIT.max(typical * 2) {
+        // A member with a slow disk keeps responding to heartbeats, but a disconnected member does not.
+        if latency.pending(heard_at) >= LONG_WAIT.max(typical * 2) {
             let reason = format!("{work} took more than {} ms", pending.as_millis());
             self.observe(now, member, Topic::OneWrite, reason);
         } else if typical >= limit && pending >= limit / 2 {

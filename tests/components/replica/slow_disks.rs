@@ -179,6 +179,28 @@ fn leader_stays_unless_a_majority_is_much_faster() {
 }
 
 #[test]
+fn follower_with_a_hung_disk_is_called_slow_but_a_disconnected_one_is_not() {
+    let mut world = World::with_syncs(&[0, u64::MAX, 0, 0, 0]);
+    world.cut_off.insert(2);
+    world.write_for(2_000);
+    world.assert_warns(0, "node 2 is slow: acknowledging entries took more than ");
+    let now = world.now;
+    let warnings = world.node(0).warnings(now);
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+}
+
+#[test]
+fn neither_side_calls_the_other_slow_when_the_leader_is_disconnected() {
+    let mut world = World::with_syncs(&[0; 3]);
+    world.cut_off.insert(0);
+    world.write_for(2_000);
+    let now = world.now;
+    let warnings: Vec<_> = (0..3).flat_map(|node| world.node(node).warnings(now)).collect();
+    assert_eq!(warnings.len(), 2, "the old and the new leader each warn once: {warnings:?}");
+    assert!(warnings.iter().all(|warning| warning.message.contains(" was unresponsive: ")), "{warnings:?}");
+}
+
+#[test]
 fn new_leader_stays_on_equally_slow_disks_with_sparse_writes() {
     let mut world = World::with_syncs(&[100; 3]);
     world.call_within(1_000, RequestBody::Transfer { to: NodeId(2) });

@@ -112,7 +112,8 @@ pub struct Warning {
 /// The kind of a [`Warning`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WarningKind {
-    /// The member is slow, or recently was. Its data is correct, so health checks ignore this warning.
+    /// The member is slow or unresponsive, or recently was. Its data is correct, so health checks ignore this
+    /// warning.
     Slow,
     /// The member's data is damaged, or differs from that of other members.
     Corrupt,
