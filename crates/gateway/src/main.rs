@@ -40,7 +40,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Replaces a running etcd with a cluster, without touching etcd's clients
+    /// Replaces a running etcd with a cluster. Do not use it, because it can lose acknowledged writes
     #[command(subcommand)]
     Move(Box<Move>),
     /// Writes the man pages and shell completions
