@@ -1,4 +1,4 @@
-//! Checks the length of the README, and the file sizes that it states.
+//! Checks the length and width of the README, and the file sizes that it states.
 
 use std::fs;
 use std::path::Path;
@@ -6,8 +6,17 @@ use std::path::Path;
 const README: &str = include_str!("../../README.md");
 
 #[test]
-fn readme_has_at_most_150_lines() {
-    assert!(README.lines().count() <= 150, "it has {}", README.lines().count());
+fn readme_has_at_most_900_words() {
+    // Commands and their output count as well, but fences, prompts and the borders of tables do not.
+    let pieces = README.split_whitespace().filter(|piece| !piece.starts_with("```"));
+    let words = pieces.filter(|piece| piece.contains(char::is_alphanumeric)).count();
+    assert!(words <= 900, "it has {words} words");
+}
+
+#[test]
+fn readme_has_at_most_100_columns() {
+    let too_long: Vec<&str> = README.lines().filter(|line| line.chars().count() > 100).collect();
+    assert!(too_long.is_empty(), "these lines are too long: {too_long:#?}");
 }
 
 #[test]
