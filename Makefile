@@ -10,7 +10,7 @@ FUZZ_SECONDS ?= 60
 all:
 	cargo build --release
 	mkdir -p build
-	cp -f target/release/kvstore target/release/kv_client target/release/kv_gateway target/release/kv_etcd build/
+	install target/release/kvstore target/release/kv_client target/release/kv_gateway target/release/kv_etcd build/
 
 # Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/operating/deploy/debian.md.
 deb: all
