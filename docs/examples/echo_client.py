@@ -6,10 +6,12 @@
 import socket, sys, threading, time
 
 KIB = b"x" * 1023 + b"\n"
+# The server counts as stuck after this long, which outlasts the pauses of a busy machine.
+STUCK_SECONDS = 2
 
-def receive(server, seconds):
-    """Returns the bytes that arrive until the server sends nothing for `seconds`."""
-    server.settimeout(seconds)
+def receive(server):
+    """Returns the bytes that arrive until the server sends nothing for STUCK_SECONDS."""
+    server.settimeout(STUCK_SECONDS)
     received = bytearray()
     try:
         while chunk := server.recv(1 << 16):
@@ -21,23 +23,23 @@ def receive(server, seconds):
 def burst(server):
     """Sends 32 KiB in one write."""
     server.sendall(KIB * 32)
-    print(f"sent 32 KiB, received {len(receive(server, 1)) >> 10} KiB")
+    print(f"sent 32 KiB, received {len(receive(server)) >> 10} KiB")
 
 def slow(server):
     """Sends 16 MiB, and starts to read only after a second."""
     threading.Thread(target=server.sendall, args=[KIB * 16384], daemon=True).start()
     time.sleep(1)
-    print(f"expected 16384 KiB, received {len(receive(server, 2)) >> 10} KiB")
+    print(f"expected 16384 KiB, received {len(receive(server)) >> 10} KiB")
 
 def split(server):
     """Sends four lines in pieces that ignore the line boundaries."""
     for piece in [b"hel", b"lo\nwor", b"ld\none\ntwo\n"]:
         server.sendall(piece)
-        print(f"sent {piece!r:20} received {receive(server, 0.3)!r}")
+        print(f"sent {piece!r:20} received {receive(server)!r}")
 
 def flood(server):
     """Sends up to 200 MiB and never reads."""
-    server.settimeout(1)
+    server.settimeout(STUCK_SECONDS)
     for mib in range(200):
         try:
             server.sendall(KIB * 1024)
