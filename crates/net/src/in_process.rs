@@ -1,7 +1,7 @@
 //! Connections between two event loops of one process.
 //!
 //! Such a connection has no address, so no other process can dial it. It consists of two pipes. A socket pair would
-//! wake the sender's poll whenever the receiver reads, whereas a pipe does so only if it was full.
+//! wake the sender's poll whenever the receiver reads, whereas a Linux pipe does so only if it was full.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -13,7 +13,8 @@ use mio::{Interest, Registry, Token};
 use super::{ConnectionId, ListenerKind, Socket, SocketIo, TcpDriver, TcpSocket};
 
 /// The capacity of each pipe. With the default of 64 KiB, a large response would take dozens of turns. The kernel
-/// allocates memory only for the bytes that wait.
+/// allocates memory only for the bytes that wait. Only Linux can resize a pipe.
+#[cfg(target_os = "linux")]
 const PIPE_BYTES: usize = 1 << 20;
 
 /// One end of a non-blocking connection within the process.
@@ -30,6 +31,7 @@ impl PipeSocket {
     /// Fails if the process cannot open four more file descriptors.
     pub fn pair() -> io::Result<(Self, Self)> {
         let ((to_first, first), (to_second, second)) = (pipe::new()?, pipe::new()?);
+        #[cfg(target_os = "linux")]
         for pipe in [&first, &second] {
             // The system may limit the size. A smaller pipe is only slower.
             _ = rustix::pipe::fcntl_setpipe_size(pipe, PIPE_BYTES);
@@ -133,6 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "kqueue reports every read")]
     fn reading_wakes_the_sender_only_if_the_pipe_was_full() {
         let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(4));
         let (sender, mut receiver) = PipeSocket::pair().unwrap();
@@ -142,7 +145,7 @@ mod tests {
             !events.is_empty()
         };
         assert!(is_woken(), "a new connection is writable");
-        let mut buffer = vec![0; 2 * PIPE_BYTES];
+        let mut buffer = vec![0; 2 << 20];
         for (bytes, fills_pipe) in [(100, false), (buffer.len(), true)] {
             let written = sender.write(&buffer[..bytes]).unwrap();
             assert_eq!(receiver.read(&mut buffer).unwrap(), written);

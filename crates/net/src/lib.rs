@@ -184,8 +184,10 @@ pub fn is_exhausted(error: &io::Error) -> bool {
 /// Raises the soft limit on open files, and thus on connections, to the hard limit. Returns the resulting
 /// limit.
 pub fn raise_descriptor_limit() -> u64 {
+    /// macOS reports no hard limit, but may reject or ignore a soft limit above its `OPEN_MAX`.
+    const OPEN_MAX: u64 = 10_240;
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    let current = if setrlimit(Resource::Nofile, raised).is_ok() { limit.maximum } else { limit.current };
-    current.unwrap_or(u64::MAX)
+    let (current, wanted) = (limit.current.unwrap_or(u64::MAX), limit.maximum.unwrap_or(OPEN_MAX));
+    let raised = Rlimit { current: Some(wanted), ..limit };
+    if wanted > current && setrlimit(Resource::Nofile, raised).is_ok() { wanted } else { current }
 }

@@ -2,7 +2,7 @@
 //!
 //! mio registers all sockets as edge-triggered. `TCP_NODELAY` is set because each iteration of the event loop
 //! already batches its output. Keep-alive and the user timeout only clean up connections to machines that
-//! have vanished; failed nodes are detected by Raft heartbeats.
+//! have vanished; failed nodes are detected by Raft heartbeats. Only Linux has the user timeout.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
@@ -37,6 +37,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const KEEPALIVE_PROBES: u32 = 3;
 /// The default `TCP_USER_TIMEOUT`. This option overrides the keep-alive probe count, so it equals the total
 /// keep-alive time: 5 s idle plus 3 probes 4 s apart.
+#[cfg(target_os = "linux")]
 const USER_TIMEOUT: Duration = Duration::from_secs(17);
 
 /// The node's listeners, and the mio registry that all sockets are registered with.
@@ -161,17 +162,23 @@ impl TcpSocket {
     /// # Errors
     /// Fails if the operating system rejects the option.
     pub fn limit_unsent(&self) -> io::Result<()> {
-        SockRef::from(&self.stream).set_tcp_notsent_lowat(UNSENT_BYTES)
+        let options = SockRef::from(&self.stream);
+        ignore_if_reset(cfg_select! {
+            target_os = "linux" => options.set_tcp_notsent_lowat(UNSENT_BYTES),
+            // This limit also counts bytes in flight, so it slows down a link with a long round trip.
+            _ => options.set_send_buffer_size(UNSENT_BYTES as usize),
+        })
     }
 
     fn register(registry: &Registry, token: Token, mut stream: TcpStream) -> io::Result<Self> {
         let options = SockRef::from(&stream);
-        options.set_tcp_nodelay(true)?;
+        ignore_if_reset(options.set_tcp_nodelay(true))?;
         let keepalive = TcpKeepalive::new()
             .with_time(KEEPALIVE_IDLE)
             .with_interval(KEEPALIVE_INTERVAL)
             .with_retries(KEEPALIVE_PROBES);
-        options.set_tcp_keepalive(&keepalive)?;
+        ignore_if_reset(options.set_tcp_keepalive(&keepalive))?;
+        #[cfg(target_os = "linux")]
         options.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
         Ok(Self { stream })
@@ -214,6 +221,7 @@ impl Socket for TcpSocket {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
+    #[cfg(target_os = "linux")]
     fn set_user_timeout(&self, timeout: Duration) -> io::Result<()> {
         SockRef::from(&self.stream).set_tcp_user_timeout(Some(timeout))
     }
@@ -239,6 +247,15 @@ impl SocketIo for TcpSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.stream.write(bytes)
     }
+}
+
+/// Ignores the errors with which macOS rejects any option on a connection that was already refused or reset. The
+/// next use of the socket reports the real cause, which matters: a refused dial shows that a leader is dead.
+fn ignore_if_reset(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| match error.kind() {
+        io::ErrorKind::InvalidInput | io::ErrorKind::ConnectionReset => Ok(()),
+        _ => Err(error),
+    })
 }
 
 fn token(id: ConnectionId) -> Token {
@@ -267,7 +284,8 @@ pub fn finish_connect(socket: &impl AsFd) -> io::Result<bool> {
         }
         Ok(_) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(false),
-        Err(error) => Err(error),
+        // If the attempt has failed since the first check, macOS reports only an invalid argument here.
+        Err(error) => Err(socket.take_error()?.unwrap_or(error)),
     }
 }
 
@@ -278,7 +296,8 @@ pub fn readiness(event: &Event) -> Readiness {
         readable: event.is_readable() || event.is_read_closed() || event.is_error(),
         writable: event.is_writable() || event.is_write_closed() || event.is_error(),
         read_closed: event.is_read_closed(),
-        write_closed: event.is_write_closed() || event.is_error(),
+        // kqueue also reports a local shutdown of the sending direction, after which reading must go on.
+        write_closed: (event.is_write_closed() && event.is_read_closed()) || event.is_error(),
     }
 }
 
@@ -425,8 +444,10 @@ mod tests {
         for stream in [&dialled.stream, &accepted.stream] {
             let options = SockRef::from(stream);
             assert!(options.tcp_nodelay().unwrap() && options.keepalive().unwrap());
+            #[cfg(target_os = "linux")]
             assert_eq!(options.tcp_user_timeout().unwrap(), Some(USER_TIMEOUT));
         }
+        #[cfg(target_os = "linux")]
         for socket in [&dialled, accepted] {
             socket.set_user_timeout(Duration::from_secs(2)).unwrap();
             let timeout = SockRef::from(&socket.stream).tcp_user_timeout().unwrap();
@@ -437,7 +458,9 @@ mod tests {
     #[test]
     fn dial_to_a_closed_port_is_refused() {
         let mut this = Loop::new();
-        let (_reserved, address) = bound();
+        // No other test can take the port of a connected socket. If it were only bound, macOS would ignore the dial.
+        let (reserved, address) = bound();
+        reserved.connect(&this.address.into()).unwrap();
         assert_eq!(this.dial(address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     }
 
@@ -466,6 +489,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs a socket that connects to itself")]
     fn self_connected_dial_is_refused_and_frees_its_port() {
         let (socket, address) = bound();
         socket.connect(&address.into()).unwrap();
