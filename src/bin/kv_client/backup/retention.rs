@@ -23,7 +23,6 @@ use kvstore_core::types::ClusterId;
 use kvstore_net::tls::day;
 use kvstore_storage::{BackupError, Disk, FileDisk, read_backup};
 use kvstore_support::terminal::print_error;
-use rustix::fs::{Advice, fadvise};
 
 use super::{Summary, Target};
 use crate::Failure;
@@ -73,8 +72,9 @@ pub(crate) fn rotate(
 /// id of its cluster.
 fn verify(path: &Path) -> anyhow::Result<ClusterId> {
     // The file is synced, so the kernel can drop its cached pages. Otherwise the read would not reach the
-    // disk. This is only advice, which a file system may reject.
-    _ = fadvise(File::open(path)?, 0, None, Advice::DontNeed);
+    // disk. This is only advice, which a file system may reject, and macOS has no such call.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::fs::fadvise(File::open(path)?, 0, None, rustix::fs::Advice::DontNeed);
     let (disk, name) = FileDisk::of_file(path)?;
     // Decode while reading, so that the file and the state are never both in memory.
     let mut reader = SnapshotReader::new(SessionLimits::STANDARD);

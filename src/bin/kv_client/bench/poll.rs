@@ -1,37 +1,33 @@
 //! The benchmark's poll, which can wait for less than a millisecond.
 
 use std::io::{self, ErrorKind};
-use std::os::fd::AsRawFd;
 
 use kvstore_core::time::Duration;
 use mio::event::Event;
-use mio::unix::SourceFd;
-use mio::{Events, Interest, Poll, Registry, Token};
-use rustix::fd::OwnedFd;
-use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
-};
+use mio::{Events, Poll, Registry, Token};
 
 /// The timer's poll token. It cannot collide with a client's tokens, which are counted from 0.
 const TIMER: Token = Token(usize::MAX);
 const EVENTS: usize = 1024;
-/// The resolution of the poll's timeout.
-const POLL_GRAIN: Duration = Duration::from_millis(1);
 
-/// A poll with an additional timer, because the poll's timeout has only millisecond resolution.
+/// A poll with an additional timer on Linux, where its timeout has only millisecond resolution. The timeout of
+/// kqueue is precise.
 pub(super) struct SocketPoll {
     poll: Poll,
     events: Events,
-    timer: OwnedFd,
+    #[cfg(target_os = "linux")]
+    timer: timer::Timer,
 }
 
 impl SocketPoll {
     pub(super) fn new() -> io::Result<Self> {
         let poll = Poll::new()?;
-        let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
-        let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
-        poll.registry().register(&mut SourceFd(&timer.as_raw_fd()), TIMER, Interest::READABLE)?;
-        Ok(Self { poll, events: Events::with_capacity(EVENTS), timer })
+        Ok(Self {
+            #[cfg(target_os = "linux")]
+            timer: timer::Timer::new(poll.registry(), TIMER)?,
+            poll,
+            events: Events::with_capacity(EVENTS),
+        })
     }
 
     pub(super) fn registry(&self) -> &Registry {
@@ -45,14 +41,19 @@ impl SocketPoll {
         timeout: Duration,
         exactly: Option<Duration>,
     ) -> io::Result<impl Iterator<Item = &Event>> {
-        let mut timeout = timeout;
-        match exactly {
-            Some(Duration::ZERO) => timeout = Duration::ZERO,
-            // The poll rounds its timeout up to whole milliseconds, so the precise timer is needed even if
-            // `timeout` is slightly shorter than `exactly`.
-            Some(exactly) if exactly < timeout + POLL_GRAIN => self.set_timer(exactly)?,
-            _ => {}
-        }
+        let timeout = match exactly {
+            #[cfg(target_os = "linux")]
+            Some(exactly) if !exactly.is_zero() => {
+                // The poll rounds its timeout up to whole milliseconds, so the precise timer is needed even if
+                // `timeout` is slightly shorter than `exactly`.
+                if exactly < timeout + Duration::from_millis(1) {
+                    self.timer.set(exactly)?;
+                }
+                timeout
+            }
+            Some(exactly) => exactly.min(timeout),
+            None => timeout,
+        };
         match self.poll.poll(&mut self.events, Some(timeout)) {
             Ok(()) => {}
             Err(error) if error.kind() == ErrorKind::Interrupted => self.events.clear(),
@@ -60,16 +61,38 @@ impl SocketPoll {
         }
         Ok(self.events.iter().filter(|event| event.token() != TIMER))
     }
+}
 
-    /// Arms the timer. It never has to be read, because the poll is edge-triggered and re-arming clears an
-    /// earlier expiry.
-    fn set_timer(&self, after: Duration) -> io::Result<()> {
-        let tv_sec = i64::try_from(after.as_secs()).unwrap_or(i64::MAX);
-        let once = Itimerspec {
-            it_interval: Timespec { tv_sec: 0, tv_nsec: 0 },
-            it_value: Timespec { tv_sec, tv_nsec: i64::from(after.subsec_nanos()) },
-        };
-        timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &once)?;
-        Ok(())
+#[cfg(target_os = "linux")]
+mod timer {
+    use std::io;
+    use std::os::fd::{AsRawFd, OwnedFd};
+    use std::time::Duration;
+
+    use mio::unix::SourceFd;
+    use mio::{Interest, Registry, Token};
+    use rustix::time::{
+        Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+        timerfd_settime,
+    };
+
+    pub(super) struct Timer(OwnedFd);
+
+    impl Timer {
+        pub(super) fn new(registry: &Registry, token: Token) -> io::Result<Self> {
+            let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
+            let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
+            registry.register(&mut SourceFd(&timer.as_raw_fd()), token, Interest::READABLE)?;
+            Ok(Self(timer))
+        }
+
+        /// Arms the timer. It never has to be read, because the poll is edge-triggered and re-arming clears an
+        /// earlier expiry.
+        pub(super) fn set(&self, after: Duration) -> io::Result<()> {
+            let it_value = Timespec::try_from(after).map_err(io::Error::other)?;
+            let once = Itimerspec { it_interval: Timespec::default(), it_value };
+            timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once)?;
+            Ok(())
+        }
     }
 }

@@ -4,23 +4,22 @@ use std::ffi::OsString;
 use std::io::{self, ErrorKind};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitCode};
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
 use kvstore_core::types::Revision;
 use kvstore_support::terminal::print_error;
 use rustix::io::retry_on_intr;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, getpid, getppid, kill_process, kill_process_group,
-    set_parent_process_death_signal, waitid,
+    waitid,
 };
 
+use super::platform::{is_running, set_parent_process_death_signal, this_program};
 use super::schedule::now;
 
 /// The program name under which `kv_client` runs [`launcher_main`].
 pub(super) const LAUNCHER_NAME: &str = "lock-launcher";
-/// The path of the running executable. It works even after an upgrade has replaced the file.
-pub(super) const THIS_PROGRAM: &str = "/proc/self/exe";
 /// The environment variable that gives the command its fencing token.
 const TOKEN_VARIABLE: &str = "KVSTORE_LOCK_TOKEN";
 /// How often a group that is being ended is checked for running processes. No event reports an empty group.
@@ -48,25 +47,11 @@ impl Group {
             self.signal(Signal::TERM);
             self.signal(Signal::CONT);
         }
-        while self.is_running(kill_at) {
+        while is_running(self, kill_at) {
             thread::sleep(POLL_INTERVAL.min(kill_at.saturating_sub(now())));
         }
         // Send this even if the group looks empty: `is_running` can miss a process that was just forked.
         self.signal(Signal::KILL);
-    }
-
-    /// Returns whether the group has a process that is not a zombie. Sending signal 0 would count zombies.
-    /// Returns `false` at `deadline`, because the search can be slow on a machine with many processes.
-    fn is_running(self, deadline: Duration) -> bool {
-        let group = self.0.as_raw_nonzero().to_string();
-        let is_member = |process: fs::DirEntry| {
-            let stat = fs::read(process.path().join("stat")).ok()?;
-            // The state, parent and group follow the process name, which may contain any byte.
-            let mut fields = stat.rsplit(|byte| *byte == b')').next()?.split(|byte| *byte == b' ');
-            Some(fields.nth(1)? != b"Z" && fields.nth(1)? == group.as_bytes())
-        };
-        let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-        processes.take_while(|_| now() < deadline).any(|process| is_member(process) == Some(true))
     }
 }
 
@@ -85,7 +70,7 @@ pub(super) struct Leader(Child);
 impl Leader {
     /// Creates the process, stopped before it executes `program`. It continues when its group gets SIGCONT.
     pub(super) fn prepare(program: &[OsString], token: Revision) -> io::Result<Self> {
-        let mut launcher = Command::new(THIS_PROGRAM);
+        let mut launcher = Command::new(this_program()?);
         launcher.arg0(LAUNCHER_NAME).arg(std::process::id().to_string()).args(program);
         let leader = Self(launcher.env(TOKEN_VARIABLE, token.to_string()).process_group(0).spawn()?);
         leader.wait(WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
@@ -118,7 +103,7 @@ impl Drop for Leader {
     fn drop(&mut self) {
         self.group().signal(Signal::KILL);
         // A killed process may still be finishing a system call, such as a write to the protected resource.
-        while self.group().is_running(Duration::MAX) {
+        while is_running(self.group(), Duration::MAX) {
             thread::sleep(POLL_INTERVAL);
         }
         // The main process may have moved to another group.
@@ -135,12 +120,14 @@ pub(super) fn launcher_main(mut arguments: impl Iterator<Item = OsString>) -> Ex
     let parent = arguments.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
     let Some(program) = arguments.next() else { return ExitCode::FAILURE };
     // Until it is continued, this process must die with `kv_client`. Afterwards the watchdog ends the group.
-    // It may be killed too, so the kernel also sends SIGTERM. SIGKILL would leave no time to clean up.
+    // It may be killed too, so Linux also sends SIGTERM. SIGKILL would leave no time to clean up.
     let is_continued = set_parent_process_death_signal(Some(Signal::KILL)).is_ok()
         && getppid() == parent
         && kill_process(getpid(), Signal::STOP).is_ok()
         && set_parent_process_death_signal(Some(Signal::TERM)).is_ok();
-    if !is_continued {
+    // The kernel also continues a stopped group whose parent has exited, and on macOS this process survives that
+    // under `nohup`.
+    if !is_continued || getppid() != parent {
         return ExitCode::FAILURE;
     }
     let error = Command::new(&program).args(arguments).exec();

@@ -9,6 +9,9 @@
 //! - The command leads its process [`group`]. It starts only once the watchdog has the schedule.
 
 mod group;
+#[cfg_attr(target_os = "linux", path = "linux.rs")]
+#[cfg_attr(target_os = "macos", path = "macos.rs")]
+mod platform;
 mod schedule;
 mod supervisor;
 mod terminal;

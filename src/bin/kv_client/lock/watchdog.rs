@@ -17,7 +17,8 @@ use rustix::io::{Errno, read, retry_on_intr};
 use rustix::process::Pid;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
-use super::group::{Group, THIS_PROGRAM};
+use super::group::Group;
+use super::platform::this_program;
 use super::schedule::{Schedule, now};
 
 /// The watchdog's program name. It does not contain `kv_client`, so that `pkill kv_client` spares the
@@ -37,7 +38,7 @@ impl Watchdog {
     /// Starts a watchdog for `group`. It gets a separate process group, so that a signal to the group of
     /// `kv_client` or of the command does not reach it.
     pub(super) fn start(group: Group) -> io::Result<Self> {
-        let mut command = Command::new(THIS_PROGRAM);
+        let mut command = Command::new(this_program()?);
         command.arg0(NAME).arg(group.0.as_raw_nonzero().to_string()).process_group(0);
         let mut process =
             command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
@@ -75,7 +76,7 @@ pub(super) fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
         _ = signal_hook::flag::register(signal, Arc::default());
     }
-    _ = fs::write("/proc/self/comm", NAME); // `ps` would otherwise show "exe"
+    _ = fs::write("/proc/self/comm", NAME); // On Linux, `ps` would otherwise show "exe".
     let mut schedule = None;
     while let Some(next) = receive(schedule) {
         schedule = Some(next);
