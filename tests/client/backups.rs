@@ -31,9 +31,7 @@ fn send(signal: Signal, child: &Child) {
 /// Returns whether this process, and therefore its children, ignores `signal`. Background jobs of a shell
 /// ignore SIGINT.
 fn is_ignored(signal: Signal) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
-    u64::from_str_radix(ignored.trim(), 16).unwrap() >> (signal.as_raw() - 1) & 1 == 1
+    kvstore_support::process::ignores_signal(signal.as_raw())
 }
 
 #[test]

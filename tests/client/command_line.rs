@@ -9,7 +9,7 @@ use kvstore_core::types::{LogIndex, Term};
 use kvstore_core::wire::client::{RequestBody, RequestError, ResponseBody};
 use kvstore_core::wire::entry::SnapshotId;
 
-use crate::fake_node::{FakeNode, Reaction, Store, address_of, bound, reject, written};
+use crate::fake_node::{FakeNode, Reaction, Store, reject, unused_address, written};
 
 pub(crate) fn command(address: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
@@ -77,11 +77,11 @@ fn commands_have_the_documented_output_and_exit_codes() {
 fn snapshot_reports_each_node_even_if_others_fail() {
     let id = SnapshotId { index: LogIndex(7), term: Term(1), bytes: 5_000, checksum: 7 };
     let node = FakeNode::alone(Box::new(move |_| Reaction::Respond(7, ResponseBody::SnapshotSaved(id))));
-    let (dead, full) = (bound(), Store::node());
-    let endpoints = format!("{},{},{}", address_of(&dead), full.address, node.address);
+    let (dead, full) = (unused_address(), Store::node());
+    let endpoints = format!("{dead},{},{}", full.address, node.address);
     let (status, stdout, stderr) = line(&endpoints, "snapshot --timeout-ms 500");
     assert_eq!((status, stdout.as_str()), (4, "OK node=1 index=7 bytes=5000\n"));
-    let rejected = format!("kv_client: no node reachable ({}: connection refused)", address_of(&dead));
+    let rejected = format!("kv_client: no node reachable ({dead}: connection refused)");
     let busy = format!("kv_client: {}: busy: no snapshots here", full.address);
     let said: Vec<&str> = stderr.lines().collect();
     assert!(said.len() == 2 && said[0].starts_with(&rejected) && said[1] == busy, "{stderr}");
@@ -296,8 +296,7 @@ fn definite_errors_exit_4_with_one_line() {
         FakeNode::alone(Box::new(|_| reject(RequestError::Busy("too many sessions: close some".into()))));
     let (status, _, stderr) = line(&busy.address, "--timeout-ms 3000 put k v");
     assert_eq!((status, stderr.as_str()), (4, "kv_client: busy: too many sessions: close some\n"));
-    let unused = bound();
-    let dead = address_of(&unused);
+    let dead = unused_address();
     let (status, stdout, stderr) = line(&dead, "--timeout-ms 300 --json put k v");
     assert!(status == 4 && stdout.contains(r#""error":"unreachable""#), "{stdout}");
     assert_eq!(stderr.lines().count(), 1);
@@ -408,8 +407,7 @@ fn bench_counts_errors_and_exits_1_and_without_a_node_exits_4() {
     let summary: serde_json::Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!((status, &summary["answers"], &summary["errors"]), (1, &5.into(), &5.into()), "{stderr}");
     assert_eq!((&summary["ok"], &summary["errors_by_word"]["too_large"]), (&false.into(), &5.into()));
-    let unused = bound();
-    let dead = address_of(&unused);
+    let dead = unused_address();
     let (status, stdout, stderr) = line(&dead, "--timeout-ms 300 bench --count 10");
     assert_eq!((status, stdout.as_str(), stderr.lines().count()), (4, "", 1), "{stderr}");
 }
@@ -445,8 +443,8 @@ fn bench_ignores_unsolicited_responses() {
 
 #[test]
 fn bench_does_not_blame_refused_idle_connections_on_its_resources() {
-    let (node, closed) = (FakeNode::alone(Box::new(|_| written(11))), bound());
-    let endpoints = format!("{},{}", node.address, address_of(&closed));
+    let (node, closed) = (FakeNode::alone(Box::new(|_| written(11))), unused_address());
+    let endpoints = format!("{},{closed}", node.address);
     let (status, stdout, stderr) = line(&endpoints, "bench --count 1 --clients 1 --idle 2 --json");
     assert!(stderr.contains("kv_client: only 1 of 2 idle connections were accepted"), "{stderr}");
     assert!(status == 4 && stdout.contains(r#""unreachable""#), "{status} {stdout}");

@@ -1,6 +1,6 @@
 //! Checks that every client call returns by its deadline, whatever the nodes do.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::thread;
@@ -12,7 +12,7 @@ use kvstore_core::wire::client::{Operation, RequestBody, ResponseBody, Write};
 use socket2::{Domain, Socket, Type};
 use testkit::stalls::StallWatch;
 
-use crate::fake_node::{FakeNode, Reaction, address, address_of, bound, listener};
+use crate::fake_node::{FakeNode, Reaction, address, listener, unused_address};
 use crate::options::free_lock;
 
 const TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -43,8 +43,13 @@ fn error_in_time(endpoints: &[String]) -> Error {
 /// Returns an address at which connection attempts hang because the accept queue is full. This lasts until
 /// the returned sockets are dropped.
 fn black_hole() -> (Socket, Vec<Socket>, String) {
-    let socket = bound();
-    socket.listen(0).unwrap();
+    let (socket, address) = (Socket::new(Domain::IPV4, Type::STREAM, None).unwrap(), unused_address());
+    socket.set_reuse_address(true).unwrap();
+    socket.bind(&address.parse::<SocketAddr>().unwrap().into()).unwrap();
+    // macOS ignores dials to a socket that is only bound, and takes a backlog of 0 for the maximum.
+    if cfg!(target_os = "linux") {
+        socket.listen(0).unwrap();
+    }
     let local = socket.local_addr().unwrap();
     let dial = || {
         let dialler = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
@@ -53,7 +58,6 @@ fn black_hole() -> (Socket, Vec<Socket>, String) {
         dialler
     };
     let fillers = (0..8).map(|_| dial()).collect();
-    let address = address_of(&socket);
     let probe = TcpStream::connect_timeout(&address.parse().unwrap(), Duration::from_millis(200));
     assert!(probe.is_err(), "the queue is not full");
     (socket, fillers, address)
@@ -68,8 +72,8 @@ fn stopped() -> (TcpListener, String) {
 
 #[test]
 fn write_to_dead_nodes_fails_definitely_at_its_deadline() {
-    let dead = [(); 3].map(|()| bound());
-    let error = error_in_time(&dead.each_ref().map(address_of));
+    let dead = [(); 3].map(|()| unused_address());
+    let error = error_in_time(&dead);
     let Error::Unreachable { failures, .. } = &error else { panic!("{error}") };
     assert!(failures.iter().any(|failure| failure.cause == "connection refused"), "{error}");
 }

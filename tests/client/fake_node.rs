@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write as _};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,6 @@ use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::hello::{MemberAddress, ServerHello};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use kvstore_support::local_cluster::free_ports;
-use socket2::{Domain, Socket, Type};
 
 /// What a node does with a request.
 pub(crate) enum Reaction {
@@ -48,29 +47,19 @@ pub(crate) fn written(revision: u64) -> Reaction {
     Reaction::Respond(revision, ResponseBody::Written { outcome: Outcome::Done, cached: false })
 }
 
-/// Returns a socket bound to a free port between 15000 and 30000. Connections to it are refused until it
-/// listens.
-pub(crate) fn bound() -> Socket {
+/// Returns the `host:port` address of a free port between 15000 and 30000, which refuses connections.
+pub(crate) fn unused_address() -> String {
+    kvstore_net::raise_descriptor_limit();
     let port = free_ports(1).unwrap().remove(0);
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-    socket.set_reuse_address(true).unwrap();
-    socket.bind(&SocketAddr::from(([127, 0, 0, 1], port.number())).into()).unwrap();
+    let address = format!("127.0.0.1:{}", port.number());
     // The port stays reserved until the process exits, so that a client of a closed node never reaches another test.
-    testkit::setup::raise_descriptor_limit().unwrap();
     std::mem::forget(port);
-    socket
-}
-
-/// Returns the `host:port` address of a socket from [`bound`].
-pub(crate) fn address_of(socket: &Socket) -> String {
-    socket.local_addr().unwrap().as_socket().unwrap().to_string()
+    address
 }
 
 /// Returns a listener on a free port.
 pub(crate) fn listener() -> TcpListener {
-    let socket = bound();
-    socket.listen(128).unwrap();
-    socket.into()
+    TcpListener::bind(unused_address()).unwrap()
 }
 
 /// Returns the `host:port` address of a listener.

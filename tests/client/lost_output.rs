@@ -1,20 +1,21 @@
-//! Tests `kv_client` when its output cannot be written, because the reader has exited or the disk is full.
+//! Tests `kv_client` when its output cannot be written, because the reader has exited or writes fail.
 
-use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
 use kvstore_core::wire::client::RequestBody;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+use socket2::{Domain, Socket, Type};
 
 use crate::command_line::{command, run};
-use crate::fake_node::{Store, address_of, bound};
+use crate::fake_node::{Store, unused_address};
 
-fn full_disk() -> File {
-    OpenOptions::new().write(true).open("/dev/full").unwrap()
+/// Returns an output on which every write fails: a socket without a destination. Only Linux has `/dev/full`.
+fn failing_output() -> OwnedFd {
+    Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap().into()
 }
 
 /// Each command that prints, with its normal exit code. Snapshot commands are missing because the fake node
@@ -55,10 +56,13 @@ fn closed_stdout_pipe_does_not_change_the_exit_code() {
 fn result_that_cannot_be_printed_exits_3() {
     let node = Store::node();
     for (words, _) in PRINTING {
-        let ended = command(&node.address).args(words.split(' ')).stdout(full_disk()).output().unwrap();
+        let ended = command(&node.address).args(words.split(' ')).stdout(failing_output()).output().unwrap();
         let stderr = String::from_utf8(ended.stderr).unwrap();
         assert_eq!(ended.status.code(), Some(3), "{words}: {stderr}");
-        assert!(stderr.contains("kv_client: cannot write to standard output: No space left"), "{stderr}");
+        assert!(
+            stderr.contains("kv_client: cannot write to standard output: Destination address"),
+            "{stderr}"
+        );
     }
 }
 
@@ -121,8 +125,7 @@ fn non_blocking_stdin_and_stdout_transfer_a_whole_value() {
 #[test]
 fn closed_stderr_pipe_does_not_change_the_exit_code() {
     let node = Store::node();
-    let unused = bound();
-    let unused = address_of(&unused);
+    let unused = unused_address();
     let unread = || std::io::pipe().unwrap().1;
     let cases = [
         (node.address.as_str(), &["get", "nothing"][..], 1),

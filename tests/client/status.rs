@@ -10,7 +10,7 @@ use kvstore_core::wire::hello::MemberAddress;
 use testkit::stalls::StallWatch;
 
 use crate::command_line::line;
-use crate::fake_node::{FakeNode, Reaction, Store, address_of, bound, reject};
+use crate::fake_node::{FakeNode, Reaction, Store, reject, unused_address};
 
 /// Returns a node that reports a leader's status as modified by `change`. It responds to member list requests
 /// with `NoLeader`.
@@ -50,8 +50,7 @@ fn status_asks_a_member_whose_address_only_another_node_knows() {
         let role = if id == 1 { RoleName::Leader } else { RoleName::Follower };
         node(move |status| (status.id, status.role, status.members) = (NodeId(id), role, members.clone()))
     };
-    let unused = bound();
-    let gone = address_of(&unused);
+    let gone = unused_address();
     let fourth = with(4, Vec::new());
     let second = with(2, members(&[(1, ""), (3, &gone), (4, &fourth.address)]));
     let first = with(1, members(&[(1, ""), (2, &second.address), (3, ""), (4, "")]));
@@ -65,8 +64,7 @@ fn status_asks_a_member_whose_address_only_another_node_knows() {
 
 #[test]
 fn status_does_not_wait_for_a_node_that_refuses_the_connection() {
-    let unused = bound();
-    let gone = address_of(&unused);
+    let gone = unused_address();
     let first = node(move |status| status.members = members(&[(1, ""), (2, &gone)]));
     let (stalls, began) = (StallWatch::start(), Instant::now());
     let (status, stdout, _) = line(&first.address, "status");
@@ -121,8 +119,7 @@ fn status_names_a_member_without_a_leader() {
 
 #[test]
 fn status_reports_a_reachable_node_with_a_wrong_advertised_address() {
-    let unused = bound();
-    let reported = address_of(&unused);
+    let reported = unused_address();
     let advertised = reported.clone();
     let forwarded = node(move |status| status.members = members(&[(1, &advertised)]));
     let (status, stdout, _) = line(&forwarded.address, "status");

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore_support::local_cluster::{TIMEOUT, has_ended};
+use kvstore_support::local_cluster::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use testkit::exits::has_ended;
 use testkit::setup::{ChildGuard, ProcessOutput, eventually, program, run};
 
 use crate::full_disk::SmallDisk;

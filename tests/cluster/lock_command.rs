@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Deadline;
-use kvstore_support::local_cluster::{Cluster, TIMEOUT, has_ended};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use testkit::exits::has_ended;
 use testkit::require_program;
 use testkit::setup::{bootstrapped, eventually, kv, run, running, stop};
 

@@ -14,9 +14,7 @@ use kvstore_net::tls::{Credential, Revoked};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::setup::{
-    CALM, ChildGuard, ProcessOutput, certify, eventually, program, raise_descriptor_limit, run,
-};
+use testkit::setup::{CALM, ChildGuard, ProcessOutput, certify, eventually, program, run};
 use testkit::{require_program, skip};
 
 /// A cluster of three nodes with TLS, and the directory with its certificates.
@@ -310,7 +308,7 @@ fn status_warns_a_month_before_a_node_certificate_expires() -> Result<()> {
 #[test]
 fn storm_of_handshakes_causes_no_election_and_fails_no_request() -> Result<()> {
     const CROWD: usize = 4_000;
-    let descriptors = raise_descriptor_limit()?;
+    let descriptors = kvstore_net::raise_descriptor_limit();
     if descriptors < CROWD as u64 + 1_000 {
         skip(&format!("the limit on open files is {descriptors}"));
     }

@@ -179,6 +179,7 @@ fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
 /// Runs seeds with flipped bits until one has had a repair under deadlines. `SIM_FLIPS=n` asks for n such runs, and
 /// `SIM_SLOW=1` skips all seeds without slow machines.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "flips bits through /proc")]
 fn flipped_bits_are_noticed_and_repaired() {
     let mode = if modes() == [Mode::Bytes] { Mode::Bytes } else { Mode::Messages };
     let wanted = number("SIM_FLIPS").unwrap_or(1) as usize;

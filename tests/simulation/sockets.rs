@@ -4,13 +4,15 @@ use std::io;
 use std::net::SocketAddr;
 
 use kvstore_net::{ConnectionId, ListenerKind, Socket, SocketIo};
+use rustix::io::Errno;
 
 use super::node::Connection;
 use super::pipes::Pipes;
 
-/// The Linux `errno` values that simulated sockets return.
-pub(super) const EAGAIN: i32 = 11;
-pub(super) const EMFILE: i32 = 24;
+/// The `errno` values that simulated sockets return.
+pub(super) const EAGAIN: i32 = Errno::AGAIN.raw_os_error();
+pub(super) const EMFILE: i32 = Errno::MFILE.raw_os_error();
+pub(super) const ECONNABORTED: i32 = Errno::CONNABORTED.raw_os_error();
 
 /// A process's handle to the simulated network.
 pub(crate) struct Driver {

@@ -8,8 +8,9 @@ use anyhow::{Context, Result, bail, ensure};
 use kv_gateway::api::{Code, PutRequest, Rpc, Status, StatusRequest};
 use kv_gateway::grpc_client::GrpcClient;
 use kvstore::client::unstable::Admin;
-use kvstore_support::local_cluster::{TIMEOUT, has_ended};
+use kvstore_support::local_cluster::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
+use testkit::exits::has_ended;
 
 use super::System;
 use crate::etcd::Etcd;

@@ -1,10 +1,12 @@
 //! The CPU time, memory and file descriptors that this process uses, and its limits.
+//!
+//! Most measurements come from `/proc`, and are therefore missing on macOS.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
-use rustix::system::sysinfo;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Returns the CPU time that this process has used.
@@ -43,7 +45,14 @@ pub fn ignores_signal(signal: i32) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
+    mask.map_or_else(|| shell_ignores_signal(signal), |mask| mask & (1 << (signal - 1)) != 0)
+}
+
+/// Returns whether a shell inherits `signal` as ignored, in which case POSIX does not let it trap the signal.
+/// This works without `/proc`, and without `sigaction`, which needs unsafe code.
+fn shell_ignores_signal(signal: i32) -> bool {
+    let script = format!("trap 'exit 1' {signal}; kill -{signal} $$; exit 0");
+    Command::new("/bin/sh").args(["-c", &script]).output().is_ok_and(|output| output.status.success())
 }
 
 /// Returns the number of open file descriptors, or `None` if `/proc` cannot be read.
@@ -64,11 +73,22 @@ pub(super) fn max_descriptors() -> Option<u64> {
 /// Returns the most memory that this process may use, in bytes: that of the machine, or the limit of a container or
 /// systemd unit if it is lower. Like `/proc`, the cgroup file system never waits for a disk.
 pub fn memory_limit_bytes() -> u64 {
-    let machine = sysinfo();
-    #[cfg_attr(target_pointer_width = "64", expect(clippy::useless_conversion))]
-    let machine_bytes = u64::from(machine.totalram).saturating_mul(machine.mem_unit.into());
     let limit = cgroup_limit_bytes(|path| std::fs::read_to_string(path).ok());
-    limit.map_or(machine_bytes, |limit| limit.min(machine_bytes))
+    machine_bytes().min(limit.unwrap_or(u64::MAX))
+}
+
+#[cfg(target_os = "linux")]
+fn machine_bytes() -> u64 {
+    let machine = rustix::system::sysinfo();
+    #[cfg_attr(target_pointer_width = "64", expect(clippy::useless_conversion))]
+    u64::from(machine.totalram).saturating_mul(machine.mem_unit.into())
+}
+
+/// Runs `sysctl`, because the system call needs unsafe code. If that fails, assumes the 8 GiB of a small laptop.
+#[cfg(not(target_os = "linux"))]
+fn machine_bytes() -> u64 {
+    let output = Command::new("/usr/sbin/sysctl").args(["-n", "hw.memsize"]).output().ok();
+    output.and_then(|output| String::from_utf8_lossy(&output.stdout).trim().parse().ok()).unwrap_or(8 << 30)
 }
 
 /// Returns the lowest memory limit of this process's cgroup and its ancestors, or `None` if they have none. `read`
@@ -100,6 +120,23 @@ mod tests {
             }
             Err(_) => Some(memberships.to_owned()),
         })
+    }
+
+    #[test]
+    fn shell_reports_whether_a_signal_is_ignored() {
+        use signal_hook::consts::{SIGHUP, SIGTERM};
+
+        const NAME: &str = "process::tests::shell_reports_whether_a_signal_is_ignored";
+        assert!(!shell_ignores_signal(SIGTERM));
+        if std::env::var_os("UNDER_NOHUP").is_some() {
+            assert!(shell_ignores_signal(SIGHUP));
+            return;
+        }
+        // Safe code cannot ignore a signal, so this test runs itself again.
+        let mut again = Command::new("nohup");
+        again.arg(std::env::current_exe().unwrap()).arg(NAME).env("UNDER_NOHUP", "1");
+        let output = again.output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
     }
 
     #[test]

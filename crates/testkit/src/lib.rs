@@ -7,6 +7,9 @@
 
 pub mod bit_flips;
 pub mod checker;
+#[cfg(target_os = "linux")]
+pub mod exits;
+#[cfg(target_os = "linux")]
 pub mod footprint;
 pub mod kubernetes;
 pub mod logged;

@@ -6,14 +6,14 @@ use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_client::{Client, Options};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use rustix::process::{Signal, WaitId, WaitIdOptions, waitid};
 
 use crate::binary;
 
@@ -35,6 +35,8 @@ pub fn prepared(nodes: usize) -> Result<Cluster> {
 
 /// Like `prepared`, but passes `options` to every node at each start.
 pub fn prepared_with(nodes: usize, options: &[&str]) -> Result<Cluster> {
+    // Parallel tests can exceed the 256 open files that macOS allows by default.
+    kvstore_net::raise_descriptor_limit();
     Cluster::new(program(), nodes, |node, ports| with_options(list_of_others(node, ports), options))
 }
 
@@ -84,12 +86,9 @@ pub fn client_of(cluster: &Cluster, nodes: &[usize], timeout: Duration) -> Resul
 /// Sends SIGSTOP to a node and waits until it has stopped, because it could otherwise still send a response.
 pub fn stop(cluster: &Cluster, node: usize) -> Result<()> {
     cluster.signal(node, Signal::STOP)?;
-    let stat = format!("/proc/{}/stat", cluster.pid(node)?.as_raw_nonzero());
-    eventually("a node that has stopped", || {
-        // The state follows the process name, which may contain any character.
-        let stat = fs::read_to_string(&stat).ok()?;
-        stat.rsplit_once(") ")?.1.starts_with('T').then_some(())
-    })
+    let pid = cluster.pid(node)?;
+    let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    eventually("a node that has stopped", || waitid(WaitId::Pid(pid), options).ok()?.map(drop))
 }
 
 /// Calls `look` every 5 ms until it returns a value. Fails with the description `what` after `TIMEOUT`.
@@ -191,13 +190,6 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Result<ProcessOutput> {
     let stdout = stdout.join().expect("reading does not panic");
     let stderr = String::from_utf8_lossy(&stderr.join().expect("reading does not panic")).into_owned();
     Ok(ProcessOutput { status: status.code().context("ended by a signal")?, stdout, stderr })
-}
-
-/// Raises this process's open file limit to the maximum, as nodes do, and returns it.
-pub fn raise_descriptor_limit() -> Result<u64> {
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum })?;
-    Ok(limit.maximum.unwrap_or(u64::MAX))
 }
 
 /// Kills a child process when dropped.

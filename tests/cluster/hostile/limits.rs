@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use testkit::setup::{CALM, bootstrapped, eventually, prepared_with, raise_descriptor_limit};
+use testkit::setup::{CALM, bootstrapped, eventually, prepared_with};
 use testkit::skip;
 
 use super::{Target, processor_time};
@@ -14,7 +14,7 @@ use crate::raw::{Raw, client_hello};
 #[test]
 fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {
     const IDLE: usize = 10_000;
-    let descriptors = raise_descriptor_limit()?;
+    let descriptors = kvstore_net::raise_descriptor_limit();
     if descriptors < IDLE as u64 + 2_000 {
         skip(&format!("the limit on open files is {descriptors}"));
     }

@@ -36,6 +36,8 @@ mod limited_disk;
 mod loading_snapshots;
 mod pacing;
 mod peer_status;
+// These tests flip bits through `/proc`.
+#[cfg(target_os = "linux")]
 mod quarantine;
 mod quorum;
 mod quota;

@@ -8,7 +8,7 @@ use kvstore_net::{ConnectionId, Readiness};
 use super::{Action, ActionKind, Dial, End, Pipe, State};
 use crate::node::Connection;
 use crate::pipe_plan::SocketFault;
-use crate::sockets::{EAGAIN, EMFILE};
+use crate::sockets::{EAGAIN, ECONNABORTED, EMFILE};
 
 impl State {
     pub(crate) fn count(&mut self, fault: SocketFault) {
@@ -28,7 +28,6 @@ impl State {
 
     /// Accepts the next connection in a site's backlog, or returns an `errno` value.
     pub(crate) fn accept(&mut self, site: usize, id: ConnectionId) -> Result<Connection, i32> {
-        const ECONNABORTED: i32 = 103;
         if self.is_exhausted(site) {
             return Err(EMFILE);
         }

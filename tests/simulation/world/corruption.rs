@@ -47,6 +47,10 @@ pub(crate) fn writer() -> ClientId {
 impl Plan {
     /// Adds flipped bits to this plan, if it always has a majority that can repair a node.
     pub(crate) fn add_flipped_bits(&mut self) {
+        // Flipping a bit needs `/proc`.
+        if cfg!(not(target_os = "linux")) {
+            return;
+        }
         let is_unsuitable = self.nodes < 3 || self.spares > 0 || self.gateways > 0 || self.follows;
         // Slow episodes measure a cluster that has no other fault.
         let has_episodes = self.slowness == Some(Slowness::Episodes);

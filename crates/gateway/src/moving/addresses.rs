@@ -153,8 +153,8 @@ mod tests {
 
     use super::*;
 
-    /// No process can listen on port 0.
-    const CLOSED: &str = "127.0.0.1:0";
+    /// Port 1 belongs to an obsolete service. macOS would reject port 0 as an invalid address.
+    const CLOSED: &str = "127.0.0.1:1";
     /// TCP cannot connect to a multicast address.
     const UNREACHABLE: &str = "224.0.0.1:2380";
 

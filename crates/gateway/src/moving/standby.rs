@@ -131,9 +131,9 @@ mod tests {
     #[test]
     fn wildcard_covers_only_the_advertised_addresses_of_this_machine_and_port() {
         let advertised =
-            ["http://127.0.0.2:0", "http://127.0.0.3:1", "http://203.0.113.1:0"].map(String::from);
+            ["http://127.0.0.1:0", "http://127.0.0.1:15000", "http://203.0.113.1:0"].map(String::from);
         let mut addresses = reachable_addresses("0.0.0.0:0".parse().unwrap(), &advertised);
         addresses.dedup();
-        assert_eq!(addresses, ["127.0.0.2:0"]);
+        assert_eq!(addresses, ["127.0.0.1:0"]);
     }
 }

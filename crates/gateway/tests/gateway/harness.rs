@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{RangeRequest, Status, StatusRequest};
 use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
 use kvstore_core::wire::client::RoleName;
-use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports, has_ended};
+use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::setup::{self, ChildGuard, eventually};
@@ -120,6 +120,7 @@ impl Gateway {
     }
 
     /// Returns the most memory that the gateway has used so far.
+    #[cfg(target_os = "linux")]
     pub(crate) fn peak_mib(&self) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid().as_raw_nonzero()))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
@@ -140,8 +141,7 @@ impl Gateway {
 
     /// Waits for the process to exit, and returns its exit status.
     pub(crate) fn wait_for_exit(&mut self) -> Result<ExitStatus> {
-        ensure!(has_ended(self.pid(), TIMEOUT)?, "the gateway is still running after {TIMEOUT:?}");
-        Ok(self.process.0.wait()?)
+        eventually("the gateway's exit", || self.process.0.try_wait().ok().flatten())
     }
 }
 

@@ -441,7 +441,7 @@ fn gateway_follows_its_files_on_open_connections_to_the_nodes() -> Result<()> {
 #[test]
 fn stalled_handshakes_do_not_block_other_callers() -> Result<()> {
     let secured = Secured::with_plain_text_node()?;
-    setup::raise_descriptor_limit()?;
+    kvstore_net::raise_descriptor_limit();
     let mut earlier = secured.client("admin")?;
     get(&mut earlier, "a")?;
     let mut stalled = Vec::new();

@@ -1,6 +1,6 @@
 //! Ensures that the demo's nodes and temporary directory do not outlive it.
 //!
-//! A demo that is killed cannot clean up. Instead, the kernel kills the nodes when their parent exits, and a
+//! A demo that is killed cannot clean up. Instead, the nodes are killed when their parent exits, and a
 //! helper process waits for that exit and removes the directory.
 
 use std::fs;
@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, getppid};
 
 use super::proxy::Mesh;
 use super::{Cluster, DIRECTORY_PREFIX};
@@ -42,10 +42,19 @@ pub fn prepare_with_links(
     Ok((cluster, mesh, cleaner))
 }
 
-/// Asks the kernel to kill this process when `parent` exits. The parent must have spawned it from its main
-/// thread, because the signal is tied to the spawning thread.
+/// Has this process killed when `parent` exits. The parent must have spawned it from its main
+/// thread, because Linux ties the signal to the spawning thread.
 pub fn end_with(parent: i32) -> Result<()> {
-    set_parent_process_death_signal(Some(Signal::KILL))?;
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    // Other systems have no such signal. There, a stopped node exits only once it is continued.
+    #[cfg(not(target_os = "linux"))]
+    std::thread::spawn(move || {
+        while getppid() == Pid::from_raw(parent) {
+            std::thread::sleep(std::time::Duration::from_millis(50));
+        }
+        signal_hook::low_level::raise(Signal::KILL.as_raw())
+    });
     // The parent may have exited before the signal was registered.
     ensure!(getppid() == Pid::from_raw(parent), "the parent process {parent} has already exited");
     Ok(())

@@ -8,8 +8,7 @@ pub mod proxy;
 pub mod stall_detector;
 
 use std::io::{self, BufRead, BufReader};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixListener};
+use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -21,9 +20,7 @@ use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, Options};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::{NodeStatus, RoleName};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::{Errno, retry_on_intr};
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
+use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 
@@ -44,12 +41,12 @@ pub struct LogLine {
     pub text: String,
 }
 
-/// A reserved TCP port. The reservation is an abstract Unix socket named after the port, which only one
-/// process can bind at a time and which the kernel releases when that process exits. It only excludes
+/// A reserved TCP port. The reservation is the UDP port with the same number, which only one process of any
+/// user can bind at a time and which the kernel releases when that process exits. It only excludes
 /// processes that reserve ports in the same way.
 pub struct Port {
     number: u16,
-    _claim: UnixListener,
+    _claim: UdpSocket,
 }
 
 /// A node's port and arguments, and its process while it is running.
@@ -240,9 +237,17 @@ impl Cluster {
 
     /// Waits for a node's process to exit, and returns its exit status.
     pub fn wait_for_exit(&mut self, node: usize) -> Result<ExitStatus> {
-        ensure!(has_ended(self.pid(node)?, TIMEOUT)?, "node {} is still running after {TIMEOUT:?}", node + 1);
-        let mut child = self.nodes[node].child.take().context("the node is not running")?;
-        Ok(child.wait()?)
+        let child = self.nodes[node].child.as_mut().context("the node is not running")?;
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            if let Some(status) = child.try_wait()? {
+                self.nodes[node].child = None;
+                return Ok(status);
+            }
+            ensure!(Instant::now() < deadline, "node {} is still running after {TIMEOUT:?}", node + 1);
+            // Poll, because no portable call waits for a process with a timeout.
+            thread::sleep(Duration::from_millis(1));
+        }
     }
 
     /// Connects a client that has all nodes as endpoints.
@@ -299,17 +304,6 @@ impl Drop for Cluster {
     }
 }
 
-/// Waits for a process to exit, up to a timeout, and returns whether it did. The process need not be a child.
-pub fn has_ended(process: Pid, timeout: Duration) -> io::Result<bool> {
-    let process = match pidfd_open(process, PidfdFlags::empty()) {
-        Err(Errno::SRCH) => return Ok(true),
-        process => process?,
-    };
-    let timeout = Timespec::try_from(timeout).map_err(io::Error::other)?;
-    let ended = retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&timeout)))?;
-    Ok(ended > 0)
-}
-
 fn report_lines(node: usize, stream: impl io::Read, reports: &Sender<LogLine>) {
     for text in BufReader::new(stream).lines().map_while(Result::ok) {
         if reports.send(LogLine { node, at: Instant::now(), text }).is_err() {
@@ -326,14 +320,14 @@ impl Port {
 
     /// Reserves a port. Fails if it is already reserved or in use.
     fn claim(number: u16) -> io::Result<Self> {
-        let name = SocketAddr::from_abstract_name(format!("kvstore port {number}"))?;
-        let claim = UnixListener::bind_addr(&name)?;
+        let address = SocketAddr::from(([127, 0, 0, 1], number));
+        let claim = UdpSocket::bind(address)?;
         // Test the port by binding a socket, but do not listen on it. A child process that another thread is
         // spawning holds a duplicate of the socket until it calls `exec`, and a listening duplicate would
         // prevent the node from binding the port.
         let probe = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         probe.set_reuse_address(true)?;
-        probe.bind(&std::net::SocketAddr::from(([127, 0, 0, 1], number)).into())?;
+        probe.bind(&address.into())?;
         Ok(Self { number, _claim: claim })
     }
 }

@@ -9,10 +9,10 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -27,8 +27,6 @@ use super::{Port, free_ports};
 
 /// The maximum size of one read. Each read is delayed and forwarded as one chunk.
 const CHUNK_BYTES: usize = 64 << 10;
-/// The listen backlog of each proxy.
-const BACKLOG: i32 = 128;
 /// The maximum number of chunks in flight in one direction. Beyond it, the sender experiences back-pressure.
 const MAX_CHUNKS_IN_FLIGHT: usize = 64;
 
@@ -142,40 +140,39 @@ fn reset(stream: &TcpStream) {
     let _ = stream.shutdown(Shutdown::Read);
 }
 
-/// The proxy listener through which other nodes reach one node.
-#[derive(Debug, Default)]
-struct ProxyListener {
-    state: Mutex<ListenerState>,
-    changed: Condvar,
+/// The proxy through which other nodes reach one node.
+///
+/// To refuse connections, it closes its listener, because only Linux can shut one down and reuse it. The port
+/// stays reserved meanwhile.
+struct Proxy {
+    address: String,
+    /// The address that the node really listens on.
+    target: String,
+    /// The links to the node, indexed by the dialling node.
+    links: Vec<Arc<ProxyLink>>,
+    /// The thread that owns the listener and the flag that stops it, or `None` while the proxy is closed.
+    acceptor: Option<(JoinHandle<()>, Arc<AtomicBool>)>,
 }
 
-#[derive(Debug, Default)]
-struct ListenerState {
-    listener: Option<TcpListener>,
-    refuses: bool,
-}
-
-impl ProxyListener {
-    fn lock(&self) -> MutexGuard<'_, ListenerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn set(&self, refuses: bool) {
-        let mut state = self.lock();
-        if let Some(listener) = state.listener.as_ref().filter(|_| state.refuses != refuses) {
-            // A listener that is shut down refuses connections but keeps its port, and can listen again
-            // later. If `listen` fails, the port keeps refusing connections.
-            let listener = socket2::SockRef::from(listener);
-            _ = if refuses { listener.shutdown(Shutdown::Both) } else { listener.listen(BACKLOG) };
+impl Proxy {
+    /// Starts to accept connections, unless the proxy already does.
+    fn open(&mut self) -> Result<()> {
+        if self.acceptor.is_none() {
+            let listener = TcpListener::bind(&self.address).context("cannot listen on a free port")?;
+            let should_stop = Arc::default();
+            let thread = relay(listener, self.target.clone(), Arc::clone(&should_stop), self.links.clone());
+            self.acceptor = Some((thread, should_stop));
         }
-        state.refuses = refuses;
-        self.changed.notify_all();
+        Ok(())
     }
 
-    fn wait_until_open(&self) {
-        let mut state = self.lock();
-        while state.refuses {
-            state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+    /// Closes the listener. Open connections stay open.
+    fn close(&mut self) {
+        let Some((thread, should_stop)) = self.acceptor.take() else { return };
+        should_stop.store(true, Ordering::SeqCst);
+        // The thread blocks in `accept`, so it needs a connection to wake it.
+        if TcpStream::connect(&self.address).is_ok() {
+            _ = thread.join();
         }
     }
 }
@@ -185,7 +182,8 @@ impl ProxyListener {
 /// The proxies keep listening until the process exits.
 pub struct Mesh {
     ports: Vec<Port>,
-    listeners: Vec<Arc<ProxyListener>>,
+    /// This list is empty until [`Mesh::connect`] is called.
+    proxies: Mutex<Vec<Proxy>>,
     links: ProxyLinks,
 }
 
@@ -196,8 +194,11 @@ impl Mesh {
     /// Reserves a proxy port for each of `nodes` nodes. Nothing is relayed until [`Mesh::connect`] is called.
     pub fn new(nodes: usize) -> Result<Self> {
         let links = (0..=nodes).map(|_| (0..nodes).map(|_| Arc::default()).collect()).collect();
-        let listeners = (0..nodes).map(|_| Arc::default()).collect();
-        Ok(Self { ports: free_ports(nodes)?, listeners, links })
+        Ok(Self { ports: free_ports(nodes)?, proxies: Mutex::default(), links })
+    }
+
+    fn proxies(&self) -> MutexGuard<'_, Vec<Proxy>> {
+        self.proxies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the address of a node's proxy.
@@ -214,11 +215,12 @@ impl Mesh {
 
     /// Starts the proxies. `endpoint` returns the address that a node really listens on.
     pub fn connect(&self, endpoint: impl Fn(usize) -> String) -> Result<()> {
-        for (node, control) in self.listeners.iter().enumerate() {
-            let listener = TcpListener::bind(self.listener(node)).context("cannot listen on a free port")?;
-            control.lock().listener = Some(listener.try_clone()?);
-            let to_here = self.links.iter().map(|links| Arc::clone(&links[node])).collect();
-            relay(listener, endpoint(node), Arc::clone(control), to_here);
+        for node in 0..self.ports.len() {
+            let links = self.links.iter().map(|links| Arc::clone(&links[node])).collect();
+            let mut proxy =
+                Proxy { address: self.listener(node), target: endpoint(node), links, acceptor: None };
+            proxy.open()?;
+            self.proxies().push(proxy);
         }
         Ok(())
     }
@@ -228,7 +230,14 @@ impl Mesh {
         self.links[from][to].set(Direction::Forward, conditions);
         self.links[to][from].set(Direction::Backward, conditions);
         let mut others = (0..self.ports.len()).filter(|other| *other != to);
-        self.listeners[to].set(others.all(|other| self.links[other][to].lock().forth.refuses));
+        if let Some(proxy) = self.proxies().get_mut(to) {
+            if others.all(|other| self.links[other][to].lock().forth.refuses) {
+                proxy.close();
+            } else {
+                // If this fails, the port keeps refusing connections until the next call.
+                _ = proxy.open();
+            }
+        }
     }
 
     /// Sets the faults for the data that clients send to `node`, and for the data that it sends back. This affects
@@ -256,13 +265,14 @@ impl Mesh {
 
 /// Spawns a thread that relays each connection on `listener` to `target`, with the faults that are configured
 /// for the node that opened the connection.
-fn relay(listener: TcpListener, target: String, control: Arc<ProxyListener>, links: Vec<Arc<ProxyLink>>) {
+fn relay(
+    listener: TcpListener,
+    target: String,
+    should_stop: Arc<AtomicBool>,
+    links: Vec<Arc<ProxyLink>>,
+) -> JoinHandle<()> {
     thread::spawn(move || {
-        for inbound in listener.incoming() {
-            let Ok(inbound) = inbound else {
-                control.wait_until_open();
-                continue;
-            };
+        for inbound in listener.incoming().take_while(|_| !should_stop.load(Ordering::SeqCst)).flatten() {
             let (target, links) = (target.clone(), links.clone());
             thread::spawn(move || {
                 let (dialler, first) = identify_dialler(&inbound);
@@ -273,7 +283,7 @@ fn relay(listener: TcpListener, target: String, control: Arc<ProxyListener>, lin
                 let _ = join(inbound, first, &target, link);
             });
         }
-    });
+    })
 }
 
 /// Reads a connection's first frame. Returns the id of the dialling node, if it is a node, and all bytes
@@ -378,5 +388,29 @@ fn write_chunks(mut to: &TcpStream, pieces: &Receiver<Chunk>, way: Direction, li
         let ends = state.connections.swap_remove(at);
         // Ignore errors: either socket may be closed already.
         ends.iter().for_each(|end| drop(end.shutdown(Shutdown::Both)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn proxy_refuses_connections_and_then_accepts_them_again() {
+        let (mesh, node) = (Mesh::new(2).unwrap(), free_ports(1).unwrap().remove(0));
+        mesh.connect(|_| format!("127.0.0.1:{}", node.number())).unwrap();
+        for refuses in [false, true, false, true] {
+            // Retry, because a process that another test is spawning briefly holds a duplicate of the listener.
+            let has_switched = (0..1_000).any(|_| {
+                mesh.set(0, 1, LinkConditions { refuses, ..LinkConditions::default() });
+                thread::sleep(Duration::from_millis(5));
+                let error = TcpStream::connect(mesh.listener(1)).err().map(|error| error.kind());
+                error == refuses.then_some(ErrorKind::ConnectionRefused)
+            });
+            assert!(has_switched, "refuses: {refuses}");
+            assert!(Port::claim(mesh.ports[1].number()).is_err(), "the port stays reserved");
+        }
     }
 }
