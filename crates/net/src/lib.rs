@@ -187,7 +187,8 @@ pub fn raise_descriptor_limit() -> u64 {
     /// macOS reports no hard limit, but may reject or ignore a soft limit above its `OPEN_MAX`.
     const OPEN_MAX: u64 = 10_240;
     let limit = getrlimit(Resource::Nofile);
-    let (current, wanted) = (limit.current.unwrap_or(u64::MAX), limit.maximum.unwrap_or(OPEN_MAX));
+    let current = limit.current.unwrap_or(u64::MAX);
+    let wanted = limit.maximum.unwrap_or(OPEN_MAX);
     let raised = Rlimit { current: Some(wanted), ..limit };
     if wanted > current && setrlimit(Resource::Nofile, raised).is_ok() { wanted } else { current }
 }

@@ -47,7 +47,7 @@ impl Group {
             self.signal(Signal::TERM);
             self.signal(Signal::CONT);
         }
-        while is_running(self, kill_at) {
+        while is_running(self.0, kill_at) {
             thread::sleep(POLL_INTERVAL.min(kill_at.saturating_sub(now())));
         }
         // Send this even if the group looks empty: `is_running` can miss a process that was just forked.
@@ -103,7 +103,7 @@ impl Drop for Leader {
     fn drop(&mut self) {
         self.group().signal(Signal::KILL);
         // A killed process may still be finishing a system call, such as a write to the protected resource.
-        while is_running(self.group(), Duration::MAX) {
+        while is_running(self.group().0, Duration::MAX) {
             thread::sleep(POLL_INTERVAL);
         }
         // The main process may have moved to another group.

@@ -4,9 +4,8 @@ pub(super) use std::env::current_exe as this_program;
 use std::io;
 use std::time::Duration;
 
-use rustix::process::{Signal, test_kill_process_group};
+use rustix::process::{Pid, Signal, test_kill_process_group};
 
-use super::group::Group;
 use super::schedule::now;
 
 /// Does nothing, because macOS has no such signal. Only the watchdog ends the command of a killed `kv_client`.
@@ -16,6 +15,6 @@ pub(super) fn set_parent_process_death_signal(_: Option<Signal>) -> io::Result<(
 
 /// Returns whether the group has a process that is not a zombie, or `false` at `deadline`. Unlike Linux, macOS
 /// rejects a signal to a group that has only zombies.
-pub(super) fn is_running(group: Group, deadline: Duration) -> bool {
-    now() < deadline && test_kill_process_group(group.0).is_ok()
+pub(super) fn is_running(group: Pid, deadline: Duration) -> bool {
+    now() < deadline && test_kill_process_group(group).is_ok()
 }
