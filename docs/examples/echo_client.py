@@ -3,7 +3,7 @@
 
     echo_client.py burst | slow | split | flood | idle [PORT]
 """
-import socket, sys, threading, time
+import select, socket, sys, threading, time
 
 KIB = b"x" * 1023 + b"\n"
 # The server counts as stuck after this long, which outlasts the pauses of a busy machine.
@@ -20,15 +20,21 @@ def receive(server):
         pass
     return bytes(received)
 
+def send(server, data):
+    """Sends until the server accepts nothing for STUCK_SECONDS, and returns the rest of `data`."""
+    while data and select.select([], [server], [], STUCK_SECONDS)[1]:
+        data = data[server.send(data, socket.MSG_DONTWAIT):]
+    return data
+
 def burst(server):
     """Sends 32 KiB in one write."""
     server.sendall(KIB * 32)
     print(f"sent 32 KiB, received {len(receive(server)) >> 10} KiB")
 
 def slow(server):
-    """Sends 16 MiB, and starts to read only after a second."""
-    threading.Thread(target=server.sendall, args=[KIB * 16384], daemon=True).start()
-    time.sleep(1)
+    """Sends 16 MiB, and starts to read only once it can send no more."""
+    rest = send(server, memoryview(KIB * 16384))
+    threading.Thread(target=send, args=[server, rest], daemon=True).start()
     print(f"expected 16384 KiB, received {len(receive(server)) >> 10} KiB")
 
 def split(server):
