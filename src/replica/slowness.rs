@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use kvstore_core::raft::{Cause, MemberProgress, Raft, RaftEvent, Stall, StepDown, WriteLatency};
+use kvstore_core::raft::{Cause, MemberProgress, Raft, RaftEvent, Stall, StepDown};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::client::{Warning, WarningKind};
@@ -38,6 +38,7 @@ enum Topic {
     Leadership,
     /// The member sent nothing, so this node cannot know whether it was slow, paused or disconnected.
     Unresponsive,
+    RepeatedlyUnresponsive,
 }
 
 #[derive(Debug, Default)]
@@ -51,6 +52,8 @@ struct Observation {
 #[derive(Debug, Default)]
 pub(super) struct Slowness {
     observations: BTreeMap<(NodeId, Topic), Observation>,
+    /// When this leader last found that a follower had sent nothing for an election timeout.
+    unresponsive_at: BTreeMap<NodeId, Instant>,
     checked_at: Instant,
     /// The time for which this leader has been much slower than a majority, less the time for which it has not. A brief
     /// delay on a follower therefore does not restart the wait.
@@ -73,7 +76,10 @@ impl Slowness {
 
     fn observe(&mut self, now: Instant, member: Member, topic: Topic, reason: String) {
         let observation = self.observations.entry((member.id, topic)).or_default();
-        let verdict = if topic == Topic::Unresponsive { "was unresponsive" } else { "is slow" };
+        let verdict = match topic {
+            Topic::Unresponsive | Topic::RepeatedlyUnresponsive => "was unresponsive",
+            _ => "is slow",
+        };
         observation.message = format!("node {member} {verdict}: {reason}");
         observation.seen_at = now;
         if now >= observation.next_line_at || matches!(topic, Topic::Leadership | Topic::Unresponsive) {
@@ -129,11 +135,18 @@ impl Slowness {
         }
         self.checked_at = now;
         self.observations.retain(|_, observation| now.since(observation.seen_at) < WARNING_TTL);
-        self.check_writes(now, raft.member(), now, raft.write_latency(), SLOW_SYNC, "syncing its log");
+        self.unresponsive_at.retain(|_, at| now.since(*at) < WARNING_TTL);
+        let syncs = raft.write_latency();
+        self.check_writes(
+            now,
+            raft.member(),
+            syncs.typical(),
+            syncs.pending(now),
+            SLOW_SYNC,
+            "syncing its log",
+        );
         for member in raft.log().members() {
-            if let Some(MemberProgress { heard_at, latency, .. }) = raft.progress_of(member) {
-                self.check_writes(now, member, heard_at, latency, SLOW_SYNC * 2, "acknowledging entries");
-            }
+            self.check_follower(now, raft, member);
         }
         if let Some(Stall { member, length, .. }) = raft.recurring_stall() {
             let (local, ms, timeout_ms) =
@@ -141,26 +154,37 @@ impl Slowness {
             let reason = format!(
                 "it was repeatedly {ms} ms late, so node {local} has raised its election timeout to {timeout_ms} ms"
             );
-            self.observe(now, member, Topic::Timeouts, reason);
+            let topic = if member == local { Topic::Timeouts } else { Topic::RepeatedlyUnresponsive };
+            self.observe(now, member, topic, reason);
         }
         // A pause of this process is no evidence about its disk.
         self.step_aside(now, elapsed.min(raft.config().election_min), raft, space);
     }
 
+    /// Observes a follower that is slow to acknowledge entries. A follower with a slow disk keeps responding to
+    /// heartbeats, but a disconnected one does not, so only the time during which it has responded counts.
+    fn check_follower(&mut self, now: Instant, raft: &Raft, member: Member) {
+        let Some(MemberProgress { heard_at, latency, .. }) = raft.progress_of(member) else { return };
+        if now.since(heard_at) >= raft.election_min() {
+            self.unresponsive_at.insert(member.id, now);
+        }
+        let responsive_since = self.unresponsive_at.get(&member.id).copied().unwrap_or_default();
+        let pending = latency.pending(heard_at).min(heard_at.since(responsive_since));
+        self.check_writes(now, member, latency.typical(), pending, SLOW_SYNC * 2, "acknowledging entries");
+    }
+
     /// Observes a slow write in flight. Earlier writes alone do not count, because an idle disk may have recovered.
-    /// `heard_at` is the last time at which `member` is known to have been reachable.
+    /// `typical` is the duration of those earlier writes, and `pending` is how long the write in flight has taken.
     fn check_writes(
         &mut self,
         now: Instant,
         member: Member,
-        heard_at: Instant,
-        latency: WriteLatency,
+        typical: Duration,
+        pending: Duration,
         limit: Duration,
         work: &str,
     ) {
-        let (typical, pending) = (latency.typical(), latency.pending(now));
-        // A member with a slow disk keeps responding to heartbeats, but a disconnected member does not.
-        if latency.pending(heard_at) >= LONG_WAIT.max(typical * 2) {
+        if pending >= LONG_WAIT.max(typical * 2) {
             let reason = format!("{work} took more than {} ms", pending.as_millis());
             self.observe(now, member, Topic::OneWrite, reason);
         } else if typical >= limit && pending >= limit / 2 {

@@ -190,6 +190,21 @@ fn follower_with_a_hung_disk_is_called_slow_but_a_disconnected_one_is_not() {
 }
 
 #[test]
+fn no_member_is_called_slow_when_a_follower_reconnects() {
+    // With this disk, the follower responds to a heartbeat before it acknowledges the entries that it missed.
+    let mut world = World::with_syncs(&[0, 0, 40]);
+    for _ in 0..2 {
+        world.cut_off.insert(2);
+        world.write_for(600);
+        world.cut_off.clear();
+        world.write_for(600);
+    }
+    world.assert_warns(2, "node 1 was unresponsive: it was repeatedly ");
+    let now = world.now;
+    assert_eq!(world.node(0).warnings(now), []);
+}
+
+#[test]
 fn neither_side_calls_the_other_slow_when_the_leader_is_disconnected() {
     let mut world = World::with_syncs(&[0; 3]);
     world.cut_off.insert(0);
