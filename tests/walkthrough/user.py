@@ -34,19 +34,28 @@ class User:
         self.environment = {name: os.environ[name] for name in os.environ if NETWORK_VARIABLES.fullmatch(name)}
         self.environment.update(HOME=str(home), PATH=f"{home}/rust/bin:{home}/bin")
 
-    def create(self, repository):
-        """Fills the home directory. The clone includes the uncommitted changes to tracked files."""
-        output_of("git", "clone", "--quiet", "--no-hardlinks", repository, self.clone)
+    def set_up(self, repository):
+        """Creates or updates the clone, which includes the uncommitted changes to tracked files."""
+        # This resets the clone and gives away every file, so it must not touch a directory with other content.
+        is_used = self.home.exists() and any(self.home.iterdir())
+        assert not is_used or self.home.stat().st_uid == USER_ID, f"{self.home} is not empty; name a new directory"
+        if is_used:
+            # Git rejects a repository that belongs to another user.
+            output_of("chown", "-R", "root", self.clone)
+            output_of("git", "fetch", "--quiet", repository, cwd=self.clone)
+            output_of("git", "reset", "--hard", "FETCH_HEAD", cwd=self.clone)
+        else:
+            output_of("git", "clone", "--quiet", "--no-hardlinks", repository, self.clone)
+            # The toolchain may be in root's home directory, which the user cannot read.
+            toolchain = Path(output_of("rustc", "--print", "sysroot"))
+            for folder in ["bin", "lib"]:
+                shutil.copytree(toolchain / folder, self.home / "rust" / folder, symlinks=True)
+
         changes = subprocess.check_output(["git", "diff-index", "--binary", "--patch", "HEAD"], cwd=repository)
         if changes:
             subprocess.run(["git", "apply", "--index"], input=changes, cwd=self.clone, check=True)
             author = ["-c", "user.name=New user", "-c", "user.email=user@example.org"]
             output_of("git", *author, "commit", "--message=Uncommitted changes", cwd=self.clone)
-
-        # The toolchain may be in root's home directory, which the user cannot read.
-        toolchain = Path(output_of("rustc", "--print", "sysroot"))
-        for folder in ["bin", "lib"]:
-            shutil.copytree(toolchain / folder, self.home / "rust" / folder, symlinks=True)
 
         self.home.chmod(0o755)
         output_of("chown", "-R", f"{USER_ID}:{USER_ID}", self.home)
@@ -148,7 +157,7 @@ class Terminal(contextlib.AbstractContextManager):
             return
         os.killpg(self.shell.pid, signal.SIGKILL)
         self.shell.wait()
-        # The shell's children now belong to this process, which has pid 1. Their ports are free once they exit.
+        # In a PID namespace, this process inherits the shell's children. Their ports are free once they exit.
         with contextlib.suppress(ChildProcessError):
             while True:
                 os.waitpid(-self.shell.pid, 0)
