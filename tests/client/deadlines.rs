@@ -46,7 +46,7 @@ fn black_hole() -> (Socket, Vec<Socket>, String) {
     let (socket, address) = (Socket::new(Domain::IPV4, Type::STREAM, None).unwrap(), unused_address());
     socket.set_reuse_address(true).unwrap();
     socket.bind(&address.parse::<SocketAddr>().unwrap().into()).unwrap();
-    // macOS ignores dials to a socket that is only bound, and takes a backlog of 0 for the maximum.
+    // macOS ignores dials to a socket that is only bound, and treats a backlog of 0 as the maximum.
     if cfg!(target_os = "linux") {
         socket.listen(0).unwrap();
     }

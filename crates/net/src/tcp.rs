@@ -253,7 +253,7 @@ impl SocketIo for TcpSocket {
 /// next use of the socket reports the real cause, which matters: a refused dial shows that a leader is dead.
 fn ignore_if_reset(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| match error.kind() {
-        io::ErrorKind::InvalidInput | io::ErrorKind::ConnectionReset => Ok(()),
+        io::ErrorKind::InvalidInput | io::ErrorKind::ConnectionReset if cfg!(target_os = "macos") => Ok(()),
         _ => Err(error),
     })
 }

@@ -326,7 +326,7 @@ mod tests {
     fn black_hole() -> (Socket, Vec<Socket>, SocketAddr) {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         bind(|address| socket.bind(&address.into()));
-        // macOS ignores dials to a socket that is only bound, and takes a backlog of 0 for the maximum.
+        // macOS ignores dials to a socket that is only bound, and treats a backlog of 0 as the maximum.
         if cfg!(target_os = "linux") {
             socket.listen(0).unwrap();
         }

@@ -42,7 +42,7 @@ pub fn prepare_with_links(
     Ok((cluster, mesh, cleaner))
 }
 
-/// Has this process killed when `parent` exits. The parent must have spawned it from its main
+/// Arranges for this process to be killed when `parent` exits. The parent must have spawned it from its main
 /// thread, because Linux ties the signal to the spawning thread.
 pub fn end_with(parent: i32) -> Result<()> {
     #[cfg(target_os = "linux")]

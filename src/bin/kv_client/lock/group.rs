@@ -125,8 +125,8 @@ pub(super) fn launcher_main(mut arguments: impl Iterator<Item = OsString>) -> Ex
         && getppid() == parent
         && kill_process(getpid(), Signal::STOP).is_ok()
         && set_parent_process_death_signal(Some(Signal::TERM)).is_ok();
-    // The kernel also continues a stopped group whose parent has exited, and on macOS this process survives that
-    // under `nohup`.
+    // If `kv_client` exits, the kernel sends this stopped process SIGHUP and SIGCONT. Under `nohup` on macOS,
+    // nothing kills it then, so check the parent again.
     if !is_continued || getppid() != parent {
         return ExitCode::FAILURE;
     }
