@@ -38,7 +38,6 @@ enum Topic {
     Leadership,
     /// The member sent nothing, so this node cannot know whether it was slow, paused or disconnected.
     Unresponsive,
-    RepeatedlyUnresponsive,
 }
 
 #[derive(Debug, Default)]
@@ -77,8 +76,9 @@ impl Slowness {
     fn observe(&mut self, now: Instant, member: Member, topic: Topic, reason: String) {
         let observation = self.observations.entry((member.id, topic)).or_default();
         let verdict = match topic {
-            Topic::Unresponsive | Topic::RepeatedlyUnresponsive => "was unresponsive",
-            _ => "is slow",
+            Topic::Writes | Topic::OneWrite | Topic::Leadership => "is slow",
+            Topic::Pause | Topic::Timeouts => "was delayed",
+            Topic::Unresponsive => "was unresponsive",
         };
         observation.message = format!("node {member} {verdict}: {reason}");
         observation.seen_at = now;
@@ -154,8 +154,7 @@ impl Slowness {
             let reason = format!(
                 "it was repeatedly {ms} ms late, so node {local} has raised its election timeout to {timeout_ms} ms"
             );
-            let topic = if member == local { Topic::Timeouts } else { Topic::RepeatedlyUnresponsive };
-            self.observe(now, member, topic, reason);
+            self.observe(now, member, Topic::Timeouts, reason);
         }
         // A pause of this process is no evidence about its disk.
         self.step_aside(now, elapsed.min(raft.config().election_min), raft, space);

@@ -199,7 +199,7 @@ fn no_member_is_called_slow_when_a_follower_reconnects() {
         world.cut_off.clear();
         world.write_for(600);
     }
-    world.assert_warns(2, "node 1 was unresponsive: it was repeatedly ");
+    world.assert_warns(2, "node 1 was delayed: it was repeatedly ");
     let now = world.now;
     assert_eq!(world.node(0).warnings(now), []);
 }
@@ -256,8 +256,8 @@ fn repeated_pauses_of_the_host_extend_the_timeouts_for_a_while() {
         world.wait(600);
     }
     assert!(world.node(1).raft().election_min() >= Duration::from_millis(600));
-    world.assert_warns(1, "node 2 is slow: its process stalled for 400 ms");
-    world.assert_warns(1, "node 2 is slow: it was repeatedly ");
+    world.assert_warns(1, "node 2 was delayed: its process stalled for 400 ms");
+    world.assert_warns(1, "node 2 was delayed: it was repeatedly ");
     world.wait(20_000);
     assert_eq!(world.node(1).raft().term(), Term(1));
     world.cut_off.insert(0);
