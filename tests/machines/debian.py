@@ -244,7 +244,7 @@ def keep_etcds_certificates(lab):
     for name in "ca", "server", "healthcheck-client":
         machine.run(f"kubeadm init phase certs etcd-{name} --kubernetes-version $(kubeadm version -o short)")
     operate(lab, f"scp certs/gateway-1.pem {machine.address}:")
-    machine.run(adapted(commands("Keeping etcd's certificates")[0], "--standby", "--force"))
+    machine.run(adapted(commands("Keeping etcd's certificates")[0], "--now", "--now --force"))
     machine.reboot()
     gateway = process_of(machine, "kv-gateway")
     login = f"--cert {pki}/healthcheck-client.crt --key {pki}/healthcheck-client.key"
