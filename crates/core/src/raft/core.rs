@@ -1,6 +1,6 @@
 //! The state shared by all roles, and the errors of proposals and leadership transfers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -13,7 +13,7 @@ use super::membership::Voters;
 use super::ready::{Mark, Outbox, RaftEvent, ReadState, StepDown};
 use super::rivals::Rivals;
 use super::timeouts::Timeouts;
-use crate::time::Duration;
+use crate::time::{Duration, Instant};
 use crate::types::{LogIndex, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
 use crate::wire::raft::{Message, PreVote, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse};
@@ -27,8 +27,8 @@ pub(super) struct Core {
     pub(super) durable: Durable,
     pub(super) log: Log,
     pub(super) outbox: Outbox,
-    /// The peers that this node is currently connected to.
-    pub(super) links: BTreeSet<Member>,
+    /// The peers that this node is currently connected to, and when each link was last reported to be up.
+    pub(super) links: BTreeMap<Member, Instant>,
     /// See [`Raft::quarantined`](super::Raft::quarantined).
     pub(super) quarantined: BTreeMap<Member, LogIndex>,
     pub(super) reads: Vec<ReadState>,
@@ -114,7 +114,7 @@ impl Core {
             durable: Durable { hard_state, in_flight: None, batches: 0, snapshot, led_before },
             log,
             outbox: Outbox::default(),
-            links: BTreeSet::new(),
+            links: BTreeMap::new(),
             quarantined: BTreeMap::new(),
             reads: Vec::new(),
             events: Vec::new(),
@@ -200,6 +200,11 @@ impl Core {
     /// Returns how long a follower waits for a read index before it repeats the request.
     pub(super) fn read_retry(&self) -> Duration {
         self.config.heartbeat * 2
+    }
+
+    /// Returns whether the link to `peer` has been up without interruption since `time`.
+    pub(super) fn is_linked_since(&self, peer: Member, time: Instant) -> bool {
+        self.links.get(&peer).is_some_and(|linked_at| *linked_at <= time)
     }
 
     /// Enters a higher term and clears the vote; both are persisted in one record. Drops the messages of the

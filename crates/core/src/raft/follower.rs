@@ -186,7 +186,7 @@ impl Follower {
     /// Shortens the first election timeout of a restarted leader if all members have accepted its links, so that
     /// none knows its data to be rolled back. A new leader sends a heartbeat on each new link, within the time left.
     pub(super) fn resume(&mut self, core: &Core, now: Instant) {
-        let is_linked = |member: &Member| *member == core.config.member || core.links.contains(member);
+        let is_linked = |member: &Member| *member == core.config.member || core.links.contains_key(member);
         if self.may_resume && self.leader.is_none() && core.log.members().iter().all(is_linked) {
             self.election_deadline = self.election_deadline.min(now + core.config.stagger());
         }
@@ -228,9 +228,12 @@ impl Follower {
                 core.events.push(RaftEvent::NewLeader { leader: from, term: core.term() });
             }
         }
-        let late = if self.stalled.is_zero() { from } else { core.config.member };
-        core.timeouts.on_contact(&core.config, late, now);
-        core.timeouts.contact_at = Some(now);
+        if let Some(began) = core.timeouts.contact_at.replace(now)
+            && core.is_linked_since(from, began)
+        {
+            let late = if self.stalled.is_zero() { from } else { core.config.member };
+            core.timeouts.observe(&core.config, late, began, now);
+        }
         (self.heard_at, self.stalled) = (now, Duration::ZERO);
         self.election_deadline = now + core.election_timeout();
         self.cause = Cause::Timeout;

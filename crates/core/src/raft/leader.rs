@@ -355,7 +355,7 @@ impl Leader {
             Some(SnapshotReceiver {
                 id: *id,
                 at_least,
-                is_linked: core.links.contains(id),
+                is_linked: core.links.contains_key(id),
                 window_bytes: progress.window.width(),
             })
         })
@@ -415,7 +415,10 @@ impl Leader {
         let acked = self.voters().map(|progress| progress.acked_round);
         let reached = quorum::reached(acked.chain([self.rounds.current()]));
         // After a stall of this process, a response may be late only because it was read late.
-        if let Some(began) = self.rounds.awaited_since(reached).filter(|_| now >= self.grace_until) {
+        if now >= self.grace_until
+            && let Some(began) = self.rounds.awaited_since(reached)
+            && core.is_linked_since(from, began)
+        {
             core.timeouts.observe(&core.config, from, began, now);
         }
         for (read_index, reader) in self.rounds.confirm(reached) {

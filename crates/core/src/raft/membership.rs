@@ -99,7 +99,7 @@ impl Leader {
         for member in members {
             let is_voter = core.log.voters().contains(member);
             let last_index = if is_voter { core.log.last_index() } else { core.log.committed() };
-            let is_linked = core.links.contains(&member);
+            let is_linked = core.links.contains_key(&member);
             let begin = || Progress::new(&core.config, last_index, !is_linked, now);
             self.progress.entry(member).or_insert_with(begin).is_voter = is_voter;
         }

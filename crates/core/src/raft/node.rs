@@ -222,9 +222,15 @@ impl Raft {
         }
         let core = &mut self.core;
         match (&mut self.role, message) {
-            // This node has stepped down for lack of this response.
-            (Role::Follower(_) | Role::Candidate(_), Message::HeartbeatResponse(_)) => {
-                core.timeouts.on_contact(&core.config, from, now);
+            (Role::Follower(_) | Role::Candidate(_), Message::HeartbeatResponse(response)) => {
+                // Round 0 rejects a heartbeat of an earlier term. Any other round means that this node led the current
+                // term, and has stepped down for lack of this response.
+                if response.round != 0
+                    && let Some(began) = core.timeouts.contact_at.take()
+                    && core.is_linked_since(from, began)
+                {
+                    core.timeouts.observe(&core.config, from, began, now);
+                }
                 Transition::Stay
             }
             (Role::Follower(follower), message) => Self::to_follower(follower, core, now, from, message),

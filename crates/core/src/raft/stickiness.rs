@@ -15,7 +15,7 @@ use crate::wire::raft::{Message, PreVote, PreVoteResponse};
 impl Raft {
     /// Reports that a link (an established peer connection) to `peer` is now available.
     pub fn on_link_up(&mut self, now: Instant, peer: Member) {
-        self.core.links.insert(peer);
+        self.core.links.insert(peer, now);
         match &mut self.role {
             Role::Follower(follower) => {
                 follower.on_link_up(now, peer, &self.core.config);
@@ -32,8 +32,6 @@ impl Raft {
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.core.links.remove(&peer);
         self.core.quarantined.remove(&peer);
-        // A wait that includes a lost connection says nothing about the delays on a working one.
-        self.core.timeouts.contact_at = None;
         match &mut self.role {
             Role::Follower(follower) => follower.on_link_down(now, peer),
             Role::Candidate(_) => {}
@@ -43,7 +41,7 @@ impl Raft {
 
     /// Returns whether this node is connected to `peer`.
     pub fn is_linked(&self, peer: Member) -> bool {
-        self.core.links.contains(&peer)
+        self.core.links.contains_key(&peer)
     }
 
     /// Reports evidence that `peer`'s process has died, such as a refused attempt to reconnect.

@@ -5,6 +5,9 @@
 //! leader or for a quorum, which ended without a new term. While stalls recur, the timeouts are long enough to outlast
 //! them. They return to the configured values within [`MEMORY`].
 //!
+//! A wait counts only if the link over which it ended was up all the time. A wait that includes a lost connection says
+//! nothing about the delays on a working one. The links to other members do not matter.
+//!
 //! Syncs that are slow all the time count as stalls too. An election needs several of them, so it is then cheaper to wait
 //! for a leader that has paused.
 //!
@@ -64,13 +67,6 @@ impl Timeouts {
     pub(super) fn on_write(&mut self, config: &Config, typical: Duration, now: Instant) {
         let length = typical.min(config.election_max * OUTAGE_TIMEOUTS);
         self.record(config, Stall { member: config.member, length, ended: now });
-    }
-
-    /// Ends the wait that began at `contact_at`, if there is one.
-    pub(super) fn on_contact(&mut self, config: &Config, member: Member, now: Instant) {
-        if let Some(began) = self.contact_at.take() {
-            self.observe(config, member, began, now);
-        }
     }
 
     pub(super) fn forget_old(&mut self, now: Instant) {

@@ -66,7 +66,7 @@ impl Leader {
     /// index, then the most recent heartbeat acknowledged, then the lowest id.
     fn successor(&self, core: &Core, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
         let may_win = |id: Member, progress: &Progress| {
-            progress.is_voter && core.links.contains(&id) && !core.quarantined.contains_key(&id)
+            progress.is_voter && core.links.contains_key(&id) && !core.quarantined.contains_key(&id)
         };
         let linked = self.progress.iter().filter(|(id, progress)| may_win(**id, progress) && may_lead(**id));
         let best = linked.max_by_key(|(id, progress)| {
@@ -90,7 +90,7 @@ impl Leader {
             None if to == core.config.member || !core.voters().contains(to) => {
                 return Err(TransferError::NotAVoter);
             }
-            None if !core.links.contains(&to) => return Err(TransferError::NoLink),
+            None if !core.links.contains_key(&to) => return Err(TransferError::NoLink),
             None => {}
         }
         let deadline = now + self.transfer_timeout(core, to);

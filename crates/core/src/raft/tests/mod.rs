@@ -99,6 +99,7 @@ mod script;
 mod simulation;
 mod slow_links;
 mod snapshots;
+mod stalls;
 
 /// Declares one test per script, and the list `SCRIPTS` of their names.
 macro_rules! scripts {
