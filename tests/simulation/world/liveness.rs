@@ -71,10 +71,14 @@ impl World {
         self.phase = Phase::Liveness { core: core.clone() };
         self.heal();
         let mut may_lead = None;
+        let mut sleepy = Vec::new();
         for node in (0..self.plan.nodes).filter(|node| !core.contains(node)) {
             let how = self.streams.faults.pick(&DEFECTS);
             self.trace.line(self.now, || format!("node {} is permanently faulty: {how:?}", node + 1));
             self.break_permanently(node, how, &core);
+            if how == Defect::Sleepy {
+                sleepy.push(node);
+            }
             // A node with a full disk transfers leadership away whenever it is made leader.
             may_lead = may_lead.or((how != Defect::FullDisk).then_some(node));
         }
@@ -89,15 +93,28 @@ impl World {
             // The new leader may be a faulty node.
             self.run_until(self.now + self.plan.timing.election_max * SETTLING_TIMEOUTS);
         }
-        self.check_term_is_stable(&core, true);
+        self.check_term_is_stable(&core, self.may_replace_leader_late(&core, &sleepy));
     }
 
-    /// Checks that there is a leader, and that it stays for [`STABLE`]. A slow disk shows only after some writes, which may
-    /// come late. If `may_step_aside`, the check therefore starts again when a leader with such a disk is replaced.
-    fn check_term_is_stable(&mut self, core: &[usize], may_step_aside: bool) {
+    /// Returns whether the leader has a defect that a correct cluster may react to only after it has settled.
+    fn may_replace_leader_late(&self, core: &[usize], sleepy: &[usize]) -> bool {
+        // A slow disk shows only after some writes, which may come late.
         let is_slow = |node: usize| self.nodes[node].slow_until.0 == Instant::MAX;
-        // Without a leader, the slow node may be stepping aside right now.
-        let may_change = may_step_aside && self.leader().map_or((0..self.plan.nodes).any(is_slow), is_slow);
+        // Extended timeouts outlast the pauses so far, but not a much longer one.
+        let has_core_adapted = core.iter().all(|node| {
+            let process = self.nodes[*node].process.as_ref();
+            process.is_some_and(|process| process.replica().raft().recurring_stall().is_some())
+        });
+        match self.leader() {
+            Some(leader) => is_slow(leader) || (sleepy.contains(&leader) && has_core_adapted),
+            // The slow node may be stepping aside right now.
+            None => (0..self.plan.nodes).any(is_slow),
+        }
+    }
+
+    /// Checks that there is a leader, and that it stays for [`STABLE`]. If `may_change`, the leader may be replaced once,
+    /// and the check then starts again.
+    fn check_term_is_stable(&mut self, core: &[usize], may_change: bool) {
         let terms = (self.led_term(), self.highest_term(core));
         if terms.0.is_none() && !may_change {
             violated!("a healed majority elects", "no leader for {:?}: {terms:?}", shown(core));
