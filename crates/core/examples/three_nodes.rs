@@ -54,6 +54,13 @@ impl Cluster {
         let now = Instant::ZERO;
         let members = [1, 2, 3].map(|id| Member { id: NodeId(id), incarnation: Incarnation(id) });
         let mut nodes = Vec::from(members.map(|member| Node::new(member, now)));
+        for node in &mut nodes {
+            for peer in members {
+                if peer != node.raft.member() {
+                    node.raft.on_link_up(now, peer);
+                }
+            }
+        }
         // One node gets the list of voters, and replicates it to the others. Raft does not use the addresses.
         let voters = members.map(|member| (member, String::new()));
         let configuration = Configuration::bootstrap(ClusterId(1), 1, voters).expect("the ids are distinct");

@@ -100,20 +100,21 @@ impl World {
     fn may_replace_leader_late(&self, core: &[usize], sleepy: &[usize]) -> bool {
         // A slow disk shows only after some writes, which may come late.
         let is_slow = |node: usize| self.nodes[node].slow_until.0 == Instant::MAX;
-        // Extended timeouts outlast the pauses so far, but not a much longer one.
+        // Extended timeouts, whatever caused them, can outlast many pauses before a longer one exceeds them.
         let has_core_adapted = core.iter().all(|node| {
             let process = self.nodes[*node].process.as_ref();
             process.is_some_and(|process| process.replica().raft().recurring_stall().is_some())
         });
+        let may_be_replaced = |node: usize| is_slow(node) || (sleepy.contains(&node) && has_core_adapted);
         match self.leader() {
-            Some(leader) => is_slow(leader) || (sleepy.contains(&leader) && has_core_adapted),
-            // The slow node may be stepping aside right now.
-            None => (0..self.plan.nodes).any(is_slow),
+            Some(leader) => may_be_replaced(leader),
+            // The replacement may be happening right now.
+            None => (0..self.plan.nodes).any(may_be_replaced),
         }
     }
 
-    /// Checks that there is a leader, and that it stays for [`STABLE`]. If `may_change`, the leader may be replaced once,
-    /// and the check then starts again.
+    /// Checks that there is a leader, and that it stays for [`STABLE`]. If `may_change`, a cluster that fails gets
+    /// time to settle again, and must then pass.
     fn check_term_is_stable(&mut self, core: &[usize], may_change: bool) {
         let terms = (self.led_term(), self.highest_term(core));
         if terms.0.is_none() && !may_change {

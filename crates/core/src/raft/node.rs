@@ -224,7 +224,7 @@ impl Raft {
         match (&mut self.role, message) {
             (Role::Follower(_) | Role::Candidate(_), Message::HeartbeatResponse(response)) => {
                 // Round 0 rejects a heartbeat of an earlier term. Any other round means that this node led the current
-                // term, and has stepped down for lack of this response.
+                // term, and stepped down before this response arrived.
                 if response.round != 0
                     && let Some(began) = core.timeouts.contact_at.take()
                     && core.is_linked_since(from, began)

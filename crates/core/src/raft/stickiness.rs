@@ -14,6 +14,9 @@ use crate::wire::raft::{Message, PreVote, PreVoteResponse};
 
 impl Raft {
     /// Reports that a link (an established peer connection) to `peer` is now available.
+    ///
+    /// Only a linked peer can receive a leadership transfer, or extend this node's election timeouts by stalling. A
+    /// repeated call counts as a new link.
     pub fn on_link_up(&mut self, now: Instant, peer: Member) {
         self.core.links.insert(peer, now);
         match &mut self.role {

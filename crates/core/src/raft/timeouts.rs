@@ -5,8 +5,8 @@
 //! leader or for a quorum, which ended without a new term. While stalls recur, the timeouts are long enough to outlast
 //! them. They return to the configured values within [`MEMORY`].
 //!
-//! A wait counts only if the link over which it ended was up all the time. A wait that includes a lost connection says
-//! nothing about the delays on a working one. The links to other members do not matter.
+//! A wait ends with a message, and counts only if the link to its sender stayed up throughout. A wait that includes a
+//! lost connection says nothing about the delays on a working one. The links to other members do not matter.
 //!
 //! Syncs that are slow all the time count as stalls too. An election needs several of them, so it is then cheaper to wait
 //! for a leader that has paused.
