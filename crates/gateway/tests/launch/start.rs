@@ -17,16 +17,16 @@ use crate::peer_port::survey;
 
 const WAITING: &str = "a first start needs all members";
 
-fn file(member: &Member, name: &str) -> PathBuf {
+pub(crate) fn file(member: &Member, name: &str) -> PathBuf {
     member.data_dir().join("member").join(name)
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     output_of(Command::new("cp").arg("-a").args([from, to])).map(drop)
 }
 
 /// Copies the data directory of a stopped member, and returns a function that replaces the directory by the copy.
-fn back_up(member: &Member) -> Result<impl FnOnce() -> Result<()> + use<>> {
+pub(crate) fn back_up(member: &Member) -> Result<impl FnOnce() -> Result<()> + use<>> {
     let (data, backup) = (member.data_dir(), member.directory.path().join("backup"));
     copy(&data, &backup)?;
     Ok(move || {
@@ -35,14 +35,14 @@ fn back_up(member: &Member) -> Result<impl FnOnce() -> Result<()> + use<>> {
     })
 }
 
-fn fails_with(member: &mut Member, text: &str) -> Result<()> {
+pub(crate) fn fails_with(member: &mut Member, text: &str) -> Result<()> {
     let log = member.fail_to_start()?;
     ensure!(log.contains(text) && !log.contains(READY), "expected {text:?} in {log}");
     Ok(())
 }
 
 /// Starts two members whose plans conflict, and checks that the first to notice exits with `text`.
-fn conflict(members: &mut [Member], text: &str) -> Result<()> {
+pub(crate) fn conflict(members: &mut [Member], text: &str) -> Result<()> {
     members.iter_mut().try_for_each(Member::spawn)?;
     let first = eventually("an exit", || members.iter().position(|member| !member.is_running()))?;
     assert_eq!(members[first].wait_for_exit()?.code(), Some(1));
@@ -51,12 +51,12 @@ fn conflict(members: &mut [Member], text: &str) -> Result<()> {
 }
 
 /// Returns the cluster id, the member id and the revision.
-fn header(member: &Member) -> Result<(u64, u64, i64)> {
+pub(crate) fn header(member: &Member) -> Result<(u64, u64, i64)> {
     let header = member.client()?.call(&StatusRequest {})?.header.context("no header")?;
     Ok((header.cluster_id, header.member_id, header.revision))
 }
 
-fn all_have(members: &[Member], key: &str, value: &str) -> Result<()> {
+pub(crate) fn all_have(members: &[Member], key: &str, value: &str) -> Result<()> {
     for member in members {
         assert_eq!(member.get(key)?.as_deref(), Some(value), "on {}", member.name);
     }
@@ -64,21 +64,21 @@ fn all_have(members: &[Member], key: &str, value: &str) -> Result<()> {
 }
 
 /// Starts etcd on all of `members`, and writes `key`.
-fn start_etcd(members: &mut [Member]) -> Result<()> {
+pub(crate) fn start_etcd(members: &mut [Member]) -> Result<()> {
     testkit::require_etcd();
     members.iter_mut().for_each(|member| member.program = "etcd".into());
     start_all(members)?;
     members[0].put("key", "etcd").map(drop)
 }
 
-fn running_etcd(size: usize) -> Result<Vec<Member>> {
+pub(crate) fn running_etcd(size: usize) -> Result<Vec<Member>> {
     let mut members = new_cluster(size, |_| Ok(()))?;
     start_etcd(&mut members)?;
     Ok(members)
 }
 
 /// Stops etcd cleanly on all of `members`, and selects `kv_etcd` for their next start.
-fn stop_etcd(members: &mut [Member]) -> Result<()> {
+pub(crate) fn stop_etcd(members: &mut [Member]) -> Result<()> {
     // etcd installs its signal handler shortly after it starts to serve.
     members.iter().try_for_each(|member| member.wait_for_log("notifying init daemon").map(drop))?;
     for member in members {
@@ -88,14 +88,14 @@ fn stop_etcd(members: &mut [Member]) -> Result<()> {
     Ok(())
 }
 
-fn save(member: &Member, name: &str) -> Result<String> {
+pub(crate) fn save(member: &Member, name: &str) -> Result<String> {
     let path = member.directory.path().join(name).display().to_string();
     member.etcdctl(&["snapshot", "save", &path])?;
     Ok(path)
 }
 
 /// Replaces the data directory of `member`, which is one of `all`, by a restored one.
-fn restore(member: &Member, all: &[Member], snapshot: &str, options: &[&str]) -> Result<()> {
+pub(crate) fn restore(member: &Member, all: &[Member], snapshot: &str, options: &[&str]) -> Result<()> {
     _ = fs::remove_dir_all(member.data_dir());
     let mut command = Command::new("etcdutl");
     command

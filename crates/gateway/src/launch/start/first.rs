@@ -42,6 +42,8 @@ struct Plan {
     is_restored: bool,
     /// The index in etcd's log that `data` has reached.
     index: u64,
+    /// The highest term that etcd has seen on this member.
+    term: Term,
     /// etcd's data, and the revision at which the new cluster starts.
     data: Option<(StateMachine, Revision)>,
 }
@@ -53,9 +55,10 @@ struct Note {
     ids: Vec<NodeId>,
     source: String,
     index: u64,
+    term: Term,
 }
 
-layout! { struct Note { sender, ids, source, index } }
+layout! { struct Note { sender, ids, source, index, term } }
 
 enum Outcome {
     /// The cluster exists, and has this record for the local member.
@@ -75,7 +78,13 @@ impl Start<'_> {
         let store = self.directory.empty_store(empty, plan.local)?;
         self.directory.supersede_etcd()?;
         let ids = plan.members.iter().map(|record| record.id).collect();
-        let note = Note { sender: store.member(), ids, source: plan.source.clone(), index: plan.index };
+        let note = Note {
+            sender: store.member(),
+            ids,
+            source: plan.source.clone(),
+            index: plan.index,
+            term: plan.term,
+        };
         self.embedding
             .handle
             .set_survey_response(SurveyResponse { note: to_bytes(&note), ..Default::default() });
@@ -112,6 +121,7 @@ impl Start<'_> {
             source: "an empty data directory".to_owned(),
             is_restored: false,
             index: 0,
+            term: Term::ZERO,
             data: None,
         })
     }
@@ -160,6 +170,7 @@ impl Start<'_> {
             source,
             is_restored,
             index: raft.commit,
+            term: Term(raft.term),
             data: Some((state, revision)),
         })
     }
@@ -202,7 +213,9 @@ impl Start<'_> {
         let configuration =
             Configuration::new(cluster, version, members).context("etcd had too many members")?;
         let (member, state) = (store.member(), state.into_restored(cluster, revision));
-        self.directory.restored_store(Some(store), member, configuration, (Term(1), state))
+        // Clients such as Patroni reject a term below one that they have seen on any member of the same cluster.
+        let term = notes.iter().map(|note| note.term).fold(Term(1), Term::max);
+        self.directory.restored_store(Some(store), member, configuration, (term, state))
     }
 
     /// Fails if another member of `--initial-cluster` has a cluster or plans one. By default, `etcdutl` restores a
