@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
 
-.PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity slow conformance moves machines ci clean
+.PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity slow conformance machines ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/internals/testing.md).
 SOAK_SECONDS ?= 600
@@ -78,11 +78,6 @@ slow:
 conformance: $(if $(BINARIES),,all)
 	tests/conformance/run $(NAME)
 	$(if $(NAME),,SNAPSHOT_KEYS=100000 tests/run move_from_etcd_and_back)
-
-# Moves Kubernetes, Patroni and a lock from a running etcd and back, follows 64 writers, and copies 1 GiB.
-# `make moves NAME=patroni` runs one part, and `make moves OPTIONS=--help` lists the others. BINARIES is as above.
-moves: $(if $(BINARIES),,all)
-	tests/moves/run $(if $(BINARIES),--binaries $(BINARIES)) $(OPTIONS) $(NAME)
 
 # Builds the package and the image, boots machines with systemd and kubelets, and runs the guides' commands on them.
 # Needs root. `make machines NAME=debian` runs one part, and `make machines OPTIONS=--help` lists the others.

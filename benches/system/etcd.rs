@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{PutRequest, StatusRequest, StatusResponse};
-use kv_gateway::grpc_client::GrpcClient;
 use kvstore_support::local_cluster::proxy::Mesh;
 use kvstore_support::local_cluster::{Port, free_ports};
 use rustix::process::Pid;
 use tempfile::TempDir;
+use testkit::grpc_client::GrpcClient;
 
 use crate::hosts::Hosts;
 

@@ -16,7 +16,7 @@ use super::{Applied, StateMachine, check_write};
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data processed.
 const SESSION_WORK_BYTES: u64 = 4 << 10;
 /// The approximate cost of renewing one lease, in the same unit.
-pub(super) const LEASE_WORK_BYTES: u64 = 2 << 10;
+const LEASE_WORK_BYTES: u64 = 2 << 10;
 /// An entry that needs more work than this, about a millisecond, is spread over several calls.
 const MAX_IMMEDIATE_WORK_BYTES: u64 = 4 << 20;
 
@@ -87,7 +87,7 @@ impl StateMachine {
 
     /// Ends the lease with the earliest deadline, if that is before `cutoff`.
     fn expire_lease(&mut self, index: LogIndex, timestamp: ClusterTime, cutoff: ClusterTime) -> Applied {
-        let expired = self.leases.expired(cutoff).next().filter(|_| !self.is_following());
+        let expired = self.leases.expired(cutoff).next().filter(|_| !self.has_unfinished_move());
         let plan = expired.map(|id| Plan::end_lease(&self.leases, id)).unwrap_or_default();
         self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::LeaseExpired(expired))))
     }
@@ -100,7 +100,6 @@ impl StateMachine {
         let applied = self.apply(index, timestamp, command);
         let applied = self.resume(u64::MAX).unwrap_or(applied);
         self.release_history(self.revision().next());
-        self.discarded = None;
         applied
     }
 
@@ -203,7 +202,7 @@ impl StateMachine {
         let store = &self.keyspace.store;
         match &write.operation {
             Operation::Follow { owner, step } => self.plan_follow(*owner, step),
-            operation if self.is_following() && operation.has(Effect::ChangesData) => {
+            operation if self.has_unfinished_move() && operation.has(Effect::ChangesData) => {
                 unchanged(Summary::Failed(StoreError::Following))
             }
             Operation::Put { key, value } => put(key, value),
@@ -309,11 +308,6 @@ impl StateMachine {
                 self.keyspace.history.set_limits(HistoryLimits { max_age_ms, ..limits })
             }
             Step::Follow(owner, step) => self.follow(*owner, step),
-            Step::ApplyStaged => return self.apply_staged(),
-            Step::RenewLease(id) => {
-                self.other_work_bytes += LEASE_WORK_BYTES;
-                self.leases.renew(*id, self.cluster_time);
-            }
             Step::CloseSession(client) => self.sessions.close(client, self.cluster_time),
         }
         true

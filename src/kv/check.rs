@@ -51,9 +51,6 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
         Operation::GrantLease { ttl_ms, .. } if !(MIN_LEASE_TTL_MS..=MAX_LEASE_TTL_MS).contains(ttl_ms) => {
             Err(RequestError::Store(StoreError::TtlOutOfRange))
         }
-        Operation::Follow { step, .. } if step.is_too_large() => {
-            Err(RequestError::TooLarge("the step has too many pairs, leases or bytes".into()))
-        }
         Operation::Delete { .. }
         | Operation::Follow { .. }
         | Operation::CloseSession { .. }

@@ -267,9 +267,9 @@ impl Leases {
         self.limit = limit;
     }
 
-    /// Returns all leases, and leaves only the limit.
-    pub(super) fn take_all(&mut self) -> Self {
-        std::mem::replace(self, Self { limit: self.limit, ..Self::default() })
+    /// Removes all leases, and keeps the limit.
+    pub(super) fn clear(&mut self) {
+        *self = Self { limit: self.limit, ..Self::default() };
     }
 
     /// Adds a lease that was granted at `timestamp`.

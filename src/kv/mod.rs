@@ -40,9 +40,9 @@ mod builder;
 mod check;
 mod estimate;
 mod etcd_snapshot;
-mod following;
 mod keyspace;
 mod lease;
+mod legacy_move;
 mod quota;
 mod sessions;
 mod snapshot;
@@ -50,7 +50,6 @@ mod store;
 mod txn;
 
 use std::fmt;
-use std::sync::Arc;
 
 use apply::Unfinished;
 pub use builder::{BuildError, StateBuilder};
@@ -136,6 +135,7 @@ pub struct StateMachine {
     leases: Leases,
     sessions: Sessions,
     storage_limits: StorageLimits,
+    /// What a live move by release 0.1 has left. See [`legacy_move`].
     following: Option<Box<Following>>,
     /// The changes so far of the next revision of the followed store. A pair with version 0 stands for a deletion.
     staged: Store,
@@ -143,8 +143,6 @@ pub struct StateMachine {
     /// The part of `work_bytes` that the store does not count.
     other_work_bytes: u64,
     unfinished: Option<Box<Unfinished>>,
-    /// See [`StateMachine::take_discarded`].
-    discarded: Option<Arc<dyn Send + Sync>>,
     /// See [`StateMachine::take_revision_of_results`].
     revision_of_results: Option<Revision>,
 }
@@ -165,7 +163,6 @@ impl StateMachine {
             storage_limits: StorageLimits::NONE,
             following: None,
             staged: Store::default(),
-            discarded: None,
             other_work_bytes: 0,
             unfinished: None,
             revision_of_results: None,

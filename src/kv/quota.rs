@@ -4,7 +4,7 @@
 //! left. The quota is replicated state, so every node rejects the same writes. A write that does not grow the live
 //! data is never rejected, even if the quota has been lowered below that data.
 //!
-//! The staged changes of a [followed store](super::following) count as live data. Until their revision is complete, they
+//! The staged changes of a [live move](super::legacy_move) count as live data. Until their revision is complete, they
 //! may exceed the quota by the size of the pairs that they replace.
 
 use std::collections::BTreeSet;

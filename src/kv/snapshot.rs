@@ -465,7 +465,7 @@ impl SnapshotReader {
     fn take_staged(&mut self, pair: &[u8]) -> Result<(), SnapshotError> {
         self.check_place(STAGED)?;
         let pair = Pair::decode(pair).ok_or(DecodeError::Invalid("staged pair"))?;
-        match self.state.is_following() && self.state.staged.push(pair) {
+        match self.state.has_unfinished_move() && self.state.staged.push(pair) {
             true => Ok(()),
             false => Err(SnapshotError::Contradiction("a staged pair is out of order")),
         }

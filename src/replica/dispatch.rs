@@ -131,8 +131,7 @@ impl<D: Disk> Replica<D> {
             R::ListLeases => leases::list_leases(self.state.leases()),
             R::Status => ResponseBody::Status(Box::new(self.status())),
             R::Warnings | R::LeaderWarnings => ResponseBody::Warnings(self.warnings(now)),
-            R::Announce { topic, id, payload } => self.announcements.announce(now, topic, id, &payload),
-            R::Announcements(topic) => self.announcements.list(now, topic),
+            R::Announce { id, payload } => self.announcements.announce(now, id, &payload),
             R::History => self.history_response(),
             R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),
@@ -290,6 +289,10 @@ impl<D: Disk> Replica<D> {
         has_turn: bool,
     ) -> Result<(), RequestError> {
         kv::check_write(&write)?;
+        // The check above also runs on old log entries, so it must accept this operation.
+        if matches!(write.operation, Operation::Follow { .. }) {
+            return Err(RequestError::Store(StoreError::OutOfStep));
+        }
         if self.state.is_recorded(&write) {
             if let ClientId::Named(_) = write.client {
                 return self.on_read(now, pending);
@@ -481,7 +484,7 @@ impl<D: Disk> Replica<D> {
         let (waiter, mut work_bytes) = (pending.waiter(), 0);
         let error = if pending.is_abandoned_scan(now) {
             busy("the deadline passed while the read waited for other expensive reads")
-        } else if self.state.is_copying() && pending.request.body.has(Flag::Keys) {
+        } else if self.state.has_unfinished_move() && pending.request.body.has(Flag::Keys) {
             RequestError::Store(StoreError::Following)
         } else if let RequestBody::Write(write) = &pending.request.body {
             // The only write in the read queue is a retry that has already been applied.

@@ -536,9 +536,6 @@ impl<D: Disk> Replica<D> {
                 if let Some(revision) = self.state.take_revision_of_results() {
                     self.retention.hold_for_page(now, revision);
                 }
-                if let Some(discarded) = self.state.take_discarded() {
-                    self.storage.drop_in_background(discarded);
-                }
                 self.on_command_applied(index, entry.term, applied);
             }
         }

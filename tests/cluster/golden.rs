@@ -7,14 +7,19 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
-use kvstore_core::wire::client::{Request, Response, ResponseBody};
+use kvstore::client::unstable::Admin;
+use kvstore::client::{Error, StoreError};
+use kvstore::kv::SessionLimits;
+use kvstore::replica::whole_state;
+use kvstore_core::wire::client::{FollowStage, FollowStep, Operation, Request, Response, ResponseBody};
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::hello::{ClientHello, Confirmation, DialBack, PeerHello, Reject, ServerHello};
 use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
-use kvstore_support::local_cluster::Cluster;
+use kvstore_storage::{FileDisk, inspect};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use serde_json::Value;
-use testkit::setup::{prepared_with, program, run};
+use testkit::setup::{bootstrapped, client_of, kv, prepared_with, program, run};
 
 use crate::raw::Raw;
 
@@ -23,8 +28,13 @@ fn for_each_release(check: impl Fn(&Path) -> Result<()>) -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let paths = fs::read_dir(root)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<PathBuf>>>()?;
     ensure!(paths.iter().any(|path| path.ends_with("0.1.0")), "the first release is missing");
-    let mut releases = paths.iter().filter(|path| path.is_dir());
+    let mut releases = paths.iter().filter(|path| path.is_dir() && **path != live_move());
     releases.try_for_each(|release| check(release).with_context(|| release.display().to_string()))
+}
+
+/// Returns the folder with the data directories that a live move from etcd has filled.
+fn live_move() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/live-move")
 }
 
 /// Starts a node on the data directory that `fill` creates.
@@ -36,10 +46,10 @@ fn started(fill: impl FnOnce(&Cluster) -> Result<()>) -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn started_on_a_copy(release: &Path) -> Result<Cluster> {
+fn started_on_a_copy(directory: &Path) -> Result<Cluster> {
     started(|cluster| {
         fs::create_dir_all(cluster.data(0))?;
-        for file in fs::read_dir(release.join("directory"))? {
+        for file in fs::read_dir(directory)? {
             let file = file?;
             // Unlike `fs::copy`, this also gives a writable file if the checkout is read-only.
             fs::write(cluster.data(0).join(file.file_name()), fs::read(file.path())?)?;
@@ -165,7 +175,7 @@ fn assert_response(node: &mut Raw, recorded: &Response) -> Result<()> {
 #[test]
 fn data_directory_of_each_release_keeps_its_keys_leases_history_and_sessions() -> Result<()> {
     for_each_release(|release| {
-        let cluster = started_on_a_copy(release)?;
+        let cluster = started_on_a_copy(&release.join("directory"))?;
         assert_transcript(&cluster, &release.join("keys.txt"))?;
         assert_transcript(&cluster, &release.join("history.txt"))
     })
@@ -213,7 +223,7 @@ fn frames_of_each_release_decode_to_their_messages_and_encode_back() -> Result<(
 #[test]
 fn client_of_each_release_gets_the_responses_that_its_own_node_sent() -> Result<()> {
     for_each_release(|release| {
-        let cluster = started_on_a_copy(release)?;
+        let cluster = started_on_a_copy(&release.join("directory"))?;
         for (_, connection) in commands(&fs::read_to_string(release.join("client.frames"))?) {
             let mut node = Raw::connect(cluster.port(0))?;
             for Recorded { is_from_dialler, bytes, frame, .. } in recorded_frames(connection)? {
@@ -230,4 +240,51 @@ fn client_of_each_release_gets_the_responses_that_its_own_node_sent() -> Result<
         }
         Ok(())
     })
+}
+
+#[test]
+fn directory_of_a_completed_live_move_keeps_its_data_and_accepts_writes() -> Result<()> {
+    for directory in ["in-log", "in-snapshot"] {
+        let cluster = started_on_a_copy(&live_move().join(directory))?;
+        assert_transcript(&cluster, &live_move().join("keys.txt"))?;
+        assert_eq!(client_of(&cluster, &[0], TIMEOUT)?.put("key", "value")?.revision.0, 9);
+    }
+    Ok(())
+}
+
+/// Otherwise, a member that replays the log would be quarantined by members that have loaded a snapshot.
+#[test]
+fn log_of_a_live_move_replays_to_the_digest_that_the_old_build_saved() -> Result<()> {
+    let digest = |directory| -> Result<u64> {
+        let found =
+            inspect(&mut FileDisk::read_only(&live_move().join(directory))?).recovered.context("no data")?;
+        let (_, state) =
+            whole_state(found.snapshot, found.entries, SessionLimits::STANDARD)?.context("no state")?;
+        Ok(state.digest())
+    };
+    assert_eq!(digest("in-log")?, digest("in-snapshot")?);
+    Ok(())
+}
+
+#[test]
+fn directory_of_an_unfinished_live_move_serves_no_keys_and_says_why() -> Result<()> {
+    let cluster = started_on_a_copy(&live_move().join("unfinished"))?;
+    for command in ["put key value", "get colour", "get colour --stale", "scan", "lease list"] {
+        let output = kv(&cluster, 0, command)?;
+        ensure!(output.status != 0 && output.stderr.contains("unfinished live move"), "{output:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn old_gateway_cannot_begin_a_live_move() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = client_of(&cluster, &[0], TIMEOUT)?;
+    let step = FollowStep::Claim { source: 1, addresses: Vec::new(), unless_after: FollowStage::Following };
+    assert_eq!(
+        client.write(Operation::Follow { owner: 1, step }).err(),
+        Some(Error::Store(StoreError::OutOfStep))
+    );
+    client.put("key", "value")?;
+    Ok(())
 }

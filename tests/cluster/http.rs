@@ -275,7 +275,7 @@ fn http_port_serves_only_probes_and_metrics() -> Result<()> {
 }
 
 /// Returns a node's recorded election steps and its current state, which it sends to every new viewer.
-pub(crate) fn watch(cluster: &Cluster, node: usize) -> Result<(Vec<serde_json::Value>, serde_json::Value)> {
+fn watch(cluster: &Cluster, node: usize) -> Result<(Vec<serde_json::Value>, serde_json::Value)> {
     let stream = TcpStream::connect(("127.0.0.1", cluster.port(node)))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     (&stream).write_all(b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")?;

@@ -21,7 +21,6 @@ mod damaged_files;
 mod damaged_memory;
 mod demo;
 mod fairness;
-mod following;
 mod full_disk;
 mod golden;
 mod hostile;

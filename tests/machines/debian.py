@@ -238,7 +238,6 @@ def limit_memory(lab):
 
 
 def keep_etcds_certificates(lab):
-    """Checks the certificates only. The tests of kubeadm cover `--standby`, which needs a move."""
     step("serving and renewing certificates that only root can read")
     machine, pki = lab.machines[1], "/etc/kubernetes/pki/etcd"
     for name in "ca", "server", "healthcheck-client":

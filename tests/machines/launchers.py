@@ -20,7 +20,7 @@ def check_program(machines, is_kvstore):
 
 def query(machine, arguments):
     """Runs etcdctl against the member on a control plane, and returns the parsed output."""
-    return json.loads(kubeadm.operate(machine, f"{kubeadm.LOCAL_ETCDCTL} -w json {arguments}"))
+    return json.loads(machine.run(f"{kubeadm.LOCAL_ETCDCTL} -w json {arguments}"))
 
 
 def check_members(machines):

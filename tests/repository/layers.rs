@@ -21,7 +21,8 @@ const CRATES: &[(&str, &str)] = &[
     ("storage", "core"),
     ("client", "core net"),
     ("support", "core net client"),
-    ("testkit", "core net storage client support"),
+    // The testkit's gRPC client uses the gateway's messages. Only the gateway's tests use the testkit.
+    ("testkit", "core net storage client support gateway"),
     ("gateway", "core net storage client support testkit kvstore"),
 ];
 

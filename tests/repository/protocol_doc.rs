@@ -332,9 +332,6 @@ fn each_documented_limit_matches_the_code() {
         ("keys and values of a transaction, in total", format!("{} bytes", grouped(MAX_REQUEST_BYTES))),
         ("compares and operations of a transaction, at all levels", grouped(MAX_TXN_ITEMS)),
         ("levels of a transaction", grouped(MAX_TXN_DEPTH)),
-        ("pairs or leases of a follow step", grouped(MAX_FOLLOW_ITEMS)),
-        ("keys and values of a follow step, in total", format!("{} bytes", grouped(MAX_FOLLOW_BYTES))),
-        ("addresses of a followed store", grouped(MAX_SOURCE_ADDRESSES)),
         ("lease TTL", format!("{MIN_LEASE_TTL_MS} to {} ms", grouped(MAX_LEASE_TTL_MS as usize))),
         ("payload of a handshake frame", format!("{} bytes", grouped(MAX_HELLO_BYTES as usize))),
         (

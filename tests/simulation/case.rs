@@ -50,9 +50,6 @@ impl Case {
         let mut plan = Plan::draw(self.seed, self.mode);
         // Leases keep a leader writing, so some seeds go without, to let the cluster be idle.
         plan.clients.coordinates = !self.seed.is_multiple_of(3);
-        // A small quota could stop the move. Stream 190 selects none of the kept seeds.
-        let may_follow = self.mode != Mode::Gateway && plan.quota_bytes.is_none();
-        plan.follows = may_follow && Rng::new(self.seed, 190).chance(100_000);
         // This stream selects none of the seeds that were kept before the simulator had slow machines.
         let rng = &mut Rng::new(self.seed, 434_622);
         if rng.chance(250_000) {

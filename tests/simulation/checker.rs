@@ -243,7 +243,6 @@ impl Checker {
         let is_new = std::mem::replace(&mut self.books(node).snapshot, index) != index;
         if is_new {
             self.transfers.on_snapshot(is_installed);
-            self.reference.source.on_snapshot(index.0);
         }
         is_new
     }

@@ -51,8 +51,6 @@ pub(crate) struct SimClient {
     pub(crate) knew_core: bool,
     pub(crate) backup: Option<Backup>,
     pub(crate) coordinator: Coordinator,
-    /// The client's owner number, if its last request was a follow step that succeeded.
-    pub(crate) owner: Option<u64>,
     name: Option<ClientName>,
     next_sequence: u64,
     /// The last value seen for each key, used as the expected value of a compare-and-set.
@@ -84,7 +82,6 @@ impl SimClient {
             knew_core: false,
             backup: None,
             coordinator: Coordinator::default(),
-            owner: None,
             name: name.map(|name| ClientName::new(name.as_bytes()).expect("a short name")),
             next_sequence: 1,
             seen: BTreeMap::new(),

@@ -7,7 +7,6 @@ mod checker;
 mod clients;
 mod clock;
 mod coordination;
-mod following;
 mod handshake;
 mod linear_order;
 mod membership;
@@ -41,7 +40,6 @@ use kvstore_support::terminal::allocator::Allocator;
 use pipe_plan::Mode;
 use plan::{Fault, Plan};
 use settings::{modes, number};
-use stats::Stats;
 use world::behind;
 use world::narrow::{self, Outcome};
 use world::wide::{Measurements, Wide};
@@ -146,22 +144,6 @@ fn seeds_that_failed_once_pass() {
         let seeds = kept.iter().filter(|(of, _)| *of == mode).map(|(_, seed)| *seed);
         let (_, failures) = runner::run_many(mode, seeds, Duration::MAX);
         assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
-    }
-}
-
-/// Runs seeds that begin by following a source, until they have reached every milestone. `SIM_MOVES=n` runs at
-/// least n of them.
-#[test]
-fn following_seeds_reach_every_state() {
-    const MAX_EXTRA_RUNS: u64 = 20;
-    let (min_runs, mut stats) = (number("SIM_MOVES").unwrap_or(0), Stats::default());
-    for seed in (1..).filter(|seed| Case::whole(Mode::Messages, *seed).plan(&[]).follows) {
-        let outcome = runner::run(Mode::Messages, seed, false).unwrap_or_else(|failure| panic!("{failure}"));
-        stats.add(&outcome.stats);
-        if stats.runs >= min_runs && stats.following.iter().eq(&following::MILESTONES) {
-            return;
-        }
-        assert!(stats.runs < min_runs + MAX_EXTRA_RUNS, "the runs reached only {:?}", stats.following);
     }
 }
 

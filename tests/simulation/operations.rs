@@ -12,9 +12,7 @@ use kvstore::client::unstable::dispatcher::Completion;
 use kvstore::client::{Error, WriteId};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{ClientId, NodeId, Revision, Sequence};
-use kvstore_core::wire::client::{
-    KeyRange, Operation, Outcome, Range, RequestBody, ResponseBody, StoreError, Write,
-};
+use kvstore_core::wire::client::{KeyRange, Operation, Outcome, Range, RequestBody, ResponseBody, Write};
 use kvstore_core::wire::entry::SnapshotId;
 
 use super::checker::violated;
@@ -151,15 +149,11 @@ impl Operations {
             Err(_) => Ending::Unknown,
         };
         record.in_doubt |= matches!(result, Err(error) if !error.is_definite());
-        if !reference.source.allows(&record.asked, record.floor, result) {
-            violated!("only an incomplete copy rejects reads", "operation {number}: {record:?}: {result:?}");
-        }
         if let Ok(response) = result {
             self.check_response(number, response, reference);
             self.answered += 1;
             self.highest_heard = self.highest_heard.max(response.index.0);
         } else if let (Asked::Other(request), Err(Error::Store(error))) = (&record.asked, result)
-            && *error != StoreError::Following
             && !reference.model().is_error(request, error, reference.revision_at(record.floor))
         {
             violated!("responses are correct", "operation {number}: {record:?} failed with {error:?}");

@@ -269,8 +269,6 @@ pub(crate) struct Plan {
     pub(crate) quota_bytes: Option<u64>,
     /// Whether bits flip in the memory of one node.
     pub(crate) flips_bits: bool,
-    /// Whether the cluster begins by following another store.
-    pub(crate) follows: bool,
     /// How the run uses slow machines, if it does.
     pub(crate) slowness: Option<Slowness>,
     pub(crate) snapshots: SnapshotOptions,
@@ -305,7 +303,6 @@ impl Plan {
             limits: draw_node_limits(rng),
             quota_bytes: None,
             flips_bits: false,
-            follows: false,
             slowness: None,
             snapshots: draw_snapshots(rng),
             faults: draw_faults(rng, temper),
@@ -370,7 +367,7 @@ impl Plan {
     pub(crate) fn healthy(mut self) -> Self {
         let us = Duration::from_micros;
         (self.nodes, self.spares) = (self.nodes - self.spares, 0);
-        (self.limits, self.quota_bytes, self.follows) = (NodeLimits::default(), None, false);
+        (self.limits, self.quota_bytes) = (NodeLimits::default(), None);
         let Config { heartbeat, election_min, election_max, .. } = self.limits.raft;
         self.timing = Timing { heartbeat, election_min, election_max };
         self.conditions = NetworkConditions {

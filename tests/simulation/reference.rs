@@ -14,7 +14,6 @@ use kvstore_core::wire::entry::{Entry, Payload};
 
 use super::checker::violated;
 use super::coordination::Model;
-use super::following::Source;
 
 /// A write that was applied. This includes a compare-and-set that did not match.
 #[derive(Clone, Debug)]
@@ -33,13 +32,12 @@ pub(crate) struct Reference {
     versions: BTreeMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     effects: BTreeMap<(ClientId, Sequence), Effect>,
     model: Model,
-    pub(crate) source: Source,
     /// The number of writes that the quota has rejected.
     pub(crate) quota_rejections: u64,
 }
 
 impl Reference {
-    pub(crate) fn new(limits: SessionLimits, source: Source) -> Self {
+    pub(crate) fn new(limits: SessionLimits) -> Self {
         let state = StateMachine::new(limits);
         let digests = vec![state.digest()];
         Self {
@@ -49,7 +47,6 @@ impl Reference {
             versions: BTreeMap::new(),
             effects: BTreeMap::new(),
             model: Model::default(),
-            source,
             quota_rejections: 0,
         }
     }
@@ -91,15 +88,12 @@ impl Reference {
 
     /// Applies the next committed entry and checks its outcome against the model.
     pub(crate) fn apply(&mut self, entry: &Entry) {
-        let (live_bytes, was_following) = (self.state.live_bytes(), self.source.is_followed());
+        let live_bytes = self.state.live_bytes();
         if let Some((write, outcome)) = apply(&mut self.state, entry) {
             self.take_effect(entry.index.0, write, outcome);
         }
         if self.state.live_bytes() > live_bytes.max(self.state.quota_bytes()) {
             violated!("data never grows beyond the quota", "it has {} bytes", self.state.live_bytes());
-        }
-        if was_following || self.source.is_followed() {
-            self.source.check_state(&self.state, &mut self.model);
         }
         self.model.follow(&self.state, entry);
         let revision = self.model.revision();
@@ -115,8 +109,6 @@ impl Reference {
         let Write { client, sequence, operation, .. } = write;
         let current = operation.key().and_then(|key| self.value_at(key, index)).cloned();
         let (expected, new) = match &operation {
-            Operation::Follow { owner, step } => (self.source.on_step(*owner, step, &mut self.model), None),
-            other if self.source.rejects(other) => (Outcome::Failed(StoreError::Following), None),
             _ if self.is_rightly_rejected_for_space(&operation, &outcome) => {
                 self.quota_rejections += 1;
                 (outcome.clone(), None)

@@ -91,7 +91,6 @@ fn play(world: &mut World, case: &Case) {
     stats.responses = world.operations.answered;
     stats.leaders = world.checker.leader_count() as u64;
     stats.quota_rejections = world.checker.reference.quota_rejections;
-    stats.following.clone_from(&world.checker.reference.source.reached);
     stats.events = world.trace.events;
     stats.members = world.checker.membership.counts;
     stats.snapshots = world.checker.transfers.counts;

@@ -1,11 +1,10 @@
 //! Coverage statistics: how much of the system the runs exercised.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kvstore_core::time::Duration;
 
 use super::coordination::Counts;
-use super::following::Milestone;
 use super::membership::MemberCounts;
 use super::pipe_plan::{Mode, SOCKET_FAULTS, SocketFault};
 use super::plan::Fault;
@@ -64,7 +63,6 @@ pub(crate) struct Stats {
     pub(crate) snapshots: SnapshotCounts,
     pub(crate) faults: FaultCounts,
     pub(crate) coordination: Counts,
-    pub(crate) following: BTreeSet<Milestone>,
     pub(crate) gateway: GatewayCounts,
     messages: [u64; MESSAGE_TYPES + 1],
 }
@@ -120,7 +118,6 @@ impl Stats {
         self.repairs += run.repairs;
         self.faults.add(&run.faults);
         self.coordination.add(&run.coordination);
-        self.following.extend(&run.following);
         self.gateway.add(&run.gateway);
         for (sum, count) in self.messages.iter_mut().zip(run.messages) {
             *sum += count;

@@ -40,7 +40,6 @@ use testkit::sim_disk::{End, SimDisk};
 use super::checker::Checker;
 use super::clients::{SimClient, Workload};
 use super::coordination::{Guarantees, Requests};
-use super::following::Source;
 use super::message_node::Input;
 use super::network::Network;
 use super::node::{Connection, SimNode};
@@ -255,8 +254,7 @@ impl World {
         let sites = plan.nodes + plan.clients.count + plan.gateways + 1;
         let pipes = Pipes::new(sites, plan.nodes, plan.pipes.clone(), Rng::new(seed, 9));
         let network = Network::new(sites, plan.conditions.clone(), pipes, Rng::new(seed, 6));
-        let source = if plan.follows { Source::new(Rng::new(seed, 38)) } else { Source::default() };
-        let checker = Checker::new(Reference::new(plan.limits.sessions, source));
+        let checker = Checker::new(Reference::new(plan.limits.sessions));
         let mut world = Self {
             now: Instant::ZERO,
             queue: Queue::default(),

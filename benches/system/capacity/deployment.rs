@@ -6,11 +6,11 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use kv_gateway::api::{Code, PutRequest, Rpc, Status, StatusRequest};
-use kv_gateway::grpc_client::GrpcClient;
 use kvstore::client::unstable::Admin;
 use kvstore_support::local_cluster::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::exits::has_ended;
+use testkit::grpc_client::GrpcClient;
 
 use super::System;
 use crate::etcd::Etcd;

@@ -9,7 +9,7 @@ use kv_gateway::api::{
     Code, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     RangeRequest, RangeStreamRequest, Status, WatchCreateRequest, WatchRequest,
 };
-use kv_gateway::grpc_client::{GrpcClient, Stream};
+use testkit::grpc_client::{GrpcClient, Stream};
 
 use super::data::{self, Data, EVENTS, LEASE, MAX_TXN_OPS, MIB, PODS, REGISTRY, SECRETS, SMALL};
 use super::deployment::{Deployment, ETCD_LOG_ENTRIES, loopback_bytes};

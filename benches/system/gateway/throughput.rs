@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use hdrhistogram::Histogram;
 use kv_gateway::api::{PutRequest, RequestOp, TxnRequest};
-use kv_gateway::grpc_client::GrpcClient;
+use testkit::grpc_client::GrpcClient;
 
 use super::Plan;
 use super::go::{KEYS, Operation, VALUE_BYTES};

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kv_gateway::api::{LeaseGrantRequest, PutRequest, RangeRequest, Rpc};
-use kv_gateway::grpc_client::{ClientLimits, GrpcClient};
 use kvstore_support::local_cluster::TIMEOUT;
+use testkit::grpc_client::{ClientLimits, GrpcClient};
 
 use crate::rounds::millis;
 

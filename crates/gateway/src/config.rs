@@ -23,9 +23,9 @@ use crate::shares::Limits;
 
 const LOCAL_HOST: &str = "127.0.0.1";
 
-/// The options that say how to reach the cluster.
+/// The options of a gateway.
 #[derive(Debug, Args)]
-pub struct ClusterFlags {
+pub struct Flags {
     /// Ports of nodes on --host. One live node is enough; list more to tolerate failures
     #[arg(long, value_name = "P[,P...]")]
     port: Vec<String>,
@@ -38,19 +38,9 @@ pub struct ClusterFlags {
     /// The gateway's key and certificate, for a cluster that uses TLS [default: $KVSTORE_TLS]
     #[arg(long, value_name = "FILE|DIR")]
     tls: Option<PathBuf>,
-}
-
-/// The options of a gateway that serves.
-#[derive(Debug, Args)]
-pub struct Flags {
-    #[command(flatten)]
-    cluster: ClusterFlags,
     /// The address on which to serve etcd's clients
     #[arg(long, value_name = "[HOST:]PORT", default_value = "127.0.0.1:2379")]
     listen: String,
-    /// Wait until `kv_gateway move switch` has ended and the addresses are free, and only then listen
-    #[arg(long)]
-    standby: bool,
     /// Serve TLS with this file from `kvstore certs gateway`, and require a certificate from every caller
     #[arg(long, value_name = "FILE|DIR", conflicts_with = "insecure")]
     listen_tls: Option<PathBuf>,
@@ -100,8 +90,6 @@ pub struct Flags {
 pub struct Config {
     /// Where to listen. The first endpoint serves callers. An endpoint with TLS requires `listen_tls`.
     pub listen: Vec<Endpoint>,
-    /// Whether to listen only after the cluster has replaced etcd.
-    pub standby: bool,
     /// The listener's certificate, or `None` to serve plain text.
     pub listen_tls: Option<Box<dyn ListenerTls>>,
     /// The users, or `None` if callers need not be users.
@@ -155,15 +143,15 @@ impl Config {
 #[error("{0}")]
 pub struct Unavailable(String);
 
-impl ClusterFlags {
+impl Flags {
     /// Returns the `HOST:PORT` addresses of the nodes.
-    pub(crate) fn endpoints(&self) -> anyhow::Result<Vec<String>> {
+    fn endpoints(&self) -> anyhow::Result<Vec<String>> {
         find_nodes(&self.port, self.host.as_deref(), &self.endpoints, env::var_os(ENDPOINTS_VARIABLE))
             .map_err(anyhow::Error::msg)
     }
 
     /// Reads the credential for the nodes, or returns `None` if they use plain text.
-    pub(crate) fn credential(&self) -> anyhow::Result<Option<Credential>> {
+    fn credential(&self) -> anyhow::Result<Option<Credential>> {
         let (source, path) = match (&self.tls, env::var_os(TLS_VARIABLE)) {
             (Some(path), _) => ("--tls", path.clone()),
             (None, Some(path)) => {
@@ -177,15 +165,13 @@ impl ClusterFlags {
             Err(error) => Err(Unavailable(format!("{source} {}: {error}", path.display())).into()),
         }
     }
-}
 
-impl Flags {
     /// Checks the options, completes them from the environment, and reads the credential.
     ///
     /// # Errors
     /// Returns a one-line description of the first option that is wrong, or an [`Unavailable`].
     pub fn into_config(self) -> anyhow::Result<Config> {
-        let endpoints = self.cluster.endpoints()?;
+        let endpoints = self.endpoints()?;
         let listen = self.listen_address()?;
         let is_loopback = listen.ip().to_canonical().is_loopback();
         let serves_tls = self.etcd_tls.check()? || self.listen_tls.is_some();
@@ -210,7 +196,7 @@ impl Flags {
             progress_interval: self.watch_progress_notify_interval.unwrap_or(default.progress_interval),
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };
-        let tls = self.cluster.credential()?;
+        let tls = self.credential()?;
         let service = ServiceConfig { endpoints, tls, advertise, discovers, member: None, limits, tuning };
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
@@ -219,7 +205,6 @@ impl Flags {
         let listen = Endpoint { address: listen, kind: ListenerKind::Main, security, option: "--listen" };
         Ok(Config {
             listen: [listen].into_iter().chain(http).collect(),
-            standby: self.standby,
             listen_tls: self.listener_tls()?,
             access: self.access.map(|path| AccessConfig { path, token_ttl }),
             hosts,

@@ -12,9 +12,7 @@
 pub mod api;
 pub mod call;
 pub mod config;
-pub mod grpc_client;
 pub mod launch;
-pub mod moving;
 pub mod reload;
 pub mod server;
 pub mod service;

@@ -11,7 +11,6 @@ use anyhow::Context;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_gateway::config::{Config, Flags, Unavailable};
-use kv_gateway::moving::Move;
 use kv_gateway::server::Server;
 use kvstore_support::terminal::allocator::{self, Allocator};
 use kvstore_support::terminal::log_writer::{self, write_with_timeout};
@@ -40,9 +39,6 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Replaces a running etcd with a cluster. Do not use it, because it can lose acknowledged writes
-    #[command(subcommand)]
-    Move(Box<Move>),
     /// Writes the man pages and shell completions
     Generate(GenerateFlags),
 }
@@ -50,6 +46,12 @@ enum Command {
 fn main() -> ExitCode {
     pid_one::exit_on_signal();
     ignore_file_size_signal();
+    if asks_for_live_move() {
+        return wrong_usage(
+            "`move`, --standby and KVSTORE_GATEWAY_STANDBY were removed, because the live move could corrupt etcd. \
+             Convert etcd with kv_etcd instead, or remove the setting if your move has ended",
+        );
+    }
     let command = VARIABLES.document(Cli::command());
     let invocation = match VARIABLES.apply(&command, env::args_os().collect(), env::vars_os()) {
         Ok(invocation) => invocation,
@@ -58,11 +60,6 @@ fn main() -> ExitCode {
     let matches = command.clone().try_get_matches_from(&invocation.words);
     let result = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(Cli { command: Some(Command::Generate(flags)), .. }) => flags.run(command),
-        Ok(Cli { command: Some(Command::Move(step)), .. }) => match step.prepare() {
-            Ok(stores) => step.run(stores),
-            Err(error) if error.is::<Unavailable>() => Err(error),
-            Err(error) => return wrong_usage(format!("{error:#}")),
-        },
         Ok(Cli { serve: flags, command: None }) => match flags.into_config() {
             Ok(config) => serve(config),
             Err(error) if error.is::<Unavailable>() => Err(error),
@@ -81,6 +78,13 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Returns whether the command line or the environment has a setting of the live move of release 0.1.
+fn asks_for_live_move() -> bool {
+    env::args_os().nth(1).is_some_and(|word| word == "move")
+        || env::args_os().any(|word| word == "--standby")
+        || env::var_os("KVSTORE_GATEWAY_STANDBY").is_some()
 }
 
 fn serve(config: Config) -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
 //! Renders a node's status as JSON, so that its HTTP pages, `kv_client` and `kvstore inspect` use the same fields.
 
-use kvstore_core::types::{ClusterTime, LogIndex};
-use kvstore_core::wire::client::{Following, NodeStatus, Warning, WarningKind};
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::client::{NodeStatus, Warning, WarningKind};
 use serde_json::{Map, Value, json};
 
 /// Returns a node's status as an element of `nodes` in `kv_client status --json`. `address` is where the node
@@ -32,7 +32,6 @@ pub fn node(status: &NodeStatus, warnings: &[Warning], address: &str, commit: Lo
         "quota_bytes": status.quota.quota_bytes,
         "alarm": status.quota.alarm,
         "warnings": warnings.iter().map(warning).collect::<Value>(),
-        "following": status.following.as_ref().map(|state| following(state, status.cluster_time)),
         "insecure": status.security.insecure,
         "certificate_expires": status.security.certificate_expires,
         "expiring_ca": status.security.expiring_ca,
@@ -50,18 +49,4 @@ pub fn warning(warning: &Warning) -> Value {
         WarningKind::Corrupt => "corrupt",
     };
     json!({ "kind": kind, "member": warning.member.0, "message": warning.message })
-}
-
-/// Returns a following state at the cluster time `now` as a JSON object. The id is a string, because many parsers round
-/// large numbers.
-#[must_use]
-pub fn following(state: &Following, now: ClusterTime) -> Value {
-    json!({
-        "source": format!("{:x}", state.source),
-        "addresses": state.addresses,
-        "stage": state.stage.as_str(),
-        "lag": state.lag,
-        "report_age_ms": now.0.saturating_sub(state.reported_at.0),
-        "message": state.describe(now),
-    })
 }

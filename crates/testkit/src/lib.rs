@@ -11,6 +11,7 @@ pub mod checker;
 pub mod exits;
 #[cfg(target_os = "linux")]
 pub mod footprint;
+pub mod grpc_client;
 pub mod kubernetes;
 pub mod logged;
 pub mod memory_disk;

@@ -60,13 +60,9 @@ impl<'a> ClusterStatus<'a> {
         // The node that has applied the most has the most recent view.
         if let Some(status) =
             self.statuses().max_by_key(|status| (status.applied, status.role == RoleName::Leader))
+            && !status.quota.alarm.is_empty()
         {
-            if let Some(following) = status.following.as_ref().filter(|following| following.is_active()) {
-                writeln!(out, "{}", following.describe(status.cluster_time))?;
-            }
-            if !status.quota.alarm.is_empty() {
-                writeln!(out, "WARNING: {}", status.quota.alarm.replace(char::is_control, " "))?;
-            }
+            writeln!(out, "WARNING: {}", status.quota.alarm.replace(char::is_control, " "))?;
         }
         for NodeStatus { id, disk, security, .. } in self.statuses() {
             if !disk.fsync {

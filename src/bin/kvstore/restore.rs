@@ -98,10 +98,8 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
         let (old, new) =
             (state.revision(), revision.map_or_else(|| revision_at(SystemTime::now()), Revision));
         ensure!(old < new, RevisionError { old, new });
-        if state.is_copying() {
-            notes += "\nWARNING: the old cluster was still copying another store, so keys may be missing.";
-        } else if state.is_following() {
-            notes += "\nWARNING: the old cluster followed another store. The new one does not, and accepts writes.";
+        if state.has_unfinished_move() {
+ notes += "\nWARNING: the data is from an unfinished live move, so it may lack keys and writes that etcd has.";
         }
         let cluster = state.cluster().restored(rand::random());
         let found = (term, state.into_restored(cluster, new));

@@ -226,7 +226,7 @@ fn size_of_the_leases_in_a_snapshot_is_predicted() {
     (1..=3).for_each(|id| drop(applier.grant(LeaseId(id), 500)));
     let bytes =
         |machine: &StateMachine| SnapshotWriter::new(machine.clone()).next_slice(usize::MAX).unwrap().len();
-    let (with_leases, predicted) =
-        (bytes(&applier.machine), applier.machine.leases.take_all().snapshot_bytes());
+    let (with_leases, predicted) = (bytes(&applier.machine), applier.machine.leases.snapshot_bytes());
+    applier.machine.leases.clear();
     assert_eq!((with_leases - bytes(&applier.machine)) as u64, predicted);
 }

@@ -10,9 +10,9 @@ use kvstore_core::wire::client::{
 use smallvec::SmallVec;
 
 use crate::kv::Leases;
-use crate::kv::following::revision_after;
 use crate::kv::keyspace::{Budget, Keyspace};
 use crate::kv::lease::Payer;
+use crate::kv::legacy_move::revision_after;
 use crate::kv::sessions::Summary;
 use crate::kv::store::{Pair, Span, Spans, put_varint};
 
@@ -42,11 +42,8 @@ pub(crate) enum Step {
     SetHistoryLimit(u64),
     SetHistoryAge(u64),
     CloseSession(ClientId),
-    /// Performs a step of this owner, except for the parts that the next two variants cover.
+    /// Replays a step that this owner of a live move sent.
     Follow(u64, Box<FollowStep>),
-    /// Applies the staged changes, which completes their revision.
-    ApplyStaged,
-    RenewLease(LeaseId),
 }
 
 /// The changes that a log entry will make, in order. All changes to keys form one revision.

@@ -7,7 +7,7 @@
 //!   lives for its TTL after a request was sent if the request's timestamp is taken after it was read. The
 //!   time at the start of a turn is too old for that, because the process may be paused before it reads the
 //!   socket. Grants and renewals therefore wait here until the turn has read all its input and has read the
-//!   clock again. So does the end of the following state, which restarts every TTL.
+//!   clock again.
 //! - **Elections do not make a lease immortal.** A new leader resumes from the last timestamp in the log, so
 //!   an election loses the time since that entry. While leases exist, an idle leader appends timestamps often
 //!   enough to lose little.
@@ -109,7 +109,7 @@ impl LeaseKeeper {
             let mut work_bytes = 0;
             let expired = state.leases().expired(cutoff).take(limit).take_while(|id| {
                 work_bytes += state.estimate_lease_end(*id);
-                work_bytes <= MAX_UNAPPLIED_BYTES && !state.is_following()
+                work_bytes <= MAX_UNAPPLIED_BYTES
             });
             for _ in 0..expired.count().max(1) {
                 let index = raft.propose_reserved(timestamp, command.to_bytes());
@@ -139,9 +139,7 @@ impl LeaseKeeper {
         state: &StateMachine,
         space: &Space,
     ) -> Option<ClusterTime> {
-        // A following store expires nothing, but its timestamps show how long ago its owner has reported.
-        let expiry =
-            if state.is_following() { ClusterTime(u64::MAX) } else { state.leases().next_expiry()? };
+        let expiry = state.leases().next_expiry().filter(|_| !state.has_unfinished_move())?;
         let started = clock.started()?;
         let log = raft.log();
         let is_pending =

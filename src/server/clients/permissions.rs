@@ -147,7 +147,7 @@ mod tests {
     use bytes::Bytes;
     use kvstore_core::types::{ClientName, ClusterTime, LeaseId, LogIndex, NodeId, Revision, Sequence, Term};
     use kvstore_core::wire::client::{
-        Compare, DeleteRange, ExportStep, MemberChange, Put, Range, RangeEnd, Relation, SeenMembers, Topic,
+        Compare, DeleteRange, ExportStep, MemberChange, Put, Range, RangeEnd, Relation, SeenMembers,
     };
 
     use super::*;
@@ -217,8 +217,7 @@ mod tests {
             (0, RequestBody::Warnings),
             (0, RequestBody::LeaderWarnings),
             (0, RequestBody::Roster { stale: false }),
-            (0, RequestBody::Announcements(Topic::Gateways)),
-            (3, RequestBody::Announce { topic: Topic::Gateways, id: 1, payload: "".into() }),
+            (3, RequestBody::Announce { id: 1, payload: "".into() }),
             (4, RequestBody::Hash { revision: Revision(0), stale: false }),
             (0, RequestBody::WatchCredit { watch: 1, bytes: 1 }),
             (0, RequestBody::CancelWatch { watch: 1 }),

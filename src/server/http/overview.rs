@@ -29,7 +29,6 @@ pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
     let deadline = Some(raft.next_deadline()).filter(|at| is_timed && *at < Instant::MAX);
     let commits = &node.replica.counters().commits;
     let classes = commits.cumulative_buckets().map(|(resource, count)| json!([resource.as_micros(), count]));
-    let following = status.following.as_ref().filter(|following| following.is_active());
     json!({
         "node": status.id.0,
         "cluster": status.cluster.is_ok(),
@@ -47,7 +46,6 @@ pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
         "commits": commits.count(),
         "commits_up_to_us": classes.collect::<Vec<_>>(),
         "members": members(node, &status),
-        "following": following.map(|following| following.describe(status.cluster_time)),
         "warnings": node.replica.warnings(node.network.now()).iter().map(status_json::warning).collect::<Value>(),
         "bounds": fullest(status.resources),
     })

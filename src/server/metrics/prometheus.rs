@@ -26,7 +26,6 @@ pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     storage(&mut out, node, &status);
     leases(&mut out, node);
     history(&mut out, node);
-    following(&mut out, &status);
     clients(&mut out, node);
     out.family("counter", "handshakes_total", "Incoming TLS handshakes, by result.");
     node.network.handshake_counts().iter().for_each(|(result, count)| out.sample_of("result", result, count));
@@ -62,26 +61,6 @@ fn consensus<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &Node
     let help = "1 while this node knows of a member that is quarantined or has different data, else 0.";
     out.gauge("corruption_alarm", help, u8::from(node.replica.has_corruption_alarm()));
     out.counter("quarantines_total", "Times this node found its data to be wrong.", counters.quarantines);
-}
-
-/// The families have samples only while the cluster follows another store.
-fn following(out: &mut Exposition, status: &NodeStatus) {
-    let following = status.following.as_ref().filter(|following| following.is_active());
-    out.family("gauge", "following", "1 while the cluster follows another store. The label gives the stage.");
-    following.inspect(|following| out.sample_of("stage", following.stage.as_str(), 1));
-    out.family(
-        "gauge",
-        "following_lag_revisions",
-        "How far the followed store was ahead at the last report.",
-    );
-    following.inspect(|following| out.sample("", following.lag));
-    out.family(
-        "gauge",
-        "following_report_age_seconds",
-        "Time since the last report about the followed store.",
-    );
-    following
-        .inspect(|following| out.sample("", status.cluster_time.since(following.reported_at).as_secs_f64()));
 }
 
 fn durations<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {

@@ -292,9 +292,8 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         1 => Just(RequestBody::Warnings),
         1 => Just(RequestBody::LeaderWarnings),
         1 => any::<bool>().prop_map(|stale| RequestBody::Roster { stale }),
-        1 => Just(RequestBody::Announcements(Topic::Standbys)),
         1 => announcement().prop_map(|Announcement { id, payload, .. }| {
-            RequestBody::Announce { topic: Topic::Gateways, id, payload }
+            RequestBody::Announce { id, payload }
         }),
         1 => any::<(u64, bool)>().prop_map(|(at, stale)| RequestBody::Hash { revision: Revision(at), stale }),
         1 => (option::of(snapshot_id()), any::<u64>())

@@ -31,7 +31,6 @@ pub(crate) struct Model {
     /// The index of the entry that revoked or expired each lease.
     ended_at: BTreeMap<LeaseId, u64>,
     oldest: Revision,
-    watchable: Revision,
     has_history_limit: bool,
     time: ClusterTime,
     longest_step: Duration,
@@ -42,13 +41,9 @@ impl Model {
         self.events.last().map_or(Revision::FIRST, |event| event.pair.mod_revision)
     }
 
-    /// Returns the oldest revision whose changes are still in the store's history.
-    pub(crate) fn watchable(&self) -> Revision {
-        self.watchable
-    }
-
-    pub(crate) fn pairs(&self) -> Vec<KeyValue> {
-        self.pairs.values().cloned().collect()
+    /// Returns the oldest revision that is still in the store's history.
+    pub(crate) fn oldest(&self) -> Revision {
+        self.oldest
     }
 
     pub(crate) fn leases(&self) -> &BTreeSet<LeaseId> {
@@ -88,20 +83,6 @@ impl Model {
         self.txn(&Txn::default().then(op)).expect("a write without a lease cannot fail");
     }
 
-    /// Applies a change of a followed store. A pair with version 0 deletes its key.
-    pub(crate) fn mirror_change(&mut self, pair: KeyValue) {
-        let (kind, previous) = match pair.version {
-            0 => (EventKind::Delete, self.pairs.remove(&pair.key)),
-            _ => (EventKind::Put, self.pairs.insert(pair.key.clone(), pair.clone())),
-        };
-        self.events.push(Event::new(kind, pair, previous));
-    }
-
-    /// Replaces the leases with those of a followed store.
-    pub(crate) fn mirror_leases(&mut self, leases: BTreeSet<LeaseId>) {
-        self.leases = leases;
-    }
-
     /// Applies the write at `index` and returns its expected outcome. `actual` supplies only what the cluster
     /// may choose.
     pub(crate) fn write(&mut self, index: u64, operation: &Operation, actual: &Outcome) -> Outcome {
@@ -139,7 +120,7 @@ impl Model {
 
     /// Adopts the expiries and the compaction that `state` has just applied with `entry`.
     pub(crate) fn follow(&mut self, state: &StateMachine, entry: &Entry) {
-        (self.oldest, self.watchable) = (state.oldest_revision(), state.changes().watchable());
+        self.oldest = state.oldest_revision();
         let before = std::mem::replace(&mut self.time, state.cluster_time());
         for id in Vec::from_iter(self.leases.iter().copied().filter(|id| !state.leases().contains(*id))) {
             self.end_lease(state.index().0, id);

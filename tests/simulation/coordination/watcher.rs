@@ -57,7 +57,6 @@ impl Watcher {
         &mut self,
         dispatcher: &mut Dispatcher,
         model: &Model,
-        may_be_copying: bool,
         counts: &mut Counts,
     ) -> bool {
         self.is_created = dispatcher.watch_status(self.id).is_created;
@@ -69,7 +68,7 @@ impl Watcher {
                 Ok(None) => return true,
                 Ok(Some(changes)) => self.check_changes(&changes, model, counts),
                 Err(error) => {
-                    self.check_end(&error, model, may_be_copying, counts);
+                    self.check_end(&error, model, counts);
                     return false;
                 }
             }
@@ -122,15 +121,13 @@ impl Watcher {
         }
     }
 
-    fn check_end(&self, error: &Error, model: &Model, may_be_copying: bool, counts: &mut Counts) {
+    fn check_end(&self, error: &Error, model: &Model, counts: &mut Counts) {
         match *error {
             Error::Store(StoreError::Compacted { oldest })
-                if self.next < Some(oldest) && oldest <= model.watchable() =>
+                if self.next < Some(oldest) && oldest <= model.oldest() =>
             {
                 counts.count(Counter::CompactedWatches);
             }
-            // No watch can begin or resume in an incomplete copy.
-            Error::Store(StoreError::Following) if may_be_copying => {}
             // Nodes with empty directories may bootstrap a second cluster.
             Error::DifferentClusters { .. } | Error::ClusterReplaced { .. } => {}
             _ => violated!("only compaction ends a watch", "{self:?} ended with {error:?}"),

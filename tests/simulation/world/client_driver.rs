@@ -4,7 +4,7 @@ use kvstore::client::unstable::dispatcher::{Action, Completion, LinkId};
 use kvstore::client::{Error, Rejection, WriteId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClientId;
-use kvstore_core::wire::client::{Operation, Outcome, Request, RequestBody, Response, ResponseBody};
+use kvstore_core::wire::client::{Operation, Request, RequestBody, Response, ResponseBody};
 
 use super::{ClientEnd, Phase, SimEvent, ToClient, World};
 use crate::clients::ClientLink;
@@ -44,15 +44,7 @@ impl World {
         let (number, identity) = match this.doubtful.take() {
             Some(number) => (number, self.operations.identity(number)),
             None => {
-                let (reference, workload) = (&self.checker.reference, &mut self.clients.workload);
-                let may_switch = self.now > Instant::ZERO + self.plan.turmoil / 2;
-                let step = reference.source.draw(
-                    this.owner.take(),
-                    may_switch,
-                    reference.model(),
-                    &mut workload.rng,
-                );
-                let asked = step.map_or_else(|| workload.draw(this), Asked::Write);
+                let asked = self.clients.workload.draw(this);
                 let is_write = matches!(asked, Asked::Write(_));
                 let identity = if is_write { this.next_identity() } else { None };
                 (self.operations.begin(self.now, client, asked), identity)
@@ -274,10 +266,6 @@ impl World {
                 Ok(Completion { value: ResponseBody::Written { .. }, .. }),
                 Asked::Write(Operation::Put { key, value }),
             ) => this.see(key, Some(value)),
-            (
-                Ok(Completion { value: ResponseBody::Written { outcome: Outcome::Done, .. }, .. }),
-                Asked::Write(Operation::Follow { owner, .. }),
-            ) => this.owner = Some(owner),
             (Err(Error::Unknown { identity, .. }), Asked::Write(_)) => {
                 self.stats.unknown += 1;
                 let asks_again = identity.as_ref().is_some_and(is_named);

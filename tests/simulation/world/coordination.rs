@@ -30,9 +30,6 @@ impl World {
 
     /// Starts a few calls at once, and sometimes opens or cancels a watch.
     pub(super) fn on_burst(&mut self, client: usize) {
-        if self.checker.reference.source.awaits_claim() {
-            return self.schedule_burst(client);
-        }
         self.grant_credit(client);
         self.use_lock(client);
         if self.phase == Phase::Calm {
@@ -142,12 +139,7 @@ impl World {
     pub(super) fn consume_watches(&mut self, client: usize) {
         let (this, model) = (&mut self.clients.all[client], self.checker.reference.model());
         for mut watcher in std::mem::take(&mut this.coordinator.watchers) {
-            match watcher.consume(
-                &mut this.dispatcher,
-                model,
-                self.plan.follows,
-                &mut self.stats.coordination,
-            ) {
+            match watcher.consume(&mut this.dispatcher, model, &mut self.stats.coordination) {
                 true => {
                     self.operations.on_revision_seen(watcher.delivered(), &self.checker.reference);
                     this.coordinator.watchers.push(watcher);
@@ -225,8 +217,7 @@ impl World {
     /// Checks that a healthy cluster without new requests has ended all leases, calls and watch backlogs.
     pub(super) fn check_coordination_at_rest(&self) {
         let (model, members) = (self.checker.reference.model(), self.members());
-        // A move remains unfinished if no client could reach the cluster.
-        if !model.leases().is_empty() && !self.checker.reference.source.is_followed() {
+        if !model.leases().is_empty() {
             violated!("abandoned leases end", "{:?} still exist", model.leases());
         }
         for (client, this) in self.clients.all.iter().enumerate() {

@@ -51,7 +51,7 @@ impl Plan {
         if cfg!(not(target_os = "linux")) {
             return;
         }
-        let is_unsuitable = self.nodes < 3 || self.spares > 0 || self.gateways > 0 || self.follows;
+        let is_unsuitable = self.nodes < 3 || self.spares > 0 || self.gateways > 0;
         // Slow episodes measure a cluster that has no other fault.
         let has_episodes = self.slowness == Some(Slowness::Episodes);
         if is_unsuitable || has_episodes || self.has(Fault::Install) || self.has(Fault::Clone) {

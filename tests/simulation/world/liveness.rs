@@ -8,7 +8,7 @@ use kvstore::replica::{ClientConnection, Replica};
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId, Term};
-use kvstore_core::wire::client::{Request, RequestBody, ResponseBody, RoleName, StoreError};
+use kvstore_core::wire::client::{Request, RequestBody, ResponseBody, RoleName};
 use testkit::sim_disk::{self, End, SimDisk};
 
 use super::{Phase, SimEvent, World};
@@ -276,8 +276,7 @@ impl World {
             Ok(_)
                 | Err(Error::Rejected { reason: Rejection::Busy, .. }
                     | Error::SessionExpired
-                    | Error::OutcomeForgotten
-                    | Error::Store(StoreError::Following))
+                    | Error::OutcomeForgotten)
         ) || matches!(
             result,
             Err(Error::Unknown { reason, .. }) if !matches!(reason, kvstore::client::UnknownReason::Deadline)

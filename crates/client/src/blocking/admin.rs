@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::client::{
-    Announcement, Following, MemberChange, MemberList, NodeStatus, Operation, Outcome, RequestBody,
-    ResponseBody, SessionInfo, Topic,
+    MemberChange, MemberList, NodeStatus, Operation, Outcome, RequestBody, ResponseBody, SessionInfo,
 };
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_core::wire::hello::MemberAddress;
@@ -71,10 +70,6 @@ pub trait Admin {
     /// Lists the named sessions, which are those opened by writes under a caller-chosen client name.
     fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error>;
 
-    /// Returns the state of the move from another store, or `None` if the cluster has never followed one. The read is
-    /// linearizable.
-    fn following(&self) -> Result<Reply<Option<Following>>, Error>;
-
     /// Makes the first reachable endpoint take a snapshot, and returns the snapshot's id once it is durable.
     ///
     /// Use a long timeout, because a snapshot of a large store takes a while. If the call times out, the node
@@ -94,20 +89,6 @@ pub trait Admin {
     /// Reports that a whole backup has been stored safely. The node that responds exports the time as
     /// `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup as failed.
     fn record_backup(&self) -> Result<Reply<()>, Error>;
-
-    /// Adds or replaces the announcement with this random `id`, and returns all those of `topic`. Repeat the call,
-    /// because only the current leader has the announcement.
-    ///
-    /// # Errors
-    /// [`Forbidden`](crate::Rejection::Forbidden) without the permission to write all keys, and
-    /// [`Malformed`](crate::Rejection::Malformed) from a node of version 0.1.0.
-    fn announce(&self, topic: Topic, id: u64, payload: Bytes) -> Result<Reply<Vec<Announcement>>, Error>;
-
-    /// Returns the leader's announcements of `topic`. Their ages show which senders are still running.
-    ///
-    /// # Errors
-    /// [`Malformed`](crate::Rejection::Malformed) from a node of version 0.1.0.
-    fn announcements(&self, topic: Topic) -> Result<Reply<Vec<Announcement>>, Error>;
 }
 
 impl Admin for Client {
@@ -144,11 +125,6 @@ impl Admin for Client {
         self.block_on(self.0.call(RequestBody::ListSessions, part!(ResponseBody::Sessions(all) => all)))
     }
 
-    fn following(&self) -> Result<Reply<Option<Following>>, Error> {
-        let take = part!(ResponseBody::History(.., following) => following.map(|boxed| *boxed));
-        self.block_on(self.0.call(RequestBody::History, take))
-    }
-
     fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error> {
         self.block_on(self.0.call(RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(id) => id)))
     }
@@ -161,15 +137,5 @@ impl Admin for Client {
     fn record_backup(&self) -> Result<Reply<()>, Error> {
         let take = |body| matches!(body, ResponseBody::BackupRecorded).then_some(());
         self.block_on(self.0.call(RequestBody::RecordBackup, take))
-    }
-
-    fn announce(&self, topic: Topic, id: u64, payload: Bytes) -> Result<Reply<Vec<Announcement>>, Error> {
-        let take = part!(ResponseBody::Announcements(list) => list);
-        self.block_on(self.0.call(RequestBody::Announce { topic, id, payload }, take))
-    }
-
-    fn announcements(&self, topic: Topic) -> Result<Reply<Vec<Announcement>>, Error> {
-        let take = part!(ResponseBody::Announcements(list) => list);
-        self.block_on(self.0.call(RequestBody::Announcements(topic), take))
     }
 }

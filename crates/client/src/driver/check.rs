@@ -36,14 +36,8 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
             check_value(new)
         }
         Operation::Txn(txn) => check_txn(txn),
-        Operation::Follow { step, .. } if step.is_too_large() => {
-            Err(Rejection::TooLarge.error("the step has too many pairs, leases or bytes"))
-        }
-        Operation::Follow { step, .. } => step
-            .pairs()
-            .iter()
-            .try_for_each(|pair| check_key(&pair.key).and_then(|()| check_value(&pair.value))),
-        Operation::CloseSession { .. }
+        Operation::Follow { .. }
+        | Operation::CloseSession { .. }
         | Operation::GrantLease { .. }
         | Operation::RevokeLease { .. }
         | Operation::Compact { .. }
@@ -82,7 +76,6 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         | RequestBody::Warnings
         | RequestBody::LeaderWarnings
         | RequestBody::Roster { .. }
-        | RequestBody::Announcements(_)
         | RequestBody::Transfer { .. }
         | RequestBody::ListSessions
         | RequestBody::Snapshot

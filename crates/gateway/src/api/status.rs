@@ -33,8 +33,6 @@ impl Code {
     pub const INTERNAL: Self = Self(13);
     /// A temporary failure. Clients retry reads and resume watches after it.
     pub const UNAVAILABLE: Self = Self(14);
-    /// etcd has a `CORRUPT` alarm.
-    pub const DATA_LOSS: Self = Self(15);
     /// The caller's certificate or token is not accepted.
     pub const UNAUTHENTICATED: Self = Self(16);
 

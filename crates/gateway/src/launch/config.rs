@@ -53,7 +53,6 @@ pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
     Ok(Config {
         listen_tls: listener_tls(settings)?,
         listen: endpoints(settings)?,
-        standby: false,
         access: settings.access.clone(),
         hosts: settings.hosts.clone(),
         no_unrequested_progress: false,

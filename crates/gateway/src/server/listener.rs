@@ -11,14 +11,12 @@ use kvstore_net::{self as net, ConnectionId, ListenerKind, Port, Socket, TcpDriv
 use mio::Registry;
 
 use super::limits::MAX_PROBE_CONNECTIONS;
-use crate::moving::standby;
 
 /// The most connections of callers that are accepted on one endpoint in one turn.
 const ACCEPTS_PER_TURN: usize = 64;
 /// The same for `--http`. During a flood, a connection therefore has eight turns before newer ones evict it.
 const PROBE_ACCEPTS_PER_TURN: usize = MAX_PROBE_CONNECTIONS / 8;
-/// The pause after the process has run out of file descriptors or memory for a new connection, and between
-/// attempts to listen on `--http`.
+/// The pause after the process has run out of file descriptors or memory for a new connection.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// An address on which the gateway listens, and what it serves there.
@@ -49,57 +47,39 @@ pub enum Security {
 pub(super) struct Listener {
     /// The endpoint, with the port that was chosen for port 0.
     pub(super) endpoint: Endpoint,
-    /// The socket, or `None` while another process has the address.
-    driver: Option<TcpDriver>,
+    driver: TcpDriver,
     /// The time at which to accept connections even without an event.
     pub(super) due: Instant,
 }
 
 impl Listener {
-    /// Listens on `endpoint`. With `waits`, an address that is in use is tried until it is free. Callers do not wait
-    /// for an endpoint for probes, which an etcd that was restarted on private ports may keep.
-    pub(super) fn open(registry: &Registry, mut endpoint: Endpoint, waits: bool) -> anyhow::Result<Self> {
+    /// Listens on `endpoint`.
+    pub(super) fn open(registry: &Registry, mut endpoint: Endpoint) -> anyhow::Result<Self> {
         let Endpoint { address, kind, option, .. } = endpoint;
-        let take = if waits && kind == ListenerKind::Main { standby::take_when_free } else { Port::take };
-        let port = match take(address) {
-            Err(error) if waits && kind == ListenerKind::Http => {
-                log::warn!("{option}: cannot listen on {address} yet: {error}");
-                return Ok(Self { endpoint, driver: None, due: Instant::ZERO });
-            }
-            port if kind == ListenerKind::Main => {
-                port.with_context(|| format!("cannot listen on {address}"))?
-            }
-            port => port.with_context(|| format!("{option}: cannot listen on {address}"))?,
-        };
+        let port = Port::take(address).with_context(|| match kind {
+            ListenerKind::Main => format!("cannot listen on {address}"),
+            ListenerKind::Http => format!("{option}: cannot listen on {address}"),
+        })?;
         endpoint.address = TcpListener::from(port.as_fd().try_clone_to_owned()?).local_addr()?;
-        Ok(Self {
-            endpoint,
-            driver: Some(TcpDriver::listen(registry.try_clone()?, port)?),
-            due: Instant::MAX,
-        })
+        Ok(Self { endpoint, driver: TcpDriver::listen(registry.try_clone()?, port)?, due: Instant::MAX })
     }
 
     /// Accepts one turn's share of the waiting connections, and passes each to `add` with an id from `ids`.
     pub(super) fn accept(
         &mut self,
         now: Instant,
-        registry: &Registry,
         ids: &mut RangeFrom<u64>,
         mut add: impl FnMut(u64, TcpSocket),
     ) {
-        if self.driver.is_none() && now >= self.due {
-            match Self::open(registry, self.endpoint, false) {
-                Ok(listener) => *self = listener,
-                Err(_) => self.due = now + ACCEPT_RETRY,
-            }
+        if now < self.due {
+            return;
         }
-        let Some(driver) = self.driver.as_mut().filter(|_| now >= self.due) else { return };
         let limit = match self.endpoint.kind {
             ListenerKind::Main => ACCEPTS_PER_TURN,
             ListenerKind::Http => PROBE_ACCEPTS_PER_TURN,
         };
         for id in ids.take(limit) {
-            match TcpSocket::accept(driver, ListenerKind::Main, ConnectionId::from_u64(id)) {
+            match TcpSocket::accept(&mut self.driver, ListenerKind::Main, ConnectionId::from_u64(id)) {
                 Ok(socket) => add(id, socket),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.due = Instant::MAX,
                 Err(error) if net::is_exhausted(&error) => self.due = now + ACCEPT_RETRY,

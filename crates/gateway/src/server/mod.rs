@@ -52,7 +52,6 @@ pub use self::tls::{
 };
 use crate::call::CallKey;
 use crate::config::Config;
-use crate::moving::standby;
 use crate::service::Service;
 use crate::shares::Limit;
 
@@ -109,12 +108,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts to listen and to connect to the cluster. The cluster need not be running. A standby gateway first
-    /// waits for the switch.
+    /// Starts to listen and to connect to the cluster. The cluster need not be running.
     ///
     /// # Errors
     /// Fails if an address cannot be bound, or if the endpoints or the access file are not valid.
-    pub fn start(mut config: Config) -> anyhow::Result<Self> {
+    pub fn start(config: Config) -> anyhow::Result<Self> {
         let descriptors = net::raise_descriptor_limit();
         let reserved = RESERVED_DESCRIPTORS + config.node.as_ref().map_or(0, |_| NODE_DESCRIPTORS);
         let for_callers = descriptors - reserved.min(descriptors / 2);
@@ -123,14 +121,10 @@ impl Server {
         // If the wake-up fails, the next turn collects the result.
         let wake: Wake = Arc::new(move || _ = waker.wake());
         let access_file = config.access.as_ref().map(|access| access.path.clone());
-        let mut gate = Gate::start(config.access.clone(), config.service.tls.as_ref(), &wake)?;
+        let gate = Gate::start(config.access.clone(), config.service.tls.as_ref(), &wake)?;
 
-        if config.standby {
-            standby::wait_for_switch(&mut config, &clock, |now| gate.reload_while_idle(now))?;
-        }
-        let open = |endpoint: &Endpoint| Listener::open(poll.registry(), *endpoint, config.standby);
+        let open = |endpoint: &Endpoint| Listener::open(poll.registry(), *endpoint);
         let listeners = config.listen.iter().map(open).collect::<anyhow::Result<_>>()?;
-        // Until here, a signal ends the process immediately.
         let mut signals = Signals::new([SIGTERM, SIGINT]).context("cannot handle signals")?;
         poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
         config.log_exposure();
@@ -287,7 +281,7 @@ impl Server {
             if kind == ListenerKind::Main && !self.connections.may_accept() {
                 continue;
             }
-            listener.accept(now, self.poll.registry(), &mut self.ids, |id, socket| {
+            listener.accept(now, &mut self.ids, |id, socket| {
                 let mut stream = Stream::connected(socket);
                 if security == Security::Tls {
                     let tls = self.tls.as_ref().expect("an endpoint with TLS has a certificate");

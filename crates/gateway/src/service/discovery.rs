@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use kvstore_client::nonblocking::{Completion, Instant, RequestBody, ResponseBody};
 use kvstore_client::{Error, Rejection};
-use kvstore_core::wire::client::{ANNOUNCEMENT_TTL, Announcement, Topic};
+use kvstore_core::wire::client::{ANNOUNCEMENT_TTL, Announcement};
 
 use super::ServiceConfig;
 
@@ -37,11 +37,7 @@ impl Discovery {
 
     /// Returns the request that announces this gateway, or `None` if it takes no part in discovery.
     pub(super) fn request(&self) -> Option<RequestBody> {
-        Some(RequestBody::Announce {
-            topic: Topic::Gateways,
-            id: self.id?,
-            payload: self.local.join(",").into(),
-        })
+        Some(RequestBody::Announce { id: self.id?, payload: self.local.join(",").into() })
     }
 
     /// Records the result of [`request`](Self::request).

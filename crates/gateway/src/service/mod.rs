@@ -17,7 +17,7 @@
 //! at most once.
 
 pub(crate) mod cluster;
-pub(crate) mod convert;
+mod convert;
 mod cost;
 mod discovery;
 mod handler;

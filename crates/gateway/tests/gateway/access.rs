@@ -14,9 +14,9 @@ use kv_gateway::api::{
     LeaseKeepAliveRequest, LeaseRevokeRequest, Method, MoveLeaderRequest, PutRequest, RangeRequest, Rpc,
     SnapshotRequest, Status, WatchCreateRequest, WatchRequest,
 };
-use kv_gateway::grpc_client::{GrpcClient, Stream};
 use rustix::process::{Signal, kill_process};
 use tempfile::TempDir;
+use testkit::grpc_client::{GrpcClient, Stream};
 use testkit::setup::{bootstrapped, eventually};
 
 use crate::certificates::{Files, words};

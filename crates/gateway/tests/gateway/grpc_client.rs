@@ -4,10 +4,10 @@ use std::fs;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{Code, PutRequest, RangeRequest, Status, WatchCreateRequest, WatchRequest};
-use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
 use kvstore_net::test_util::TestCa;
 use rcgen::SanType;
 use tempfile::TempDir;
+use testkit::grpc_client::{GrpcClient, TlsFiles};
 
 use crate::harness::Etcd;
 

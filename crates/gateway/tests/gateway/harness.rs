@@ -8,11 +8,11 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{RangeRequest, Status, StatusRequest};
-use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
 use kvstore_core::wire::client::RoleName;
 use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use testkit::grpc_client::{GrpcClient, TlsFiles};
 use testkit::setup::{self, ChildGuard, eventually};
 
 /// The path of the `kv_gateway` binary.
@@ -57,15 +57,6 @@ impl Gateway {
         Self::start_on(self.port, &endpoints(cluster), &[], None)
     }
 
-    /// Starts a standby gateway for the client port of each member of `etcd`.
-    pub(crate) fn stand_by(cluster: &Cluster, etcd: &Etcd, options: &[&str]) -> Result<Vec<Self>> {
-        let (ports, options) = (&etcd.ports[..etcd.members.len()], [&["--standby"], options].concat());
-        ports
-            .iter()
-            .map(|port| Self::start_on(Arc::clone(port), &endpoints(cluster), &options, None))
-            .collect()
-    }
-
     fn start_on(
         port: Arc<Port>,
         endpoints: &[String],
@@ -97,8 +88,7 @@ impl Gateway {
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
         let line = lines.recv_timeout(TIMEOUT).context("the gateway did not print its ready line")?;
-        let state = if options.contains(&"--standby") { "standing by for" } else { "listening on" };
-        ensure!(line == format!("kv_gateway: {state} {address}"), "unexpected ready line: {line}");
+        ensure!(line == format!("kv_gateway: listening on {address}"), "unexpected ready line: {line}");
         Ok(Self { process, port, log: Mutex::new(log) })
     }
 
@@ -219,46 +209,6 @@ impl Etcd {
             let result = GrpcClient::connect(&self.url(member), self.tls.as_ref()).ok()?.call(&read);
             (result.is_ok() || result == Err(Status::USER_EMPTY)).then_some(())
         })
-    }
-
-    /// Kills these members unless they have exited, starts them again, and waits until they serve.
-    pub(crate) fn restart(&mut self, members: &[usize]) -> Result<()> {
-        for &member in members {
-            self.members[member].0.kill()?;
-            self.members[member].0.wait()?;
-            self.members[member] = self.spawn(member)?;
-        }
-        members.iter().try_for_each(|member| self.wait_for(*member))
-    }
-
-    /// Restarts a member with another client port.
-    pub(crate) fn move_to(&mut self, member: usize, port: Port) -> Result<()> {
-        self.ports[member] = Arc::new(port);
-        self.restart(&[member])
-    }
-
-    /// Returns the shell command that kills these members.
-    pub(crate) fn kill_command(&self, members: &[usize]) -> String {
-        members.iter().fold("kill -KILL".to_owned(), |command, member| {
-            format!("{command} {}", self.members[*member].0.id())
-        })
-    }
-
-    /// Waits until a member leads, and returns its index.
-    pub(crate) fn leader(&self) -> Result<usize> {
-        let leads = |member: &usize| {
-            let status = GrpcClient::connect(&self.url(*member), self.tls.as_ref())
-                .ok()?
-                .call(&StatusRequest {})
-                .ok()?;
-            Some(status.header?.member_id == status.leader)
-        };
-        eventually("etcd's leader", || (0..self.members.len()).find(|member| leads(member) == Some(true)))
-    }
-
-    /// Returns the client URLs of all members.
-    pub(crate) fn urls(&self) -> Vec<String> {
-        (0..self.members.len()).map(|member| self.url(member)).collect()
     }
 
     /// Returns the client port of the member with this index.

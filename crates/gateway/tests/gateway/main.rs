@@ -7,7 +7,6 @@ mod differential;
 mod first_bytes;
 mod grpc_client;
 mod harness;
-mod moving;
 mod security;
 mod server;
 mod service;

@@ -13,7 +13,6 @@ use kv_gateway::api::{
     LeaseTimeToLiveRequest, LockRequest, ObserveRequest, PutRequest, RangeRequest, SnapshotRequest, Status,
     UnlockRequest, WatchCreateRequest, WatchRequest,
 };
-use kv_gateway::grpc_client::{GrpcClient, Stream, TlsFiles};
 use kv_gateway::server::limits::MAX_UNAUTHENTICATED;
 use kvstore_client::Credential;
 use kvstore_client::nonblocking::RequestBody;
@@ -22,6 +21,7 @@ use kvstore_core::wire::client::Request;
 use kvstore_support::local_cluster::{Cluster, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
+use testkit::grpc_client::{GrpcClient, Stream, TlsFiles};
 use testkit::require_program;
 use testkit::setup::{self, ProcessOutput, eventually, run};
 

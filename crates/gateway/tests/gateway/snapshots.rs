@@ -9,12 +9,12 @@ use std::{env, fs};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kv_gateway::api::*;
-use kv_gateway::grpc_client::GrpcClient;
 use kvstore_client::unstable::Admin;
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
 use tempfile::TempDir;
+use testkit::grpc_client::GrpcClient;
 use testkit::require_etcd;
 use testkit::setup::{self, ProcessOutput, bootstrapped};
 

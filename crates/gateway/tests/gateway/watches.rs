@@ -16,10 +16,10 @@ use kv_gateway::api::{
     Event, EventType, FilterType, KeyValue, RangeRequest, Status, WatchCancelRequest, WatchCreateRequest,
     WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use kv_gateway::grpc_client::{GrpcClient, Stream};
 use kvstore_client::{Client, DeleteRange, KeyRange, Put, Revision, Txn};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
+use testkit::grpc_client::{GrpcClient, Stream};
 use testkit::setup::{self, eventually};
 
 use crate::harness::Gateway;

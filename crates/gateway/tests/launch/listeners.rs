@@ -6,8 +6,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::StatusRequest;
-use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
 use kvstore_support::local_cluster::{TIMEOUT, free_ports};
+use testkit::grpc_client::{GrpcClient, TlsFiles};
 
 use crate::harness::{Ca, Member, http_get, output_of};
 

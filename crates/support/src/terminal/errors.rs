@@ -35,7 +35,6 @@ fn hint(error: &Error) -> &'static str {
         Error::Store(StoreError::QuotaExceeded { .. }) => {
             ", or raise the option --max-data-bytes on every voter"
         }
-        Error::Store(StoreError::Following) => "; see `kv_client status`",
         _ => "",
     }
 }

@@ -12,7 +12,6 @@ use kvstore_core::types::Term;
 use kvstore_core::wire::client::SessionInfo;
 use kvstore_core::wire::entry::{Snapshot, SnapshotId};
 use kvstore_storage::{BackupError, FileDisk, OpenError, RestoreError, SnapshotCheck, read_backup};
-use kvstore_support::status_json;
 use kvstore_support::terminal::{stdin, write_table};
 use serde_json::{Value, json};
 
@@ -174,7 +173,6 @@ impl Backup {
             "named_sessions": named.collect::<Vec<_>>(),
             "cluster": configuration.cluster.to_string(),
             "members": members,
-            "following": self.state.following().map(|following| status_json::following(following, self.state.cluster_time())),
         })
     }
 
@@ -194,13 +192,7 @@ impl Backup {
             ("cluster", snapshot.configuration.cluster.to_string()),
             ("members", members.collect::<Vec<_>>().join(", ")),
         ];
-        let following =
-            state.following().map(|following| ("following", following.describe(state.cluster_time())));
-        write_table(
-            out,
-            &[],
-            facts.into_iter().chain(following).map(|(name, value)| vec![name.to_owned(), value]),
-        )?;
+        write_table(out, &[], facts.map(|(name, value)| vec![name.to_owned(), value]))?;
         let sessions = state.sessions();
         if !sessions.is_empty() {
             let row =

@@ -4,8 +4,7 @@ use std::str::FromStr;
 
 use kvstore_core::types::{LeaseId, LogIndex, in_words};
 use kvstore_core::wire::client::{
-    Command, Compare, CompareTarget, FollowStep, KeyRange, Op, Operation, RangeEnd, Relation, StorageLimits,
-    Txn, Write,
+    Command, Compare, CompareTarget, KeyRange, Op, Operation, RangeEnd, Relation, StorageLimits, Txn, Write,
 };
 use kvstore_core::wire::entry::{Entry, Payload};
 use serde_json::{Value, json};
@@ -86,19 +85,6 @@ fn storage_limits(StorageLimits { quota_bytes, history_bytes }: StorageLimits) -
     }
 }
 
-fn follow_step(step: &FollowStep) -> String {
-    match step {
-        FollowStep::Claim { source, .. } => format!("claim the source {source:x}"),
-        FollowStep::Restart { revision } => format!("begin a copy of revision {revision}"),
-        FollowStep::Copy(pairs) => format!("copy {} pairs", pairs.len()),
-        FollowStep::Apply { after, changes, .. } => {
-            format!("apply {} changes after revision {after}", changes.len())
-        }
-        FollowStep::SetLeases(leases) => format!("set {} leases", leases.len()),
-        FollowStep::Enter(stage) => format!("enter the stage {}", stage.as_str()),
-    }
-}
-
 fn operation(write: &Write) -> (&'static str, String) {
     match &write.operation {
         Operation::Put { key, value } => ("put", format!("{} = {}", shown(key), shown(value))),
@@ -116,7 +102,7 @@ fn operation(write: &Write) -> (&'static str, String) {
         Operation::RevokeLease { id } => ("revoke lease", id.to_string()),
         Operation::Compact { revision } => ("compact", format!("below revision {revision}")),
         Operation::SetLeaseLimit { max_leases } => ("lease limit", max_leases.to_string()),
-        Operation::Follow { owner, step } => ("follow", format!("owner {owner:x}: {}", follow_step(step))),
+        Operation::Follow { .. } => ("follow", "a step of a live move from etcd".to_owned()),
         Operation::SetHistoryAge { max_age_ms } => ("history age", format!("{max_age_ms} ms")),
         Operation::SetHistoryLimit { max_bytes } => ("history limit", format!("{max_bytes} bytes")),
     }

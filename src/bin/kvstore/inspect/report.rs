@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::Path;
 
-use kvstore::kv::{SessionLimits, StateMachine};
-use kvstore::replica::whole_state;
+use kvstore::kv::StateMachine;
 use kvstore_core::types::{ClientId, ClusterId, Incarnation};
-use kvstore_core::wire::client::{Command, Operation};
+use kvstore_core::wire::client::Command;
 use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
 use kvstore_storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport};
-use kvstore_support::status_json;
 use kvstore_support::terminal::write_table;
 use serde_json::{Value, json};
 
@@ -142,26 +140,6 @@ impl<'a> Report<'a> {
         peers.iter().map(high_water_mark).collect()
     }
 
-    /// Returns the following state after the whole log, including entries that are not known to be committed.
-    fn following_json(&self) -> Option<Value> {
-        let describe =
-            |state: &StateMachine| Some(status_json::following(state.following()?, state.cluster_time()));
-        let recovered = self.recovered()?;
-        let is_step = |entry: &Entry| {
-            let Payload::Command(command) = &entry.payload else { return false };
-            let write = Command::decode(command.clone()).ok().and_then(|command| command.as_write().cloned());
-            write.is_some_and(|write| matches!(write.operation, Operation::Follow { .. }))
-        };
-        if !recovered.entries.iter().any(is_step) {
-            return describe(self.findings.state.as_ref()?.as_ref().ok()?);
-        }
-        // Only the state machine knows which steps succeed. It needs a log without gaps.
-        self.inspection().verdict.as_ref().ok()?;
-        let whole =
-            whole_state(recovered.snapshot.clone(), recovered.entries.clone(), SessionLimits::STANDARD);
-        describe(&whole.ok()??.1)
-    }
-
     fn snapshot_json(&self) -> Value {
         let Some(id) = self.inspection().snapshot else { return Value::Null };
         let state = self.findings.state.as_ref();
@@ -198,7 +176,6 @@ impl<'a> Report<'a> {
             "members": members,
             "peers_reached": self.peers_json(),
             "snapshot": self.snapshot_json(),
-            "following": self.following_json(),
             "log_entries": recovered.map(|recovered| recovered.entries.len()),
             "last_index": recovered.map(last_index),
             "would_start": self.findings.rejection.is_none(),
@@ -276,7 +253,6 @@ fn facts(reported: &Value) -> Vec<Vec<String>> {
         facts.push(("vote", cell(&reported["vote"])));
     }
     facts.push(("cluster", cell(&reported["cluster"])));
-    facts.extend(reported["following"].get("message").map(|message| ("following", cell(message))));
     let member = |member: &Value| format!("{} ({})", cell(&member["id"]), cell(&member["incarnation"]));
     let members: Vec<String> = each(&reported["members"]).map(member).collect();
     let high_water_mark =

@@ -10,19 +10,10 @@ use crate::wire::layout::{UpTo, layout};
 
 /// How long an announcement is listed after it was last sent.
 pub const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(300);
-/// The most announcements in one topic. A further one replaces the oldest.
+/// The most announcements that a leader keeps. A further one replaces the oldest.
 pub const MAX_ANNOUNCEMENTS: usize = 64;
 /// The largest payload of an announcement, in bytes.
 pub const MAX_ANNOUNCEMENT_BYTES: usize = 16 << 10;
-
-/// One list of announcements.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Topic {
-    /// The gateways that serve other machines.
-    Gateways,
-    /// The gateways that wait for the end of a move from another store.
-    Standbys,
-}
 
 /// What one process has last announced.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,9 +22,8 @@ pub struct Announcement {
     pub id: u64,
     /// The time since the announcement last arrived, in milliseconds.
     pub age_ms: u32,
-    /// The content, whose format depends on the topic.
+    /// The gateway's URLs, separated by commas.
     pub payload: Bytes,
 }
 
-layout! { enum Topic "topic" { 1 => Gateways, 2 => Standbys } }
 layout! { struct Announcement { id, age_ms, payload: UpTo<MAX_ANNOUNCEMENT_BYTES> } }

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::follow::FollowStep;
+use super::legacy_move::FollowStep;
 use super::properties::Effect;
 use super::range::detach;
 use super::store_error::StoreError;
@@ -109,7 +109,7 @@ pub enum Operation {
         /// The new limit.
         max_leases: u64,
     },
-    /// Changes a store that follows another, or makes an empty store do so.
+    /// A step of a live move by release 0.1. Nodes apply it from old logs, and reject it in a request.
     Follow {
         /// The sender's random number. See [`Following::owner`](super::Following::owner).
         owner: u64,
@@ -235,8 +235,8 @@ impl Operation {
                 key.len() + expected.as_ref().map_or(0, Bytes::len) + new.len()
             }
             Operation::Txn(txn) => txn.payload_bytes(),
-            Operation::Follow { step, .. } => step.payload_bytes(),
-            Operation::CloseSession { .. }
+            Operation::Follow { .. }
+            | Operation::CloseSession { .. }
             | Operation::GrantLease { .. }
             | Operation::RevokeLease { .. }
             | Operation::Compact { .. }
@@ -254,8 +254,8 @@ impl Operation {
                 [key, new].into_iter().chain(expected).for_each(detach);
             }
             Operation::Txn(txn) => txn.detach(),
-            Operation::Follow { step, .. } => step.detach(),
-            Operation::CloseSession { .. }
+            Operation::Follow { .. }
+            | Operation::CloseSession { .. }
             | Operation::GrantLease { .. }
             | Operation::RevokeLease { .. }
             | Operation::Compact { .. }

@@ -12,7 +12,7 @@
 mod announcement;
 mod command;
 mod export;
-mod follow;
+mod legacy_move;
 mod limits;
 mod members;
 pub mod properties;
@@ -24,15 +24,13 @@ mod status;
 mod store_error;
 mod txn;
 
-pub use announcement::{ANNOUNCEMENT_TTL, Announcement, MAX_ANNOUNCEMENT_BYTES, MAX_ANNOUNCEMENTS, Topic};
+pub use announcement::{ANNOUNCEMENT_TTL, Announcement, MAX_ANNOUNCEMENT_BYTES, MAX_ANNOUNCEMENTS};
 pub use command::{
     Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW,
     StorageLimits, Write,
 };
 pub use export::{ETCD_CHECKSUM_BYTES, ExportId, ExportStep};
-pub use follow::{
-    FollowStage, FollowStep, Following, MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_SOURCE_ADDRESSES,
-};
+pub use legacy_move::{FollowStage, FollowStep, Following};
 pub use limits::{DEFAULT_MAX_LEASES, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS};
 pub use members::{MemberChange, MemberInfo, MemberList, Roster, SeenMembers};
 pub use range::{

@@ -3,9 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{
-    ExportStep, FollowStage, FollowStep, KeyRange, Operation, Range, RequestBody, ResponseBody, Txn, Write,
-};
+use super::{ExportStep, KeyRange, Operation, Range, RequestBody, ResponseBody, Txn, Write};
 use crate::types::LeaseId;
 
 /// Which nodes can serve a request.
@@ -35,7 +33,7 @@ pub enum Timing {
 /// A property that only some requests have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flag {
-    /// It reads keys or leases, so it fails while the store is an incomplete copy of another.
+    /// It reads keys or leases, so it fails on the data of an unfinished live move.
     Keys,
     /// A [`RequestBody::Limited`] may contain it.
     Limitable,
@@ -138,7 +136,7 @@ impl RequestBody {
             R::Members                                => (Leader, Now,   &[],                 Status),
             R::Roster { stale: false }                => (Leader, Read,  &[Direct],           Status),
             R::Roster { stale: true }                 => (Given,  Now,   &[Unjoined],         Status),
-            R::LeaderWarnings | R::Announcements(_)   => (Leader, Now,   &[Direct],           Status),
+            R::LeaderWarnings                         => (Leader, Now,   &[Direct],           Status),
             R::Announce { payload, .. }               => (Leader, Now,   &[Direct],           Announce(payload)),
             R::ChangeMembers { .. }                   => (Leader, Now,   &[Changes],          Admin),
             R::Transfer { .. }                        => (Leader, Now,   &[Changes],          Admin),
@@ -177,7 +175,7 @@ impl RequestBody {
             Self::ListLeases => matches!(response, Leases(_)),
             Self::Status => matches!(response, Status(_)),
             Self::Warnings | Self::LeaderWarnings => matches!(response, Warnings(_)),
-            Self::Announce { .. } | Self::Announcements(_) => matches!(response, Announcements(_)),
+            Self::Announce { .. } => matches!(response, Announcements(_)),
             Self::History => matches!(response, History(..)),
             Self::Hash { .. } => matches!(response, Hash { .. }),
             Self::Members => matches!(response, Members(_)),
@@ -198,7 +196,7 @@ impl RequestBody {
 /// A property that only some write operations have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It can change keys, leases or the start of the history, so it fails while the store follows another.
+    /// It can change keys, leases or the start of the history, so it fails on the data of an unfinished live move.
     ChangesData,
     /// It can store more data, so it fails while disk space or memory is low.
     AddsData,
@@ -221,10 +219,7 @@ impl Operation {
             Self::Delete { .. } | Self::Compact { .. } => &[ChangesData, OnlyRemoves],
             Self::GrantLease { .. } => &[ChangesData, AddsData, ManagesLease, StartsTtl],
             Self::RevokeLease { .. } => &[ChangesData, OnlyRemoves, ManagesLease, UsesLease],
-            Self::Follow { step: FollowStep::Enter(FollowStage::Ended), .. } => &[ChangesData, StartsTtl],
-            Self::Follow { step, .. } if step.pairs().iter().all(|pair| pair.version == 0) => &[ChangesData],
-            Self::Follow { .. } => &[ChangesData, AddsData],
-            Self::CloseSession { .. } | Self::SetLeaseLimit { .. } => &[],
+            Self::CloseSession { .. } | Self::SetLeaseLimit { .. } | Self::Follow { .. } => &[],
             Self::SetHistoryLimit { .. } | Self::SetHistoryAge { .. } => &[],
             // A transaction can be long, so examine it only for the effect in question.
             Self::Txn(txn) => match effect {

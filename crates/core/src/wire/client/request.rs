@@ -8,7 +8,7 @@ use super::command::{Operation, Write};
 use super::properties::{Flag, Route, Subject};
 use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
 use super::txn::{Op, Txn};
-use super::{ExportStep, MAX_ANNOUNCEMENT_BYTES, MemberChange, SeenMembers, Topic};
+use super::{ExportStep, MAX_ANNOUNCEMENT_BYTES, MemberChange, SeenMembers};
 use crate::types::identity::Identity;
 use crate::types::{LeaseId, NodeId, Revision, Term};
 use crate::wire::codec::{DecodeError, Reader, Writer};
@@ -58,18 +58,14 @@ pub enum RequestBody {
     Warnings,
     /// Requests the warnings of the leader, which is the only node that measures all members. It is never relayed.
     LeaderWarnings,
-    /// Adds or replaces an [announcement](super::Announcement) in the leader's memory, and lists those of its topic. A
+    /// Adds or replaces an [announcement](super::Announcement) in the leader's memory, and lists all announcements. A
     /// node of version 0.1.0 responds with `Malformed`.
     Announce {
-        /// The list that the announcement belongs to.
-        topic: Topic,
         /// A random number, which the sender keeps for as long as it runs.
         id: u64,
         /// The content, of at most [`MAX_ANNOUNCEMENT_BYTES`].
         payload: Bytes,
     },
-    /// Lists the leader's announcements of one topic.
-    Announcements(Topic),
     /// Transfers leadership to another node. Only the leader accepts it.
     Transfer {
         /// The node that should become the leader.
@@ -260,7 +256,6 @@ impl RequestBody {
             RequestBody::Status
             | RequestBody::Warnings
             | RequestBody::LeaderWarnings
-            | RequestBody::Announcements(_)
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
             | RequestBody::Snapshot
@@ -320,8 +315,7 @@ layout! {
         28 => Warnings,
         29 => Hash { revision, stale },
         30 => LeaderWarnings,
-        31 => Announce { topic, id, payload: UpTo<MAX_ANNOUNCEMENT_BYTES> },
-        32 => Announcements(topic),
+        31 => Announce { id, payload: UpTo<MAX_ANNOUNCEMENT_BYTES> },
         33 => Roster { stale },
     }
 }

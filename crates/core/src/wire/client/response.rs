@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::announcement::{Announcement, MAX_ANNOUNCEMENTS};
 use super::command::Outcome;
 use super::export::ExportId;
-use super::follow::Following;
+use super::legacy_move::Following;
 use super::members::{MemberList, Roster};
 use super::range::{Event, ITEM_BYTES, RangeResult};
 use super::status::{NodeStatus, QuotaStatus, SessionInfo, Warning};
@@ -85,7 +85,7 @@ pub enum ResponseBody {
     ExportEnded,
     /// The responding node has recorded the time of the backup.
     BackupRecorded,
-    /// The announcements of one topic, oldest first.
+    /// The leader's announcements, oldest first.
     Announcements(Vec<Announcement>),
     /// The leader's view of the members.
     Members(MemberList),
@@ -100,7 +100,7 @@ pub enum ResponseBody {
     Txn(TxnResult),
     /// The result of a read-only transaction without its pairs. See [`Outcome::Outline`].
     Outline(TxnResult),
-    /// The state of the history, of the quota that it shares with the live data, and of the following of another store.
+    /// The state of the history, of the quota that it shares with the live data, and of a live move by release 0.1.
     History(HistoryInfo, QuotaStatus, Option<Box<Following>>),
     /// The hash of the responding node's key-value pairs.
     Hash {

@@ -1,6 +1,6 @@
 //! The status reports of a node and of the named sessions.
 
-use super::follow::Following;
+use super::legacy_move::Following;
 use crate::types::{ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term};
 use crate::wire::hello::MemberAddress;
 use crate::wire::layout::{Line, layout};
@@ -33,7 +33,7 @@ pub struct NodeStatus {
     pub disk: DiskStatus,
     /// The size of the node's data, and the cluster's quota.
     pub quota: QuotaStatus,
-    /// The state of the move from another store, if there is or was one.
+    /// What a live move by release 0.1 has left, if there was one.
     pub following: Option<Following>,
     /// Whether the node accepts plain-text connections from other machines, and when its certificates expire.
     pub security: SecurityStatus,

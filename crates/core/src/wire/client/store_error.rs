@@ -79,11 +79,14 @@ pub enum StoreError {
         /// The cluster's quota, in bytes.
         quota_bytes: u64,
     },
-    /// The store follows another, so it rejects ordinary writes. Until its copy is complete, it also rejects reads.
-    #[error("this cluster follows another store, which is still in charge")]
+    /// The store holds the data of a live move that release 0.1 did not finish, so it rejects reads and writes.
+    #[error(
+        "this cluster has the incomplete data of an unfinished live move from etcd. Discard it, and convert etcd \
+         with kv_etcd (see CHANGELOG.md)"
+    )]
     Following,
-    /// A [`FollowStep`](super::FollowStep) is from an earlier owner, or does not fit the store's stage or contents.
-    #[error("the step does not fit the cluster's following state; read that state again")]
+    /// A [`FollowStep`](super::FollowStep) was sent in a request, or is in an old log but did not fit the store.
+    #[error("the step of a live move was rejected, because kv_etcd has replaced `kv_gateway move`")]
     OutOfStep,
 }
 

@@ -219,13 +219,6 @@ impl Gate {
         respond(call, result, out);
     }
 
-    /// Applies a changed access file in a gateway that has not served any call yet.
-    pub(super) fn reload_while_idle(&mut self, now: Instant) {
-        if let Some(access) = &mut self.access {
-            access.reload(now);
-        }
-    }
-
     /// Applies a changed access file, and continues the logins. Returns when the next turn is due.
     pub(super) fn turn(&mut self, service: &mut Service, out: &mut TurnOutput) -> Instant {
         let Some(access) = &mut self.access else { return Instant::MAX };

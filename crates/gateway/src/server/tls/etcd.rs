@@ -11,7 +11,6 @@ use kvstore_core::types::account::Account;
 use kvstore_net::tls::{Revoked, Tls, unix_now};
 use kvstore_support::REMINDER_PERIOD;
 use rustls::ServerConfig;
-use rustls::pki_types::CertificateDer;
 
 use super::standard::{ServerCertificate, TrustedCas, server_config, warn_of_expiry};
 use super::{Authentication, Certified, Expiries, ListenerTls, TrustChange, missing, rejected};
@@ -184,10 +183,6 @@ impl ListenerTls for EtcdTls {
     fn expiries(&self) -> Expiries {
         let cas = self.cas.iter().flat_map(|cas| cas.get().expiries());
         Expiries { serving: self.certificate.get().expiry().1, cas: cas.collect() }
-    }
-
-    fn cert_file_chain(&self) -> &[CertificateDer<'static>] {
-        self.certificate.get().chain()
     }
 }
 

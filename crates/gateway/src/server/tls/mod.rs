@@ -13,7 +13,6 @@ use kvstore_core::worker::Wake;
 use kvstore_net::tls::{Credential, CredentialFiles, Tls, TlsError};
 use kvstore_support::Renewal;
 use rustls::PeerMisbehaved;
-use rustls::pki_types::CertificateDer;
 
 pub use self::etcd::{EtcdTls, EtcdTlsFlags};
 use crate::api::{Code, Status};
@@ -77,11 +76,6 @@ pub trait ListenerTls {
 
     /// Returns when the current certificates expire.
     fn expiries(&self) -> Expiries;
-
-    /// Returns the certificates in `--cert-file`, or an empty list without that option.
-    fn cert_file_chain(&self) -> &[CertificateDer<'static>] {
-        &[]
-    }
 }
 
 /// The listener of `--listen-tls`, whose certificates are those of the cluster.

@@ -83,11 +83,6 @@ impl ServerCertificate {
             .map_err(anyhow::Error::msg)
     }
 
-    /// Returns the server's certificate, followed by any intermediate CAs.
-    pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
-        &self.key.cert
-    }
-
     /// Describes the presented certificate that expires first, and returns that time in seconds since 1970.
     pub(crate) fn expiry(&self) -> (String, i64) {
         (self.first_to_expire.to_string(), self.first_to_expire.expires)

@@ -9,8 +9,8 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use kv_gateway::api::{Code, RangeRequest, Status};
-use kv_gateway::grpc_client::{GrpcClient, TlsFiles};
 use tempfile::TempDir;
+use testkit::grpc_client::{GrpcClient, TlsFiles};
 use testkit::setup::{self, run};
 use testkit::{require_etcd, require_program};
 

@@ -5,10 +5,10 @@ use std::net::TcpStream;
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::Rpc;
-use kv_gateway::grpc_client::GrpcClient;
 use kvstore_support::local_cluster::TIMEOUT;
 use serde::Serialize;
 use serde_json::{Value, json};
+use testkit::grpc_client::GrpcClient;
 
 use super::to_json;
 

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kv_gateway::api::*;
-use kv_gateway::grpc_client::{GrpcClient, Stream};
 use serde_json::Value;
+use testkit::grpc_client::{GrpcClient, Stream};
 
 use super::{Run, rules, to_json};
 

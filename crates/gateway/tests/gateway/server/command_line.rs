@@ -43,6 +43,9 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
         ("--port 1 --http 2381", &[], "--http \"2381\" is not ADDR:PORT"),
         ("--port 1 --http 0.0.0.0:2379", &[], "is the port of --listen"),
         ("--port 1 --auth-token-ttl 0", &[], "--auth-token-ttl"),
+        ("move check --from http://a:1", &[], "Convert etcd with kv_etcd"),
+        ("--port 1 --standby", &[], "Convert etcd with kv_etcd"),
+        ("--port 1", &[("KVSTORE_GATEWAY_STANDBY", "true")], "Convert etcd with kv_etcd"),
         ("--nothing", &[], "unexpected argument '--nothing'"),
     ] {
         let (code, error) = fail(options, variables)?;

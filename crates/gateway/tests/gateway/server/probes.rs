@@ -7,11 +7,11 @@ use anyhow::Result;
 use kv_gateway::api::{
     Code, HealthCheckRequest, HealthWatchRequest, PutRequest, RangeRequest, ServingStatus, Status,
 };
-use kv_gateway::grpc_client::GrpcClient;
 use kv_gateway::server::limits::MAX_PROBE_CONNECTIONS;
 use kvstore_support::http1::MAX_HEAD_BYTES;
 use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use rustix::process::{Signal, kill_process};
+use testkit::grpc_client::GrpcClient;
 use testkit::setup::{self, eventually};
 
 use super::json::Http;

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use kv_gateway::api::{
     KeyValue, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
-use kv_gateway::grpc_client::GrpcClient;
 use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
+use testkit::grpc_client::GrpcClient;
 use testkit::setup::bootstrapped;
 
 use crate::harness::Gateway;

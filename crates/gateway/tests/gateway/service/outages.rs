@@ -9,9 +9,9 @@ use kv_gateway::api::{
     Code, HashRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LockRequest, MemberListRequest,
     PutRequest, RangeRequest, Status, StatusRequest,
 };
-use kv_gateway::grpc_client::GrpcClient;
 use kvstore_support::local_cluster::Cluster;
 use kvstore_support::local_cluster::proxy::{LinkConditions, Mesh};
+use testkit::grpc_client::GrpcClient;
 use testkit::setup::{bootstrapped, eventually, kv, program, run, running, stop};
 
 use super::{get, grant, kill, put, revision, start};

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use kv_gateway::api::{Code, RangeRequest, RangeResponse, RangeStreamRequest, Status};
-use kv_gateway::grpc_client::{GrpcClient, Stream};
+use testkit::grpc_client::{GrpcClient, Stream};
 
 use super::{get, get_all, keys, kill, put, revision, start};
 

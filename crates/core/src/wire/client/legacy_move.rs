@@ -1,19 +1,14 @@
-//! The following state, in which a cluster mirrors another store (its *source*) and accepts no other writes.
+//! The formats of the *live move*, with which release 0.1 mirrored a running etcd (the *source*).
 //!
-//! One client at a time, the *owner*, reads the source and sends [`FollowStep`]s. Revisions, versions and lease ids stay
-//! as they are in the source, so that its clients can later continue here.
+//! One client at a time, the *owner*, read the source and sent [`FollowStep`]s. The move has been removed, but its
+//! steps and its last state remain in old logs and snapshots.
 
-use super::range::{KeyValue, detach};
+use super::range::KeyValue;
 use crate::types::{ClusterTime, LeaseId, Revision};
 use crate::wire::layout::{UpTo, layout};
-use crate::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
-/// The most pairs or leases in one [`FollowStep`].
-pub const MAX_FOLLOW_ITEMS: usize = 4096;
-/// The most bytes of keys and values in one [`FollowStep`], which are those of the largest pair.
-pub const MAX_FOLLOW_BYTES: usize = MAX_KEY_BYTES + MAX_VALUE_BYTES;
 /// The most addresses that a source may have.
-pub const MAX_SOURCE_ADDRESSES: usize = 64;
+const MAX_SOURCE_ADDRESSES: usize = 64;
 
 /// How far a move has come. The owner may go one stage forwards, or one back from `Switching` or `Sealed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,20 +26,6 @@ pub enum FollowStage {
     Ended,
 }
 
-impl FollowStage {
-    /// Returns the name in lowercase.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Copying => "copying",
-            Self::Following => "following",
-            Self::Switching => "switching",
-            Self::Sealed => "sealed",
-            Self::Ended => "ended",
-        }
-    }
-}
-
 /// The replicated state of a cluster that follows a source, or has done so.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Following {
@@ -60,37 +41,6 @@ pub struct Following {
     pub lag: u64,
     /// The time of the last step that was not a claim. In [`FollowStage::Ended`], that is when the move ended.
     pub reported_at: ClusterTime,
-}
-
-impl Following {
-    /// Returns whether the store rejects ordinary writes.
-    #[must_use]
-    pub fn is_active(&self) -> bool {
-        self.stage != FollowStage::Ended
-    }
-
-    /// Returns one sentence about the state at the cluster time `now`.
-    #[must_use]
-    pub fn describe(&self, now: ClusterTime) -> String {
-        let Self { source, lag, .. } = self;
-        let seconds = now.since(self.reported_at).as_secs();
-        let activity = match self.stage {
-            // The owner reports the source's revision only once the copy is complete.
-            FollowStage::Copying => {
-                return format!(
-                    "the cluster is copying the source {source:x} and rejects reads and other writes (reported \
-                     {seconds} s ago)"
-                );
-            }
-            FollowStage::Following => "follows",
-            FollowStage::Switching | FollowStage::Sealed => "is switching over from",
-            FollowStage::Ended => return format!("the cluster has replaced the source {source:x}"),
-        };
-        format!(
-            "the cluster {activity} the source {source:x} and rejects other writes (lag: {lag} revisions, \
-             reported {seconds} s ago)"
-        )
-    }
 }
 
 /// A write of the owner. A step that does not fit the state fails with
@@ -141,25 +91,6 @@ impl FollowStep {
     pub fn pairs(&self) -> &[KeyValue] {
         if let Self::Copy(pairs) | Self::Apply { changes: pairs, .. } = self { pairs } else { &[] }
     }
-
-    /// Returns the total size of the keys and values, in bytes.
-    #[must_use]
-    pub fn payload_bytes(&self) -> usize {
-        self.pairs().iter().map(|pair| pair.key.len() + pair.value.len()).sum()
-    }
-
-    /// Returns whether the step exceeds [`MAX_FOLLOW_ITEMS`] or [`MAX_FOLLOW_BYTES`].
-    #[must_use]
-    pub fn is_too_large(&self) -> bool {
-        let items = if let Self::SetLeases(leases) = self { leases.len() } else { self.pairs().len() };
-        items > MAX_FOLLOW_ITEMS || self.payload_bytes() > MAX_FOLLOW_BYTES
-    }
-
-    pub(super) fn detach(&mut self) {
-        if let Self::Copy(pairs) | Self::Apply { changes: pairs, .. } = self {
-            pairs.iter_mut().flat_map(|pair| [&mut pair.key, &mut pair.value]).for_each(detach);
-        }
-    }
 }
 
 layout! {
@@ -180,20 +111,5 @@ layout! {
         4 => Apply { after, changes, is_partial, newest, oldest },
         5 => SetLeases(leases),
         6 => Enter(stage),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-
-    use super::*;
-
-    #[test]
-    fn detached_step_does_not_keep_the_buffer_that_it_arrived_in() {
-        let buffer = Bytes::from(vec![0; 100]);
-        let mut step = FollowStep::Copy(vec![KeyValue::new(buffer.slice(..1), buffer.slice(1..2))]);
-        step.detach();
-        assert!(buffer.is_unique());
     }
 }

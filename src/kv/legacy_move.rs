@@ -1,4 +1,10 @@
-//! The following state: the store mirrors another one, and accepts only the [`FollowStep`]s of one client.
+//! Replays the log entries of a *live move*, with which release 0.1 mirrored a running etcd (the *source*).
+//!
+//! The move has been removed, and a leader accepts no new [`FollowStep`]. This module exists only so that a directory
+//! that a move has filled still starts. It must reach exactly the state that release 0.1 reached, including which steps
+//! failed, because a member that replays the log compares its digest with members that have loaded a snapshot.
+//!
+//! Between the first step and the last, ordinary writes fail, and these rules apply:
 //!
 //! - **Leases do not expire.** An expiry here would create a revision that the source does not have. A lease that a pair
 //!   names is created with a provisional TTL, because it may have ended in the source before its pair arrives.
@@ -7,17 +13,13 @@
 //! - **The history does not age,** until one whole history age after the end. The source's clients resume their watches
 //!   here, from any revision that the source still has.
 
-use std::sync::Arc;
-
 use kvstore_core::time::Duration;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::client::{
     FollowStage, FollowStep, Following, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, StoreError,
 };
-use smallvec::smallvec;
 
 use super::StateMachine;
-use super::apply::LEASE_WORK_BYTES;
 use super::lease::Payer;
 use super::sessions::Summary;
 use super::store::{Pair, Store};
@@ -35,27 +37,18 @@ impl StateMachine {
         self.following.as_deref()
     }
 
-    /// Returns whether the store follows another, and so rejects ordinary writes.
-    pub fn is_following(&self) -> bool {
-        self.following().is_some_and(Following::is_active)
-    }
-
-    /// Returns whether the keys are an incomplete copy, which clients must not read.
-    pub fn is_copying(&self) -> bool {
-        self.following().is_some_and(|following| following.stage == FollowStage::Copying)
+    /// Returns whether a move has begun but not ended. The data may then be incomplete, so clients can neither read nor
+    /// change it.
+    pub fn has_unfinished_move(&self) -> bool {
+        self.following().is_some_and(|following| following.stage != FollowStage::Ended)
     }
 
     /// Returns whether old revisions leave the history because of their age.
     pub(super) fn is_history_ageing(&self) -> bool {
         let max_age = Duration::from_millis(self.changes().limits().max_age_ms);
         self.following().is_none_or(|following| {
-            !following.is_active() && self.cluster_time.since(following.reported_at) >= max_age
+            following.stage == FollowStage::Ended && self.cluster_time.since(following.reported_at) >= max_age
         })
-    }
-
-    /// Takes the data that the last entry has discarded, if any. It is freed when it is dropped, which can take long.
-    pub fn take_discarded(&mut self) -> Option<Arc<dyn Send + Sync>> {
-        self.discarded.take()
     }
 }
 
@@ -66,17 +59,7 @@ impl StateMachine {
         if !self.accepts(owner, step) {
             return (Plan::default(), Summary::Failed(StoreError::OutOfStep));
         }
-        let mut steps = smallvec![Step::Follow(owner, Box::new(step.clone()))];
-        match step {
-            FollowStep::Apply { changes, is_partial: false, .. }
-                if self.has_staged() && !changes.is_empty() =>
-            {
-                steps.push(Step::ApplyStaged);
-            }
-            FollowStep::Enter(FollowStage::Ended) => steps.extend(self.leases.ids().map(Step::RenewLease)),
-            _ => {}
-        }
-        (Plan { steps, ..Plan::default() }, Summary::Done)
+        (Plan::of(Step::Follow(owner, Box::new(step.clone()))), Summary::Done)
     }
 
     fn accepts(&self, owner: u64, step: &FollowStep) -> bool {
@@ -121,7 +104,7 @@ impl StateMachine {
 
     fn continues_history(&self, changes: &[KeyValue]) -> bool {
         let next = self.revision().next();
-        // An entry that completes a staged revision may take several turns, so it must not create other revisions.
+        // An entry that completes a staged revision must not create other revisions.
         let max_step = u64::from(!self.has_staged());
         changes.first().is_none_or(|first| first.mod_revision == next)
             && changes.is_sorted_by(|earlier, later| {
@@ -150,9 +133,7 @@ impl StateMachine {
                 (following.source, following.owner) = (*source, owner);
                 following.addresses.clone_from(addresses);
                 // A new owner may send a revision in other parts.
-                if self.has_staged() {
-                    self.discarded = Some(Arc::new(std::mem::take(&mut self.staged)));
-                }
+                self.staged = Store::default();
             }
             FollowStep::Restart { revision } => {
                 following.stage = FollowStage::Copying;
@@ -167,20 +148,25 @@ impl StateMachine {
             }
             FollowStep::Apply { changes, is_partial, newest, oldest, .. } => {
                 following.lag = newest.0.saturating_sub(revision_after(step, self.revision()).0);
+                let completes_staged = self.has_staged() && !is_partial && !changes.is_empty();
                 self.apply_changes(changes, *is_partial);
                 let oldest = self.revision().min(*oldest);
                 if oldest > self.oldest_revision() {
                     self.keyspace.history.compact(oldest);
                 }
+                if completes_staged {
+                    self.apply_staged();
+                }
             }
             FollowStep::SetLeases(leases) => {
-                self.other_work_bytes += leases.len() as u64 * LEASE_WORK_BYTES;
                 leases.iter().for_each(|(id, ttl_ms)| self.set_lease(*id, *ttl_ms));
             }
             FollowStep::Enter(stage) => {
                 following.stage = *stage;
                 if *stage == FollowStage::Sealed {
                     following.lag = 0;
+                } else if *stage == FollowStage::Ended {
+                    self.renew_all_leases();
                 }
                 // Clients must still be granted leases after the move.
                 self.leases.set_limit(self.leases.limit().max(2 * self.leases.len() as u64));
@@ -198,7 +184,8 @@ impl StateMachine {
         let keyspace = self.keyspace.restart(revision);
         // The total must never fall, and the new store counts from zero.
         self.other_work_bytes += keyspace.store.work_bytes();
-        self.discarded = Some(Arc::new((keyspace, self.leases.take_all(), std::mem::take(&mut self.staged))));
+        self.leases.clear();
+        self.staged = Store::default();
     }
 
     /// Stages `changes`, and applies each revision that both begins and ends among them.
@@ -218,23 +205,17 @@ impl StateMachine {
                 }
             }
             if !continues && (!is_partial || revisions.peek().is_some()) {
-                while !self.apply_staged() {}
+                self.apply_staged();
             }
         }
     }
 
-    /// Applies some of the staged changes. Completes their revision and returns `true` once none is left.
-    pub(super) fn apply_staged(&mut self) -> bool {
-        let mut staged: Store = std::mem::take(&mut self.staged);
-        if let Some(first) = staged.nth(0).map(|pair| pair.key.to_vec()) {
-            staged.delete_in_leaf(&first, usize::MAX, |_| true, |change| self.apply_change(change.pair));
-        }
-        self.staged = staged;
-        if !self.has_staged() {
-            // A source's revision can have changes that cancel each other.
-            self.keyspace.history.commit_even_if_empty();
-        }
-        !self.has_staged()
+    /// Applies the staged changes in key order, and completes their revision.
+    fn apply_staged(&mut self) {
+        let staged = std::mem::take(&mut self.staged);
+        (0..).map_while(|rank| staged.nth(rank)).for_each(|change| self.apply_change(change));
+        // A source's revision can have changes that cancel each other.
+        self.keyspace.history.commit_even_if_empty();
     }
 
     fn apply_change(&mut self, change: Pair<'_>) {
@@ -267,11 +248,15 @@ impl StateMachine {
 
     /// Turns a following store into an ordinary one that has never followed, for a restore.
     pub(super) fn abandon_source(&mut self) {
-        if self.following.take_if(|following| following.is_active()).is_some() {
-            self.staged = Store::default();
-            for id in self.leases.clone().ids() {
-                self.leases.renew(id, self.cluster_time);
-            }
+        if self.has_unfinished_move() {
+            (self.following, self.staged) = (None, Store::default());
+            self.renew_all_leases();
+        }
+    }
+
+    fn renew_all_leases(&mut self) {
+        for id in self.leases.clone().ids() {
+            self.leases.renew(id, self.cluster_time);
         }
     }
 }

@@ -1,13 +1,11 @@
-//! Tests which steps a following store accepts, and what they do to its keys, leases, history and snapshots.
+//! Tests that the steps of a live move in an old log have the effects that they had in release 0.1.
 
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, Revision};
 use kvstore_core::wire::client::FollowStage::{self, Copying, Ended, Following, Sealed, Switching};
 use kvstore_core::wire::client::FollowStep::{self, Enter, Restart, SetLeases};
 use kvstore_core::wire::client::{
-    Command, KeyValue, MAX_FOLLOW_BYTES, MAX_FOLLOW_ITEMS, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Operation,
-    Outcome, Put, Range, RequestError, StoreError, Txn,
+    Command, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Operation, Outcome, Put, Range, StoreError, Txn,
 };
-use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -182,20 +180,6 @@ fn steps_that_contradict_the_store_are_rejected() {
 }
 
 #[test]
-fn step_that_is_too_large_is_rejected() {
-    let large = KeyValue { value: vec![0; MAX_FOLLOW_BYTES / 2].into(), ..put("b", 11) };
-    let mut driver = Driver::in_stage(Following);
-    for step in
-        [changes(10, &[large.clone(), large], false), SetLeases(vec![(LEASE, 0); MAX_FOLLOW_ITEMS + 1])]
-    {
-        let write = driver.next_write(Operation::Follow { owner: OWNER, step });
-        assert!(matches!(driver.apply(&write), Applied::Rejected(RequestError::TooLarge(_))));
-    }
-    let largest = KeyValue { value: vec![0; MAX_VALUE_BYTES].into(), ..put(&"k".repeat(MAX_KEY_BYTES), 11) };
-    driver.step(changes(10, &[largest], false));
-}
-
-#[test]
 fn new_owner_displaces_the_old_one_and_its_incomplete_revision() {
     let mut driver = Driver::in_stage(Following);
     driver.step(changes(10, &[put("b", 11)], true));
@@ -245,29 +229,11 @@ fn revision_in_several_parts_becomes_visible_with_the_last() {
 }
 
 #[test]
-fn large_revision_is_applied_over_several_calls() {
-    let mut driver = Driver::in_stage(Following);
-    let pairs: Vec<_> = (0..2 * MAX_FOLLOW_ITEMS).map(|number| put(&format!("k{number}"), 11)).collect();
-    driver.step(changes(10, &pairs[..MAX_FOLLOW_ITEMS], true));
-    let (digest, step) = (driver.state.digest(), changes(10, &pairs[MAX_FOLLOW_ITEMS..], false));
-    let write = driver.next_write(Operation::Follow { owner: OWNER, step });
-    assert_eq!(driver.begin(&write), Applied::InProgress);
-    while driver.state.resume(1 << 20).is_none() {
-        assert_eq!((driver.state.revision(), driver.state.digest()), (Revision(10), digest));
-        assert!(driver.events(Revision::FIRST).is_empty());
-    }
-    driver.restart();
-    assert_eq!((driver.state.revision(), driver.events(Revision::FIRST).len()), (Revision(11), pairs.len()));
-}
-
-#[test]
 fn restart_discards_keys_leases_history_and_staged_changes() {
     let mut driver = Driver::in_stage(Following);
     driver.step(changes(10, &[leased("b", 11), put("c", 12)], true));
     driver.run(Operation::SetLeaseLimit { max_leases: 9 });
-    driver.state.take_discarded();
     driver.step(Restart { revision: Revision(20) });
-    assert!(driver.state.is_copying() && driver.state.take_discarded().is_some());
     driver.restart();
     assert_eq!((driver.state.stored_bytes(), driver.state.leases().limit()), (0, 9));
     assert_eq!(
@@ -334,7 +300,7 @@ fn leases_can_be_granted_after_a_source_with_more_than_the_limit() {
 fn ordinary_writes_are_rejected_until_the_end() {
     for stage in STAGES {
         let mut driver = Driver::in_stage(stage);
-        assert_eq!(driver.state.is_copying(), stage == Copying);
+        assert_eq!(driver.state.has_unfinished_move(), stage != Ended);
         for operation in [
             Operation::Put { key: "b".into(), value: "value".into() },
             Operation::CompareAndSet { key: "c".into(), expected: None, new: "value".into() },

@@ -1,5 +1,4 @@
-//! A blocking gRPC client for etcd's API. `kv_gateway move` reads etcd with it, and the tests call both etcd
-//! and the gateway.
+//! A blocking gRPC client for etcd's API, with which tests and benches call both etcd and the gateway.
 //!
 //! It polls `h2` itself, on one non-blocking socket, so the connection makes progress only while a method runs.
 
@@ -18,14 +17,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::client::{Connection, ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Uri};
+use kv_gateway::api::{Code, Rpc, Status};
 use mio::{Events, Interest, Token};
 use prost::Message;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-use crate::api::{Code, Rpc, Status};
 
 /// How long the client waits for the server in any one step, by default.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,32 +33,6 @@ const PREFIX_BYTES: usize = 5;
 const STREAM_WINDOW: u32 = 1 << 20;
 /// The unread bytes that the server may send on all streams, so that a few unread streams do not block the rest.
 const CONNECTION_WINDOW: u32 = 128 << 20;
-
-/// The request of a method that the client can call. Every [`Rpc`] is one.
-pub trait Callable: Message {
-    /// The method's response.
-    type Response: Message + Default;
-
-    /// Returns the method's path, such as `/etcdserverpb.KV/Range`.
-    fn path() -> &'static str;
-
-    /// Returns whether a call can have more than one response.
-    fn is_streaming() -> bool {
-        false
-    }
-}
-
-impl<R: Rpc> Callable for R {
-    type Response = <R as Rpc>::Response;
-
-    fn path() -> &'static str {
-        R::METHOD.grpc_path()
-    }
-
-    fn is_streaming() -> bool {
-        R::METHOD.is_streaming()
-    }
-}
 
 /// The limits of a [`GrpcClient`].
 #[derive(Clone, Copy, Debug)]
@@ -90,7 +62,7 @@ pub struct TlsFiles {
 
 impl TlsFiles {
     /// Reads the CA certificates.
-    pub(crate) fn roots(&self) -> anyhow::Result<RootCertStore> {
+    fn roots(&self) -> anyhow::Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(read_certificates(&self.ca)?);
         anyhow::ensure!(!roots.is_empty(), "{} contains no CA certificate", self.ca.display());
@@ -98,7 +70,7 @@ impl TlsFiles {
     }
 
     /// Reads the files.
-    pub(crate) fn load(&self) -> anyhow::Result<ClientConfig> {
+    fn load(&self) -> anyhow::Result<ClientConfig> {
         #[expect(deprecated, reason = "the nodes also use `ring`, which builds much faster")]
         let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()?
@@ -205,7 +177,7 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Returns the server's status, or [`Code::UNAVAILABLE`] if the connection fails or times out.
-    pub fn call<R: Callable>(&mut self, request: &R) -> Result<R::Response, Status> {
+    pub fn call<R: Rpc>(&mut self, request: &R) -> Result<R::Response, Status> {
         self.call_with(request, &[])
     }
 
@@ -213,7 +185,7 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Also fails if `metadata` is not valid in a header.
-    pub fn call_with<R: Callable>(
+    pub fn call_with<R: Rpc>(
         &mut self,
         request: &R,
         metadata: &[(&str, &str)],
@@ -226,11 +198,7 @@ impl GrpcClient {
     ///
     /// # Errors
     /// See [`open_with`](Self::open_with).
-    pub fn start<R: Callable>(
-        &mut self,
-        request: &R,
-        metadata: &[(&str, &str)],
-    ) -> Result<Stream<R>, Status> {
+    pub fn start<R: Rpc>(&mut self, request: &R, metadata: &[(&str, &str)]) -> Result<Stream<R>, Status> {
         let mut stream = self.open_with::<R>(metadata)?;
         stream.requests.send_data(frame(request)?, true).map_err(unavailable)?;
         Ok(stream)
@@ -240,9 +208,9 @@ impl GrpcClient {
     ///
     /// # Errors
     /// See [`call`](Self::call).
-    pub fn finish<R: Callable>(&mut self, mut stream: Stream<R>) -> Result<R::Response, Status> {
+    pub fn finish<R: Rpc>(&mut self, mut stream: Stream<R>) -> Result<R::Response, Status> {
         let response = self.receive(&mut stream)?;
-        if !R::is_streaming() && self.receive(&mut stream)?.is_some() {
+        if !R::METHOD.is_streaming() && self.receive(&mut stream)?.is_some() {
             return Err(Status::new(Code::INTERNAL, "a unary call had two responses"));
         }
         response.ok_or(Status::new(Code::INTERNAL, "the call ended without a response"))
@@ -252,7 +220,7 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Returns [`Code::UNAVAILABLE`] if the connection has failed.
-    pub fn open<R: Callable>(&mut self) -> Result<Stream<R>, Status> {
+    pub fn open<R: Rpc>(&mut self) -> Result<Stream<R>, Status> {
         self.open_with(&[])
     }
 
@@ -260,8 +228,8 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Also fails if `metadata` is not valid in a header.
-    pub fn open_with<R: Callable>(&mut self, metadata: &[(&str, &str)]) -> Result<Stream<R>, Status> {
-        let mut head = http::Request::post(format!("{}{}", self.origin, R::path()));
+    pub fn open_with<R: Rpc>(&mut self, metadata: &[(&str, &str)]) -> Result<Stream<R>, Status> {
+        let mut head = http::Request::post(format!("{}{}", self.origin, R::METHOD.grpc_path()));
         for (name, value) in [("content-type", "application/grpc"), ("te", "trailers")].iter().chain(metadata)
         {
             head = head.header(*name, *value);
@@ -277,7 +245,7 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Returns [`Code::UNAVAILABLE`] if the call or the connection has ended.
-    pub fn send<R: Callable>(&mut self, stream: &mut Stream<R>, request: &R) -> Result<(), Status> {
+    pub fn send<R: Rpc>(&mut self, stream: &mut Stream<R>, request: &R) -> Result<(), Status> {
         stream.requests.send_data(frame(request)?, false).map_err(unavailable)?;
         self.drive(|_, _| Poll::Ready(Ok(())))
     }
@@ -286,7 +254,7 @@ impl GrpcClient {
     ///
     /// # Errors
     /// Returns the server's status, or [`Code::UNAVAILABLE`] if the connection fails or times out.
-    pub fn receive<R: Callable>(&mut self, stream: &mut Stream<R>) -> Result<Option<R::Response>, Status> {
+    pub fn receive<R: Rpc>(&mut self, stream: &mut Stream<R>) -> Result<Option<R::Response>, Status> {
         if !self.wait_for(stream, self.limits.timeout)? {
             return Err(timed_out(self.limits.timeout));
         }
@@ -403,11 +371,6 @@ fn split_url(url: &str) -> anyhow::Result<(String, String, u16)> {
     let parts = |uri: Uri| Some((uri.scheme_str()?.to_owned(), uri.host()?.to_owned(), uri.port_u16()?));
     let parts = url.parse().ok().and_then(parts).filter(|(scheme, ..)| scheme == "http" || scheme == "https");
     parts.with_context(|| format!("{url} is not a valid URL: expected http://HOST:PORT or https://HOST:PORT"))
-}
-
-/// Returns the `HOST:PORT` of `url`.
-pub(crate) fn address_of(url: &str) -> anyhow::Result<String> {
-    split_url(url).map(|(_, host, port)| format!("{host}:{port}"))
 }
 
 /// Connects to the first address of `name` that accepts within `timeout`.
