@@ -7,18 +7,21 @@
 //! * It relays every request for the leader, because its client cannot reach any other node.
 //! * It trusts another member only at that member's address in the configuration.
 //! * With an empty log, it bootstraps as soon as its peers agree. The program must first rule out that a cluster
-//!   already exists. [`NodeHandle::early_hello`] shows whether a member of one has dialled this node.
+//!   already exists. [`NodeHandle::take_callers`] shows where to look for one.
 //! * If it was the leader before a restart, it campaigns soon after it has links to all members.
 //! * It handles no signals. The program calls [`NodeHandle::stop`].
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
+use bytes::Bytes;
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::types::ClusterId;
-use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
-use kvstore_core::wire::survey::SurveyResponse;
+use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_core::wire::survey::{SurveyRequest, SurveyResponse};
+use kvstore_core::wire::{MAX_MEMBERS, Reader};
 use kvstore_core::worker::Wake;
 use kvstore_net::PipeSocket;
 
@@ -42,7 +45,8 @@ pub struct Embedding {
     pub peer_tls: Option<Arc<dyn super::PeerTls>>,
 }
 
-/// Controls an embedded node from any thread. All methods work before the node has started, and none waits for it.
+/// Controls an embedded node from any thread. All methods work before the node has started, and only
+/// [`NodeHandle::observe`] waits for it.
 #[derive(Clone, Default)]
 pub struct NodeHandle(Arc<Mutex<Shared>>);
 
@@ -54,10 +58,16 @@ struct Shared {
     waiting: VecDeque<PipeSocket>,
     is_stopping: bool,
     survey_response: Option<SurveyResponse>,
-    early_hello: Option<PeerHello>,
+    /// At most [`MAX_MEMBERS`] addresses.
+    callers: BTreeSet<String>,
+    /// The threads that wait in [`NodeHandle::observe`].
+    observers: Vec<Sender<Observation>>,
     /// The node's latest report, and a clock that started then.
     report: Option<(Report, Clock)>,
 }
+
+/// A node's response to a survey, and the addresses of the members to which it has links.
+type Observation = (SurveyResponse, Vec<String>);
 
 /// What a node would otherwise serve as HTTP pages.
 pub(super) struct Report {
@@ -109,16 +119,39 @@ impl NodeHandle {
         self.lock().survey_response = Some(response);
     }
 
-    /// Returns the hello with the longest log among those that arrived before the event loop started. It has passed
-    /// the peers' TLS, if there is any, but is otherwise unverified.
-    pub fn early_hello(&self) -> Option<PeerHello> {
-        self.lock().early_hello.clone()
+    /// Returns the `HOST:PORT` of each process that has sent a survey since the last call, or a hello before the event
+    /// loop started. These processes have passed the peers' TLS, if there is any, but may have named any address.
+    pub fn take_callers(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.lock().callers)
     }
 
-    pub(super) fn on_early_hello(&self, hello: PeerHello) {
-        let longest = &mut self.lock().early_hello;
-        longest.take_if(|longest| longest.last_index < hello.last_index);
-        longest.get_or_insert(hello);
+    /// Waits for the node's next turn. Returns its response to a survey, and the addresses of the members to which it
+    /// has links. Never returns if the node has stopped.
+    pub fn observe(&self) -> Observation {
+        let (sender, receiver) = mpsc::channel();
+        let mut shared = self.lock();
+        shared.observers.push(sender);
+        shared.wake.iter().for_each(|wake| wake());
+        drop(shared);
+        receiver.recv().expect("the node responds to each observer that it takes")
+    }
+
+    pub(super) fn next_observer(&self) -> Option<Sender<Observation>> {
+        self.lock().observers.pop()
+    }
+
+    /// Notes the sender of a survey. A survey that names none still gets its response.
+    pub(super) fn on_survey(&self, payload: Bytes) {
+        if let Ok(request) = SurveyRequest::decode(&mut Reader::new(payload)) {
+            self.on_caller(request.sender);
+        }
+    }
+
+    pub(super) fn on_caller(&self, address: String) {
+        let callers = &mut self.lock().callers;
+        if callers.len() < MAX_MEMBERS {
+            callers.insert(address);
+        }
     }
 
     pub(super) fn survey_response(&self) -> Option<SurveyResponse> {

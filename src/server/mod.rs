@@ -155,6 +155,10 @@ impl Server {
             };
             node.bus_mut().adopt(register);
         }
+        while let Some(observer) = handle.next_observer() {
+            let (bus, raft) = (node.bus(), node.replica().raft());
+            _ = observer.send((bus.survey_response(raft), bus.linked_addresses(raft)));
+        }
         if *report_at <= now {
             *report_at = now + embedding::REPORT_PERIOD;
             handle.publish(node.report(now));

@@ -198,7 +198,7 @@ impl Batch<'_> {
 }
 
 /// Returns whether `name` is a file name that the storage layer uses.
-fn is_node_file_name(name: &str) -> bool {
+pub fn is_node_file_name(name: &str) -> bool {
     recovery::UNFINISHED.contains(&name)
         || name == spares::SPARE
         || spares::is_recycled_name(name)

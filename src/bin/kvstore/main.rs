@@ -194,6 +194,12 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
             "--http: any client that can reach {host}:{port} may read this node's /metrics, in plain text"
         );
     }
+    anyhow::ensure!(
+        !config.data_dir.join("member").is_dir(),
+        "{} is a data directory of kv_etcd or etcd, on which this node would start empty. Start kv_etcd instead, or \
+         choose another --data-dir",
+        config.data_dir.display()
+    );
     let ports = take_ports(config)?;
     let disk = FileDisk::open(&config.data_dir)?;
     let options = config.storage_options();

@@ -20,7 +20,6 @@
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
-use bytes::Bytes;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
@@ -40,7 +39,7 @@ use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEP
 use super::conn::{
     CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits, Priority, malformed,
 };
-use super::embedding::peers_only;
+use super::embedding::{NodeHandle, peers_only};
 pub use super::encryption::Encryption;
 use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES};
 pub use super::inbound::Inbound;
@@ -98,10 +97,8 @@ pub struct MessageBus<S: Socket> {
     handshakes: Handshakes,
     inbox: Inbox,
     steps: ElectionSteps,
-    /// Whether the main port rejects clients and HTTP requests.
-    serves_only_peers: bool,
-    /// The embedding program's part of each response to a survey.
-    survey_note: Bytes,
+    /// The handle of an embedded node, whose main port rejects clients and HTTP requests.
+    embedded: Option<NodeHandle>,
     /// Bytes read from unidentified connections in this turn.
     unauthenticated_bytes: usize,
     /// A reusable buffer for the timers that have fired.
@@ -129,8 +126,7 @@ impl<S: Socket> MessageBus<S> {
             handshakes: Handshakes::default(),
             inbox: Inbox::new(),
             steps: ElectionSteps::default(),
-            serves_only_peers: false,
-            survey_note: Bytes::new(),
+            embedded: None,
             unauthenticated_bytes: 0,
             fired: Vec::new(),
         };
@@ -144,9 +140,8 @@ impl<S: Socket> MessageBus<S> {
     }
 
     /// Makes the main port reject clients and HTTP requests, whatever their certificates, and respond to surveys.
-    pub(super) fn serve_only_peers(&mut self, survey_note: Bytes) {
-        self.survey_note = survey_note;
-        self.serves_only_peers = true;
+    pub(super) fn serve_only_peers(&mut self, handle: NodeHandle) {
+        self.embedded = Some(handle);
     }
 
     /// Adds a client connection from this process, which `register` registers for events under the given id.
@@ -339,15 +334,28 @@ impl<S: Socket> MessageBus<S> {
         self.links.peers.may_be_clone(now)
     }
 
-    /// Sends the response to an [`Inbound::Survey`], and closes the connection.
-    pub(super) fn respond_to_survey(&mut self, id: ConnectionId, raft: &Raft) {
-        let response = SurveyResponse {
+    /// Returns what an embedded node responds to a survey.
+    pub(super) fn survey_response(&self, raft: &Raft) -> SurveyResponse {
+        SurveyResponse {
             configuration: raft.configuration().cloned(),
             last_entry: (raft.log().last().term, raft.log().last_index()),
             is_leader: raft.is_leader(),
             high_water_marks: self.links.peers.high_water_marks(),
-            note: self.survey_note.clone(),
-        };
+            note: self.embedded.as_ref().and_then(NodeHandle::survey_response).unwrap_or_default().note,
+        }
+    }
+
+    /// Returns the addresses of the members in the latest configuration to which this node has a link.
+    pub(super) fn linked_addresses(&self, raft: &Raft) -> Vec<String> {
+        let records = raft.configuration().into_iter().flat_map(|configuration| configuration.records());
+        let linked = records
+            .filter(|record| record.member().and_then(|member| self.links.peers.link(member)).is_some());
+        linked.flat_map(|record| record.addresses()).map(str::to_owned).collect()
+    }
+
+    /// Sends the response to an [`Inbound::Survey`], and closes the connection.
+    pub(super) fn respond_to_survey(&mut self, id: ConnectionId, raft: &Raft) {
+        let response = self.survey_response(raft);
         self.connections.queue(id, FrameKind::SurveyResponse, |out| response.encode(out));
         self.connections.dismiss(id);
     }
@@ -515,11 +523,11 @@ impl<S: Socket> MessageBus<S> {
             || !self.connections.encryption().rejects_plain();
         match (http::is_first_byte(first), is_allowed) {
             (false, true) => return Ok(true),
-            (true, _) if self.serves_only_peers => self.end(id, peers_only().into()),
+            (true, _) if self.embedded.is_some() => self.end(id, peers_only().into()),
             (true, true) => self.http.begin(&mut self.connections, id, ListenerKind::Main),
             (true, false) => http::reject_plain_text(&mut self.connections, id),
             (false, false) => {
-                let why = match self.serves_only_peers {
+                let why = match self.embedded.is_some() {
                     true => "this port requires TLS: use it on all members or on none",
                     false => "this node requires TLS; pass a credential with --tls FILE",
                 };
@@ -541,7 +549,7 @@ impl<S: Socket> MessageBus<S> {
                 links.on_message(connections, inbox, steps, id, payload)?
             }
             (ConnectionKind::Unknown, FrameKind::ClientHello) => {
-                if self.serves_only_peers && !connections.is_in_process(id) {
+                if self.embedded.is_some() && !connections.is_in_process(id) {
                     return Err(peers_only());
                 }
                 clients.on_hello(connections, inbox, id, payload)?
@@ -566,7 +574,8 @@ impl<S: Socket> MessageBus<S> {
             (ConnectionKind::Dialled(_) | ConnectionKind::Peer, FrameKind::Reject) => {
                 links.on_reject_frame(connections, inbox, id, payload)
             }
-            (ConnectionKind::Unknown, FrameKind::Survey) if self.serves_only_peers => {
+            (ConnectionKind::Unknown, FrameKind::Survey) if let Some(handle) = &self.embedded => {
+                handle.on_survey(payload);
                 inbox.push_back(Inbound::Survey(id))
             }
             (ConnectionKind::Unknown, FrameKind::DialBack) => links.on_dial_back(connections, id, payload)?,

@@ -71,7 +71,7 @@ pub(in crate::server) fn create_node<D: Disk>(
     let steps = ElectionSteps::new(boot, clock.unix_origin());
     let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now).with_steps(steps);
     if let Some(embedding) = &config.embedded {
-        bus.serve_only_peers(embedding.handle.survey_response().unwrap_or_default().note);
+        bus.serve_only_peers(embedding.handle.clone());
     }
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
 }

@@ -186,13 +186,14 @@ impl EarlyConnection {
                 && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES).transpose()?
             {
                 if let (FrameKind::Survey, Some(response)) = (frame.kind, handle.survey_response()) {
+                    handle.on_survey(frame.payload);
                     frame::encode(FrameKind::SurveyResponse, stream.output(), |out| response.encode(out));
                     return Some(AfterResponse::Close);
                 }
                 if frame.kind == FrameKind::PeerHello
                     && let Ok(hello) = PeerHello::decode(&mut Reader::new(frame.payload))
                 {
-                    handle.on_early_hello(hello);
+                    handle.on_caller(hello.advertise);
                 }
             }
             let rejection = Reject::new(RejectReason::Loading, "the node is loading its data directory");

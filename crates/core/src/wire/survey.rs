@@ -1,6 +1,7 @@
-//! The response to a survey, with which a program that embeds a node asks other members how to start it.
+//! Surveys, with which a program that embeds a node asks other members how to start it.
 //!
 //! ```text
+//! survey:          sender string | bytes that are ignored
 //! survey response: option configuration | last term u64 | last index u64 | is leader bool
 //!                  | list of (member, high-water mark) | note bytes
 //! ```
@@ -12,7 +13,17 @@ use super::layout::{UpTo, formats, layout};
 use crate::types::{LogIndex, Term};
 
 /// The maximum size of [`SurveyResponse::note`], in bytes.
-pub const MAX_NOTE_BYTES: usize = 1 << 10;
+pub const MAX_NOTE_BYTES: usize = 64 << 10;
+
+/// Asks a node for a [`SurveyResponse`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SurveyRequest {
+    /// The `HOST:PORT` at which the receiver can survey the sender in turn.
+    pub sender: String,
+}
+
+layout! { struct SurveyRequest { sender } }
+formats! { part SurveyRequest }
 
 /// Describes a node's log. The sender of a survey need not be a member, so this must not contain keys or values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

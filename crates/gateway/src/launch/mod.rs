@@ -22,10 +22,11 @@ mod start;
 
 use std::fs::File;
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::panic::{self, AssertUnwindSafe};
-use std::process::ExitCode;
-use std::sync::mpsc::{self, Receiver};
-use std::thread;
+use std::process::{Command, ExitCode};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::{env, thread};
 
 use anyhow::{Context, Result, anyhow};
 use kvstore::server::config::ServerConfig;
@@ -42,11 +43,11 @@ use crate::server::Server;
 /// The stack of the node's thread, in bytes. It equals that of the main thread, on which `kvstore` runs the node.
 const NODE_STACK_BYTES: usize = 8 << 20;
 
-/// What the node's thread reports. `Ended` is always sent, and is the last event.
+/// What the threads of the node and the watchdog report. Each sends `Ended` last.
 enum NodeEvent {
     /// The event loop begins.
     Started,
-    /// The node has failed or, with `Ok`, was stopped or removed from the cluster.
+    /// The member must exit with this error. With `Ok`, the node was stopped or removed from the cluster.
     Ended(Result<()>),
 }
 
@@ -63,6 +64,12 @@ pub fn run(settings: Settings) -> ExitCode {
         result
     });
     let Err(error) = result else { return ExitCode::SUCCESS };
+    if error.is::<start::Restart>()
+        && let Ok(program) = env::current_exe()
+    {
+        // Not every supervisor restarts a process that has failed. If this returns, the error asks for the restart.
+        _ = Command::new(program).args(env::args_os().skip(1)).exec();
+    }
     write_with_timeout(stderr, &format!("kv_etcd: {}", chain_with_hint(&error)));
     ExitCode::FAILURE
 }
@@ -103,21 +110,34 @@ fn serve(settings: Settings) -> Result<()> {
     supervise(gateway, &node, &events)
 }
 
-/// Starts the node's thread, which calls `wake` when it ends.
+/// Starts the node's thread, which later starts the watchdog's. Each calls `wake` when it ends.
 fn spawn_node(settings: Settings, config: ServerConfig, wake: Wake) -> Result<Receiver<NodeEvent>> {
     let (sender, events) = mpsc::channel();
-    let builder = thread::Builder::new().name("node".to_owned()).stack_size(NODE_STACK_BYTES);
-    let spawned = builder.spawn(move || {
-        // Sending fails only if the process is already exiting.
-        let result = panic::catch_unwind(AssertUnwindSafe(|| {
-            let server = start::open(&settings, config)?;
-            _ = sender.send(NodeEvent::Started);
-            Ok(server.run()?)
-        }));
-        _ = sender.send(NodeEvent::Ended(result.unwrap_or_else(|_| Err(anyhow!("the node has panicked")))));
-        wake();
-    });
-    spawned.map(|_| events).context("cannot start a thread")
+    spawn("node", sender.clone(), wake.clone(), move || {
+        let (server, watchdog) = start::open(&settings, config)?;
+        _ = sender.send(NodeEvent::Started);
+        spawn("watchdog", sender, wake, || Err(watchdog.run()))?;
+        Ok(server.run()?)
+    })?;
+    Ok(events)
+}
+
+/// Runs `work` on a new thread, and then sends its result to `events` and calls `wake`.
+fn spawn(
+    name: &'static str,
+    events: Sender<NodeEvent>,
+    wake: Wake,
+    work: impl FnOnce() -> Result<()> + Send + 'static,
+) -> Result<()> {
+    let spawned =
+        thread::Builder::new().name(name.to_owned()).stack_size(NODE_STACK_BYTES).spawn(move || {
+            let result = panic::catch_unwind(AssertUnwindSafe(work));
+            // Sending fails only if the process is already exiting.
+            _ = events
+                .send(NodeEvent::Ended(result.unwrap_or_else(|_| Err(anyhow!("the {name} has panicked")))));
+            wake();
+        });
+    spawned.map(drop).context("cannot start a thread")
 }
 
 /// Runs the gateway until it has shut down, and then stops the node. Returns early if either fails.
@@ -127,6 +147,10 @@ fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent
         for event in events.try_iter() {
             is_node_running = matches!(event, NodeEvent::Started);
             if let NodeEvent::Ended(result) = event {
+                // A restart would forget the signal that has asked this member to stop.
+                if gateway.is_stopping() && result.as_ref().is_err_and(|error| error.is::<start::Restart>()) {
+                    return Ok(());
+                }
                 result?;
                 gateway.on_member_removed();
             }
@@ -141,7 +165,7 @@ fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent
     node.stop();
     // A node that is still starting may wait for others indefinitely, and is safe to interrupt at any point.
     match is_node_running.then(|| events.recv()) {
-        Some(Ok(NodeEvent::Ended(result))) => result,
+        Some(Ok(NodeEvent::Ended(Err(error)))) if !error.is::<start::Restart>() => Err(error),
         _ => Ok(()),
     }
 }

@@ -183,6 +183,11 @@ impl Server {
             && self.service.is_published()
     }
 
+    /// Returns whether a shutdown has begun.
+    pub fn is_stopping(&self) -> bool {
+        self.shared.is_stopping.get()
+    }
+
     /// Begins a short shutdown, because the local node has been removed from the cluster and has stopped.
     pub fn on_member_removed(&mut self) {
         let now = self.clock.now();

@@ -16,6 +16,7 @@ use crate::harness::{
 use crate::peer_port::survey;
 
 const WAITING: &str = "a first start needs all members";
+const YIELDED: &str = "this member would serve other data";
 
 pub(crate) fn file(member: &Member, name: &str) -> PathBuf {
     member.data_dir().join("member").join(name)
@@ -25,7 +26,7 @@ pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     output_of(Command::new("cp").arg("-a").args([from, to])).map(drop)
 }
 
-/// Copies the data directory of a stopped member, and returns a function that replaces the directory by the copy.
+/// Copies the data directory of a stopped or idle member, and returns a function that replaces the directory by the copy.
 pub(crate) fn back_up(member: &Member) -> Result<impl FnOnce() -> Result<()> + use<>> {
     let (data, backup) = (member.data_dir(), member.directory.path().join("backup"));
     copy(&data, &backup)?;
@@ -39,6 +40,30 @@ pub(crate) fn fails_with(member: &mut Member, text: &str) -> Result<()> {
     let log = member.fail_to_start()?;
     ensure!(log.contains(text) && !log.contains(READY), "expected {text:?} in {log}");
     Ok(())
+}
+
+fn yields(member: &mut Member) -> Result<()> {
+    assert_eq!(member.wait_for_exit()?.code(), Some(1));
+    member.wait_for_log(YIELDED).map(drop)
+}
+
+/// Runs the commands with which the member at `failed` has exited, against the one at `serving`, and sets the flags.
+fn follow_advice(members: &mut [Member], failed: usize, serving: usize) -> Result<()> {
+    let message = members[failed].wait_for_log("kv_etcd: ")?;
+    for command in message.split("Alternatively").next().unwrap_or_default().split('`').skip(1).step_by(2) {
+        match &Vec::from_iter(command.split(' '))[..] {
+            ["etcdctl", arguments @ ..] => _ = members[serving].etcdctl(arguments)?,
+            flags if command.starts_with("--") => _ = members[failed].add_options(flags),
+            _ => _ = output_of(Command::new("sh").args(["-c", command]))?,
+        }
+    }
+    Ok(())
+}
+
+fn put_back_files_of_etcd(member: &Member) -> Result<()> {
+    fs::remove_file(file(member, "snap"))?;
+    let aside = file(member, "etcd-before-conversion");
+    Ok(["snap", "wal"].iter().try_for_each(|name| fs::rename(aside.join(name), file(member, name)))?)
 }
 
 /// Starts two members whose plans conflict, and checks that the first to notice exits with `text`.
@@ -200,10 +225,10 @@ fn wiped_restored_or_copied_first_member_forms_no_second_cluster() -> Result<()>
             "restored" => restore(&members[0], &members[..1], &snapshot, &[])?,
             _ => copy_back()?,
         }
-        fails_with(&mut members[0], "an existing cluster has dialled this member")?;
+        fails_with(&mut members[0], YIELDED)?;
         members[1].kill()?;
-        fails_with(&mut members[0], "an existing cluster has dialled this member")?;
-        fs::remove_file(file(&members[0], "kvstore/dialled"))?;
+        fails_with(&mut members[0], YIELDED)?;
+        fs::remove_file(file(&members[0], "kvstore/yielded"))?;
         members[0].start()?;
     }
     Ok(())
@@ -308,7 +333,7 @@ fn conversion_takes_the_latest_data_and_the_members_from_etcd() -> Result<()> {
     let converted = header(&members[0])?;
     assert_eq!((converted.0, converted.1), (cluster, id));
     assert!(converted.2 >= acknowledged.into_inner()?);
-    assert!(fs::read(file(&members[1], "snap/db"))? == database);
+    assert!(fs::read(file(&members[1], "etcd-before-conversion/snap/db"))? == database);
     Ok(())
 }
 
@@ -395,19 +420,24 @@ fn imported_files_are_never_served_again() -> Result<()> {
     members[0].kill()?;
     let (store, aside) = (file(&members[0], "kvstore"), members[0].directory.path().join("aside"));
     fs::rename(&store, &aside)?;
-    fails_with(&mut members[0], "lack every write since their import")?;
+    fails_with(&mut members[0], "is missing, and with it")?;
     fs::rename(aside, store)?;
 
+    assert!(!file(&members[0], "snap/db").exists());
+    members[0].program = "etcd".into();
+    fails_with(&mut members[0], "not a directory")?;
+
+    put_back_files_of_etcd(&members[0])?;
     start_etcd(&mut members)?;
     stop_etcd(&mut members)?;
     fails_with(&mut members[0], "two versions of the data")?;
-    ["snap", "wal"].iter().try_for_each(|name| fs::remove_dir_all(file(&members[0], name)))?;
+    follow_advice(&mut members, 0, 0)?;
     members[0].start()?;
     all_have(&members, "key", "kvstore")
 }
 
 #[test]
-fn force_new_cluster_acts_once_and_splits_no_cluster() -> Result<()> {
+fn force_new_cluster_splits_no_cluster_and_can_be_repeated() -> Result<()> {
     let mut members = running(3)?;
     members[0].put("key", "kept")?;
     all_have(&members, "key", "kept")?;
@@ -427,6 +457,140 @@ fn force_new_cluster_acts_once_and_splits_no_cluster() -> Result<()> {
     start_all(&mut members)?;
     members[0].put("shared", "yes")?;
     all_have(&members, "shared", "yes")?;
+
+    members.iter_mut().try_for_each(Member::kill)?;
+    members[0].start()?;
+    all_have(&members[..1], "key", "kept")
+}
+
+#[test]
+fn old_members_yield_to_a_forced_member_in_either_order() -> Result<()> {
+    for old_start_first in [false, true] {
+        let mut members = running(3)?;
+        members[0].put("key", "kept")?;
+        members.iter_mut().try_for_each(Member::kill)?;
+        members[0].add_options(&["--force-new-cluster"]).start()?;
+        if old_start_first {
+            members[0].kill()?;
+            start_all(&mut members[1..])?;
+            members[0].start()?;
+        } else {
+            members[1..].iter_mut().try_for_each(Member::spawn)?;
+        }
+        members[1..].iter_mut().try_for_each(yields)?;
+        follow_advice(&mut members, 1, 0)?;
+        members[1].start()?;
+        all_have(&members[..2], "key", "kept")?;
+        members[..2].iter_mut().try_for_each(Member::kill)?;
+        fails_with(&mut members[2], YIELDED)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn forced_copy_at_another_address_yields_to_the_real_cluster() -> Result<()> {
+    let (mut members, mut clone) = (running(3)?, Member::new("m0")?);
+    members.iter_mut().try_for_each(Member::kill)?;
+    copy(&members[0].data_dir(), &clone.data_dir())?;
+    clone.add_options(&["--force-new-cluster"]).start()?;
+    start_all(&mut members[1..])?;
+    yields(&mut clone)?;
+    members[1].put("key", "served")?;
+    all_have(&members[1..], "key", "served")
+}
+
+#[test]
+fn first_member_that_starts_early_without_its_data_yields() -> Result<()> {
+    for is_wiped in [true, false] {
+        let mut members = running(1)?;
+        let copy_back = back_up(&members[0])?;
+        for name in ["m1", "m2"] {
+            members.push(Member::new(name)?);
+            add_last(&mut members)?;
+        }
+        members[0].put("key", "kept")?;
+        members.iter_mut().try_for_each(Member::kill)?;
+        if is_wiped {
+            fs::remove_dir_all(members[0].data_dir())?
+        } else {
+            copy_back()?
+        }
+        members[0].start()?;
+        start_all(&mut members[1..])?;
+        yields(&mut members[0])?;
+        fails_with(&mut members[0], YIELDED)?;
+        follow_advice(&mut members, 0, 1)?;
+        members[0].start()?;
+        all_have(&members, "key", "kept")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn newest_of_the_restored_volumes_leads() -> Result<()> {
+    for leaves_trace in [true, false] {
+        let (mut members, mut backups) = (running(3)?, Vec::new());
+        for member in &members {
+            member.put("key", &member.name)?;
+            backups.push(back_up(member)?);
+        }
+        let lost = members[0].put("key", "lost")?;
+        members.iter_mut().try_for_each(Member::kill)?;
+        backups.into_iter().try_for_each(|copy_back| copy_back())?;
+        if !leaves_trace {
+            // Without this file, the newest copy still looks like the original, as after the rollback of a disk.
+            fs::remove_file(file(&members[2], "kvstore/origin"))?;
+        }
+        members[2].spawn()?;
+        eventually("a response", || survey(&members[2]).ok())?;
+        start_all(&mut members[..2])?;
+        members[2].wait_for_log("later writes are gone")?;
+        all_have(&members, "key", "m2")?;
+        assert!(members[0].put("key", "new")? > lost + 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn damaged_log_is_salvaged_or_replaced_as_advised() -> Result<()> {
+    for size in [1, 3] {
+        let mut members = running(size)?;
+        for (key, value) in [("key", "kept"), ("other", "to be damaged"), ("last", "")] {
+            members[0].put(key, value)?;
+        }
+        members[0].terminate()?;
+        for entry in fs::read_dir(file(&members[0], "kvstore"))? {
+            let path = entry?.path();
+            let mut bytes = fs::read(&path)?;
+            if let Some(offset) = bytes.windows(13).take(1 << 20).position(|text| text == b"to be damaged") {
+                bytes[offset] ^= 1;
+                fs::write(path, bytes)?;
+            }
+        }
+        fails_with(&mut members[0], "is damaged at offset")?;
+        follow_advice(&mut members, 0, size - 1)?;
+        members[0].start()?;
+        all_have(&members, "key", "kept")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn files_in_the_wrong_place_are_not_taken_for_an_empty_directory() -> Result<()> {
+    let mut members = running(1)?;
+    members[0].put("key", "kept")?;
+    members[0].terminate()?;
+    let (data, aside) = (members[0].data_dir(), members[0].directory.path().join("aside"));
+    fs::rename(&data, &aside)?;
+    fs::rename(aside.join("member"), &data)?;
+    fails_with(&mut members[0], "Pass its parent as --data-dir")?;
+    // This is the layout that `kvstore restore` writes.
+    fs::rename(&data, &aside)?;
+    fs::rename(aside.join("kvstore"), &data)?;
+    ["id", "origin", "lineage"].iter().try_for_each(|name| fs::remove_file(data.join(name)))?;
+    fails_with(&mut members[0], "has the files of a kvstore node")?;
+    follow_advice(&mut members, 0, 0)?;
+    members[0].start()?;
     all_have(&members, "key", "kept")
 }
 
@@ -470,7 +634,7 @@ fn directory_can_move_to_another_disk_but_an_old_copy_is_rejected() -> Result<()
     members[2].terminate()?;
     members[0].put("key", "later")?;
     // A follower learns how much the leader has stored up to one heartbeat later. Without that proof, the copy
-    // would wait for the third member instead of exiting.
+    // would catch up instead of exiting.
     let (id, (_, stored)) = (members[0].id()?, survey(&members[0])?.last_entry);
     eventually("the second member knows how much the first has stored", || {
         let marks = survey(&members[1]).ok()?.high_water_marks;
@@ -478,7 +642,11 @@ fn directory_can_move_to_another_disk_but_an_old_copy_is_rejected() -> Result<()
     })?;
     members[0].terminate()?;
     copy_back()?;
-    fails_with(&mut members[0], "the data directory is an old copy")
+    start_all(&mut members[2..])?;
+    fails_with(&mut members[0], "the data directory is an old copy")?;
+    follow_advice(&mut members, 0, 1)?;
+    members[0].start()?;
+    all_have(&members, "key", "later")
 }
 
 #[test]
@@ -544,6 +712,7 @@ fn member_that_ran_etcd_again_gives_up_its_place_in_an_earlier_import() -> Resul
     fs::remove_dir_all(&store)?;
     fs::rename(empty, &store)?;
     fs::remove_file(store.join("origin"))?;
+    members.iter().try_for_each(put_back_files_of_etcd)?;
 
     let (database, aside) = (file(&members[1], "snap"), file(&members[1], "aside"));
     start_etcd(&mut members)?;
@@ -619,6 +788,15 @@ fn import_survives_a_kill_at_each_step() -> Result<()> {
         let wal = file(member, "wal/0000000000000000-0000000000000000.wal");
         fs::File::options().write(true).open(wal)?.set_len(64 << 10)?;
     }
+    kill_at_each_step(&mut members)
+}
+
+#[test]
+fn recovery_from_copies_survives_a_kill_at_each_step() -> Result<()> {
+    let mut members = running(2)?;
+    members[0].put("key", "kept")?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    members.iter().try_for_each(|member| back_up(member)?())?;
     kill_at_each_step(&mut members)
 }
 

@@ -1,40 +1,86 @@
 //! Our files in etcd's data directory. They are inside `member`, which is what launchers delete to wipe a member.
 //!
 //! ```text
-//! member/snap, member/wal    etcd's files, which are only read
-//! member/kvstore             the *store*: the node's data directory, with up to four more files
-//!     id                     the member id, in hex
-//!     origin                 an empty file whose timestamps reveal that the store was copied
-//!     forced                 exists if the last start had --force-new-cluster
-//!     dialled                the address of a member whose dial showed that the store lacks its cluster's data
-//! member/kvstore.part        a store that is being written
-//! member/kvstore.new         a complete store that is about to replace the current one
-//! member/kvstore.old-N       a store that was replaced
-//! member/kvstore.imported    the fingerprint of the etcd database that the store supersedes
+//! member/snap, member/wal          etcd's files, until they are imported. Afterwards `snap` is a text file
+//! member/etcd-before-conversion    etcd's files after their import, unchanged
+//! member/kvstore                   the *store*: the node's data directory, with each `Marker` and two more files
+//!     id                           the member id, in hex
+//!     origin                       an empty file whose timestamps reveal that the store was copied
+//! member/kvstore.part              a store that is being written
+//! member/kvstore.new               a complete store that is about to replace the current one
+//! member/kvstore.old-N             a store that was replaced
+//! member/kvstore.imported          the fingerprint of the etcd database that the store supersedes
 //! ```
 
 use std::fs::{self, File, Metadata};
-use std::io::{self, Write};
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::kv::StateMachine;
 use kvstore::server::write_restored;
-use kvstore_core::types::{Incarnation, LogIndex, NodeId, Term};
-use kvstore_core::wire::entry::{Configuration, Member, Payload};
-use kvstore_storage::{FileDisk, Recovered, Storage, StorageOptions};
+use kvstore_core::types::{Incarnation, NodeId, Term};
+use kvstore_core::wire::entry::{Configuration, Entry, Member, MemberRecord, Payload};
+use kvstore_core::wire::layout::{Field, take_whole, to_bytes};
+use kvstore_storage::{
+    FileDisk, OpenError, Recovered, RecoveredSnapshot, Salvaged, Storage, StorageOptions, inspect,
+    is_node_file_name, salvage,
+};
 
-use super::{REPLACE, etcd_files};
+use super::advice::quoted;
+use super::etcd_files;
+use super::report::{Lineage, Note, Report};
 
+const SNAP: &str = "snap";
+const WAL: &str = "wal";
+const CONVERTED: &str = "etcd-before-conversion";
 const STORE: &str = "kvstore";
 const PARTIAL: &str = "kvstore.part";
 const NEXT: &str = "kvstore.new";
 const IMPORTED: &str = "kvstore.imported";
 const ID: &str = "id";
 const ORIGIN: &str = "origin";
-const FORCED: &str = "forced";
-const DIALLED: &str = "dialled";
+
+/// The text of the file that takes the place of etcd's directory `snap`.
+const SNAP_TEXT: &str = "This data directory belongs to kvstore, whose files etcd cannot read. This file keeps etcd from\n\
+    starting here with outdated or no data. To back up or to return to etcd, use `etcdctl snapshot save`.\n";
+
+/// A small file in the store. Each is separate, so that the operator can overrule it by deleting it.
+#[derive(Clone, Copy)]
+pub(super) enum Marker {
+    /// The [`Lineage`] of the cluster.
+    Lineage,
+    /// The addresses of the cluster that the store has joined. They matter while its log is empty.
+    Joined,
+    /// Exists if the last start had `--force-new-cluster`.
+    Forced,
+    /// The address of a member in whose favour this one has stopped.
+    Yielded,
+    /// The value of [`Note::unverified`].
+    Unverified,
+}
+
+impl Marker {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Lineage => "lineage",
+            Self::Joined => "joined",
+            Self::Forced => "forced",
+            Self::Yielded => "yielded",
+            Self::Unverified => "unverified",
+        }
+    }
+
+    /// Returns the file's path, given that of the directory `member`.
+    pub(super) fn path(self, directory: &Path) -> PathBuf {
+        directory.join(STORE).join(self.name())
+    }
+
+    fn write_to(self, store: &Path, value: &impl Field) -> io::Result<()> {
+        write_durably(store, self.name(), to_bytes(value))
+    }
+}
 
 /// The node's open data directory.
 pub(super) struct Store {
@@ -43,23 +89,47 @@ pub(super) struct Store {
 }
 
 impl Store {
-    pub(super) fn member(&self) -> Member {
-        Member { id: self.recovered.node, incarnation: self.recovered.incarnation }
+    pub(super) fn has_log(&self) -> bool {
+        self.recovered.snapshot.is_some() || !self.recovered.entries.is_empty()
     }
 
-    /// Returns the latest configuration, or `None` if the log is empty.
-    pub(super) fn configuration(&self) -> Option<&Configuration> {
-        let logged = self.recovered.entries.iter().rev().find_map(|entry| match &entry.payload {
-            Payload::Configuration(configuration) => Some(configuration),
-            _ => None,
-        });
-        logged.or(self.recovered.snapshot.as_ref().map(|found| &found.snapshot.configuration))
+    /// Returns a report with the fields that the node's files determine.
+    pub(super) fn report(&self) -> Report {
+        let Recovered { node: id, incarnation, boot, ref snapshot, ref entries, ref peers, .. } =
+            self.recovered;
+        let report = describe_log(snapshot.as_ref(), entries);
+        let note = Note {
+            sender: Member { id, incarnation },
+            opened: (boot, report.last_entry.1),
+            ..Note::default()
+        };
+        Report { high_water_marks: peers.clone(), note, ..report }
     }
+}
 
-    pub(super) fn last_entry(&self) -> (Term, LogIndex) {
-        let base = self.recovered.snapshot.as_ref().map(|found| (found.snapshot.term, found.snapshot.index));
-        self.recovered.entries.last().map(|entry| (entry.term, entry.index)).or(base).unwrap_or_default()
+/// Returns a report with the latest configuration and the last entry of a log.
+fn describe_log(snapshot: Option<&RecoveredSnapshot>, entries: &[Entry]) -> Report {
+    let snapshot = snapshot.map(|found| &found.snapshot);
+    let logged = entries.iter().rev().find_map(|entry| match &entry.payload {
+        Payload::Configuration(configuration) => Some(configuration),
+        _ => None,
+    });
+    let base = snapshot.map(|snapshot| (snapshot.term, snapshot.index));
+    Report {
+        configuration: logged.or(snapshot.map(|snapshot| &snapshot.configuration)).cloned(),
+        last_entry: entries.last().map(|entry| (entry.term, entry.index)).or(base).unwrap_or_default(),
+        ..Report::default()
     }
+}
+
+/// What [`Directory::open`] has found.
+#[derive(Default)]
+pub(super) struct Contents {
+    pub(super) store: Option<Store>,
+    /// Describes the log, or the part of it that is readable.
+    pub(super) report: Report,
+    /// Why the node cannot run on the store, if it cannot.
+    pub(super) defect: Option<String>,
 }
 
 /// The directory `member`, locked against other starts.
@@ -77,6 +147,7 @@ impl Directory {
     /// Creates the directory if necessary, locks it, and finishes an interrupted replacement of the store.
     pub(super) fn lock(data_dir: &Path, options: StorageOptions) -> Result<Self> {
         let path = data_dir.join("member");
+        check_layout(data_dir, &path)?;
         let _lock = FileDisk::open(&path)?;
         let directory = Self { fingerprint: etcd_files::fingerprint(&path)?, path, options, _lock };
         directory.change(Self::install_next)?;
@@ -87,52 +158,125 @@ impl Directory {
         self.path.join(STORE)
     }
 
-    pub(super) fn origin_path(&self) -> PathBuf {
+    fn origin_path(&self) -> PathBuf {
         self.store_path().join(ORIGIN)
     }
 
-    /// Opens the store, if there is a usable one. Fails if it is unclear whether our files or etcd's have the current data.
-    pub(super) fn open(&self) -> Result<Option<Store>> {
-        let path = self.path.display();
-        let imported = fs::read_to_string(self.path.join(IMPORTED)).ok();
-        let is_superseded = self.fingerprint.as_ref().map(|found| Some(found) == imported.as_ref());
-        if !self.store_path().try_exists()? {
-            ensure!(
-                is_superseded != Some(true),
-                "{path}/{STORE} is missing, and etcd's files beside it lack every write since their import. Put it \
-                 back, or replace the member: {REPLACE}. To import the outdated files again, delete {path}/{IMPORTED}"
-            );
-            return Ok(None);
+    /// Opens the store, if there is one. Fails if it is unclear whether our files or etcd's have the current data.
+    pub(super) fn open(&self) -> Result<Contents> {
+        let store_path = self.store_path();
+        if !store_path.try_exists()? {
+            let has_existed =
+                self.path.join(SNAP).is_file() || self.fingerprint.is_some() && !self.has_new_etcd_files();
+            let defect = has_existed
+                .then(|| format!("{} is missing, and with it this member's data", store_path.display()));
+            return Ok(Contents { defect, ..Contents::default() });
         }
-        let store = self.open_store()?;
-        if store.configuration().is_none() {
+        let id = self.read_id();
+        let store = match self.open_store(id) {
+            Err(OpenError::Damaged { path, offset, what }) => {
+                let Salvaged { snapshot, entries, loss } = self.read_whole_log()?;
+                let mut report = describe_log(snapshot.as_ref(), &entries);
+                let member = report.configuration.as_ref().and_then(|configuration| configuration.member(id));
+                report.note.sender = member.unwrap_or(Member { id, ..Member::default() });
+                let lost = loss.map_or("no data".to_owned(), |loss| {
+                    format!("all writes after log index {}", loss.last_kept)
+                });
+                let defect =
+                    format!("{path} is damaged at offset {offset} ({what}), which costs this member {lost}");
+                return Ok(Contents { store: None, report, defect: Some(defect) });
+            }
+            // `kvstore restore` writes no id file.
+            Err(OpenError::OtherNode { found, .. }) => self.open_store(found)?,
+            opened => opened?,
+        };
+        if !store.has_log() && (self.is_copy() || self.has_new_etcd_files()) {
             // A cluster may already list this store. The member must not take that place if the original of a copy
             // may have received entries, or if etcd may have acknowledged writes that the cluster has not imported.
-            return Ok((!self.is_copy() && is_superseded != Some(false)).then_some(store));
+            return Ok(Contents::default());
         }
         ensure!(
-            is_superseded != Some(false),
-            "{path} has two versions of the data, because etcd or etcdutl wrote to it after kvstore did. Move snap \
-             and wal out of it to keep kvstore's data, or move {STORE} out of it on all members to import etcd's"
+            !self.has_new_etcd_files(),
+            "{} has two versions of the data, because etcd or etcdutl wrote to it after kvstore did. To keep kvstore's, \
+             run `{}`. Alternatively, to import etcd's, run `{}`, and do the same on all members",
+            self.path.display(),
+            move_aside(&self.path.join(SNAP)),
+            move_aside(&store_path)
         );
-        Ok(Some(store))
+        if self.is_copy() {
+            self.suspend("the data directory was copied")?;
+        }
+        let is_removed = store.recovered.join_record.is_some_and(|joined| joined.removed.is_some());
+        let defect = is_removed.then(|| "this member was removed from the cluster".to_owned());
+        Ok(Contents { report: store.report(), store: Some(store), defect })
     }
 
-    fn open_store(&self) -> Result<Store> {
-        let (disk, file) = (FileDisk::open(&self.store_path())?, self.store_path().join(ID));
-        let id = fs::read_to_string(&file).ok().and_then(|id| u64::from_str_radix(id.trim(), 16).ok());
-        let id =
-            id.with_context(|| format!("cannot read {}: write the member id to it, in hex", file.display()))?;
-        let (storage, recovered) =
-            Storage::open(disk, NodeId(id), self.options, Incarnation(rand::random()))?;
+    /// Returns whether etcd has a database here that the store does not supersede.
+    fn has_new_etcd_files(&self) -> bool {
+        self.fingerprint.is_some() && self.fingerprint != fs::read_to_string(self.path.join(IMPORTED)).ok()
+    }
+
+    /// Returns the id in the store's id file, or the lowest id if that is unreadable.
+    fn read_id(&self) -> NodeId {
+        let text = fs::read_to_string(self.store_path().join(ID)).unwrap_or_default();
+        u64::from_str_radix(text.trim(), 16).map_or(NodeId::MIN, NodeId)
+    }
+
+    fn open_store(&self, id: NodeId) -> Result<Store, OpenError> {
+        let disk = FileDisk::open(&self.store_path())?;
+        let (storage, recovered) = Storage::open(disk, id, self.options, Incarnation(rand::random()))?;
         Ok(Store { storage, recovered })
+    }
+
+    /// Returns the snapshot and all entries of a store that is not open, up to any damage.
+    pub(super) fn read_whole_log(&self) -> Result<Salvaged> {
+        let mut disk = FileDisk::read_only(&self.store_path())?;
+        let inspection = inspect(&mut disk);
+        match inspection.recovered.filter(|_| inspection.verdict.is_ok()) {
+            Some(Recovered { snapshot, entries, .. }) => Ok(Salvaged { snapshot, entries, loss: None }),
+            None => Ok(salvage(&mut disk)?),
+        }
+    }
+
+    /// Returns the addresses of the cluster that an empty store has joined, unless etcd has run here since.
+    pub(super) fn joined_peers(&self) -> Result<Option<Vec<String>>> {
+        Ok(self.read(Marker::Joined)?.filter(|_| !self.has_new_etcd_files()))
     }
 
     /// Returns an empty store for the member `id`. Prefers `current`, which a configuration may already list.
     pub(super) fn empty_store(&self, current: Option<Store>, id: NodeId) -> Result<Store> {
         match current {
-            Some(store) if store.member().id == id => Ok(store),
-            unusable => self.replace(unusable, id, |_| Ok(())),
+            Some(store) if store.recovered.node == id => Ok(store),
+            unusable => self.replace(unusable, id, |_, _| Ok(())),
+        }
+    }
+
+    /// Returns an empty store that fits `record`, in the cluster that has `lineage` and further members at `peers`.
+    pub(super) fn joining_store(
+        &self,
+        current: Option<Store>,
+        record: &MemberRecord,
+        lineage: &Lineage,
+        peers: &[String],
+    ) -> Result<Store> {
+        let mark = |store: &Path| {
+            self.change(|_| {
+                Marker::Lineage
+                    .write_to(store, lineage)
+                    .and_then(|()| Marker::Joined.write_to(store, &peers.to_vec()))
+            })
+        };
+        match current.filter(|store| !store.has_log()) {
+            Some(store) if store.recovered.node == record.id => mark(&self.store_path()).map(|()| store),
+            empty => self.replace(empty, record.id, |disk, path| {
+                Storage::open(
+                    disk,
+                    record.id,
+                    self.options,
+                    record.directory.unwrap_or(Incarnation(rand::random())),
+                )?;
+                mark(path)
+            }),
         }
     }
 
@@ -142,10 +286,13 @@ impl Directory {
         empty: Option<Store>,
         member: Member,
         configuration: Configuration,
+        lineage: &Lineage,
         (term, state): (Term, StateMachine),
     ) -> Result<Store> {
-        let fill = |disk| Ok(write_restored(disk, self.options, member, configuration, term, state)?);
-        self.replace(empty, member.id, fill)
+        self.replace(empty, member.id, |disk, path| {
+            write_restored(disk, self.options, member, configuration, term, state)?;
+            self.change(|_| Marker::Lineage.write_to(path, lineage))
+        })
     }
 
     /// Replaces the store atomically by one that `fill` writes. Keeps the old one, unless it is passed as `empty`.
@@ -153,13 +300,13 @@ impl Directory {
         &self,
         empty: Option<Store>,
         id: NodeId,
-        fill: impl FnOnce(FileDisk) -> Result<()>,
+        fill: impl FnOnce(FileDisk, &Path) -> Result<()>,
     ) -> Result<Store> {
         let partial = self.path.join(PARTIAL);
-        fill(FileDisk::open(&partial)?)?;
+        fill(FileDisk::open(&partial)?, &partial)?;
         self.change(|_| {
             mark_as_original(&partial.join(ORIGIN))?;
-            write_durably(&partial, ID, &format!("{:x}\n", id.0))?;
+            write_durably(&partial, ID, format!("{:x}\n", id.0))?;
             fs::rename(&partial, self.path.join(NEXT))?;
             sync(&self.path)?;
             if empty.map(drop).is_some() {
@@ -167,7 +314,7 @@ impl Directory {
             }
             self.install_next()
         })?;
-        self.open_store()
+        Ok(self.open_store(id)?)
     }
 
     /// Deletes a partial store, and makes a complete one current. A crash in between only repeats the remaining steps.
@@ -179,8 +326,9 @@ impl Directory {
             return Ok(());
         }
         if self.store_path().try_exists()? {
-            let mut names = (1_u64..).map(|number| self.path.join(format!("{STORE}.old-{number}")));
-            let old = names.find(|path| !path.exists()).expect("a directory has finitely many entries");
+            // If the operator ever moves this store back, it must count as a copy.
+            File::create(self.origin_path())?.set_modified(SystemTime::UNIX_EPOCH)?;
+            let old = unused_path(&self.store_path());
             fs::rename(self.store_path(), &old)?;
             log::warn!("the previous data remains in {}", old.display());
         }
@@ -195,31 +343,47 @@ impl Directory {
         })
     }
 
-    /// Returns whether the store's files were copied. The operator can deny that by deleting the origin file.
-    pub(super) fn is_copy(&self) -> bool {
+    /// Returns whether the store's files were copied.
+    fn is_copy(&self) -> bool {
         fs::metadata(self.origin_path()).is_ok_and(|file| file.modified().ok() != Some(original_time(&file)))
     }
 
-    /// Records that the member at `address` expects the store to have more data.
-    pub(super) fn mark_as_dialled(&self, address: &str) -> Result<()> {
-        self.change(|_| write_durably(&self.store_path(), DIALLED, address))
+    pub(super) fn has(&self, marker: Marker) -> bool {
+        marker.path(&self.path).exists()
     }
 
-    /// Fails if this start or an earlier one has called [`Self::mark_as_dialled`].
-    pub(super) fn check_never_dialled(&self) -> Result<()> {
-        let file = self.store_path().join(DIALLED);
-        let Ok(address) = fs::read_to_string(&file) else { return Ok(()) };
-        bail!(
-            "an existing cluster has dialled this member from {address:?}, but the data directory lacks that cluster's \
-             data. Put the current directory back, or replace the member: {REPLACE}. To abandon that cluster, stop \
-             its members and delete {}",
-            file.display()
-        )
+    /// Returns the value of `marker`, or `None` if that file does not exist.
+    pub(super) fn read<T: Field>(&self, marker: Marker) -> Result<Option<T>> {
+        let path = marker.path(&self.path);
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            read => read.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        let value = take_whole(bytes.into());
+        value.map(Some).with_context(|| {
+            format!("{} is damaged, so copy it from another member or delete it", path.display())
+        })
     }
 
-    /// Returns whether the last start had `--force-new-cluster`.
-    pub(super) fn was_forced(&self) -> bool {
-        self.store_path().join(FORCED).exists()
+    pub(super) fn write(&self, marker: Marker, value: &impl Field) -> Result<()> {
+        self.change(|_| marker.write_to(&self.store_path(), value))
+    }
+
+    /// Records that this member has stopped in favour of the one at `address`. It must stop even if that fails.
+    pub(super) fn record_yield(&self, address: &str) {
+        _ = self.write(Marker::Yielded, &address.to_owned()).inspect_err(|error| log::warn!("{error:#}"));
+    }
+
+    /// Marks the store as unverified, and returns the incarnation with which the member would join a successor.
+    ///
+    /// That incarnation survives a restart, because a successor may already list it. Each copy gets a new one, because
+    /// the original may already have voted with it.
+    pub(super) fn suspend(&self, reason: &str) -> Result<Incarnation> {
+        log::warn!("{reason}, so this member checks its log against the others before it takes part");
+        let incarnation = Incarnation(rand::random());
+        self.write(Marker::Unverified, &incarnation)?;
+        self.change(|_| mark_as_original(&self.origin_path()))?;
+        Ok(incarnation)
     }
 
     /// Records that the store has passed all checks. An ordinary restart succeeds even on a full disk.
@@ -228,21 +392,83 @@ impl Directory {
         if let Err(error) = mark_as_original(&self.origin_path()) {
             log::warn!("cannot renew {}: {error}", self.origin_path().display());
         }
-        self.change(|_| {
-            match (self.was_forced(), is_forced) {
-                (false, true) => write_durably(&self.store_path(), FORCED, "")?,
-                (true, false) => fs::remove_file(self.store_path().join(FORCED))?,
-                _ => {}
+        self.change(Self::shut_out_etcd)?;
+        self.remove(Marker::Unverified)?;
+        match is_forced {
+            true if self.has(Marker::Forced) => Ok(()),
+            true => self.write(Marker::Forced, &true),
+            false => self.remove(Marker::Forced),
+        }
+    }
+
+    fn remove(&self, marker: Marker) -> Result<()> {
+        if !self.has(marker) {
+            return Ok(());
+        }
+        self.change(|_| fs::remove_file(marker.path(&self.path)).and_then(|()| sync(&self.store_path())))
+    }
+
+    /// Moves etcd's files aside, and puts a file where etcd needs a directory. etcd then fails to start here, and a
+    /// backup job fails to copy `snap/db`. Both would otherwise succeed with outdated data.
+    fn shut_out_etcd(&self) -> io::Result<()> {
+        let [snap, wal, converted] = [SNAP, WAL, CONVERTED].map(|name| self.path.join(name));
+        if snap.is_dir() {
+            if converted.join(SNAP).exists() {
+                fs::rename(&converted, unused_path(&converted))?;
             }
-            // RKE2 takes this directory as the sign that the member has joined.
-            fs::create_dir_all(self.path.join("wal"))
-        })
+            fs::create_dir_all(&converted)?;
+            fs::rename(&snap, converted.join(SNAP))?;
+            sync(&converted)?;
+            log::info!("etcd's files are now in {}, and lack all later writes", converted.display());
+        }
+        if !snap.exists() {
+            write_durably(&self.path, SNAP, SNAP_TEXT)?;
+        }
+        if fs::read_dir(&wal).is_ok_and(|mut files| files.next().is_some()) {
+            // This fails if the log is on a disk of its own. It is harmless there, because etcd cannot start.
+            _ = fs::rename(&wal, converted.join(WAL));
+        }
+        // RKE2 takes this directory as the sign that the member has joined.
+        fs::create_dir_all(wal)
     }
 
     /// Runs `change`, and adds the directory's path to its error.
     fn change(&self, change: impl FnOnce(&Self) -> io::Result<()>) -> Result<()> {
         change(self).with_context(|| format!("cannot write to {}", self.path.display()))
     }
+}
+
+/// Fails if `data_dir` has data where a member does not look for it, because the member would then start empty.
+fn check_layout(data_dir: &Path, member: &Path) -> Result<()> {
+    let store = member.join(STORE);
+    for folder in [data_dir, member] {
+        let mut files = fs::read_dir(folder).into_iter().flatten().flatten();
+        if files.any(|file| is_node_file_name(&file.file_name().to_string_lossy())) {
+            let make_way = if store.exists() { format!("`{}`, ", move_aside(&store)) } else { String::new() };
+            let (folder, store) = (quoted(folder), quoted(store));
+            bail!(
+                "{folder} has the files of a kvstore node, but kv_etcd keeps those in {store}. To serve them, run \
+                 {make_way}`mkdir -p {store}` and `find {folder} -maxdepth 1 -type f -exec mv {{}} {store} ';'`"
+            );
+        }
+    }
+    ensure!(
+        member.exists() || !data_dir.join(SNAP).exists(),
+        "{0} has the contents of the directory \"member\". Pass its parent as --data-dir, or move them to {0}/member",
+        data_dir.display()
+    );
+    Ok(())
+}
+
+/// Returns the first path of the form `PATH.old-N` that does not exist.
+fn unused_path(path: &Path) -> PathBuf {
+    let mut paths = (1_u64..).map(|number| path.with_extension(format!("old-{number}")));
+    paths.find(|path| !path.exists()).expect("a directory has finitely many entries")
+}
+
+/// Returns the shell command that moves `path` out of the way.
+pub(super) fn move_aside(path: &Path) -> String {
+    format!("mv {} {}", quoted(path), quoted(unused_path(path)))
 }
 
 /// Returns the modification time that marks `file` as the original.
@@ -262,10 +488,13 @@ fn mark_as_original(path: &Path) -> io::Result<()> {
     fs::rename(next, path)
 }
 
-fn write_durably(directory: &Path, name: &str, text: &str) -> io::Result<()> {
-    let mut file = File::create(directory.join(name))?;
-    file.write_all(text.as_bytes())?;
+/// Replaces the file `name` atomically.
+fn write_durably(directory: &Path, name: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
+    let next = directory.join("writing");
+    let mut file = File::create(&next)?;
+    file.write_all(content.as_ref())?;
     file.sync_all()?;
+    fs::rename(next, directory.join(name))?;
     sync(directory)
 }
 

@@ -97,7 +97,9 @@ struct RaftConfiguration {
 pub(super) fn fingerprint(directory: &Path) -> Result<Option<String>> {
     let path = directory.join(DATABASE);
     let file = match File::open(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return Ok(None);
+        }
         opened => opened.with_context(|| cannot_read(&path))?,
     };
     ensure!(file.try_lock_shared().is_ok(), "etcd is still using {}: stop it first", path.display());

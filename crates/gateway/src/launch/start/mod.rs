@@ -1,54 +1,73 @@
-//! Decides how a member starts, from its settings, its data directory and a survey of the other members.
+//! Starts a member: reads its data directory, surveys the other members, and does what the rules decide.
 //!
-//! | The data directory has | The member |
+//! | module | responsibility |
 //! |---|---|
-//! | our log | restarts, and ignores the settings for a first start (`restart`) |
-//! | only etcd's files | imports them, together with the other members that those files list (`first`) |
-//! | nothing | bootstraps with the other members of `--initial-cluster`, or joins a cluster that awaits it (`first`) |
+//! | `rules` | the decision, as a pure function of the local state and a survey |
+//! | `advice` | the messages of a member that cannot start |
+//! | `report`, `survey` | what the members report about themselves, and how to ask them |
+//! | `directory`, `etcd_files` | our files and etcd's in the data directory |
+//! | `plan` | a new cluster that is empty or has etcd's data |
+//! | `successor` | a new cluster that has the data of a local log |
+//! | `watchdog` | the same rules while the node runs |
 //!
-//! All of this blocks, and happens before the node's event loop starts. The process may be killed at any point.
+//! All of this blocks. The process may be killed at any point.
 
+mod advice;
 mod directory;
 mod etcd_files;
-mod first;
-mod restart;
+mod plan;
+mod report;
+mod rules;
+mod successor;
 mod survey;
+mod watchdog;
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use kvstore::server::config::ServerConfig;
 use kvstore::server::peers::PeerEntry;
 use kvstore::server::{Embedding, Server, StartError, take_ports};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::MemberRecord;
 
-use self::directory::{Directory, Store};
+use self::advice::Advice;
+use self::directory::{Contents, Directory, Marker, Store};
+use self::report::Report;
+use self::rules::{Decision, Local};
+use self::survey::Surveyor;
+pub(super) use self::watchdog::{Restart, Watchdog};
 use super::settings::Settings;
 use crate::url::Url;
 
-/// The advice for a member whose data is lost or unusable.
-const REPLACE: &str = "run `etcdctl member remove` and `etcdctl member add` for it, and start it with an empty data \
-                       directory and --initial-cluster-state=existing";
-
-/// The longest pause between a cluster's dials to a missing member.
-const REDIAL_PAUSE: Duration = Duration::from_millis(80);
+/// How long an ordinary restart waits for responses. The watchdog deals with the members that are slower.
+const RESTART_SURVEY_TIMEOUT: Duration = Duration::from_millis(200);
+/// The pause between two surveys grows from the first value to the second.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
+/// A waiting member logs its reason after the first period, and then once in each second period.
+const LOG_PERIODS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// How long a member that has rejected another's proposal keeps responding, so that the other reports the conflict too.
+const CONFLICT_LINGER: Duration = Duration::from_millis(200);
 
 /// The inputs of a start, and the node's settings as far as they are decided.
 struct Start<'a> {
     settings: &'a Settings,
     directory: Directory,
+    /// The store, if there is one on which a node could run.
+    store: Option<Store>,
+    surveyor: Surveyor,
     config: ServerConfig,
     embedding: Embedding,
 }
 
 /// Binds the peer ports, prepares the data directory and creates the node. Blocks for as long as that needs other
-/// members, and logs which. Overwrites the node's id, advertised address, peers and directory in `config`.
+/// members, and logs which. Overwrites the node's id, advertised address, peers and directory in `config`. The caller
+/// must run the watchdog for as long as the node.
 ///
 /// # Errors
 /// Fails if a port or the directory is unusable, or if starting could lose data or create a second cluster.
-pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<Server> {
+pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<(Server, Watchdog)> {
     let ports = take_ports(&config).map_err(|error| match error {
         // The node's advice names the options of `kvstore`.
         StartError::PortTaken { address } => {
@@ -59,19 +78,157 @@ pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<Server> 
     })?;
     let embedding = config.embedded.clone().context("the node is not embedded")?;
     let directory = Directory::lock(&settings.data_dir, config.storage_options())?;
-    let mut start = Start { settings, directory, config, embedding };
-    let Store { storage, recovered } = match start.directory.open()? {
-        Some(store) if store.configuration().is_some() => start.restart(store)?,
-        empty => start.first(empty)?,
+    let surveyor = Surveyor::new(&embedding);
+    let mut start = Start { settings, directory, store: None, surveyor, config, embedding };
+    let local = start.read_directory()?;
+    let local = start.prepare(local)?;
+    let Start { directory, store, surveyor, config, embedding, .. } = start;
+    let Store { storage, recovered } = store.expect("a member that may run has a store");
+    let config = ServerConfig {
+        node: recovered.node,
+        advertise: local.report.address.clone(),
+        data_dir: directory.store_path(),
+        embedded: Some(embedding),
+        ..config
     };
-    let Start { directory, config, embedding, .. } = start;
-    directory.finish_start(settings.force_new_cluster)?;
-    let (node, data_dir) = (recovered.node, directory.store_path());
-    let config = ServerConfig { node, data_dir, embedded: Some(embedding), ..config };
-    Ok(Server::open(&config, ports, storage, recovered, rand::random())?)
+    let server = Server::open(&config, ports, storage, recovered, rand::random())?;
+    Ok((server, Watchdog { directory, surveyor, local }))
 }
 
 impl Start<'_> {
+    /// Opens the store, and returns what the rules need to know about this member.
+    fn read_directory(&mut self) -> Result<Local> {
+        let Contents { store, mut report, defect } = self.directory.open()?;
+        self.store = store;
+        let (mut peers, mut plan) = (self.listed_peers(), None);
+        if report.configuration.is_none() && defect.is_none() {
+            match self.directory.joined_peers()? {
+                Some(joined) => peers.extend(joined),
+                None => plan = self.plan()?,
+            }
+            ensure!(
+                plan.is_some() || !peers.is_empty(),
+                "the data directory is empty, and --initial-cluster lists no other member to join. Check that \
+                 --data-dir is mounted, or use the list that etcdctl printed when it added this member"
+            );
+        }
+        if let Some(plan) = &plan {
+            let store = self.directory.empty_store(self.store.take(), plan.local)?;
+            self.directory.supersede_etcd()?;
+            report = self.store.insert(store).report();
+            (report.note.proposal, peers) = (Some(plan.proposal(report.note.sender)), plan.peers());
+        }
+        let mut local = Local { peers, defect, ..self.describe(report)? };
+        if let Some(plan) = &plan {
+            (local.report.address, local.report.note.lineage) = (plan.address(), plan.lineage.clone());
+        }
+        let is_forceable = local.report.records().len() > 1 || local.defect.is_some();
+        local.report.note.is_forcing =
+            self.settings.force_new_cluster && is_forceable && local.report.configuration.is_some();
+        Ok(Local { plan, ..local })
+    }
+
+    /// Completes the `report` about a log with the settings, and with the files beside that log.
+    fn describe(&self, mut report: Report) -> Result<Local> {
+        let Self { settings, directory, .. } = self;
+        let record = report.records().iter().find(|record| record.id == report.note.sender.id);
+        let known =
+            record.and_then(|record| record.addresses().filter(|address| self.advertises(address)).last());
+        report.address = known.map_or_else(|| main_address(&settings.advertise_peer_urls), str::to_owned);
+        report.note.process = self.surveyor.process;
+        report.note.lineage = directory.read(Marker::Lineage)?.unwrap_or_default();
+        report.note.unverified = directory.read(Marker::Unverified)?;
+        Ok(Local {
+            report,
+            addresses: settings.advertise_peer_urls.iter().map(Url::address).collect(),
+            yielded_to: directory.read(Marker::Yielded)?,
+            was_forced: directory.has(Marker::Forced),
+            advice: Advice::new(settings, &directory.path),
+            ..Local::default()
+        })
+    }
+
+    /// Carries out the decisions of the rules until the node may run. Returns the member's state at that point.
+    fn prepare(&mut self, mut local: Local) -> Result<Local> {
+        let began = Instant::now();
+        let mut log_at = began + LOG_PERIODS.0;
+        loop {
+            local.waited = began.elapsed();
+            self.surveyor.prepare(&local);
+            let Local { report, defect, .. } = &local;
+            let is_restart = report.configuration.is_some()
+                && report.is_verified()
+                && !report.note.is_forcing
+                && defect.is_none();
+            let survey = self.surveyor.survey(
+                &local,
+                &[],
+                if is_restart { RESTART_SURVEY_TIMEOUT } else { Duration::MAX },
+            );
+            match rules::decide(&local, &survey) {
+                Decision::Run if report.records().len() > 1 => break self.set_peers(self.listed_peers()),
+                Decision::Run => break,
+                Decision::Form(proposals) => {
+                    break self.form(local.plan.take().expect("only a plan is formed"), &proposals)?;
+                }
+                Decision::Force => break self.force(report)?,
+                Decision::Recover(records) => break self.recover(report, records)?,
+                Decision::Join(record, cluster) => {
+                    self.join(&record, &cluster)?;
+                    break local.report.address = record.address;
+                }
+                Decision::Fail(message) => {
+                    if local.plan.is_some() {
+                        thread::sleep(CONFLICT_LINGER);
+                    }
+                    bail!(message)
+                }
+                Decision::Yield { address, message } => {
+                    self.directory.record_yield(&address);
+                    bail!(message)
+                }
+                Decision::Suspend(reason) => {
+                    local.report.note.unverified = Some(self.directory.suspend(reason)?)
+                }
+                Decision::IgnoreForce => {
+                    log::warn!("ignoring --force-new-cluster, because a majority responds. Remove the flag");
+                    local.report.note.is_forcing = false;
+                }
+                Decision::Wait(reason) if log_at <= Instant::now() => {
+                    log::warn!("{reason}");
+                    log_at = Instant::now() + LOG_PERIODS.1;
+                }
+                Decision::Wait(_) => thread::sleep((local.waited / 20).clamp(PAUSES.0, PAUSES.1)),
+            }
+            local.earlier = survey.reports;
+        }
+        self.directory.finish_start(self.settings.force_new_cluster)?;
+        let mut running =
+            self.describe(self.store.as_ref().expect("a member that may run has a store").report())?;
+        running.report.address = local.report.address;
+        // A slower member of a new cluster still has to compare its proposal with this one.
+        running.report.note.proposal = local.report.note.proposal;
+        self.surveyor.prepare(&running);
+        Ok(running)
+    }
+
+    /// Prepares an empty store for the member that has `record` in `cluster`.
+    fn join(&mut self, record: &MemberRecord, cluster: &Report) -> Result<()> {
+        let others = cluster.member_addresses().filter(|address| *address != record.address);
+        let peers = Vec::from_iter(others.map(str::to_owned));
+        if self.store.as_ref().is_some_and(Store::has_log) {
+            log::warn!(
+                "the cluster continues from the copy of the member at {}. Any later writes are gone",
+                cluster.address
+            );
+        }
+        self.store =
+            Some(self.directory.joining_store(self.store.take(), record, &cluster.note.lineage, &peers)?);
+        self.set_peers(peers);
+        self.config.join = true;
+        Ok(())
+    }
+
     /// Returns whether `address` is the `HOST:PORT` of one of this member's advertised peer URLs.
     fn advertises(&self, address: &str) -> bool {
         self.settings.advertise_peer_urls.iter().any(|url| url.address() == address)
@@ -83,23 +240,8 @@ impl Start<'_> {
         others.map(|(_, urls)| main_address(urls)).filter(|address| !self.advertises(address)).collect()
     }
 
-    /// Waits 240 ms, and fails if a member with a longer log than that of `store` has dialled this one. Such a dial is
-    /// the only sign of members that neither the settings nor the directory list.
-    ///
-    /// The failure is stored, because a supervisor repeats the start until one happens to get no dial.
-    fn check_not_dialled(&self, store: &Store) -> Result<()> {
-        // A stall of the process could use up a single sleep before the port is read.
-        (0..3).for_each(|_| thread::sleep(REDIAL_PAUSE));
-        let hello = self.embedding.handle.early_hello();
-        if let Some(hello) = hello.filter(|hello| hello.last_index > store.last_entry().1) {
-            self.directory.mark_as_dialled(&hello.advertise)?;
-        }
-        self.directory.check_never_dialled()
-    }
-
-    /// Sets the address that the node advertises, and those that it dials in addition to the ones in its log.
-    fn set_addresses(&mut self, advertise: String, peers: Vec<String>) {
-        self.config.advertise = advertise;
+    /// Sets the addresses that the node dials in addition to those in its log.
+    fn set_peers(&mut self, peers: Vec<String>) {
         self.config.peers = peers.into_iter().map(|address| PeerEntry { node: None, address }).collect();
     }
 }
@@ -107,12 +249,6 @@ impl Start<'_> {
 /// Returns the `HOST:PORT` at which the other members dial a member that has the peer URLs `urls`.
 fn main_address(urls: &[Url]) -> String {
     urls.iter().min().map(Url::address).unwrap_or_default()
-}
-
-/// Returns the addresses of all `members` except the one that owns `store`.
-fn other_addresses(members: &[MemberRecord], store: &Store) -> Vec<String> {
-    let others = members.iter().filter(|record| record.id != store.member().id);
-    others.map(|record| record.address.clone()).collect()
 }
 
 /// Returns a new cluster id that response headers show as `short_id`.

@@ -1,84 +1,124 @@
 //! Asks other members about their logs, through their peer ports.
 //!
-//! A start depends only on responses from addresses that this member has dialled, with the peers' TLS. Incoming
-//! surveys change nothing.
+//! The rules depend only on responses from addresses that this member has dialled, with the peers' TLS. An incoming
+//! survey or hello can only suggest a further address to ask.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::ops::ControlFlow;
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use kvstore::server::PeerTls;
+use anyhow::{Context, Result, anyhow, ensure};
+use kvstore::server::{Embedding, NodeHandle, PeerTls};
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
-use kvstore_core::wire::hello::Reject;
-use kvstore_core::wire::survey::SurveyResponse;
-use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader};
+use kvstore_core::wire::hello::{Reject, RejectReason};
+use kvstore_core::wire::survey::{SurveyRequest, SurveyResponse};
+use kvstore_core::wire::{MAX_MEMBERS, MAX_PEER_FRAME_BYTES, Reader};
 use kvstore_net::{Stream, TcpSocket, readiness, resolve};
 use mio::{Events, Poll, Token};
 
-use super::Start;
+use super::report::{Cluster, Report};
+use super::rules::Local;
 
 /// The time that one IP address has to respond.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two surveys grows from the first value to the second.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
-/// A waiting member logs its reason after the first period, and then once in each second period.
-const LOG_PERIODS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
-/// The payload of a survey. etcd's peer port waits for the end of a line, and then responds with an HTTP error.
+/// The most addresses that are asked at a time, each on a thread of its own.
+const MAX_ADDRESSES: usize = 4 * MAX_MEMBERS;
+/// Follows each request. etcd's peer port waits for the end of a line, and then responds with an HTTP error.
 const LINE_END: &[u8] = b"\r\n";
 
 /// The result of asking each of some members once.
 #[derive(Default)]
 pub(super) struct Survey {
-    /// Each response, after the address that it came from.
-    pub(super) responses: Vec<(String, SurveyResponse)>,
-    /// Each address that gave no response, with the reason.
-    pub(super) failures: Vec<String>,
+    /// The responses of other processes.
+    pub(super) reports: Vec<Report>,
+    /// Each address that gave no such response, with the reason.
+    pub(super) failures: Vec<(String, String)>,
+    /// An address at which a member is still reading its data directory.
+    pub(super) loading: Option<String>,
+    /// An address at which etcd or another HTTP server has responded.
+    pub(super) http: Option<String>,
 }
 
-impl Start<'_> {
-    /// Asks all `addresses` in parallel. Fails if etcd responds at one of them.
-    pub(super) fn survey(&self, addresses: &[String]) -> Result<Survey> {
-        let tls = self.embedding.peer_tls.as_deref();
-        // The member may be waiting because of a wrong certificate. It has no links to close yet.
-        _ = tls.map(PeerTls::advance);
-        thread::scope(|scope| {
-            let threads =
-                Vec::from_iter(addresses.iter().map(|address| scope.spawn(move || ask(address, tls))));
-            let mut survey = Survey::default();
-            for (address, thread) in addresses.iter().zip(threads) {
-                match thread.join().expect("a survey does not panic") {
-                    Ok(response) => survey.responses.push((address.clone(), response)),
-                    Err(error) if is_http(&error) => bail!(
-                        "etcd or another HTTP server is running at the peer address {address}. A cluster cannot be \
-                         converted one member at a time: stop etcd on all members, then start kvstore on all"
-                    ),
-                    Err(error) => survey.failures.push(format!("{address} ({error})")),
-                }
-            }
-            Ok(survey)
-        })
+impl Survey {
+    pub(super) fn with_logs(&self) -> impl Iterator<Item = &Report> {
+        self.reports.iter().filter(|report| report.configuration.is_some())
     }
 
-    /// Repeats a survey until `decide` fails or breaks. To continue, it returns a line that says what it waits for.
-    pub(super) fn survey_until<T>(
-        &self,
-        addresses: &[String],
-        mut decide: impl FnMut(Survey) -> Result<ControlFlow<T, String>>,
-    ) -> Result<T> {
-        let began = Instant::now();
-        let mut log_at = began + LOG_PERIODS.0;
-        loop {
-            match decide(self.survey(addresses)?)? {
-                ControlFlow::Break(decision) => return Ok(decision),
-                ControlFlow::Continue(reason) if log_at <= Instant::now() => {
-                    log::warn!("{reason}");
-                    log_at = Instant::now() + LOG_PERIODS.1;
+    pub(super) fn cluster_of<'a>(&'a self, member: &'a Report) -> Cluster<'a> {
+        Cluster::of(member, &self.reports)
+    }
+}
+
+/// Sends the surveys of the local member, and sets its responses to those of others.
+pub(super) struct Surveyor {
+    pub(super) node: NodeHandle,
+    /// The random number that identifies this process.
+    pub(super) process: u64,
+    tls: Option<Arc<dyn PeerTls>>,
+}
+
+impl Surveyor {
+    pub(super) fn new(embedding: &Embedding) -> Self {
+        Self { node: embedding.handle.clone(), process: rand::random(), tls: embedding.peer_tls.clone() }
+    }
+
+    /// Sets the response to surveys, and reloads the certificates. A running node does both itself.
+    pub(super) fn prepare(&self, local: &Local) {
+        // The others must not count on a log that the node cannot use.
+        let response = local.defect.is_none().then(|| local.report.to_response());
+        self.node.set_survey_response(response.unwrap_or_default());
+        // The member may be waiting because of a wrong certificate. It has no links to close yet.
+        _ = self.tls.as_deref().map(PeerTls::advance);
+    }
+
+    /// Asks all addresses that concern `local` except those in `linked`, and then the members that the responses list.
+    /// Each of the two rounds ends after `timeout`, or once every attempt has ended.
+    pub(super) fn survey(&self, local: &Local, linked: &[String], timeout: Duration) -> Survey {
+        let Local { report, peers, yielded_to, earlier, .. } = local;
+        let mut addresses = BTreeSet::from_iter(report.member_addresses().map(str::to_owned));
+        addresses.extend(report.note.lineage.left_out.iter().chain(yielded_to).cloned());
+        // A verified member of a larger cluster follows only its log, so that no other process can stop it.
+        if report.voters().len() <= 1 || !report.is_verified() || report.note.is_forcing {
+            addresses.extend(self.node.take_callers());
+            addresses.extend(peers.iter().chain(earlier.iter().map(|other| &other.address)).cloned());
+        }
+        addresses.retain(|address| !linked.contains(address));
+        let mut survey = Survey::default();
+        self.ask_all(&report.address, &addresses, timeout, &mut survey);
+        let listed = survey.reports.iter().flat_map(Report::member_addresses).map(str::to_owned);
+        let further = listed.filter(|address| !addresses.contains(address)).collect();
+        self.ask_all(&report.address, &further, timeout, &mut survey);
+        survey
+    }
+
+    /// Asks `addresses` in parallel, in the name of the member at `from`, and adds the results to `survey`.
+    fn ask_all(&self, from: &str, addresses: &BTreeSet<String>, timeout: Duration, survey: &mut Survey) {
+        let ((sender, results), began) = (mpsc::channel(), Instant::now());
+        for address in addresses.iter().filter(|address| *address != from).take(MAX_ADDRESSES).cloned() {
+            let (sender, tls, request) =
+                (sender.clone(), self.tls.clone(), SurveyRequest { sender: from.to_owned() });
+            // Sending fails if the survey has timed out.
+            thread::spawn(move || _ = sender.send((ask(&address, &request, tls.as_deref()), address)));
+        }
+        drop(sender);
+        while let Ok((result, address)) = results.recv_timeout(timeout.saturating_sub(began.elapsed())) {
+            match result.map(|response| Report::new(address.clone(), response)) {
+                Ok(report) if report.note.process != self.process => survey.reports.push(report),
+                Ok(_) => survey.failures.push((address, "it leads to this member itself".to_owned())),
+                Err(error) => {
+                    if is_http(&error) {
+                        survey.http = Some(address.clone());
+                    } else if matches!(
+                        error.downcast_ref(),
+                        Some(Reject { reason: RejectReason::Loading, .. })
+                    ) {
+                        survey.loading = Some(address.clone());
+                    }
+                    survey.failures.push((address, error.to_string()));
                 }
-                ControlFlow::Continue(_) => {}
             }
-            thread::sleep((began.elapsed() / 20).clamp(PAUSES.0, PAUSES.1));
         }
     }
 }
@@ -88,23 +128,31 @@ fn is_http(error: &anyhow::Error) -> bool {
 }
 
 /// Tries each IP address of `address` until one responds.
-fn ask(address: &str, tls: Option<&dyn PeerTls>) -> Result<SurveyResponse> {
+fn ask(address: &str, request: &SurveyRequest, tls: Option<&dyn PeerTls>) -> Result<SurveyResponse> {
     let mut result = Err(anyhow!("the host has no address"));
     for target in resolve(address)? {
         if result.as_ref().is_err_and(|error| !is_http(error)) {
-            result = exchange(target, address, tls);
+            result = exchange(target, address, request, tls);
         }
     }
     result
 }
 
-fn exchange(target: SocketAddr, address: &str, tls: Option<&dyn PeerTls>) -> Result<SurveyResponse> {
+fn exchange(
+    target: SocketAddr,
+    address: &str,
+    request: &SurveyRequest,
+    tls: Option<&dyn PeerTls>,
+) -> Result<SurveyResponse> {
     let (mut poll, mut events, began) = (Poll::new()?, Events::with_capacity(1), Instant::now());
     let mut stream = Stream::dialled(TcpSocket::connect(poll.registry(), Token(0), target)?);
     if let Some(tls) = tls {
         stream.secure(tls.dial(address)?)?;
     }
-    frame::encode(FrameKind::Survey, stream.output(), |out| out.put(LINE_END));
+    frame::encode(FrameKind::Survey, stream.output(), |out| {
+        request.encode(out);
+        out.put(LINE_END);
+    });
     loop {
         let remaining = TIMEOUT.checked_sub(began.elapsed()).context("no response")?;
         if !(stream.is_connected() && stream.is_readable()) {
@@ -115,7 +163,7 @@ fn exchange(target: SocketAddr, address: &str, tls: Option<&dyn PeerTls>) -> Res
             stream.read(&mut [0; 16 << 10])?;
             if let Some(frame) = frame::cut(&mut stream.input, MAX_PEER_FRAME_BYTES)? {
                 let is_response = frame.kind == FrameKind::SurveyResponse;
-                ensure!(is_response, Reject::decode(&mut Reader::new(frame.payload))?.line());
+                ensure!(is_response, Reject::decode(&mut Reader::new(frame.payload))?);
                 return Ok(SurveyResponse::decode(frame.payload)?);
             }
             stream.flush()?;

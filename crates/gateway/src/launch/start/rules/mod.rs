@@ -1,0 +1,208 @@
+//! The rules for starting a member, and for letting it keep running. [`decide`] applies them, and does no I/O.
+//!
+//! `docs/reference/starting.md` has the same rules as a table, with the numbers that the comments here use.
+
+mod rivals;
+#[cfg(test)]
+mod tests;
+mod verification;
+
+use std::time::Duration;
+
+use kvstore_core::wire::entry::{Member, MemberRecord};
+
+use super::advice::Advice;
+use super::plan::{Plan, Proposal};
+use super::report::{Cluster, Report, Source};
+use super::survey::Survey;
+
+/// The time in which a cluster dials a missing member at least three times.
+const DIAL_WAIT: Duration = Duration::from_millis(240);
+/// How long a member waits for a majority before it acts on a `--force-new-cluster` that may have been left set.
+const REPEATED_FORCE_WAIT: Duration = Duration::from_secs(5);
+
+/// Everything that the rules know about the local member.
+#[derive(Default)]
+pub(super) struct Local {
+    /// The member's report about itself.
+    pub(super) report: Report,
+    /// The `HOST:PORT` of each advertised peer URL.
+    pub(super) addresses: Vec<String>,
+    /// The addresses at which a member without a log looks for its cluster.
+    pub(super) peers: Vec<String>,
+    /// The cluster that a member without a log forms if it finds none. With `None`, it only joins.
+    pub(super) plan: Option<Plan>,
+    /// Why the node cannot run on the store, if that is damaged or missing, or if the member was removed.
+    pub(super) defect: Option<String>,
+    /// The address in the [`Decision::Yield`] of an earlier run.
+    pub(super) yielded_to: Option<String>,
+    /// Whether the last start had `--force-new-cluster`.
+    pub(super) was_forced: bool,
+    /// How long the member had been responding to surveys when the current survey began.
+    pub(super) waited: Duration,
+    /// The reports of the previous survey.
+    pub(super) earlier: Vec<Report>,
+    pub(super) advice: Advice,
+}
+
+/// What a member does next.
+pub(super) enum Decision {
+    /// Start the node, or let it keep running.
+    Run,
+    /// Log this reason, and survey again.
+    Wait(String),
+    /// Exit with this message.
+    Fail(String),
+    /// Exit with `message`, because the member at `address` has the data that counts. This is stored, because a
+    /// supervisor would otherwise repeat the start until that member happens to be down.
+    Yield { address: String, message: String },
+    /// Become unverified for this reason, and stop the node if it runs.
+    Suspend(&'static str),
+    /// Start with an empty store as this member of the cluster in the report. An earlier store is set aside.
+    Join(MemberRecord, Box<Report>),
+    /// Form the planned cluster. Holds the proposals of all members, sorted by id.
+    Form(Vec<Proposal>),
+    /// Form a successor that has the local data and only the local member.
+    Force,
+    /// Continue as if `--force-new-cluster` were not set.
+    IgnoreForce,
+    /// Form a successor that has the local data and these members.
+    Recover(Vec<MemberRecord>),
+}
+
+/// Decides what the member does next, from its own state and the latest survey. The first rule that applies wins.
+pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
+    let Local { report, advice, .. } = local;
+    // Rule 1
+    if let Some(address) = &local.yielded_to {
+        let other = survey.with_logs().find(|other| other.address == *address);
+        return Decision::Fail(advice.yielded(address, other.map(|other| survey.cluster_of(other))));
+    }
+    // Rule 2. A flag that was left set is no consent to the loss of data.
+    let is_salvage = report.note.is_forcing && !local.was_forced;
+    if let Some(defect) = local.defect.as_ref().filter(|_| !is_salvage) {
+        let cluster = find_cluster(local, survey).map(|other| survey.cluster_of(other));
+        return after_dials(local, Decision::Fail(advice.unusable(defect, local, cluster)));
+    }
+    if report.configuration.is_none() {
+        return decide_without_log(local, survey);
+    }
+    // Rule 7
+    for other in survey.with_logs().filter(|other| rivals::is_successor(other, report)) {
+        let (id, expected) = (report.note.sender.id, [None, report.note.unverified]);
+        let record = other.record_at(&report.address);
+        if let Some(record) = record.filter(|record| record.id == id && expected.contains(&record.directory))
+        {
+            return Decision::Join(record.clone(), Box::new(other.clone()));
+        }
+    }
+    // Rules 8 and 9
+    if let Some(other) = survey.with_logs().find(|other| rivals::must_yield(local, other, survey)) {
+        let message = advice.yielded(&other.address, Some(survey.cluster_of(other)));
+        return match report.is_verified() || report.is_alone() {
+            true => Decision::Yield { address: other.address.clone(), message },
+            // This member cannot start without the others, and the operator may be about to restore them too.
+            false => Decision::Fail(message),
+        };
+    }
+    match report.note.is_forcing {
+        true => decide_force(local, survey),
+        false => verification::decide(local, survey),
+    }
+}
+
+fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
+    let Local { report, advice, plan, .. } = local;
+    // Rule 3
+    if let Some(address) = &survey.http {
+        return Decision::Fail(advice.etcd_is_running(address));
+    }
+    if let Some(other) = find_cluster(local, survey) {
+        let cluster = survey.cluster_of(other);
+        // Rule 4
+        if let Some(record) = find_place(cluster.newest, report.note.sender, &local.addresses) {
+            return Decision::Join(record.clone(), Box::new(cluster.newest.clone()));
+        }
+        // Rule 5
+        let address = other.address.clone();
+        return match plan {
+            // A follower may not have received the `MemberAdd` yet.
+            None if !cluster.has_leader() => Decision::Wait(advice.not_added(&cluster)),
+            Some(_) if !local.peers.contains(&address) => {
+                Decision::Yield { message: advice.yielded(&address, Some(cluster)), address }
+            }
+            _ => Decision::Fail(advice.not_added(&cluster)),
+        };
+    }
+    // Rule 6
+    match plan {
+        None => Decision::Wait(advice.no_cluster_found(survey)),
+        // A list of one or two is typical of a cluster that has grown since, and that the survey has not reached.
+        Some(plan) if plan.members.len() < 3 => after_dials(local, plan.compare(report, survey)),
+        Some(plan) => plan.compare(report, survey),
+    }
+}
+
+/// Returns a report from the cluster in which a member without a usable log belongs. A cluster that awaits the
+/// member is preferred, and then one that serves.
+fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a Report> {
+    let Local { report, plan, .. } = local;
+    let has_place = |other: &Report| find_place(other, report.note.sender, &local.addresses).is_some();
+    let is_ours = |other: &&Report| {
+        let has_left_us_out = other.watches(report)
+            && plan.as_ref().is_some_and(|plan| rivals::visible_id(other) == Some(plan.cluster));
+        local.peers.contains(&other.address)
+            || other.cluster() == report.cluster()
+            || other.member_at(report).is_some()
+            || has_left_us_out
+            // The member would otherwise serve an empty store where the operator expects it to join.
+            || has_place(other) && plan.as_ref().is_some_and(|plan| plan.lineage.source == Source::Empty)
+    };
+    // An import with `--force-new-cluster` may replace a cluster that has lost its quorum.
+    let is_forced = plan.as_ref().is_some_and(|plan| plan.lineage.source == Source::Predecessor);
+    let candidates =
+        survey.with_logs().filter(is_ours).filter(|other| !is_forced || survey.cluster_of(other).may_serve());
+    candidates.max_by_key(|other| (has_place(other), survey.cluster_of(other).may_serve()))
+}
+
+/// Returns the record in `cluster` that lists the store of `member`, or that awaits a member at one of `addresses`.
+fn find_place<'a>(cluster: &'a Report, member: Member, addresses: &[String]) -> Option<&'a MemberRecord> {
+    cluster.records().iter().find(|record| match record.member() {
+        Some(listed) => listed == member,
+        None => addresses.contains(&record.address),
+    })
+}
+
+fn decide_force(local: &Local, survey: &Survey) -> Decision {
+    let Local { report, advice, .. } = local;
+    // Rule 10
+    if local.was_forced {
+        let cluster = Cluster::of(report, survey.reports.iter().chain([report]));
+        if cluster.has_leader() || cluster.has_majority(|_| true) {
+            return Decision::IgnoreForce;
+        }
+        if local.waited < REPEATED_FORCE_WAIT {
+            return Decision::Wait(advice.repeated_force(REPEATED_FORCE_WAIT));
+        }
+    }
+    // Rule 11
+    let mut related =
+        survey.with_logs().filter(|other| rivals::visible_id(other) == rivals::visible_id(report));
+    if let Some(other) = related.find(|other| other.note.is_forcing || survey.cluster_of(other).may_serve()) {
+        return Decision::Fail(advice.force_would_split(other));
+    }
+    // Rule 12
+    match &survey.loading {
+        Some(address) => Decision::Wait(format!("waiting until the member at {address} has loaded its data")),
+        None => after_dials(local, Decision::Force),
+    }
+}
+
+/// Delays `decision` until a running cluster would have dialled this member. Such a dial is the only sign of members
+/// that neither the settings nor the data directory list.
+fn after_dials(local: &Local, decision: Decision) -> Decision {
+    match local.waited < DIAL_WAIT {
+        true => Decision::Wait("waiting for a dial from an existing cluster".to_owned()),
+        false => decision,
+    }
+}

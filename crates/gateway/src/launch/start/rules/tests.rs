@@ -1,0 +1,194 @@
+use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::entry::{Configuration, HighWaterMark};
+
+use super::*;
+use crate::launch::start::report::{Lineage, Note};
+
+fn member(id: u64) -> Member {
+    Member { id: NodeId(id), incarnation: Incarnation(id) }
+}
+
+/// Returns the reports of a cluster without a leader, whose logs end at index 5. All clusters have the same visible id.
+fn cluster(source: Source, created_ms: u64, ids: &[u64]) -> Vec<Report> {
+    let full_id = ClusterId(u128::from(created_ms ^ 7) << 64 | u128::from(created_ms));
+    let voters = ids.iter().map(|id| (member(*id), format!("m{id}")));
+    let configuration = Configuration::bootstrap(full_id, 1, voters);
+    let report = |id: &u64| Report {
+        address: format!("m{id}"),
+        configuration: configuration.clone(),
+        last_entry: (Term(1), LogIndex(5)),
+        note: Note {
+            sender: member(*id),
+            process: *id,
+            opened: (BootNumber(2), LogIndex(5)),
+            lineage: Lineage { source, created_ms, left_out: Vec::new() },
+            ..Note::default()
+        },
+        ..Report::default()
+    };
+    ids.iter().map(report).collect()
+}
+
+/// Like [`cluster`], but the last member leads.
+fn serving(source: Source, created_ms: u64, ids: &[u64]) -> Vec<Report> {
+    let mut reports = cluster(source, created_ms, ids);
+    reports.last_mut().unwrap().is_leader = true;
+    reports
+}
+
+/// Returns a cluster whose logs end at `indexes`, and whose first `copies` members are unverified.
+fn with_copies(copies: usize, indexes: &[u64]) -> Vec<Report> {
+    let mut reports = cluster(Source::Empty, 1, &Vec::from_iter(1..=indexes.len() as u64));
+    for (position, (report, index)) in reports.iter_mut().zip(indexes).enumerate() {
+        report.last_entry.1 = LogIndex(*index);
+        report.note.unverified = (position < copies).then_some(Incarnation(100 + position as u64));
+    }
+    reports
+}
+
+/// Makes `witness` remember that the first member had reached index 9.
+fn saw_more(witness: &mut Report) {
+    let mark = HighWaterMark { boot: BootNumber(1), before: LogIndex(0), index: LogIndex(9) };
+    witness.high_water_marks.push((member(1), mark));
+}
+
+fn local(report: &Report, earlier: &[Report]) -> Local {
+    Local { report: report.clone(), earlier: earlier.to_vec(), waited: DIAL_WAIT, ..Local::default() }
+}
+
+fn name_of_decision(local: &Local, others: &[Report]) -> &'static str {
+    match decide(local, &Survey { reports: others.to_vec(), ..Survey::default() }) {
+        Decision::Run => "run",
+        Decision::Wait(_) => "wait",
+        Decision::Fail(_) => "fail",
+        Decision::Yield { .. } => "yield",
+        Decision::Suspend(_) => "suspend",
+        Decision::Join(..) => "join",
+        Decision::Form(..) => "form",
+        Decision::Force => "force",
+        Decision::IgnoreForce => "ignore",
+        Decision::Recover(_) => "recover",
+    }
+}
+
+/// Returns the decision of each of `reports`, once it has twice seen all the others.
+fn decisions(reports: &[Report]) -> String {
+    let decision = |position| {
+        let mut others = reports.to_vec();
+        name_of_decision(&local(&others.remove(position), &others), &others)
+    };
+    Vec::from_iter((0..reports.len()).map(decision)).join(" ")
+}
+
+#[test]
+fn only_a_deliberate_cluster_replaces_an_older_one() {
+    let old = serving(Source::Empty, 1, &[1, 2, 3]);
+    for (source, ids, with_quorum, without_quorum) in [
+        (Source::Predecessor, &[1][..], "run yield yield", "run yield"),
+        (Source::Empty, &[1], "yield run run", "yield run"),
+        (Source::Imported, &[1], "yield run run", "run run"),
+        (Source::Empty, &[1, 4], "run run yield yield", "run run yield"),
+    ] {
+        let new = serving(source, 2, ids);
+        assert_eq!(decisions(&[&new, &old[1..]].concat()), with_quorum, "{source:?} {ids:?}");
+        assert_eq!(decisions(&[&new, &old[1..2]].concat()), without_quorum, "{source:?} {ids:?}");
+    }
+}
+
+#[test]
+fn wiped_member_yields_even_if_its_clock_is_behind() {
+    let (wiped, old) = (serving(Source::Empty, 1, &[1]), serving(Source::Empty, 2, &[1, 2, 3]));
+    assert_eq!(decisions(&[&wiped, &old[1..]].concat()), "yield run run");
+}
+
+#[test]
+fn copy_that_was_forced_at_another_address_yields() {
+    let mut copy = serving(Source::Imported, 2, &[4]);
+    copy[0].note.lineage.left_out = vec!["m1".to_owned()];
+    assert_eq!(decisions(&[copy.clone(), serving(Source::Empty, 1, &[1, 2])].concat()), "yield run run");
+    assert_eq!(decisions(&[copy, serving(Source::Empty, 1, &[1])].concat()), "yield run");
+}
+
+#[test]
+fn later_of_two_forced_members_wins() {
+    let mut both = [serving(Source::Predecessor, 2, &[1]), serving(Source::Predecessor, 3, &[2])].concat();
+    both[0].note.lineage.left_out = vec!["m2".to_owned()];
+    both[1].note.lineage.left_out = vec!["m1".to_owned()];
+    assert_eq!(decisions(&both), "yield run");
+}
+
+#[test]
+fn cluster_with_another_id_at_the_address_of_a_dead_member_has_no_effect() {
+    let mut other = serving(Source::Predecessor, 2, &[1]);
+    other[0].configuration.as_mut().unwrap().cluster = ClusterId(99);
+    assert_eq!(decisions(&[&other, &serving(Source::Empty, 1, &[1, 2, 3])[1..]].concat()), "run run run");
+}
+
+#[test]
+fn sole_voter_yields_to_its_grown_cluster_but_not_to_a_removed_leader() {
+    let (alone, grown) = (serving(Source::Empty, 1, &[1]), serving(Source::Empty, 1, &[1, 2, 3]));
+    assert_eq!(decisions(&[&alone, &grown[1..]].concat()), "yield run run");
+    assert_eq!(decisions(&[&alone, &grown[2..]].concat()), "run run");
+}
+
+#[test]
+fn copy_waits_for_a_member_of_every_majority() {
+    assert_eq!(decisions(&with_copies(1, &[5, 9])[..1]), "wait");
+    assert_eq!(decisions(&with_copies(1, &[5, 9])), "run run");
+    assert_eq!(decisions(&with_copies(1, &[5, 5, 4])[..2]), "wait run");
+    assert_eq!(decisions(&with_copies(1, &[5, 5, 4])), "run run run");
+    assert_eq!(decisions(&with_copies(1, &[5; 5])[..3]), "wait run run");
+    assert_eq!(decisions(&with_copies(1, &[5; 5])[..4]), "run run run run");
+}
+
+#[test]
+fn copy_waits_while_it_could_elect_a_member_that_lacks_an_entry() {
+    let (earlier, later) = (with_copies(1, &[5, 6, 5]), with_copies(1, &[5, 9, 6]));
+    assert_eq!(decisions(&earlier), "wait run run");
+    assert_eq!(name_of_decision(&local(&later[0], &earlier[1..]), &later[1..]), "run");
+}
+
+#[test]
+fn outdated_member_exits_only_once_it_can_be_replaced() {
+    for (copies, is_leader, expected) in
+        [(0, true, "suspend run run"), (1, false, "wait run run"), (1, true, "fail run run")]
+    {
+        let mut reports = with_copies(copies, &[5, 9, 9]);
+        saw_more(&mut reports[1]);
+        reports[2].is_leader = is_leader;
+        assert_eq!(decisions(&reports), expected);
+    }
+}
+
+#[test]
+fn newest_log_leads_once_all_voters_have_stopped_their_nodes() {
+    assert_eq!(decisions(&with_copies(2, &[5, 9, 7])), "wait wait suspend");
+    assert_eq!(decisions(&with_copies(3, &[5, 9, 7])[..2]), "wait wait");
+    assert_eq!(decisions(&with_copies(3, &[5, 9, 7])), "wait recover wait");
+    assert_eq!(decisions(&with_copies(3, &[5, 5, 5])), "wait wait recover");
+}
+
+#[test]
+fn copy_joins_a_successor_only_with_the_incarnation_that_it_lists() {
+    let (mut copies, successor) = (with_copies(2, &[5, 5]), cluster(Source::Predecessor, 2, &[1, 2]));
+    assert_eq!(decisions(&[&copies[..1], &successor[1..]].concat()), "fail run");
+    copies[0].note.unverified = Some(member(1).incarnation);
+    assert_eq!(decisions(&[&copies[..1], &successor[1..]].concat()), "join run");
+}
+
+#[test]
+fn force_acts_unless_it_would_split_a_cluster_or_was_left_set() {
+    let mut reports = cluster(Source::Empty, 1, &[1, 2, 3]);
+    reports[0].note.is_forcing = true;
+    assert_eq!(decisions(&reports), "fail run run");
+    assert_eq!(decisions(&reports[..2]), "force run");
+    let mut repeated = Local { was_forced: true, ..local(&reports[0], &[]) };
+    assert_eq!(name_of_decision(&repeated, &reports[1..2]), "ignore");
+    assert_eq!(name_of_decision(&repeated, &[]), "wait");
+    repeated.waited = REPEATED_FORCE_WAIT;
+    assert_eq!(name_of_decision(&repeated, &[]), "force");
+    repeated.defect = Some("damaged".to_owned());
+    assert_eq!(name_of_decision(&repeated, &[]), "fail");
+    reports[1].note.is_forcing = true;
+    assert_eq!(decisions(&reports[..2]), "fail fail");
+}

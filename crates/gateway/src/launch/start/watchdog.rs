@@ -1,0 +1,66 @@
+//! Keeps applying the rules for starting while the node runs.
+//!
+//! A start can only consider the members that run at that moment. The others may boot at any later time.
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Error, anyhow};
+
+use super::directory::Directory;
+use super::report::Report;
+use super::rules::{self, Decision, Local};
+use super::survey::Surveyor;
+
+/// The pause between two surveys.
+const PERIOD: Duration = Duration::from_millis(500);
+
+/// The error of a member that must go through its start again, which is possible only before its node runs.
+#[derive(Debug, thiserror::Error)]
+#[error("this member must restart to rejoin its cluster")]
+pub(in crate::launch) struct Restart;
+
+/// Surveys the members to which the node has no link. If it has links to all, the watchdog sends nothing.
+pub(in crate::launch) struct Watchdog {
+    pub(super) directory: Directory,
+    pub(super) surveyor: Surveyor,
+    pub(super) local: Local,
+}
+
+impl Watchdog {
+    /// Blocks until the member must stop serving, and returns the reason, which may be a [`Restart`].
+    pub(in crate::launch) fn run(mut self) -> Error {
+        loop {
+            thread::sleep(PERIOD);
+            match self.decide() {
+                Decision::Run => {}
+                Decision::Yield { address, message } => {
+                    self.directory.record_yield(&address);
+                    return anyhow!(message);
+                }
+                Decision::Suspend(reason) => {
+                    return self.directory.suspend(reason).err().unwrap_or(Restart.into());
+                }
+                // The start comes to the same decision, and can carry it out.
+                _ => return Restart.into(),
+            }
+        }
+    }
+
+    fn decide(&mut self) -> Decision {
+        let (response, linked) = self.surveyor.node.observe();
+        let report = &mut self.local.report;
+        *report = Report::new(report.address.clone(), response);
+        if report.configuration.is_none() {
+            return Decision::Run;
+        }
+        let survey = self.surveyor.survey(&self.local, &linked, Duration::MAX);
+        // Reports from before and after a change of the members would look like a contradiction.
+        match survey.reports.is_empty()
+            || self.surveyor.node.observe().0.configuration != self.local.report.configuration
+        {
+            true => Decision::Run,
+            false => rules::decide(&self.local, &survey),
+        }
+    }
+}
