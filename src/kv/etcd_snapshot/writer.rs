@@ -32,11 +32,13 @@ pub struct EtcdSnapshotWriter {
 impl EtcdSnapshotWriter {
     /// Lays out the snapshot of `state`. This reads every pair, so do not call it on an event loop.
     pub fn new(state: StateMachine) -> Self {
-        let meta = meta_bucket(state.revision());
+        // etcd accepts a watch that starts at its compacted revision, and the snapshot lacks the deletes of the state's
+        // revision. With an extra, empty revision, a watch that has seen those resumes, and every earlier one fails.
+        let end = state.revision().next().min(Revision(i64::MAX.cast_unsigned()));
         let buckets = [
-            (KEY_BUCKET, key_bucket(state.keyspace.store)),
+            (KEY_BUCKET, key_bucket(state.keyspace.store, end)),
             (LEASE_BUCKET, lease_bucket(state.leases)),
-            (META_BUCKET, meta),
+            (META_BUCKET, meta_bucket(end)),
         ];
         let empty = EMPTY_BUCKETS.map(|name| (name, Bucket::of(Vec::new())));
         let database = BoltWriter::new(buckets.into_iter().chain(empty));
@@ -78,15 +80,18 @@ impl std::fmt::Debug for EtcdSnapshotWriter {
     }
 }
 
-/// Returns a bucket with the latest put of each key, in the order of their revisions.
-fn key_bucket(store: Store) -> Bucket {
+/// Returns a bucket with the latest put of each key, in the order of their revisions, and an empty record at `end`.
+///
+/// `etcdutl snapshot restore --bump-revision` counts from the last record, and overwrites the compacted revision. Without
+/// the empty record, it would count from the latest put, which can be far older. etcdutl writes such a record itself.
+fn key_bucket(store: Store, end: Revision) -> Bucket {
     let revisions = store.starting_at(b"").map(|pair| pair.mod_revision);
     let mut order: Vec<(Revision, usize)> = Vec::with_capacity(store.len());
     order.extend(revisions.zip(0..));
     order.sort_unstable();
-    Bucket::computed(order.len(), move |at| {
-        let (revision, rank) = order[at];
-        let index = at - order.partition_point(|(other, _)| *other < revision);
+    Bucket::computed(order.len() + 1, move |at| {
+        let key = |revision| revision_key(revision, (at - order.partition_point(|(other, _)| *other < revision)) as u64);
+        let Some(&(revision, rank)) = order.get(at) else { return (key(end), Vec::new()) };
         let pair = store.nth(rank).expect("the store has a pair of each rank").to_key_value();
         let record = KeyValueRecord {
             key: pair.key,
@@ -96,7 +101,7 @@ fn key_bucket(store: Store) -> Bucket {
             value: pair.value,
             lease: pair.lease.0,
         };
-        (revision_key(revision, index as u64), record.encode_to_vec())
+        (key(revision), record.encode_to_vec())
     })
 }
 
@@ -111,13 +116,8 @@ fn lease_bucket(leases: Leases) -> Bucket {
     })
 }
 
-/// Returns a bucket that records a compaction at the revision after `last`. etcd continues from there, although no key
-/// has that revision.
-///
-/// etcd accepts a watch that starts at its compacted revision, and the snapshot lacks the deletes of `last`. With the
-/// extra, empty revision, a watch that has seen `last` resumes, and every earlier one fails as compacted.
-fn meta_bucket(last: Revision) -> Bucket {
-    let revision = last.next().min(Revision(i64::MAX.cast_unsigned()));
+/// Returns a bucket that records a compaction at `revision`.
+fn meta_bucket(revision: Revision) -> Bucket {
     Bucket::of(vec![
         (FINISHED_COMPACTION.to_vec(), revision_key(revision, 0)),
         (SCHEDULED_COMPACTION.to_vec(), revision_key(revision, 0)),

@@ -9,4 +9,5 @@ mod peers;
 mod process;
 mod relay;
 mod settings;
+mod snapshots;
 mod start;

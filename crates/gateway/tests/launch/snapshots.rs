@@ -1,0 +1,49 @@
+//! Tests the snapshots that an operator saves around an outage.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use kv_gateway::api::{CompactionRequest, RangeRequest, StatusRequest};
+
+use crate::harness::{KV_ETCD, Member, initial_cluster, output_of};
+
+/// Saves a snapshot of `member`, and returns its path.
+fn save(member: &Member) -> Result<String> {
+    let path = member.directory.path().join("snapshot").display().to_string();
+    member.etcdctl(&["snapshot", "save", &path]).map(|_| path)
+}
+
+/// Replaces the data of a stopped member by `snapshot`, and starts it as a cluster of one.
+fn start_from(member: &mut Member, snapshot: &str, options: &[&str]) -> Result<()> {
+    _ = fs::remove_dir_all(member.data_dir());
+    let mut command = Command::new("etcdutl");
+    command.args(["snapshot", "restore", snapshot, "--name", &member.name, "--data-dir"]).arg(member.data_dir());
+    command.args(["--initial-cluster", &initial_cluster([&*member])]);
+    output_of(command.args(["--initial-advertise-peer-urls", &member.peer_url()]).args(options))?;
+    member.start()
+}
+
+fn revision(member: &Member) -> Result<i64> {
+    Ok(member.client()?.call(&StatusRequest {})?.header.context("no header")?.revision)
+}
+
+#[test]
+fn bumped_revision_rises_through_a_chain_of_restores_in_both_directions() -> Result<()> {
+    let mut member = Member::new("m0")?;
+    member.add_options(&["--heartbeat-interval=10", "--election-timeout=50"]).start()?;
+    member.put("key", "saved")?;
+    for program in [KV_ETCD, KV_ETCD, "etcd", "etcd", KV_ETCD, "etcd"] {
+        let (snapshot, saved) = (save(&member)?, revision(&member)?);
+        let seen = member.put("key", "lost")?;
+        member.client()?.call(&CompactionRequest { revision: seen, physical: true })?;
+        member.kill()?;
+        member.program = program.into();
+        start_from(&mut member, &snapshot, &["--bump-revision=1000", "--mark-compacted"])?;
+        assert!(revision(&member)? >= saved + 1000, "{program} did not count from revision {saved}");
+        let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let pairs = member.client()?.call(&all)?.kvs;
+        assert_eq!(Vec::from_iter(pairs.into_iter().map(|pair| pair.value)), ["saved"]);
+    }
+    Ok(())
+}
