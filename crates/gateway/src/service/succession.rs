@@ -4,7 +4,7 @@
 //! could get two holders. If the new cluster is empty or unrelated, callers would act on data that is not theirs. So
 //! the gateway needs evidence against both, and otherwise logs what the operator can do.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{Absence, Instant};
@@ -14,6 +14,8 @@ use kvstore_core::types::ClusterId;
 
 /// The time between two log lines about an [`Obstacle`].
 const ADVICE_INTERVAL: Duration = Duration::from_secs(10);
+/// The most other clusters that the gateway remembers. At the limit, it forgets the one that it saw first.
+const MAX_OTHERS: usize = 64;
 
 /// A cluster that replaces the gateway's, and the address of one of its nodes.
 pub(super) type Successor = (ClusterId, String);
@@ -57,7 +59,7 @@ enum Obstacle {
     Conflict(String, String),
 }
 
-/// What the gateway has observed since its cluster was last available.
+/// What the gateway has observed of other clusters.
 #[derive(Default)]
 pub(super) struct Succession {
     /// The time of the previous check. Only later dials count, so a pause of this process leaves no stale evidence.
@@ -65,15 +67,29 @@ pub(super) struct Succession {
     /// The cluster that every check has accepted since the given time.
     candidate: Option<(ClusterId, Instant)>,
     next_advice: Instant,
-    /// The other clusters that were responding when the old one last served.
-    concurrent: Vec<ClusterId>,
+    /// The other clusters that have ever responded, newest first.
+    others: VecDeque<ClusterId>,
+    /// The value of `others` when the old cluster last served. These clusters lack its later writes, even if they were
+    /// not running at that time.
+    concurrent: VecDeque<ClusterId>,
 }
 
 impl Succession {
     /// Starts again, because a probe has shown that the cluster is available.
     pub(super) fn on_available(&mut self, dispatcher: &Dispatcher) {
-        let others = dispatcher.absences(Instant::ZERO).into_values().filter_map(Absence::other_cluster);
-        *self = Self { concurrent: others.collect(), ..Self::default() };
+        self.note_others(dispatcher);
+        self.concurrent.clone_from(&self.others);
+        (self.checked_at, self.candidate, self.next_advice) = Default::default();
+    }
+
+    fn note_others(&mut self, dispatcher: &Dispatcher) {
+        for cluster in dispatcher.absences(Instant::ZERO).into_values().filter_map(Absence::other_cluster) {
+            if !self.others.contains(&cluster) {
+                log::warn!("a node of another cluster, {cluster}, responds at an address of this gateway's cluster");
+                self.others.push_front(cluster);
+                self.others.truncate(MAX_OTHERS);
+            }
+        }
     }
 
     /// Returns the cluster to serve, once every check has accepted it for [`REPLACEMENT_DELAY`]. Call this after each
@@ -86,6 +102,7 @@ impl Succession {
         voters: &[String],
         seen: Revision,
     ) -> Option<Successor> {
+        self.note_others(dispatcher);
         let absences = dispatcher.absences(std::mem::replace(&mut self.checked_at, now));
         let previous = self.candidate.take();
         let verdict = match error {

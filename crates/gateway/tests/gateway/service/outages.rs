@@ -232,6 +232,29 @@ fn restored_cluster_is_rejected_while_an_old_node_responds() -> Result<()> {
 }
 
 #[test]
+fn mistaken_restore_is_rejected_even_if_it_was_stopped_before_the_old_cluster_last_served() -> Result<()> {
+    let (mut cluster, mut gateway, mut client) = start(3)?;
+    client.call(&put("k", "old"))?;
+    kill(&mut cluster, 2)?;
+    restore(&mut cluster, 2)?;
+    gateway.wait_for_log("a node of another cluster")?;
+    kill(&mut cluster, 2)?;
+    // During this outage, the gateway dials all addresses, and so learns that the restored node has stopped.
+    kill(&mut cluster, 1)?;
+    client.call_with(&get("k"), &[("hasleader", "true")]).unwrap_err();
+    cluster.start(1)?;
+    gateway.wait_for_log("the cluster is available")?;
+    client.call(&put("k", "new"))?;
+
+    (0..2).try_for_each(|node| kill(&mut cluster, node))?;
+    cluster.start(2)?;
+    gateway.wait_for_log("ran while the old one still served")?;
+    (0..2).try_for_each(|node| cluster.start(node))?;
+    assert_eq!(client.call(&get("k"))?.kvs[0].value, "new");
+    Ok(())
+}
+
+#[test]
 fn gateway_whose_endpoints_are_in_two_clusters_asks_for_its_restart() -> Result<()> {
     let clusters = [bootstrapped(1)?, bootstrapped(1)?];
     let mut gateway = Gateway::start_for(&clusters.each_ref().map(|cluster| cluster.endpoint(0)))?;
