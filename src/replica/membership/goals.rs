@@ -12,7 +12,7 @@ use kvstore_core::wire::client::MemberChange;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
 
 use super::member_list::few;
-use super::next_step::{ClusterFacts, is_voter, with_addresses, with_record, with_records};
+use super::next_step::{ClusterFacts, is_voter, stay, with_addresses, with_record, with_records};
 
 /// The effect of a membership command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -174,11 +174,6 @@ pub(super) fn is_finished_replacement(log: &Log, facts: &ClusterFacts, change: &
         let may_have_been_member = history.next().is_some() || log.base().index > LogIndex::ZERO;
         may_have_been_member && now.record(*old).is_none()
     }
-}
-
-/// Cancels a member's pending removal.
-fn stay(record: &mut MemberRecord) {
-    record.goal = record.goal.filter(|goal| *goal != Goal::Leave);
 }
 
 fn invited(id: NodeId, read_only: bool) -> MemberRecord {
@@ -357,21 +352,22 @@ fn check_removal(
             nodes_in_words(&unresponsive)
         ));
     }
-    let needs_force = shrinks && before > 0 && after <= 0;
+    let leaves_no_spare = shrinks && after <= 0;
     // `--force` must name every voter that is leaving, so that the operator knows how small the cluster
-    // becomes.
+    // becomes. This includes a voter whose removal has been waiting for the dead one that is now removed.
     let is_other = |record: &&MemberRecord| {
         record.role == MemberRole::Voter && record.goal == Some(Goal::Leave) && !ids.contains(&record.id)
     };
     let others: Vec<NodeId> = now.records().iter().filter(is_other).map(|record| record.id).collect();
-    if needs_force && !others.is_empty() {
+    if leaves_no_spare && let Some(other) = others.first() {
         let all: Vec<String> = ids.iter().chain(&others).map(ToString::to_string).collect();
         let all = all.join(" ");
         return Err(format!(
-            "other voters are already being removed. To remove them all, run: member remove {all} --force"
+            "other voters are already being removed. To keep node {other}, add it again first. To remove them \
+             all, run: member remove {all} --force"
         ));
     }
-    if needs_force && !force {
+    if leaves_no_spare && before > 0 && !force {
         let remaining = if count == 1 { "1 voter".to_owned() } else { format!("{count} voters") };
         return Err(format!(
             "{} of {all} voters may fail now, but none could with {remaining}: add --force to proceed",

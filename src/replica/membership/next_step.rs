@@ -290,6 +290,20 @@ fn is_pinned(record: &MemberRecord) -> bool {
     !record.metadata.is_empty()
 }
 
+/// Returns the step that cancels all pending removals, if the cluster has [pinned](is_pinned) members.
+///
+/// The program that manages such members lists no goals. A removal that waited there would surprise the operator when
+/// some later event, such as the removal of a dead voter, lets it proceed.
+pub(super) fn cancel_removals(now: &Configuration) -> Option<MembershipStep> {
+    let next = with_records(now, |records| records.iter_mut().for_each(stay))?;
+    now.records().iter().any(is_pinned).then_some(MembershipStep::Change(next))
+}
+
+/// Cancels a member's pending removal.
+pub(super) fn stay(record: &mut MemberRecord) {
+    record.goal = record.goal.filter(|goal| *goal != Goal::Leave);
+}
+
 /// Returns a step that updates all changed member addresses. It uses a single entry, because members may have
 /// swapped addresses.
 fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {

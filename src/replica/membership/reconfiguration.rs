@@ -17,7 +17,7 @@ use kvstore_core::wire::peer::{JoinRequest, PeerMessage, SpaceLevel};
 use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};
 use super::members::Members;
-use super::next_step::{ClusterFacts, MemberFacts, MembershipStep, next_step};
+use super::next_step::{ClusterFacts, MemberFacts, MembershipStep, cancel_removals, next_step};
 use super::upgrade::{Program, Upgrade};
 use crate::replica::space::Space;
 use crate::replica::transport::{ClientConnection, Transport, Waiter};
@@ -29,6 +29,8 @@ const JOIN_REQUEST_TTL: Duration = Duration::from_secs(2);
 /// The initial delay before a leader that is being removed retries its leadership transfer. It doubles on
 /// each attempt.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
+/// How long a leader tries to complete a committed removal before it may [cancel](cancel_removals) it.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that a leader needs to change the configuration.
 #[derive(Debug)]
@@ -43,6 +45,8 @@ pub(super) struct Reconfiguration {
     join_requests: BTreeMap<NodeId, (JoinRequest, Instant)>,
     /// When this node became leader, or `None` if it is not the leader.
     leads_since: Option<Instant>,
+    /// Since when this leader has had a committed removal to complete.
+    removing_since: Option<Instant>,
     /// When to check for the next membership step.
     look_at: Instant,
     /// Samples of the leader's commit index over the past second, used to decide which members are up to
@@ -62,6 +66,7 @@ impl Reconfiguration {
             upgrade_after,
             join_requests: BTreeMap::new(),
             leads_since: None,
+            removing_since: None,
             look_at: Instant::ZERO,
             commits: VecDeque::new(),
             leadership_transfer: None,
@@ -106,6 +111,8 @@ impl Reconfiguration {
             ChangeError::NotLeader | ChangeError::NotYet(_) => RequestError::MembersMoved,
             ChangeError::NoStep => RequestError::Members(error.to_string()),
         })?;
+        // The failed transfers for an earlier, cancelled removal must not delay a new one.
+        self.leadership_transfer = None;
         self.awaited.push((waiter, reported));
         Ok(index)
     }
@@ -140,7 +147,7 @@ impl Reconfiguration {
     /// once per heartbeat interval, and immediately after each step.
     pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, members: &Members, space: &Space) {
         if !raft.is_leader() {
-            (self.leads_since, self.leadership_transfer) = (None, None);
+            (self.leads_since, self.removing_since, self.leadership_transfer) = (None, None, None);
             self.commits.clear();
             return;
         }
@@ -156,16 +163,22 @@ impl Reconfiguration {
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
         let Some(configuration) = raft.configuration() else { return };
         let facts = self.facts(now, raft, members, space);
+        let is_removing = !raft.log().has_uncommitted_configuration()
+            && configuration.records().iter().any(|record| record.goal == Some(Goal::Leave));
+        self.removing_since = is_removing.then(|| self.removing_since.unwrap_or(now));
         // A new leader's last-contact times are not reliable yet, so wait one election timeout. That can be longer than
         // a caller waits for the previous leader's removal, which therefore goes on once all members have responded.
-        let can_finish_removal =
-            configuration.records().iter().any(|record| record.goal == Some(Goal::Leave))
-                && configuration.members().all(|member| facts.is_in_sync(member));
+        let can_finish_removal = is_removing && configuration.members().all(|member| facts.is_in_sync(member));
         let is_too_early = now.since(since) < raft.election_min() && !can_finish_removal;
         if raft.log().has_uncommitted_configuration() || is_too_early {
             return;
         }
-        match next_step(configuration, &facts) {
+        let mut step = next_step(configuration, &facts);
+        let is_overdue = self.removing_since.is_some_and(|since| now.since(since) >= REMOVAL_TIMEOUT);
+        if is_overdue && !matches!(step, Some(MembershipStep::Change(_))) {
+            step = cancel_removals(configuration).or(step);
+        }
+        match step {
             Some(MembershipStep::Change(next)) => {
                 let raised = Some(next.cluster_version)
                     .filter(|cluster_version| *cluster_version > configuration.cluster_version);

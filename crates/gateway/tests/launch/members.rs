@@ -10,6 +10,7 @@ use kv_gateway::api::{
     MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, Rpc, Status, StatusRequest,
 };
 use kvstore_support::local_cluster::{Port, free_ports};
+use rustix::process::Signal;
 use testkit::setup::eventually;
 
 use crate::harness::{Ca, Member, initial_cluster, leader, new_cluster, running, start_all};
@@ -189,6 +190,26 @@ fn dead_member_is_replaced_at_the_same_url_with_etcdctl() -> Result<()> {
     joining(&mut dead, &members).start()?;
     assert_ne!(dead.id()?, old_id);
     assert_eq!(dead.get("key")?.as_deref(), Some("value"));
+    Ok(())
+}
+
+#[test]
+fn removal_that_timed_out_does_not_complete_when_a_dead_member_is_removed() -> Result<()> {
+    let mut members = new_cluster(3, |member| {
+        member.add_options(&["--election-timeout=1000"]);
+        Ok(())
+    })?;
+    start_all(&mut members)?;
+    let first = leader(&members)?;
+    members.swap(0, first);
+    let (healthy, dead) = (members[1].id()?, members[2].id()?);
+    // The leader counts a frozen member as responsive for one election timeout, and so accepts the removal.
+    members[2].signal(Signal::STOP)?;
+    members[0].client()?.call_with(&MemberRemoveRequest { id: healthy }, &[("grpc-timeout", "500m")]).unwrap_err();
+    remove(&members[0], dead)?;
+    // A pending removal would make this call fail with `MEMBER_NOT_FOUND`.
+    assert_eq!(promote(&members[0], healthy), Err(Status::MEMBER_NOT_LEARNER));
+    assert_eq!(list(&members[1])?.len(), 2);
     Ok(())
 }
 

@@ -312,7 +312,7 @@ fn forced_removal_names_all_voters_that_leave() {
         .expect_err("the earlier --force only agreed to two voters");
     assert_eq!(
         reported,
-        "other voters are already being removed. To remove them all, run: member remove 3 1 --force"
+        "other voters are already being removed. To keep node 1, add it again first. To remove them all, run: member remove 3 1 --force"
     );
     assert!(wish(&leaving, &[2, 3], &remove(&[1, 3], true)).is_ok());
     assert!(
@@ -551,4 +551,14 @@ fn new_directory_takes_the_id_of_a_member_only_after_a_replace_command() {
     let Some(MembershipStep::Change(next)) = step else { panic!("{step:?}") };
     let record = next.record(NodeId(3)).unwrap();
     assert_eq!((record.member(), record.address.as_str()), (Some(newcomer), "new3:9001"));
+}
+
+#[test]
+fn removal_of_a_dead_voter_must_name_a_healthy_one_that_would_leave_with_it() {
+    let pending = wish(&cluster(&[1, 2, 3]), &[2, 3], &remove(&[2], true)).unwrap();
+    let error = wish(&pending, &[2], &remove(&[3], true)).unwrap_err();
+    assert!(error.contains("To keep node 2") && error.ends_with("member remove 3 2 --force"), "{error}");
+    assert!(wish(&pending, &[2], &remove(&[3, 2], true)).is_ok());
+    let kept = wish(&pending, &[2], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
+    assert!(wish(&kept, &[2], &remove(&[3], false)).is_ok());
 }

@@ -230,6 +230,10 @@ impl Change {
                 self.effect = Effect::Committed;
                 Step::Wait
             }
+            // The leader could not complete the removal, and has cancelled it.
+            (Action::Remove, Some(_)) if self.effect == Effect::Committed => return Err(Status::UNHEALTHY),
+            // This removal could unblock another one, whose caller has given up. The leader soon completes or cancels that.
+            (Action::Remove, Some(_)) if roster.configuration.records().iter().any(is_leaving) => Step::Wait,
             // A new leader at first counts a frozen voter as responsive, so a retry needs proof that the voter is back.
             (Action::Remove, Some(_))
                 if let Some(at) = self.rejected_at
@@ -241,14 +245,7 @@ impl Change {
                     Err(Status::UNHEALTHY)
                 };
             }
-            (Action::Remove, Some(_)) => {
-                // A forced removal must also name the members that are already leaving.
-                let leaving = roster.configuration.records().iter().filter(|record| is_leaving(record));
-                Step::Propose(MemberChange::Remove {
-                    ids: leaving.map(|record| record.id).chain([id]).collect(),
-                    force: true,
-                })
-            }
+            (Action::Remove, Some(_)) => Step::Propose(MemberChange::Remove { ids: vec![id], force: true }),
             (Action::Promote, Some(record)) => self.promotion_step(record, roster, now.since(began_at))?,
             (Action::Update(urls), Some(record)) => {
                 let address = Some(urls.address_for(id, roster, local)?);
@@ -329,6 +326,6 @@ fn is_leaving(record: &MemberRecord) -> bool {
 /// Returns whether a majority of the voters that would remain after the removal of `id` is in sync with the leader.
 fn has_majority_without(id: NodeId, roster: &Roster) -> bool {
     let voters = roster.configuration.records().iter().filter(|record| record.role == MemberRole::Voter);
-    let remaining = voters.filter(|record| record.id != id && !is_leaving(record));
+    let remaining = voters.filter(|record| record.id != id);
     2 * remaining.clone().filter(|record| roster.in_sync.contains(&record.id)).count() > remaining.count()
 }

@@ -171,3 +171,13 @@ fn oversized_attributes_stop_the_start() {
     let attributes = Attributes { name: "n".repeat(2_000), ..Attributes::default() };
     assert!(Publication::new(LocalMember { attributes, ..local() }).is_err());
 }
+
+#[test]
+fn removal_waits_for_a_pending_one_and_fails_if_the_leader_cancels_it() {
+    let (mut change, voters) = (Change::remove(NodeId(3)), [2, 3].map(|id| record(id, MemberRole::Voter)));
+    let mut pending = voters.clone();
+    pending[0].goal = Some(Goal::Leave);
+    assert_eq!((read(&mut change, &pending), change.is_waiting()), (Ok(false), true));
+    assert_eq!(propose(&mut change, &voters, Ok(())), MemberChange::Remove { ids: vec![NodeId(3)], force: true });
+    assert_eq!(read(&mut change, &voters), Err(Status::UNHEALTHY));
+}
