@@ -16,6 +16,7 @@ use kvstore_core::wire::client::Command;
 use kvstore_core::wire::peer::SpaceLevel;
 use kvstore_storage::Disk;
 
+use super::integrity::is_comparing;
 use super::{Replica, Transport};
 
 impl<D: Disk> Replica<D> {
@@ -47,6 +48,13 @@ impl<D: Disk> Replica<D> {
         self.snapshots.on_quarantined(&mut self.storage, responder);
         self.integrity.forget_state(now, &mut self.storage);
         self.storage.copy_for_inspection();
+    }
+
+    /// Returns whether this node reaches enough intact voters to confirm a snapshot for its repair.
+    pub(super) fn can_be_repaired(&self) -> bool {
+        let voters = self.raft.log().voters();
+        let intact = voters.iter().filter(|voter| !self.raft.quarantined().contains_key(voter));
+        is_comparing(&self.raft) && intact.filter(|voter| self.membership.is_linked(*voter)).count() >= voters.majority()
     }
 
     /// Appends a harmless entry if a quarantined member has applied the leader's whole log. That member may already

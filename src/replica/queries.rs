@@ -209,6 +209,14 @@ impl<D: Disk> Replica<D> {
         self.integrity.has_alarm(&self.raft)
     }
 
+    /// Returns why a liveness probe should fail, if this node has a problem that only a restart can end.
+    pub fn restart_reason(&self, now: Instant) -> Option<&'static str> {
+        if self.raft.write_latency().is_hung(now) {
+            return Some("disk hangs");
+        }
+        (self.raft.is_quarantined() && !self.can_be_repaired()).then_some("quarantined")
+    }
+
     /// Returns the current usage and maximum of each of the replica's limits.
     fn resources(&self) -> Vec<ResourceUsage> {
         let config = self.raft.config();

@@ -72,7 +72,7 @@ type Observation = (SurveyResponse, Vec<String>);
 /// What a node would otherwise serve as HTTP pages.
 pub(super) struct Report {
     pub(super) metrics: String,
-    pub(super) is_disk_hung: bool,
+    pub(super) restart_reason: Option<&'static str>,
 }
 
 impl NodeHandle {
@@ -104,12 +104,12 @@ impl NodeHandle {
         self.lock().report.as_ref().map(|(report, _)| report.metrics.clone()).unwrap_or_default()
     }
 
-    /// Returns why a liveness probe should fail, if the node's disk or event loop has been stuck for 20 seconds. A node
-    /// that is still starting counts as alive.
-    pub fn hang(&self) -> Option<&'static str> {
+    /// Returns why a liveness probe should fail: the node's disk or event loop has been stuck for 20 seconds, or it is
+    /// quarantined and no majority can repair it. A node that is still starting counts as alive.
+    pub fn restart_reason(&self) -> Option<&'static str> {
         match self.lock().report.as_ref()? {
             (_, age) if age.now() >= Instant::ZERO + HUNG_AFTER => Some("node hangs"),
-            (report, _) => report.is_disk_hung.then_some("disk hangs"),
+            (report, _) => report.restart_reason,
         }
     }
 
@@ -207,10 +207,10 @@ mod tests {
     #[test]
     fn node_counts_as_alive_until_it_reports_a_hung_disk() {
         let handle = NodeHandle::default();
-        assert_eq!(handle.hang(), None);
-        for (is_disk_hung, expected) in [(false, None), (true, Some("disk hangs"))] {
-            handle.publish(Report { metrics: String::new(), is_disk_hung });
-            assert_eq!(handle.hang(), expected);
+        assert_eq!(handle.restart_reason(), None);
+        for restart_reason in [None, Some("disk hangs")] {
+            handle.publish(Report { metrics: String::new(), restart_reason });
+            assert_eq!(handle.restart_reason(), restart_reason);
         }
     }
 }

@@ -238,7 +238,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
     /// Returns the metrics and the health that an embedded node reports to its handle.
     pub(super) fn report(&self, now: Instant) -> Report {
         let metrics = prometheus::text(&view(&self.replica, &self.bus, &self.turns));
-        Report { metrics, is_disk_hung: self.replica.raft().write_latency().is_hung(now) }
+        Report { metrics, restart_reason: self.replica.restart_reason(now) }
     }
 
     fn may_read_clients(&self, now: Instant) -> bool {

@@ -74,6 +74,7 @@ fn only_node_with_a_flipped_bit_is_not_ready_and_raises_the_alarm() -> Result<()
     flip_value(&cluster, 0, ALLOCATED)?;
     cluster.wait_for_line(0, began, |line| line.contains("does not match its digest"))?;
     ensure!(page(cluster.port(0), "/readyz")? == (503, "quarantined".to_owned()));
+    ensure!(page(cluster.port(0), "/livez")? == (503, "quarantined".to_owned()));
     ensure!(page(cluster.port(0), "/metrics")?.1.contains("\nkvstore_corruption_alarm 1\n"));
     Ok(())
 }

@@ -61,11 +61,8 @@ impl Pages {
     ) -> HttpResponse {
         match page {
             HttpRoute::View => HttpResponse::ok("text/html; charset=utf-8", VIEW),
-            HttpRoute::Alive | HttpRoute::Ready if node.replica.raft().write_latency().is_hung(now) => {
-                yes_or_no(Some("disk hangs"))
-            }
-            HttpRoute::Alive => yes_or_no(None),
-            HttpRoute::Ready => yes_or_no(self.not_ready_reason(node.replica)),
+            HttpRoute::Alive => yes_or_no(node.replica.restart_reason(now)),
+            HttpRoute::Ready => yes_or_no(node.replica.restart_reason(now).or(self.not_ready_reason(node.replica))),
             HttpRoute::Leading => {
                 // A leader that has not heard from a majority recently may already have been replaced.
                 let is_leader = node.replica.raft().is_leader() && node.replica.raft().is_sticky(now);

@@ -356,3 +356,16 @@ fn quarantined_follower_relays_no_write() {
     world.settle();
     assert!(world.has_failed(3));
 }
+
+#[test]
+fn quarantined_node_asks_for_a_restart_only_if_no_majority_can_repair_it() {
+    for (count, running, needs_restart) in [(1, 1, true), (2, 2, true), (3, 2, true), (3, 3, false)] {
+        let mut world = World::with_value(cluster_of(count));
+        (running..count as usize).for_each(|node| world.kill(node));
+        flip(&world.stored(0)[0]);
+        world.ask(0, 3, EXPORT);
+        world.until_quarantined(0);
+        let now = world.now;
+        assert_eq!(world.node(0).restart_reason(now).is_some(), needs_restart, "{running} of {count}");
+    }
+}

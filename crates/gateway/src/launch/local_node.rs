@@ -26,8 +26,8 @@ impl LocalNode for NodeHandle {
         page
     }
 
-    fn hang(&self) -> Option<&'static str> {
-        NodeHandle::hang(self)
+    fn restart_reason(&self) -> Option<&'static str> {
+        NodeHandle::restart_reason(self)
     }
 }
 

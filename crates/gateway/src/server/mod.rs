@@ -75,7 +75,7 @@ pub trait LocalNode {
     fn metrics(&self) -> String;
 
     /// Returns the reason if the node is stuck, so that only a restart can help.
-    fn hang(&self) -> Option<&'static str>;
+    fn restart_reason(&self) -> Option<&'static str>;
 }
 
 /// A gateway that is listening.
@@ -328,7 +328,7 @@ impl Server {
     }
 
     fn render(&self, page: Page, now: Instant) -> http1::Response {
-        if let Some(reason) = self.node.as_ref().and_then(|node| node.hang()).filter(|_| page.is_probe()) {
+        if let Some(reason) = self.node.as_ref().and_then(|node| node.restart_reason()).filter(|_| page.is_probe()) {
             return http1::Response::json(503, format!(r#"{{"health":"false","reason":"{reason}"}}"#));
         }
         if page == Page::Health && self.service.is_corrupt(now) {
