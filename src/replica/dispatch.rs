@@ -61,6 +61,8 @@ impl<D: Disk> Replica<D> {
         }
         let body = &pending.request.body;
         let Properties { route, timing, .. } = body.properties();
+        // Keys that this node served before its restart must not appear to be deleted.
+        let timing = if timing == Timing::Stale && !self.has_caught_up() { Timing::Read } else { timing };
         // A node without data rejects the request immediately, so that the client tries another node.
         let is_local = route == Route::Given || matches!(body, RequestBody::Backup { .. });
         let has_no_data = self.join_record().is_none() || is_local && self.configuration().is_none();
@@ -395,6 +397,7 @@ impl<D: Disk> Replica<D> {
     /// the read is routed again like a new request.
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
+            self.catch_up.on_read_state(&state);
             self.watches.on_read_state(&state);
             for read in self.requests.reads.on_read_state(now, state) {
                 self.serve(now, read);

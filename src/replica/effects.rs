@@ -56,6 +56,7 @@ impl<D: Disk> Replica<D> {
         self.check_leader_change(now);
         let now = self.propose_lease_entries(now, &mut clock);
         self.serve_paced_writes(now);
+        self.catch_up.request(&mut self.raft);
         self.requests.request_read_index(&mut self.raft);
         self.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
         let mut ready = (!self.is_writing()).then(|| self.raft.ready(now));

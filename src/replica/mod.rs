@@ -16,6 +16,7 @@
 //! | `relay/` | requests that a follower passes to the leader for a client that cannot reach it |
 //! | `requests/` | reads, writes and parked requests that wait for a response; the pace of expensive writes |
 //! | `announcements.rs` | what gateways have announced to this node as the leader |
+//! | `catch_up.rs` | the index that this node must apply after a start, before it serves stale reads |
 //! | `defragmentation.rs` | copying the remaining data together after most of it is gone |
 //! | `retention.rs` | how long compacted changes are kept for scans and watches |
 //! | `slow_calls.rs` | the log of slow calls, and the times at which entries became durable and committed |
@@ -33,6 +34,7 @@
 
 mod announcements;
 mod budget;
+mod catch_up;
 mod counters;
 mod defragmentation;
 mod dispatch;
@@ -57,6 +59,7 @@ mod watches;
 
 use announcements::Announcements;
 pub use budget::{Budget, QueueLimit};
+use catch_up::CatchUp;
 pub use counters::Counters;
 use defragmentation::Defragmentation;
 use event_log::EventLog;
@@ -137,6 +140,7 @@ pub struct Replica<D: Disk> {
     batch: Option<effects::BatchInFlight>,
 
     requests: Requests,
+    catch_up: CatchUp,
     pacer: Pacer,
     responses: Responses,
     slow_calls: SlowCalls,
@@ -215,6 +219,7 @@ impl<D: Disk> Replica<D> {
             storage,
             batch: None,
             requests: Requests::new(&budget),
+            catch_up: CatchUp::Due,
             pacer: Pacer::new(budget.paced),
             responses: Responses::default(),
             slow_calls: SlowCalls::new(options.slow_call),

@@ -11,7 +11,7 @@ use kvstore_core::wire::hello::ServerHello;
 use kvstore_storage::Disk;
 
 use super::membership::seen_members;
-use super::{Counters, Replica, WatchCounters, resource_usage};
+use super::{CatchUp, Counters, Replica, WatchCounters, resource_usage};
 use crate::kv::StateMachine;
 
 impl<D: Disk> Replica<D> {
@@ -29,6 +29,11 @@ impl<D: Disk> Replica<D> {
     /// Also returns `false` while its data is quarantined.
     pub fn has_state(&self) -> bool {
         self.snapshots.has_state() && !self.raft.is_quarantined()
+    }
+
+    /// Returns whether this node is known to have applied every entry that was committed before it started.
+    pub fn has_caught_up(&self) -> bool {
+        matches!(self.catch_up, CatchUp::Confirmed(index) if index <= self.raft.log().applied())
     }
 
     /// Returns the leader of the current term, if known. It may be this node.

@@ -249,8 +249,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
         while let Some(inbound) = self.bus.next_inbound() {
             match inbound {
                 Inbound::Message(from, message) => {
-                    self.pages.on_message(&message);
-                    self.replica.on_message(now, from, message);
+self.replica.on_message(now, from, message)
                 }
                 Inbound::Request(client, request) => self.replica.on_request(now, client, request),
                 Inbound::ClientHello(client, identity) => {

@@ -70,6 +70,8 @@ struct NodeBooks {
     torn: Option<Torn>,
     /// The index of the latest snapshot that the node reported.
     snapshot: LogIndex,
+    /// The highest index that the node had applied when an earlier process ended.
+    applied_before: LogIndex,
 }
 
 impl Checker {
@@ -130,7 +132,9 @@ impl Checker {
             );
         }
         books.boot = recovered.boot;
-        books.view = None;
+        if let Some(view) = books.view.take() {
+            books.applied_before = books.applied_before.max(view.applied);
+        }
         let torn = books.torn.take();
         if let Err(difference) = books.mirror.recover(recovered, &self.committed, torn) {
             violated!("synced data survives", "node {}: {difference}", node);
@@ -194,6 +198,10 @@ impl Checker {
         }
         for reply in &effects.replies {
             let (_, response) = &reply.what;
+            let is_read = matches!(response.body, ResponseBody::Value(_) | ResponseBody::Range(_) | ResponseBody::Txn(_) | ResponseBody::WatchCreated { .. });
+            if is_read && response.index < self.nodes[&node].applied_before {
+                violated!("a restart takes no read back in time", "node {node} reads at {}", response.index);
+            }
             let is_write = matches!(response.body, ResponseBody::Written { .. });
             self.check_response(
                 node,

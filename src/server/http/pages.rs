@@ -1,11 +1,9 @@
 //! Builds the response for each HTTP route from the node's state.
 
 use bytes::Bytes;
-use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::hello::MemberAddress;
-use kvstore_core::wire::peer::PeerMessage;
 use kvstore_storage::Disk;
 use kvstore_support::{http1, status_json};
 
@@ -28,9 +26,6 @@ const VIEWER_UPDATE_PERIOD: Duration = Duration::from_secs(1);
 /// The state that the HTTP pages keep between requests.
 #[derive(Debug, Default)]
 pub(crate) struct Pages {
-    /// The leader's commit index in the first `AppendEntries` that this process received. `/readyz` fails
-    /// until the node has applied the log up to this index.
-    first_leader_commit: Option<LogIndex>,
     metrics: Option<(Instant, Bytes)>,
     /// The snapshot index at the last call of `has_new_snapshot`.
     snapshot: LogIndex,
@@ -41,15 +36,6 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// Records the leader's commit index if `message` is the first `AppendEntries` since the process started.
-    pub(crate) fn on_message(&mut self, message: &PeerMessage) {
-        if self.first_leader_commit.is_none()
-            && let PeerMessage::Raft(Message::AppendEntries(append)) = message
-        {
-            self.first_leader_commit = Some(append.leader_commit);
-        }
-    }
-
     /// Returns the response for `page`. `may_watch` returns whether the node can accept one more `/events`
     /// stream.
     pub(crate) fn show<D: Disk>(
@@ -62,7 +48,7 @@ impl Pages {
         match page {
             HttpRoute::View => HttpResponse::ok("text/html; charset=utf-8", VIEW),
             HttpRoute::Alive => yes_or_no(node.replica.restart_reason(now)),
-            HttpRoute::Ready => yes_or_no(node.replica.restart_reason(now).or(self.not_ready_reason(node.replica))),
+            HttpRoute::Ready => yes_or_no(node.replica.restart_reason(now).or(Self::not_ready_reason(node.replica))),
             HttpRoute::Leading => {
                 // A leader that has not heard from a majority recently may already have been replaced.
                 let is_leader = node.replica.raft().is_leader() && node.replica.raft().is_sticky(now);
@@ -135,20 +121,14 @@ impl Pages {
     }
 
     /// Returns why this node is not ready to serve clients, or `None` if it is ready.
-    fn not_ready_reason<D: Disk>(&self, replica: &Replica<D>) -> Option<&'static str> {
+    fn not_ready_reason<D: Disk>(replica: &Replica<D>) -> Option<&'static str> {
         let (log, local) = (replica.raft().log(), replica.raft().config().member);
-        let has_caught_up = match self.first_leader_commit {
-            Some(index) => log.applied() >= index,
-            // No other leader has sent entries since startup. A leader has caught up once it applies an entry
-            // of its current term.
-            None => replica.raft().is_leader() && log.term_at(log.applied()) == Some(replica.raft().term()),
-        };
         match () {
             () if replica.exit_at().is_some() => Some("leaving"),
             () if replica.join_record().is_none() => Some("not bootstrapped"),
             () if replica.raft().is_quarantined() => Some("quarantined"),
             () if replica.leader().is_none() => Some("no leader"),
-            () if !has_caught_up || !replica.has_state() => Some("catching up"),
+            () if !replica.has_caught_up() || !replica.has_state() => Some("catching up"),
             // Check uncommitted configurations too. Until this node's promotion to voter is committed,
             // stopping another node could undo it, so this node must not report that it is ready.
             () if log.configurations().any(|configuration| is_joining(configuration, local)) => {
@@ -187,11 +167,11 @@ pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
 
 #[cfg(test)]
 mod tests {
-    use kvstore_core::raft::{AppendEntries, Config};
+    use kvstore_core::raft::{AppendEntries, Config, Message, ReadIndexResponse};
     use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, NodeId, Term};
     use kvstore_core::wire::client::Response;
     use kvstore_core::wire::entry::{Configuration, Entry, Goal, Member, MemberRecord, MemberRole, Payload};
-    use kvstore_core::wire::peer::JoinAccept;
+    use kvstore_core::wire::peer::{JoinAccept, PeerMessage};
     use kvstore_storage::{FileDisk, Storage};
     use tempfile::TempDir;
 
@@ -201,12 +181,24 @@ mod tests {
 
     const NOW: Instant = Instant::ZERO;
 
-    struct Nowhere;
+    struct Outbox(Vec<(Member, PeerMessage)>);
 
-    impl Transport for Nowhere {
-        fn send(&mut self, _: Member, _: &PeerMessage) {}
+    impl Transport for Outbox {
+        fn send(&mut self, to: Member, message: &PeerMessage) { self.0.push((to, message.clone())); }
         fn reply(&mut self, _: ClientConnection, _: &Response) {}
         fn flush(&mut self) {}
+    }
+
+    /// Runs a turn, and grants read index 1 if the node asks for one.
+    fn turn(replica: &mut Replica<FileDisk>) {
+        let mut outbox = Outbox(Vec::new());
+        replica.process_ready(NOW, || NOW, &mut outbox).unwrap();
+        for (leader, message) in outbox.0 {
+            let PeerMessage::Raft(Message::ReadIndex(asked)) = message else { continue };
+            let response = ReadIndexResponse { term: asked.term, request: asked.request, read_index: Some(LogIndex(1)) };
+            replica.on_message(NOW, leader, PeerMessage::Raft(Message::ReadIndexResponse(response)));
+            turn(replica);
+        }
     }
 
     /// Returns node 2 of a two-node cluster that has not been bootstrapped.
@@ -263,17 +255,17 @@ mod tests {
     }
 
     #[test]
-    fn node_is_ready_after_applying_the_first_commit_index_it_received() {
+    fn node_is_ready_after_applying_its_first_read_index() {
         let directory = TempDir::new().unwrap();
-        let (mut replica, mut pages) = (follower(&directory), Pages::default());
-        assert_eq!(pages.not_ready_reason(&replica), Some("not bootstrapped"));
+        let mut replica = follower(&directory);
+        assert_eq!(Pages::not_ready_reason(&replica), Some("not bootstrapped"));
         let member = |id| Member { id: NodeId(id), incarnation: Incarnation(id) };
         let voters = [(member(1), "a:1".to_owned()), (member(2), "b:2".to_owned())];
         let configuration = Configuration::bootstrap(ClusterId(1), 0, voters).unwrap();
         let join_accept = JoinAccept { index: LogIndex(1), configuration: configuration.clone() };
         replica.on_message(NOW, member(1), PeerMessage::JoinAccept(join_accept));
-        replica.process_ready(NOW, || NOW, &mut Nowhere).unwrap();
-        assert_eq!(pages.not_ready_reason(&replica), Some("no leader"));
+        turn(&mut replica);
+        assert_eq!(Pages::not_ready_reason(&replica), Some("no leader"));
         let entry =
             |index, term, payload| Entry::new(LogIndex(index), Term(term), ClusterTime::ZERO, payload);
         let entries = vec![
@@ -283,20 +275,19 @@ mod tests {
         let late = append(LogIndex(2), Term(1), Vec::new());
         let all = append(LogIndex::ZERO, Term::ZERO, entries);
         for (message, missing) in [(late, Some("catching up")), (all, None)] {
-            pages.on_message(&message);
             replica.on_message(NOW, member(1), message);
-            replica.process_ready(NOW, || NOW, &mut Nowhere).unwrap();
-            assert_eq!(pages.not_ready_reason(&replica), missing);
+            turn(&mut replica);
+            assert_eq!(Pages::not_ready_reason(&replica), missing);
         }
         replica.begin_leadership_transfer(NOW);
-        assert_eq!(pages.not_ready_reason(&replica), Some("leaving"));
+        assert_eq!(Pages::not_ready_reason(&replica), Some("leaving"));
     }
 
     #[test]
     fn joining_node_is_ready_once_its_vote_and_the_removal_of_its_predecessor_are_committed() {
         use MemberRole::{Joining, Reader, Voter};
         let directory = TempDir::new().unwrap();
-        let (mut replica, mut pages) = (follower(&directory), Pages::default());
+        let mut replica = follower(&directory);
         let leader = Member { id: NodeId(1), incarnation: Incarnation(1) };
         let member = |id, role, goal| {
             let (directory, address) = (Some(Incarnation(id)), format!("db{id}:1"));
@@ -329,10 +320,9 @@ mod tests {
                 entries: vec![Entry::new(LogIndex(last + 1), Term(1), ClusterTime::ZERO, payload)],
                 leader_commit: LogIndex(committed),
             }));
-            pages.on_message(&message);
             replica.on_message(NOW, leader, message);
-            replica.process_ready(NOW, || NOW, &mut Nowhere).unwrap();
-            assert_eq!(pages.not_ready_reason(&replica), expected, "after entry {}", last + 1);
+            turn(&mut replica);
+            assert_eq!(Pages::not_ready_reason(&replica), expected, "after entry {}", last + 1);
         }
         let local = replica.raft().config().member;
         assert!(is_joining(&configuration(Joining, false), local));

@@ -1,6 +1,6 @@
 //! Tests that the log stays out of memory, and that followers catch up from the leader's disk.
 
-use kvstore_core::types::LogIndex;
+use kvstore_core::types::{LogIndex, Revision};
 
 use super::taking_snapshots::TINY;
 use super::*;
@@ -77,4 +77,32 @@ fn long_log_stays_out_of_memory_under_writes_during_catch_up_and_after_a_restart
             (1..41).all(|number| world.node(node).state().get(format!("key{number}").as_bytes()).is_some())
         );
     }
+}
+
+#[test]
+fn restarted_node_serves_stale_reads_only_once_it_has_caught_up() {
+    let reads = [
+        RequestBody::Get { key: "key1".into(), stale: true },
+        RequestBody::Range { range: Range::new(KeyRange::prefix("")), stale: true },
+        RequestBody::Read { txn: Txn::default(), stale: true },
+        RequestBody::Hash { revision: Revision(0), stale: true },
+    ];
+    let revisions = |world: &mut World| {
+        reads.clone().map(|read| {
+            world.ask(0, 9, read);
+            world.step(200);
+            let (_, response) = world.response(9).unwrap();
+            (!matches!(response.body, ResponseBody::Error(_))).then_some(response.revision)
+        })
+    };
+    let mut world = World::bootstrapped(3);
+    world.put_values(1..2, 1);
+    (0..3).for_each(|node| world.kill(node));
+    world.restart(0);
+    assert_eq!(revisions(&mut world), [None; 4]);
+    // No client reads while there is a leader.
+    world.restart(1);
+    world.pass(1_500);
+    world.kill(1);
+    assert_eq!(revisions(&mut world), [Some(Revision(2)); 4]);
 }

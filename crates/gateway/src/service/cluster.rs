@@ -145,8 +145,7 @@ pub(super) struct Cluster {
     /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
     /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
     failing_since: Option<Instant>,
-    /// Whether an embedded node has not served a linearizable read yet. A node does not store its commit index, so
-    /// until then its data may be as old as its last snapshot.
+    /// Whether an embedded node has not served a linearizable read yet.
     pub(super) is_catching_up: bool,
     /// When callers stop waiting for such a node: [`LEADERLESS_AFTER`] after the last successful probe. They
     /// therefore keep waiting while it reaches the leader.
@@ -212,9 +211,10 @@ impl Cluster {
         self.member
     }
 
-    /// Returns the highest revision that any response has reported.
+    /// Returns the highest revision that any response has reported, or 0, which means unknown, if the gateway has
+    /// started during the current outage. A node that has restarted too knows only the revision of its last snapshot.
     pub(super) fn revision(&self) -> Revision {
-        self.revision
+        if self.last_success.is_none() && self.is_failing() { Revision(0) } else { self.revision }
     }
 
     /// Returns the size of the data and the quota at the last successful probe. Both are 0 before the first.

@@ -269,7 +269,9 @@ impl Handler {
         cluster: &Cluster,
         local: Option<&LocalMember>,
     ) -> Result<Option<Response>, Status> {
-        let header = cluster.header(revision);
+        // A node serves these calls even before it has applied its log again after a restart.
+        let is_status = matches!(self, Self::MemberList { .. } | Self::Status | Self::ListAlarms);
+        let header = cluster.header(if is_status { cluster.revision() } else { revision });
         Ok(Some(match (&mut *self, value) {
             (Self::Read { is_streamed: true, .. }, ResponseBody::Range(result)) => {
                 RangeStreamResponse { range_response: Some(kv::range_response(header, result)) }.into()
@@ -302,10 +304,10 @@ impl Handler {
                 local_member::status_response(cluster, &roster, index).into()
             }
             (Self::Status, ResponseBody::Members(_)) => {
-                members::status_response(cluster, Some(node), revision, index).into()
+                members::status_response(cluster, Some(node), index).into()
             }
             (Self::Status, ResponseBody::Status(status)) => {
-                members::status_response(cluster, status.leader, revision, index).into()
+                members::status_response(cluster, status.leader, index).into()
             }
             (Self::ListAlarms, ResponseBody::History(..) | ResponseBody::Status(_)) => {
                 AlarmResponse { alarms: members::alarms(cluster), header }.into()

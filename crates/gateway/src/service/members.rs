@@ -81,10 +81,9 @@ pub(super) fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
 pub(super) fn status_response(
     cluster: &Cluster,
     leader: Option<NodeId>,
-    revision: Revision,
     applied: LogIndex,
 ) -> StatusResponse {
-    let header = cluster.header(revision);
+    let header = cluster.header(cluster.revision());
     // The history is left out: it fills what the live data leaves of the quota, so the store would always look full.
     let db_size = signed(cluster.quota().live_bytes).max(1);
     let no_leader = leader.is_none().then(|| Status::NO_LEADER.message.into_owned());

@@ -597,9 +597,7 @@ impl UnaryCalls {
 impl Call {
     /// Returns the next request to the nodes.
     fn request(&self, cluster: &Cluster) -> NodeRequest {
-        // Keys that a member served before its restart must not appear to be deleted.
-        let lacks_keys = cluster.is_catching_up && matches!(self.handler, Handler::Read { .. });
-        let request = self.handler.request(self.is_stale && !lacks_keys, cluster.is_embedded);
+        let request = self.handler.request(self.is_stale, cluster.is_embedded);
         if self.class.is_small_read() { request.limited_to(SMALL_RESULT_BYTES) } else { request }
     }
 

@@ -106,7 +106,7 @@ pub(super) fn status_response(cluster: &Cluster, roster: &Roster, applied: LogIn
         // Operators compare this index to find the most complete member, which may have restarted without a leader.
         raft_index: roster.last_index.0,
         is_learner: role(roster, cluster.member()) == Some(MemberRole::Reader),
-        ..members::status_response(cluster, roster.leader, cluster.revision(), applied)
+        ..members::status_response(cluster, roster.leader, applied)
     }
 }
 

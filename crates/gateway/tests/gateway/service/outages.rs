@@ -127,6 +127,20 @@ fn without_a_majority_only_serializable_calls_succeed() -> Result<()> {
 }
 
 #[test]
+fn node_that_restarts_alone_shows_neither_old_keys_nor_an_old_revision() -> Result<()> {
+    let (mut cluster, _gateway, mut client) = start(3)?;
+    let written = revision(&client.call(&put("k", "v"))?.header);
+    (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+    cluster.start(0)?;
+    assert_eq!(revision(&client.call(&StatusRequest {})?.header), written);
+    let serializable = RangeRequest { serializable: true, ..get("k") };
+    client.call_with(&serializable, &[("grpc-timeout", "1500m")]).unwrap_err();
+    cluster.start(1)?;
+    assert_eq!(client.call(&serializable)?.kvs[0].value, "v");
+    Ok(())
+}
+
+#[test]
 fn gateway_that_starts_before_its_cluster_reports_no_leader_and_then_serves() -> Result<()> {
     let (mut cluster, _) = running(1)?;
     kill(&mut cluster, 0)?;

@@ -1,0 +1,36 @@
+//! Finds out when a node that has started has applied everything that it served in earlier runs.
+//!
+//! A node starts from its last snapshot, and does not know how much of its log is committed. The end of the log is no
+//! substitute, because a node may apply committed entries before it has synced them. So the node requests one read
+//! index, which covers every entry that was committed before it started.
+
+use kvstore_core::raft::{Raft, ReadState};
+use kvstore_core::types::LogIndex;
+
+/// The batch number of the request. The batches of client reads count up from 1.
+const BATCH: u64 = 0;
+
+/// The state of the request for a read index.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CatchUp {
+    Due,
+    Requested,
+    Confirmed(LogIndex),
+}
+
+impl CatchUp {
+    /// Requests the read index if that is due and a leader is known.
+    pub(super) fn request(&mut self, raft: &mut Raft) {
+        if *self == Self::Due && raft.leader().is_some() {
+            *self = Self::Requested;
+            raft.read_index(BATCH);
+        }
+    }
+
+    /// Records the result of the request. Ignores the results of other batches.
+    pub(super) fn on_read_state(&mut self, state: &ReadState) {
+        if state.batch == BATCH {
+            *self = state.read_index.map_or(Self::Due, Self::Confirmed);
+        }
+    }
+}
