@@ -9,10 +9,11 @@ use kvstore_core::wire::hello::MemberAddress;
 use super::{Absence, Dispatcher};
 
 impl Dispatcher {
-    /// Changes three rules of a dispatcher that has not connected yet:
+    /// Changes four rules of a dispatcher that has not connected yet:
     ///
     /// - It never fails with [`ClusterReplaced`](crate::Error::ClusterReplaced). Its owner judges the
     ///   [`absences`](Self::absences) instead.
+    /// - While it has calls, it dials a member that is down about every 6 seconds, without backing off.
     /// - It does not use nodes without data, even for a status.
     /// - Once no endpoint is a member, the members serve the requests that otherwise go only to the endpoints.
     ///

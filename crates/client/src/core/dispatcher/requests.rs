@@ -208,7 +208,10 @@ impl Dispatcher {
     pub(super) fn schedule_spare(&mut self, now: Instant) {
         let (at, pause) = &mut self.next_spare;
         *at = now + *pause + *pause * self.rng.random_range(0..=1_000) / 1_000;
-        *pause = (*pause * 2).min(SPARE_PAUSE_MAX);
+        // A proxy must soon notice another cluster at the address of a member that is down.
+        if !self.known.is_proxy {
+            *pause = (*pause * 2).min(SPARE_PAUSE_MAX);
+        }
     }
 
     /// Pauses a call before the nodes are tried again. The pause is a random time from `PAUSE_MIN` to

@@ -140,7 +140,7 @@ pub(super) struct KnownNodes {
     /// Since when another cluster has held the addresses of the client's cluster without interruption.
     displaced_since: Option<Instant>,
     /// Whether the rules of `Dispatcher::become_proxy` apply.
-    is_proxy: bool,
+    pub(super) is_proxy: bool,
     /// Whether the rules of `Dispatcher::rely_on_relay` apply.
     pub(super) relies_on_relay: bool,
     next_link: u64,
