@@ -5,6 +5,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use kvstore_core::wire::client::properties::Effect;
 use kvstore_core::wire::client::{Command, Operation, Outcome, StoreError, Write};
+use kvstore_core::wire::entry::{Entry, Payload};
 
 use super::keyspace::{Budget, HistoryLimits};
 use super::lease::Payer;
@@ -101,6 +102,22 @@ impl StateMachine {
         let applied = self.resume(u64::MAX).unwrap_or(applied);
         self.release_history(self.revision().next());
         applied
+    }
+
+    /// Applies the next log entry completely, and discards its result.
+    ///
+    /// # Panics
+    /// If the entry's command cannot be decoded, and under the same conditions as [`StateMachine::apply`].
+    pub fn replay(&mut self, entry: &Entry) {
+        let Entry { index, timestamp, .. } = *entry;
+        match &entry.payload {
+            Payload::Configuration(next) => self.apply_configuration(index, timestamp, next.cluster),
+            Payload::NoOp { .. } => self.advance(index, timestamp),
+            Payload::Command(command) => {
+                let command = Command::decode(command.clone()).expect("stored commands have been validated");
+                self.apply_fully(index, timestamp, command);
+            }
+        }
     }
 
     /// Applies a configuration entry of the cluster `cluster`.

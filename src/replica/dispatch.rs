@@ -451,13 +451,14 @@ impl<D: Disk> Replica<D> {
         )
     }
 
-    /// Serves one request of an export. The first must have waited for its read index.
+    /// Serves one request of an export. `Begin` must have waited for its read index.
     fn on_export_step(&mut self, now: Instant, waiter: Waiter, step: ExportStep) -> Result<(), RequestError> {
         match step {
-            ExportStep::Begin => self.snapshots.downloads.begin_export(
+            ExportStep::BeginLocal if !self.can_export_log() => Err(RequestError::NoLeader),
+            ExportStep::Begin | ExportStep::BeginLocal => self.snapshots.downloads.begin_export(
                 now,
                 waiter,
-                self.raft.member().id,
+                (self.raft.member().id, step == ExportStep::BeginLocal),
                 self.snapshots.verification.clone(),
                 &self.state,
                 &mut self.storage,
@@ -471,6 +472,13 @@ impl<D: Disk> Replica<D> {
                 Ok(())
             }
         }
+    }
+
+    /// Returns whether a local export can begin: the state and the log are at rest, and neither is known to be
+    /// incomplete or disputed.
+    fn can_export_log(&self) -> bool {
+        let is_disputed = self.integrity.warnings(&self.raft).any(|warning| warning.member == self.raft.member().id);
+        self.has_state() && !(self.state.is_busy() || self.has_unsynced() || is_joining(&self.raft) || is_disputed)
     }
 
     /// Responds with the leader's view of the members.

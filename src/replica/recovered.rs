@@ -89,22 +89,12 @@ pub fn whole_state(
 ) -> Result<Option<(Snapshot, StateMachine)>, StateError> {
     check_commands(&entries)?;
     let (mut state, mut whole) = state_and_snapshot(snapshot, limits)?;
-    for Entry { index, term, timestamp, payload, .. } in entries {
-        let configuration = whole.take().map(|whole| whole.configuration);
+    for entry in entries {
+        state.replay(&entry);
+        let Entry { index, term, timestamp, payload, .. } = entry;
         let configuration = match payload {
-            Payload::Configuration(next) => {
-                state.apply_configuration(index, timestamp, next.cluster);
-                Some(next)
-            }
-            Payload::NoOp { .. } => {
-                state.advance(index, timestamp);
-                configuration
-            }
-            Payload::Command(command) => {
-                let command = Command::decode(command).expect("check_commands has validated the command");
-                state.apply_fully(index, timestamp, command);
-                configuration
-            }
+            Payload::Configuration(next) => Some(next),
+            _ => whole.map(|whole| whole.configuration),
         };
         whole = configuration.map(|configuration| Snapshot { index, term, timestamp, configuration });
     }

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
+use std::sync::mpsc::{self, Receiver};
 
 use bytes::Bytes;
 use kvstore_core::types::LogIndex;
@@ -84,16 +85,37 @@ pub(super) fn indexes_of(entries: &[Entry]) -> Range<LogIndex> {
     first..first.plus(entries.len() as u64)
 }
 
-/// A request to read consecutive entries. Each span comes with the indexes to take from it, and there is at least one.
+/// A request to read consecutive entries. Each span comes with the indexes to take from it.
 #[derive(Debug)]
 pub(super) struct EntryRead(Vec<(Span, Range<LogIndex>)>);
 
+/// Consecutive batches of entries, or the reason why the next one cannot be read.
+type Batches<'a> = &'a mut dyn Iterator<Item = Result<Vec<Entry>, WriteError>>;
+pub(super) type Replay = Box<dyn FnOnce(Batches<'_>) + Send>;
+
 impl EntryRead {
-    pub(super) fn run<D: Disk>(self, disk: &mut D) -> JobOutcome<D::File> {
-        let entries = self.0.iter().try_fold(Vec::new(), |mut entries, (span, indexes)| {
+    /// Returns a request for the entries from `from` on, up to about `max_bytes`. It is empty if the log lacks `from`.
+    fn new(EntryIndex { spans, next }: &EntryIndex, from: LogIndex, max_bytes: u64) -> Self {
+        let first = spans.partition_point(|span| span.first <= from).checked_sub(1);
+        let Some(first) = first.filter(|_| from < *next) else { return Self(Vec::new()) };
+        let is_wanted = |at: &usize| spans[*at].bytes_before - spans[first].bytes_before < max_bytes;
+        let parts = (first..spans.len()).take_while(is_wanted).map(|at| {
+            (spans[at].clone(), from.max(spans[at].first)..spans.get(at + 1).map_or(*next, |span| span.first))
+        });
+        Self(parts.collect())
+    }
+
+    /// Reads the entries lazily, one span at a time.
+    pub(super) fn batches(&self, disk: &mut impl Disk) -> impl Iterator<Item = Result<Vec<Entry>, WriteError>> {
+        self.0.iter().map(move |(span, indexes)| {
             let name = segment_name(span.salt.segment);
-            let read = span.read(disk, &name, indexes);
-            entries.extend(read.map_err(|cause| wal::failed(disk, "read", &name, &cause))?);
+            span.read(disk, &name, indexes).map_err(|cause| wal::failed(disk, "read", &name, &cause))
+        })
+    }
+
+    pub(super) fn run<D: Disk>(self, disk: &mut D) -> JobOutcome<D::File> {
+        let entries = self.batches(disk).try_fold(Vec::new(), |mut entries, batch| {
+            entries.extend(batch?);
             Ok(entries)
         });
         JobOutcome::Entries(self, entries)
@@ -132,21 +154,28 @@ impl<D: Disk> Storage<D> {
     /// Does nothing if that read is in flight, if too many reads are, or if the log does not have the entry. Repeat
     /// the call in every turn until the entries arrive.
     pub fn read_entries(&mut self, from: LogIndex) {
-        let EntryIndex { spans, next } = &self.index;
-        let later = spans.partition_point(|span| span.first <= from);
-        if later == 0
-            || from >= *next
-            || self.entry_reads.len() >= MAX_READS
-            || !self.entry_reads.insert(from)
-        {
-            return;
-        }
         // A read takes two turns, so it must bring more than a turn can append, or the reader could fall further behind.
-        let end_bytes = spans[later - 1].bytes_before + self.segment_bytes() / 4;
-        let parts = (later - 1..spans.len()).take_while(|at| spans[*at].bytes_before < end_bytes).map(|at| {
-            (spans[at].clone(), from.max(spans[at].first)..spans.get(at + 1).map_or(*next, |span| span.first))
+        let read = EntryRead::new(&self.index, from, self.segment_bytes() / 4);
+        if !read.0.is_empty() && self.entry_reads.len() < MAX_READS && self.entry_reads.insert(from) {
+            self.begin(JobWork::ReadEntries(read));
+        }
+    }
+
+    /// Runs `replay` in the background on all entries from index `from` on, and returns the channel for its result. No
+    /// log write may be in flight. If `replay` fails, the error is logged and the channel is closed. That is not fatal,
+    /// because a segment may have been released in the meantime.
+    pub fn replay_entries<T: Send + 'static>(
+        &mut self,
+        from: LogIndex,
+        replay: impl FnOnce(Batches<'_>) -> Result<T, WriteError> + Send + 'static,
+    ) -> Receiver<T> {
+        let (sender, result) = mpsc::channel();
+        let replay: Replay = Box::new(move |batches| match replay(batches) {
+            Ok(value) => _ = sender.send(value),
+            Err(WriteError { path, cause, .. }) => log::warn!("cannot replay {path}: {cause}"),
         });
-        self.begin(JobWork::ReadEntries(EntryRead(parts.collect())));
+        self.begin(JobWork::Replay(EntryRead::new(&self.index, from, u64::MAX), replay));
+        result
     }
 
     /// Handles the completion of a read of entries.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use kvstore_core::wire::entry::{Entry, SnapshotId};
 
 use super::draft::Draft;
-use super::entry_index::EntryRead;
+use super::entry_index::{EntryRead, Replay};
 use super::loading::{self, Decode, Rebuild};
 use super::reading::SnapshotRead;
 use super::wal::{self, LogWrite, Obsolete};
@@ -66,6 +66,8 @@ pub(super) enum JobWork<F> {
     Read(SnapshotRead<F>),
     /// Reads entries from a log segment.
     ReadEntries(EntryRead),
+    /// Passes entries from the log segments to a long computation.
+    Replay(EntryRead, Replay),
     /// Decodes the state in a received snapshot file.
     Decode(SnapshotId, Decode),
     /// Rebuilds the state from the current snapshot and the log.
@@ -114,7 +116,7 @@ impl<F> Job<F> {
             | JobWork::Reread(_) => JobKind::Snapshots,
             JobWork::MakeSpare { .. } | JobWork::Clear(_) | JobWork::Unlink(..) => JobKind::Files,
             JobWork::Read(_) | JobWork::ReadEntries(_) => JobKind::Reads,
-            JobWork::Compute(_) => JobKind::Compute,
+            JobWork::Compute(_) | JobWork::Replay(..) => JobKind::Compute,
             JobWork::Drop(_) => JobKind::Drops,
         }
     }
@@ -132,6 +134,10 @@ impl<F> Job<F> {
             JobWork::Discard(draft) => draft.discard(disk, options).map(|()| JobOutcome::Nothing),
             JobWork::Read(extract) => extract.read(disk),
             JobWork::ReadEntries(read) => Ok(read.run(disk)),
+            JobWork::Replay(read, replay) => {
+                replay(&mut read.batches(disk));
+                Ok(JobOutcome::Nothing)
+            }
             JobWork::Decode(id, decode) => {
                 loading::decode(disk, id, decode);
                 Ok(JobOutcome::Nothing)

@@ -4,11 +4,14 @@
 //! then keeps a clone of the state, and a background thread [encodes](super::encoders) each chunk when the client
 //! requests it. Nothing is written to disk. No chunk is sent until the [`Verification`] allows it.
 //!
+//! A *local* export is for a cluster that has lost its majority. The node cannot know which of its entries are
+//! committed, so it applies all of them to the clone. It checks the clone's digest, but waits for no confirmation.
+//!
 //! A download belongs to an account and not to a connection, because a client can reconnect, and a proxy runs several
 //! exports over one connection.
 
 use std::ops::Range;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, TryRecvError};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
@@ -57,7 +60,7 @@ enum Stage {
 struct Download {
     kind: Kind,
     account: Account,
-    /// The applied index of the clone.
+    /// The index up to which a majority must confirm the state: that of the clone, or 0 for a local export.
     index: LogIndex,
     /// The connection of the latest request, until it closes.
     client: Option<ClientConnection>,
@@ -105,7 +108,7 @@ impl Downloads {
 
     /// Returns the index of the newest download that still needs its clone.
     pub(super) fn newest_index(&self) -> Option<LogIndex> {
-        self.running.iter().rfind(|download| download.is_open()).map(|download| download.index)
+        self.running.iter().filter(|download| download.is_open()).map(|download| download.index).max()
     }
 
     /// Returns the name, current use and maximum of the limits on backups and exports.
@@ -140,22 +143,32 @@ impl Downloads {
         }
         let chunk_bytes = self.chunk_bytes;
         let encode = move |state| Encoder::backup(&snapshot, state, chunk_bytes, &verification);
-        self.begin(now, waiter, Kind::Backup, state, storage, encode)
+        self.begin(now, waiter, Kind::Backup, state, state.index(), |clone| storage.run_in_background(move || encode(clone)))
     }
 
-    /// Starts an export of `state` on `node`, which is this node. `waiter` gets the first chunk.
+    /// Starts an export of `state` on `node`, which is this node. If the export `is_local`, it includes the rest of the
+    /// log in `storage`. `waiter` gets the first chunk.
     pub(crate) fn begin_export(
         &mut self,
         now: Instant,
         waiter: Waiter,
-        node: NodeId,
+        (node, is_local): (NodeId, bool),
         verification: Verification,
         state: &StateMachine,
         storage: &mut Storage<impl Disk>,
     ) -> Result<(), RequestError> {
-        let id = ExportId { node, index: state.index(), number: self.exports_begun };
-        let encode = move |state| Encoder::export(id, state, &verification);
-        self.begin(now, waiter, Kind::Export, state, storage, encode)?;
+        let number = self.exports_begun;
+        let encode = move |state: StateMachine| Encoder::export(ExportId { node, index: state.index(), number }, state, &verification);
+        let index = if is_local { LogIndex::ZERO } else { state.index() };
+        self.begin(now, waiter, Kind::Export, state, index, |mut clone| match is_local {
+            true => storage.replay_entries(clone.index().next(), move |batches| {
+                for batch in batches {
+                    batch?.iter().for_each(|entry| clone.replay(entry));
+                }
+                Ok(encode(clone))
+            }),
+            false => storage.run_in_background(move || encode(clone)),
+        })?;
         self.exports_begun += 1;
         Ok(())
     }
@@ -166,8 +179,8 @@ impl Downloads {
         waiter: Waiter,
         kind: Kind,
         state: &StateMachine,
-        storage: &mut Storage<impl Disk>,
-        encode: impl FnOnce(StateMachine) -> Encoder + Send + 'static,
+        index: LogIndex,
+        start_job: impl FnOnce(StateMachine) -> Receiver<Encoder>,
     ) -> Result<(), RequestError> {
         if !waiter.account.may_join(self.slots(kind), MAX_DOWNLOADS) {
             let (count, plural) = (self.slots(kind).count(), kind.plural());
@@ -182,13 +195,12 @@ impl Downloads {
                 "this node has no memory for another download: try another node, or try again later",
             ));
         }
-        let clone = state.clone();
         self.running.push(Download {
             kind,
             account: waiter.account,
-            index: state.index(),
+            index,
             client: Some(waiter.client),
-            stage: Stage::Encoding(storage.run_in_background(move || encode(clone))),
+            stage: Stage::Encoding(start_job(state.clone())),
             position: None,
             request: Some((waiter, 0)),
             used_at: Some(now),
@@ -349,7 +361,11 @@ impl Download {
             Stage::Ready(encoder) => encoder,
             Stage::Encoding(ref job) => match job.try_recv() {
                 Ok(encoder) => encoder,
-                Err(_) => return Some(self),
+                Err(TryRecvError::Empty) => return Some(self),
+                Err(TryRecvError::Disconnected) => {
+                    responder.reject(self.request?.0, busy("this node cannot read its log: try another node"));
+                    return None;
+                }
             },
         };
         if self.is_ended {

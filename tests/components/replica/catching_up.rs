@@ -1,6 +1,8 @@
 //! Tests that the log stays out of memory, and that followers catch up from the leader's disk.
 
+use kvstore::kv::EtcdSnapshot;
 use kvstore_core::types::{LogIndex, Revision};
+use kvstore_core::wire::client::ExportStep;
 
 use super::taking_snapshots::TINY;
 use super::*;
@@ -105,4 +107,25 @@ fn restarted_node_serves_stale_reads_only_once_it_has_caught_up() {
     world.pass(1_500);
     world.kill(1);
     assert_eq!(revisions(&mut world), [Some(Revision(2)); 4]);
+}
+
+#[test]
+fn local_export_has_the_snapshot_and_the_whole_log_and_leaves_the_state_unchanged() {
+    let mut world = World::bootstrapped(3);
+    world.put_values(1..4, 10_000);
+    world.snapshot_now(1);
+    world.put_values(4..31, 10_000);
+    (0..3).for_each(|node| world.kill(node));
+    world.restart(1);
+    let (mut step, mut file) = (Some(ExportStep::BeginLocal), Vec::new());
+    while let Some(next) = step {
+        world.ask(1, 99, RequestBody::Export(next));
+        world.settle();
+        let body = world.response(99).unwrap().1.body;
+        let ResponseBody::ExportChunk { export, remaining_bytes, chunk } = body else { panic!("{body:?}") };
+        file.extend(chunk);
+        step = (remaining_bytes > 0).then_some(ExportStep::Read { export, offset: file.len() as u64 });
+    }
+    let exported = EtcdSnapshot::read(std::io::Cursor::new(file)).unwrap().state;
+    assert_eq!((exported.key_count(), world.node(1).state().key_count()), (30, 3));
 }

@@ -369,3 +369,20 @@ fn quarantined_node_asks_for_a_restart_only_if_no_majority_can_repair_it() {
         assert_eq!(world.node(0).restart_reason(now).is_some(), needs_restart, "{running} of {count}");
     }
 }
+
+#[test]
+fn wrong_or_disputed_state_reaches_no_local_export() {
+    for matches_its_digest in [false, true] {
+        let mut world = World::with_value(cluster_of(2));
+        if matches_its_digest { world.diverge(&[1]) } else { flip(&world.stored(1)[0]) }
+        world.idle(1_000);
+        world.kill(0);
+        // The first export finds the flipped bit, and the second finds the node quarantined.
+        for id in [3, 4] {
+            world.ask(1, id, RequestBody::Export(ExportStep::BeginLocal));
+            world.idle(20);
+            assert!(world.has_failed(id));
+        }
+        assert_eq!(world.node(1).raft().is_quarantined(), !matches_its_digest);
+    }
+}

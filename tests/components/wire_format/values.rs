@@ -298,8 +298,8 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         1 => any::<(u64, bool)>().prop_map(|(at, stale)| RequestBody::Hash { revision: Revision(at), stale }),
         1 => (option::of(snapshot_id()), any::<u64>())
             .prop_map(|(snapshot, offset)| RequestBody::Backup { snapshot, offset }),
-        1 => (export_id(), any::<u64>(), 0..3_usize).prop_map(|(export, offset, step)| {
-            RequestBody::Export([ExportStep::Begin, ExportStep::Read { export, offset }, ExportStep::End { export }][step])
+        1 => (export_id(), any::<u64>(), 0..4_usize).prop_map(|(export, offset, step)| {
+            RequestBody::Export([ExportStep::Begin, ExportStep::BeginLocal, ExportStep::Read { export, offset }, ExportStep::End { export }][step])
         }),
     ]
 }

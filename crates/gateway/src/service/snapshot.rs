@@ -38,6 +38,8 @@ struct Download {
     head: CallHead,
     /// Set once the caller's request has arrived.
     permit: Option<Permit>,
+    /// The first request. It becomes [`ExportStep::BeginLocal`] if there is no leader.
+    begin: ExportStep,
     /// Set once a node has sent the first chunk.
     export: Option<ExportId>,
     sent_bytes: u64,
@@ -76,6 +78,7 @@ impl Snapshots {
                 let download = Download {
                     head,
                     permit: None,
+                    begin: ExportStep::Begin,
                     export: None,
                     sent_bytes: 0,
                     waiting,
@@ -114,7 +117,7 @@ impl Snapshots {
             if let Waiting::Turn(_) = download.waiting {
                 let offset = download.sent_bytes;
                 let step =
-                    download.export.map_or(ExportStep::Begin, |export| ExportStep::Read { export, offset });
+                    download.export.map_or(download.begin, |export| ExportStep::Read { export, offset });
                 download.waiting =
                     Waiting::Node(download.request(now, CHUNK_TIMEOUT, RequestBody::Export(step), cluster));
             }
@@ -151,7 +154,10 @@ impl Snapshots {
         turn.out.send(key, response.into());
         if remaining_bytes == 0 {
             // Nothing waits for the response. If the request is lost, the last backup only appears older than it is.
+            // A local export may be outdated, so it must not silence the alert about old backups.
+            if download.begin == ExportStep::Begin {
             download.request(turn.now, DEFAULT_TIMEOUT, RequestBody::RecordBackup, turn.cluster);
+            }
             self.end(key, Ok(()), turn);
         } else if turn.out.has_capacity(key) {
             download.waiting = Waiting::Turn(turn.now);
@@ -175,9 +181,19 @@ impl Snapshots {
         }
     }
 
-    /// Ends the calls whose deadline has passed, whose caller has stalled, or that cannot begin without a leader.
+    /// Ends the calls whose deadline has passed, whose caller has stalled, or that reach no node. The calls that are
+    /// waiting for a missing leader begin again as local exports.
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         let is_leaderless = turn.cluster.is_leaderless(turn.now);
+        for download in self.downloads.values_mut().filter(|_| is_leaderless) {
+            if let Download { begin: ExportStep::Begin, export: None, waiting: Waiting::Node(id), is_abandoned: false, .. } = *download
+                && !download.head.requires_leader
+            {
+                log::warn!("there is no leader, so the snapshot comes from one node's log, and may lack recent writes");
+                turn.cluster.cancel(id);
+                (download.begin, download.waiting) = (ExportStep::BeginLocal, Waiting::Turn(turn.now));
+            }
+        }
         let failure = |download: &Download| match download.waiting {
             _ if download.is_abandoned => None,
             _ if download.head.deadline.is_some_and(|deadline| deadline <= turn.now) => {

@@ -5,8 +5,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{CompactionRequest, RangeRequest, StatusRequest};
+use testkit::setup::eventually;
 
-use crate::harness::{KV_ETCD, Member, initial_cluster, output_of};
+use crate::harness::{KV_ETCD, Member, initial_cluster, output_of, running};
 
 /// Saves a snapshot of `member`, and returns its path.
 fn save(member: &Member) -> Result<String> {
@@ -45,5 +46,24 @@ fn bumped_revision_rises_through_a_chain_of_restores_in_both_directions() -> Res
         let pairs = member.client()?.call(&all)?.kvs;
         assert_eq!(Vec::from_iter(pairs.into_iter().map(|pair| pair.value)), ["saved"]);
     }
+    Ok(())
+}
+
+#[test]
+fn survivor_saves_its_data_without_a_leader_even_after_a_restart() -> Result<()> {
+    let mut members = running(2)?;
+    let written = members[0].put("key", "saved")?;
+    members[1].kill()?;
+    let survivor = &mut members[0];
+    let before_restart = fs::read(save(survivor)?)?;
+    survivor.kill()?;
+    survivor.spawn()?;
+    assert_eq!(eventually("a status", || revision(survivor).ok())?, 0, "the revision is unknown");
+    let snapshot = save(survivor)?;
+    assert!(fs::read(&snapshot)? == before_restart);
+
+    let mut restored = Member::new("restored")?;
+    start_from(&mut restored, &snapshot, &[])?;
+    assert_eq!((restored.get("key")?.as_deref(), revision(&restored)?), (Some("saved"), written + 1));
     Ok(())
 }

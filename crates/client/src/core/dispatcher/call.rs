@@ -42,7 +42,7 @@ impl Call {
 
     /// Returns whether this is the first step of an export, which is the only one that any node can serve.
     pub(super) fn begins_export(&self) -> bool {
-        matches!(self, Call::Other(RequestBody::Export(ExportStep::Begin)))
+        matches!(self, Call::Other(RequestBody::Export(ExportStep::Begin | ExportStep::BeginLocal)))
     }
 
     /// Returns the size of the request's keys and values, in bytes.

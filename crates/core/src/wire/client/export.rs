@@ -11,7 +11,7 @@ pub const ETCD_CHECKSUM_BYTES: u64 = 32;
 pub struct ExportId {
     /// The only node that can continue the export.
     pub node: NodeId,
-    /// The last log entry that the export includes. It determines every byte of the file.
+    /// The last log entry that the export includes.
     pub index: LogIndex,
     /// The number of exports that the node's process had begun before this one.
     pub number: u64,
@@ -24,6 +24,9 @@ layout! { struct ExportId { node, index, number } }
 pub enum ExportStep {
     /// Starts an export that includes all writes acknowledged so far, and requests its first chunk.
     Begin,
+    /// Like `Begin`, but needs no leader. The export has the node's whole log, which can lack acknowledged writes and
+    /// can include writes whose outcome is unknown.
+    BeginLocal,
     /// Requests the next chunk, or the previous one again.
     Read {
         /// The export to continue.
@@ -43,6 +46,7 @@ layout! {
         1 => Begin,
         2 => Read { export, offset },
         3 => End { export },
+        4 => BeginLocal,
     }
 }
 
@@ -51,7 +55,7 @@ impl ExportStep {
     #[must_use]
     pub fn node(self) -> Option<NodeId> {
         match self {
-            Self::Begin => None,
+            Self::Begin | Self::BeginLocal => None,
             Self::Read { export, .. } | Self::End { export } => Some(export.node),
         }
     }
