@@ -477,8 +477,10 @@ impl<D: Disk> Replica<D> {
     /// Returns whether a local export can begin: the state and the log are at rest, and neither is known to be
     /// incomplete or disputed.
     fn can_export_log(&self) -> bool {
-        let is_disputed = self.integrity.warnings(&self.raft).any(|warning| warning.member == self.raft.member().id);
-        self.has_state() && !(self.state.is_busy() || self.has_unsynced() || is_joining(&self.raft) || is_disputed)
+        let is_disputed =
+            self.integrity.warnings(&self.raft).any(|warning| warning.member == self.raft.member().id);
+        self.has_state()
+            && !(self.state.is_busy() || self.has_unsynced() || is_joining(&self.raft) || is_disputed)
     }
 
     /// Responds with the leader's view of the members.

@@ -54,7 +54,8 @@ impl<D: Disk> Replica<D> {
     pub(super) fn can_be_repaired(&self) -> bool {
         let voters = self.raft.log().voters();
         let intact = voters.iter().filter(|voter| !self.raft.quarantined().contains_key(voter));
-        is_comparing(&self.raft) && intact.filter(|voter| self.membership.is_linked(*voter)).count() >= voters.majority()
+        is_comparing(&self.raft)
+            && intact.filter(|voter| self.membership.is_linked(*voter)).count() >= voters.majority()
     }
 
     /// Appends a harmless entry if a quarantined member has applied the leader's whole log. That member may already

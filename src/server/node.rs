@@ -248,9 +248,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
     fn deliver(&mut self, now: Instant) {
         while let Some(inbound) = self.bus.next_inbound() {
             match inbound {
-                Inbound::Message(from, message) => {
-self.replica.on_message(now, from, message)
-                }
+                Inbound::Message(from, message) => self.replica.on_message(now, from, message),
                 Inbound::Request(client, request) => self.replica.on_request(now, client, request),
                 Inbound::ClientHello(client, identity) => {
                     self.replica.on_client_hello(client, identity);

@@ -198,7 +198,13 @@ impl Checker {
         }
         for reply in &effects.replies {
             let (_, response) = &reply.what;
-            let is_read = matches!(response.body, ResponseBody::Value(_) | ResponseBody::Range(_) | ResponseBody::Txn(_) | ResponseBody::WatchCreated { .. });
+            let is_read = matches!(
+                response.body,
+                ResponseBody::Value(_)
+                    | ResponseBody::Range(_)
+                    | ResponseBody::Txn(_)
+                    | ResponseBody::WatchCreated { .. }
+            );
             if is_read && response.index < self.nodes[&node].applied_before {
                 violated!("a restart takes no read back in time", "node {node} reads at {}", response.index);
             }

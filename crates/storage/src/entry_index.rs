@@ -106,7 +106,10 @@ impl EntryRead {
     }
 
     /// Reads the entries lazily, one span at a time.
-    pub(super) fn batches(&self, disk: &mut impl Disk) -> impl Iterator<Item = Result<Vec<Entry>, WriteError>> {
+    pub(super) fn batches(
+        &self,
+        disk: &mut impl Disk,
+    ) -> impl Iterator<Item = Result<Vec<Entry>, WriteError>> {
         self.0.iter().map(move |(span, indexes)| {
             let name = segment_name(span.salt.segment);
             span.read(disk, &name, indexes).map_err(|cause| wal::failed(disk, "read", &name, &cause))

@@ -90,7 +90,9 @@ fn key_bucket(store: Store, end: Revision) -> Bucket {
     order.extend(revisions.zip(0..));
     order.sort_unstable();
     Bucket::computed(order.len() + 1, move |at| {
-        let key = |revision| revision_key(revision, (at - order.partition_point(|(other, _)| *other < revision)) as u64);
+        let key = |revision| {
+            revision_key(revision, (at - order.partition_point(|(other, _)| *other < revision)) as u64)
+        };
         let Some(&(revision, rank)) = order.get(at) else { return (key(end), Vec::new()) };
         let pair = store.nth(rank).expect("the store has a pair of each rank").to_key_value();
         let record = KeyValueRecord {

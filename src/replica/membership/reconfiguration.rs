@@ -168,7 +168,8 @@ impl Reconfiguration {
         self.removing_since = is_removing.then(|| self.removing_since.unwrap_or(now));
         // A new leader's last-contact times are not reliable yet, so wait one election timeout. That can be longer than
         // a caller waits for the previous leader's removal, which therefore goes on once all members have responded.
-        let can_finish_removal = is_removing && configuration.members().all(|member| facts.is_in_sync(member));
+        let can_finish_removal =
+            is_removing && configuration.members().all(|member| facts.is_in_sync(member));
         let is_too_early = now.since(since) < raft.election_min() && !can_finish_removal;
         if raft.log().has_uncommitted_configuration() || is_too_early {
             return;

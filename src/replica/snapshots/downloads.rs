@@ -143,7 +143,9 @@ impl Downloads {
         }
         let chunk_bytes = self.chunk_bytes;
         let encode = move |state| Encoder::backup(&snapshot, state, chunk_bytes, &verification);
-        self.begin(now, waiter, Kind::Backup, state, state.index(), |clone| storage.run_in_background(move || encode(clone)))
+        self.begin(now, waiter, Kind::Backup, state, state.index(), |clone| {
+            storage.run_in_background(move || encode(clone))
+        })
     }
 
     /// Starts an export of `state` on `node`, which is this node. If the export `is_local`, it includes the rest of the
@@ -158,7 +160,9 @@ impl Downloads {
         storage: &mut Storage<impl Disk>,
     ) -> Result<(), RequestError> {
         let number = self.exports_begun;
-        let encode = move |state: StateMachine| Encoder::export(ExportId { node, index: state.index(), number }, state, &verification);
+        let encode = move |state: StateMachine| {
+            Encoder::export(ExportId { node, index: state.index(), number }, state, &verification)
+        };
         let index = if is_local { LogIndex::ZERO } else { state.index() };
         self.begin(now, waiter, Kind::Export, state, index, |mut clone| match is_local {
             true => storage.replay_entries(clone.index().next(), move |batches| {
@@ -363,7 +367,8 @@ impl Download {
                 Ok(encoder) => encoder,
                 Err(TryRecvError::Empty) => return Some(self),
                 Err(TryRecvError::Disconnected) => {
-                    responder.reject(self.request?.0, busy("this node cannot read its log: try another node"));
+                    responder
+                        .reject(self.request?.0, busy("this node cannot read its log: try another node"));
                     return None;
                 }
             },

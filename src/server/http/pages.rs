@@ -48,7 +48,9 @@ impl Pages {
         match page {
             HttpRoute::View => HttpResponse::ok("text/html; charset=utf-8", VIEW),
             HttpRoute::Alive => yes_or_no(node.replica.restart_reason(now)),
-            HttpRoute::Ready => yes_or_no(node.replica.restart_reason(now).or(Self::not_ready_reason(node.replica))),
+            HttpRoute::Ready => {
+                yes_or_no(node.replica.restart_reason(now).or(Self::not_ready_reason(node.replica)))
+            }
             HttpRoute::Leading => {
                 // A leader that has not heard from a majority recently may already have been replaced.
                 let is_leader = node.replica.raft().is_leader() && node.replica.raft().is_sticky(now);
@@ -184,7 +186,9 @@ mod tests {
     struct Outbox(Vec<(Member, PeerMessage)>);
 
     impl Transport for Outbox {
-        fn send(&mut self, to: Member, message: &PeerMessage) { self.0.push((to, message.clone())); }
+        fn send(&mut self, to: Member, message: &PeerMessage) {
+            self.0.push((to, message.clone()));
+        }
         fn reply(&mut self, _: ClientConnection, _: &Response) {}
         fn flush(&mut self) {}
     }
@@ -195,7 +199,8 @@ mod tests {
         replica.process_ready(NOW, || NOW, &mut outbox).unwrap();
         for (leader, message) in outbox.0 {
             let PeerMessage::Raft(Message::ReadIndex(asked)) = message else { continue };
-            let response = ReadIndexResponse { term: asked.term, request: asked.request, read_index: Some(LogIndex(1)) };
+            let response =
+                ReadIndexResponse { term: asked.term, request: asked.request, read_index: Some(LogIndex(1)) };
             replica.on_message(NOW, leader, PeerMessage::Raft(Message::ReadIndexResponse(response)));
             turn(replica);
         }

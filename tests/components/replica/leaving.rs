@@ -191,7 +191,12 @@ fn each_remaining_member_records_a_removal() {
 fn blocked_removal_is_cancelled_only_in_a_cluster_with_pinned_members() {
     for (leaving, metadata, voters) in [(1, "pinned", 3), (2, "pinned", 3), (2, "", 2)] {
         let mut world = World::bootstrapped(3);
-        change(&mut world, 0, 1, MemberChange::Describe { id: NodeId(1), address: None, metadata: metadata.into() });
+        change(
+            &mut world,
+            0,
+            1,
+            MemberChange::Describe { id: NodeId(1), address: None, metadata: metadata.into() },
+        );
         world.pass(200);
         world.cut_off.insert(2);
         change(&mut world, 0, 2, MemberChange::Remove { ids: vec![NodeId(leaving)], force: true });

@@ -374,7 +374,11 @@ fn quarantined_node_asks_for_a_restart_only_if_no_majority_can_repair_it() {
 fn wrong_or_disputed_state_reaches_no_local_export() {
     for matches_its_digest in [false, true] {
         let mut world = World::with_value(cluster_of(2));
-        if matches_its_digest { world.diverge(&[1]) } else { flip(&world.stored(1)[0]) }
+        if matches_its_digest {
+            world.diverge(&[1])
+        } else {
+            flip(&world.stored(1)[0])
+        }
         world.idle(1_000);
         world.kill(0);
         // The first export finds the flipped bit, and the second finds the node quarantined.

@@ -328,7 +328,9 @@ impl Server {
     }
 
     fn render(&self, page: Page, now: Instant) -> http1::Response {
-        if let Some(reason) = self.node.as_ref().and_then(|node| node.restart_reason()).filter(|_| page.is_probe()) {
+        if let Some(reason) =
+            self.node.as_ref().and_then(|node| node.restart_reason()).filter(|_| page.is_probe())
+        {
             return http1::Response::json(503, format!(r#"{{"health":"false","reason":"{reason}"}}"#));
         }
         if page == Page::Health && self.service.is_corrupt(now) {

@@ -156,7 +156,7 @@ impl Snapshots {
             // Nothing waits for the response. If the request is lost, the last backup only appears older than it is.
             // A local export may be outdated, so it must not silence the alert about old backups.
             if download.begin == ExportStep::Begin {
-            download.request(turn.now, DEFAULT_TIMEOUT, RequestBody::RecordBackup, turn.cluster);
+                download.request(turn.now, DEFAULT_TIMEOUT, RequestBody::RecordBackup, turn.cluster);
             }
             self.end(key, Ok(()), turn);
         } else if turn.out.has_capacity(key) {
@@ -186,10 +186,18 @@ impl Snapshots {
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         let is_leaderless = turn.cluster.is_leaderless(turn.now);
         for download in self.downloads.values_mut().filter(|_| is_leaderless) {
-            if let Download { begin: ExportStep::Begin, export: None, waiting: Waiting::Node(id), is_abandoned: false, .. } = *download
+            if let Download {
+                begin: ExportStep::Begin,
+                export: None,
+                waiting: Waiting::Node(id),
+                is_abandoned: false,
+                ..
+            } = *download
                 && !download.head.requires_leader
             {
-                log::warn!("there is no leader, so the snapshot comes from one node's log, and may lack recent writes");
+                log::warn!(
+                    "there is no leader, so the snapshot comes from one node's log, and may lack recent writes"
+                );
                 turn.cluster.cancel(id);
                 (download.begin, download.waiting) = (ExportStep::BeginLocal, Waiting::Turn(turn.now));
             }

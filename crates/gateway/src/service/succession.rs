@@ -85,7 +85,9 @@ impl Succession {
     fn note_others(&mut self, dispatcher: &Dispatcher) {
         for cluster in dispatcher.absences(Instant::ZERO).into_values().filter_map(Absence::other_cluster) {
             if !self.others.contains(&cluster) {
-                log::warn!("a node of another cluster, {cluster}, responds at an address of this gateway's cluster");
+                log::warn!(
+                    "a node of another cluster, {cluster}, responds at an address of this gateway's cluster"
+                );
                 self.others.push_front(cluster);
                 self.others.truncate(MAX_OTHERS);
             }

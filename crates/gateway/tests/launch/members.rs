@@ -205,7 +205,10 @@ fn removal_that_timed_out_does_not_complete_when_a_dead_member_is_removed() -> R
     let (healthy, dead) = (members[1].id()?, members[2].id()?);
     // The leader counts a frozen member as responsive for one election timeout, and so accepts the removal.
     members[2].signal(Signal::STOP)?;
-    members[0].client()?.call_with(&MemberRemoveRequest { id: healthy }, &[("grpc-timeout", "500m")]).unwrap_err();
+    members[0]
+        .client()?
+        .call_with(&MemberRemoveRequest { id: healthy }, &[("grpc-timeout", "500m")])
+        .unwrap_err();
     remove(&members[0], dead)?;
     // A pending removal would make this call fail with `MEMBER_NOT_FOUND`.
     assert_eq!(promote(&members[0], healthy), Err(Status::MEMBER_NOT_LEARNER));

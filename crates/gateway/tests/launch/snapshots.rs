@@ -19,7 +19,9 @@ fn save(member: &Member) -> Result<String> {
 fn start_from(member: &mut Member, snapshot: &str, options: &[&str]) -> Result<()> {
     _ = fs::remove_dir_all(member.data_dir());
     let mut command = Command::new("etcdutl");
-    command.args(["snapshot", "restore", snapshot, "--name", &member.name, "--data-dir"]).arg(member.data_dir());
+    command
+        .args(["snapshot", "restore", snapshot, "--name", &member.name, "--data-dir"])
+        .arg(member.data_dir());
     command.args(["--initial-cluster", &initial_cluster([&*member])]);
     output_of(command.args(["--initial-advertise-peer-urls", &member.peer_url()]).args(options))?;
     member.start()

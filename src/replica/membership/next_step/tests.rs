@@ -267,7 +267,7 @@ fn lost_directory_can_be_replaced_or_removed_while_the_others_leave_and_one_join
     let four =
         with_record(&four.unwrap(), NodeId(4), |record| record.directory = Some(Incarnation(4))).unwrap();
     let leaving = wish(&four, &[2, 3, 4], &remove(&[1, 3], true)).unwrap();
-    for (change, last) in [(replace(2, None), vec![1, 2, 4]), (remove(&[2], true), vec![1, 4])] {
+    for (change, last) in [(replace(2, None), vec![1, 2, 4]), (remove(&[2, 1, 3], true), vec![1, 4])] {
         let (voters, gives_way) = run(wish(&leaving, &[3, 4], &change).unwrap(), &[3, 4]);
         assert_eq!((voters.last().unwrap(), gives_way), (&last, true), "{change:?}: {voters:?}");
     }

@@ -178,6 +178,9 @@ fn removal_waits_for_a_pending_one_and_fails_if_the_leader_cancels_it() {
     let mut pending = voters.clone();
     pending[0].goal = Some(Goal::Leave);
     assert_eq!((read(&mut change, &pending), change.is_waiting()), (Ok(false), true));
-    assert_eq!(propose(&mut change, &voters, Ok(())), MemberChange::Remove { ids: vec![NodeId(3)], force: true });
+    assert_eq!(
+        propose(&mut change, &voters, Ok(())),
+        MemberChange::Remove { ids: vec![NodeId(3)], force: true }
+    );
     assert_eq!(read(&mut change, &voters), Err(Status::UNHEALTHY));
 }
