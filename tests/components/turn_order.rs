@@ -73,6 +73,7 @@ impl Transport for Journal {
             Message::AppendEntriesResponse(_) => "AppendEntriesResponse",
             Message::Heartbeat(_) => "Heartbeat",
             Message::HeartbeatResponse(_) => "HeartbeatResponse",
+            Message::ReadIndex(_) => "ReadIndex",
             _ => "another",
         }));
         self.sent.borrow_mut().push(message.clone());
@@ -312,7 +313,11 @@ fn heartbeat_is_answered_before_the_disk_and_entries_after_it() {
     node.turn();
     node.hear(1, append_no_op());
     node.hear(1, Message::Heartbeat(Heartbeat { term: Term(1), commit: LogIndex(1), round: 1 }));
-    assert_eq!(node.turn(), [Sent("HeartbeatResponse"), Synced, Marked, Sent("AppendEntriesResponse")]);
+    // A node requests one read index from its first leader, to find out when it has caught up.
+    assert_eq!(
+        node.turn(),
+        [Sent("HeartbeatResponse"), Sent("ReadIndex"), Synced, Marked, Sent("AppendEntriesResponse")]
+    );
 }
 
 #[test]

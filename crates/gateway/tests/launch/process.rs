@@ -222,3 +222,23 @@ fn wildcard_address_includes_ipv6_if_the_system_has_it() -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn lone_member_with_a_flipped_bit_fails_its_liveness_probe_until_it_is_restarted() -> Result<()> {
+    let (mut member, value) = (Member::new("m0")?, format!("{:-<100}", "a value with a separate allocation"));
+    member.start()?;
+    member.put("key", &value)?;
+    member.signal(Signal::STOP)?;
+    let pid = member.pid()?.as_raw_nonzero().get().cast_unsigned();
+    testkit::bit_flips::flip_in_process(pid, &value.as_bytes()[..16], 16)?;
+    member.signal(Signal::CONT)?;
+    let port = member.client_port.number();
+    let (_, body) =
+        eventually("a failed probe", || http_get(port, "/livez").ok().filter(|page| page.0 == 503))?;
+    assert!(body.contains("quarantined"), "{body}");
+    member.terminate()?;
+    member.start()?;
+    assert_eq!((http_get(port, "/livez")?.0, member.get("key")?), (200, Some(value)));
+    Ok(())
+}
