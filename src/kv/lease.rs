@@ -240,7 +240,7 @@ impl Leases {
     }
 
     /// Returns a hash of the limit and all leases. It does not depend on the order in which they were granted.
-    pub(super) fn digest(&self) -> u64 {
+    pub fn digest(&self) -> u64 {
         Hash64::new(LEASE_DOMAIN).number(self.limit).number(self.digest).finish()
     }
 

@@ -18,7 +18,7 @@ use super::store::Pair;
 use super::txn::{Plan, Step};
 
 /// What a lease counts: its record, its deadline, and its shares of the lease table.
-const LEASE_BYTES: u64 = 192;
+pub(super) const LEASE_BYTES: u64 = 192;
 /// The history may always use this fraction of the quota. Without any history, a full store would end its watches.
 const MIN_HISTORY_DIVISOR: u64 = 32;
 /// The store counts as full only with less than this fraction of the quota left.

@@ -32,6 +32,14 @@ fn status_bytes(field: &str) -> Option<u64> {
     kib.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
+/// Returns how many bytes this process has read from files and pipes, and how many it has written. Both are 0 if
+/// `/proc` is not mounted.
+pub fn transferred_bytes() -> [u64; 2] {
+    let counts = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
+    ["rchar: ", "wchar: "]
+        .map(|field| counts.lines().find_map(|line| line.strip_prefix(field)?.parse().ok()).unwrap_or(0))
+}
+
 /// Returns whether the kernel may give this process transparent huge pages.
 pub fn has_huge_pages() -> bool {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();

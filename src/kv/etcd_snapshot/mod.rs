@@ -32,6 +32,7 @@ const META_BUCKET: &[u8] = b"meta";
 const AUTH_BUCKET: &[u8] = b"auth";
 const USERS_BUCKET: &[u8] = b"authUsers";
 const MEMBERS_BUCKET: &[u8] = b"members";
+const ALARM_BUCKET: &[u8] = b"alarm";
 const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
 
@@ -71,6 +72,12 @@ pub enum EtcdSnapshotError {
     /// The database belongs to another program.
     #[error("it is a bbolt database without etcd's buckets. Use the output of `etcdctl snapshot save`")]
     NotEtcd,
+    /// The data exceeds the limit that the caller has set.
+    #[error("its data needs a quota of {live_bytes} bytes")]
+    TooLarge {
+        /// What the keys and leases count towards the quota, or an upper limit of that.
+        live_bytes: u64,
+    },
     /// kvstore cannot hold a key or its value.
     #[error("key {key} cannot be stored: {cause}. Change or delete the key in etcd, and save a new snapshot")]
     Key {

@@ -6,18 +6,19 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
 
-use bytes::Bytes;
-use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
+use kvstore_core::types::{LeaseId, NodeId, Revision};
+use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, quota};
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltReader, Entry};
 use super::{
-    AUTH_BUCKET, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION, KEY_BUCKET,
-    KeyValueRecord, LEASE_BUCKET, LeaseRecord, MEMBERS_BUCKET, META_BUCKET, SCHEDULED_COMPACTION,
+    ALARM_BUCKET, AUTH_BUCKET, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION,
+    KEY_BUCKET, KeyValueRecord, LEASE_BUCKET, LeaseRecord, MEMBERS_BUCKET, META_BUCKET, SCHEDULED_COMPACTION,
     USERS_BUCKET, parse_revision_key,
 };
+use crate::kv::quota::LEASE_BYTES;
+use crate::kv::store::Hash64;
 use crate::kv::{BuildError, StateBuilder, StateMachine};
 
 /// The number of bytes that are read at a time to verify the checksum.
@@ -25,9 +26,36 @@ const SLICE_BYTES: usize = 256 << 10;
 /// The number of bytes of a key that a message shows.
 const SHOWN_KEY_BYTES: usize = 100;
 const UNDECODABLE_CHANGE: &str = "a change of a key cannot be decoded";
+/// The number of revisions for which [`EtcdSnapshot::key_digests`] has an entry, at most.
+const MAX_DIGESTS: usize = 1 << 18;
+/// The end of the key of a CORRUPT alarm, which is the protobuf encoding of the alarm's type.
+const CORRUPT_ALARM: [u8; 2] = [0x10, 2];
 
-/// The offset and size of the record of each key's latest put, in bytes.
-type Locations = BTreeMap<Vec<u8>, (u64, usize)>;
+/// Describes the record of a key's latest put.
+struct Location {
+    offset: u64,
+    record_bytes: u32,
+    /// What the pair counts towards the quota.
+    live_bytes: u32,
+    checksum: u32,
+}
+
+impl Location {
+    /// Returns the record's share of a digest. Sums of bare CRCs would collide too often, because CRCs are linear.
+    fn hash(&self) -> u64 {
+        Hash64::new(self.checksum.into()).finish()
+    }
+}
+
+/// The result of the first pass.
+#[derive(Default)]
+struct KeyIndex {
+    locations: BTreeMap<Box<[u8]>, Location>,
+    /// What the pairs count towards the quota. If that exceeds the reader's limit, `locations` may be incomplete.
+    live_bytes: u64,
+    revision: Revision,
+    digests: BTreeMap<Revision, u64>,
+}
 
 /// The content of a snapshot of etcd, or of its `member/snap/db`.
 #[derive(Debug)]
@@ -41,13 +69,16 @@ pub struct EtcdSnapshot {
     pub has_checksum: bool,
     /// Whether etcd required its clients to authenticate.
     pub has_authentication: bool,
-    /// The index of the last entry of etcd's log that the file includes. `None` before etcd 3.5, which did not store
-    /// the index after every entry.
-    pub applied_index: Option<u64>,
-    /// etcd's description of each member, in JSON.
-    pub members: Vec<Bytes>,
-    /// The ids of the voters and learners in etcd's Raft, in JSON. `None` before etcd 3.5.
-    pub raft_configuration: Option<Bytes>,
+    /// Whether etcd had found that its members have different data.
+    pub has_corrupt_alarm: bool,
+    /// The index of an entry of etcd's log, up to which the file includes all entries.
+    pub applied_index: u64,
+    /// Whether the file includes no later entry. Before 3.5, etcd stored the index only when a key changed.
+    pub is_index_exact: bool,
+    /// The members that etcd has added and not removed. After a restore by etcd 3.4, they are those of the old cluster.
+    pub member_ids: Vec<NodeId>,
+    /// The digest of all pairs after each recent change. It is equal on all healthy members of one etcd cluster.
+    pub key_digests: BTreeMap<Revision, u64>,
     /// What the operator should know before using `state`, as one or two sentences each.
     pub warnings: Vec<String>,
 }
@@ -57,7 +88,15 @@ impl EtcdSnapshot {
     ///
     /// # Errors
     /// Fails if the file is truncated, damaged or not etcd's, or has a key or value that is too large for kvstore.
-    pub fn read(mut file: impl Read + Seek) -> Result<Self, Error> {
+    pub fn read(file: impl Read + Seek) -> Result<Self, Error> {
+        Self::read_within(file, u64::MAX)
+    }
+
+    /// Does the same as [`EtcdSnapshot::read`], unless the data exceeds a quota of `max_bytes`.
+    ///
+    /// # Errors
+    /// Also fails with [`Error::TooLarge`], before any value is held in memory.
+    pub fn read_within(mut file: impl Read + Seek, max_bytes: u64) -> Result<Self, Error> {
         let file_bytes = file.seek(SeekFrom::End(0))?;
         let mut database = BoltReader::open(file)?;
         let mut warnings = Vec::new();
@@ -69,30 +108,34 @@ impl EtcdSnapshot {
                     .to_owned(),
             );
         }
-        let [keys, leases, meta, auth, users, members_bucket] = database.buckets([
+        let [keys, leases, meta, auth, users, members, alarms] = database.buckets([
             KEY_BUCKET,
             LEASE_BUCKET,
             META_BUCKET,
             AUTH_BUCKET,
             USERS_BUCKET,
             MEMBERS_BUCKET,
+            ALARM_BUCKET,
         ])?;
         if keys.is_none() || meta.is_none() {
             return Err(Error::NotEtcd);
         }
-        let (locations, last_change) = locate_pairs(&mut database, keys)?;
-        let (compacted, applied_index, raft_configuration) = read_meta(&mut database, meta)?;
-        // A compaction removes deletes, so the last change can be older than the store's revision.
-        let mut builder = StateBuilder::new(last_change.max(compacted));
-        add_leases(&mut database, leases, &mut builder)?;
-        warnings.extend(add_pairs(&mut database, locations, &mut builder)?);
+        let (compacted, applied_index, is_index_exact) = read_meta(&mut database, meta)?;
+        let index = locate_pairs(&mut database, keys, compacted, max_bytes)?;
+        let mut builder = StateBuilder::new(index.revision);
+        let live_bytes = index.live_bytes + add_leases(&mut database, leases, &mut builder)?;
+        if live_bytes > max_bytes {
+            return Err(Error::TooLarge { live_bytes });
+        }
+        warnings.extend(add_pairs(&mut database, index.locations.into_values(), &mut builder)?);
         let (has_authentication, warning) = describe_users(&mut database, auth, users)?;
         warnings.extend(warning);
-        let mut members = Vec::new();
-        database.for_each(members_bucket, |entry| {
-            members.push(entry.value);
-            Ok(())
-        })?;
+        let has_corrupt_alarm = database.keys(alarms)?.iter().any(|key| key.ends_with(&CORRUPT_ALARM));
+        if has_corrupt_alarm {
+            warnings.push("etcd had a CORRUPT alarm, so the data of one of its members is wrong".to_owned());
+        }
+        let parse_id = |key: &[u8]| u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok().map(NodeId);
+        let member_ids = database.keys(members)?.iter().filter_map(|key| parse_id(key)).collect();
         let state = builder.finish();
         let (count, limit) = (state.leases.len(), state.leases.limit());
         if limit > DEFAULT_MAX_LEASES {
@@ -106,9 +149,11 @@ impl EtcdSnapshot {
             file_bytes,
             has_checksum,
             has_authentication,
+            has_corrupt_alarm,
             applied_index,
-            members,
-            raft_configuration,
+            is_index_exact,
+            member_ids,
+            key_digests: index.digests,
             warnings,
         })
     }
@@ -138,79 +183,109 @@ fn verify_checksum(database: &mut BoltReader<impl Read + Seek>, file_bytes: u64)
     Ok(true)
 }
 
-/// Replays the `key` bucket. Returns where the remaining keys are, and the revision of the last change.
+/// Replays the `key` bucket. Stops noting locations if the keys alone exceed `max_bytes`, because they might exhaust
+/// the memory. The size in the result is then an upper limit.
 ///
 /// An unfinished compaction does not affect the result, because etcd removes the oldest changes first. An empty
 /// record only raises the revision: `etcdutl snapshot restore --bump-revision` writes one, and no compaction removes it.
 fn locate_pairs(
     database: &mut BoltReader<impl Read + Seek>,
     bucket: Option<Entry>,
-) -> Result<(Locations, Revision), Error> {
-    let (mut locations, mut last_change) = (Locations::new(), Revision::FIRST);
+    compacted: Revision,
+    max_bytes: u64,
+) -> Result<KeyIndex, Error> {
+    let mut index = KeyIndex { revision: compacted, digests: [(compacted, 0)].into(), ..KeyIndex::default() };
+    let (mut digest, mut key_bytes) = (0_u64, 0);
     database.for_each(bucket, |entry| {
         let decoded = parse_revision_key(&entry.key).zip(KeyValueRecord::decode(entry.value.clone()).ok());
         let ((revision, is_delete), record) = decoded.ok_or(entry.damaged(UNDECODABLE_CHANGE))?;
-        last_change = revision;
-        if is_delete {
-            locations.remove(&record.key[..]);
+        let live_bytes = quota::pair_bytes(&record.key, &record.value, LeaseId(record.lease));
+        let replaced = if key_bytes > max_bytes {
+            index.live_bytes += live_bytes;
+            None
+        } else if is_delete || entry.value.is_empty() {
+            index.locations.remove(&record.key[..])
         } else if record.mod_revision == revision.0 {
-            locations.insert(record.key.to_vec(), (entry.offset, entry.value.len()));
-        } else if !entry.value.is_empty() {
+            // The sizes fit, because a page has at most 256 MiB.
+            let location = Location {
+                offset: entry.offset,
+                record_bytes: entry.value.len() as u32,
+                live_bytes: live_bytes as u32,
+                checksum: crc32c::crc32c(&entry.value),
+            };
+            digest = digest.wrapping_add(location.hash());
+            index.live_bytes += live_bytes;
+            key_bytes += quota::stored_bytes(&record.key, b"");
+            index.locations.insert(record.key[..].into(), location)
+        } else {
             return Err(entry.damaged("a put is stored under another revision than its own"));
+        };
+        if let Some(location) = replaced {
+            digest = digest.wrapping_sub(location.hash());
+            index.live_bytes -= u64::from(location.live_bytes);
+            key_bytes -= quota::stored_bytes(&record.key, b"");
+        }
+        // A compaction removes deletes, so the last change can be older than the store's revision.
+        index.revision = revision.max(compacted);
+        index.digests.insert(index.revision, digest);
+        if index.digests.len() > MAX_DIGESTS {
+            index.digests.pop_first();
         }
         Ok(())
     })?;
-    Ok((locations, last_change))
+    Ok(index)
 }
 
 /// Reads three values from etcd's `meta` bucket: the revision of the latest compaction (even an unfinished one), the
-/// [applied index](EtcdSnapshot::applied_index), and the [Raft configuration](EtcdSnapshot::raft_configuration).
+/// [applied index](EtcdSnapshot::applied_index), and whether that [is exact](EtcdSnapshot::is_index_exact).
 fn read_meta(
     database: &mut BoltReader<impl Read + Seek>,
     meta: Option<Entry>,
-) -> Result<(Revision, Option<u64>, Option<Bytes>), Error> {
-    let (mut latest, mut index, mut configuration, mut has_term) = (Revision::FIRST, None, None, false);
+) -> Result<(Revision, u64, bool), Error> {
+    let (mut latest, mut index, mut has_term) = (Revision::FIRST, 0, false);
     database.for_each(meta, |entry| {
         if [FINISHED_COMPACTION, SCHEDULED_COMPACTION].contains(&&entry.key[..]) {
             let parsed = parse_revision_key(&entry.value);
             latest = latest.max(parsed.ok_or(entry.damaged("the compacted revision cannot be decoded"))?.0);
         } else if entry.key == "consistent_index" {
-            index = entry.value.first_chunk().copied().map(u64::from_be_bytes);
-        } else if entry.key == "confState" {
-            configuration = Some(entry.value);
+            index = entry.value.first_chunk().copied().map_or(0, u64::from_be_bytes);
         }
         // This key is new in etcd 3.5.
         has_term |= entry.key == "term";
         Ok(())
     })?;
-    Ok((latest, index.filter(|_| has_term), configuration))
+    Ok((latest, index, has_term))
 }
 
+/// Adds the leases in `bucket`, and returns what they count towards the quota, in bytes.
 fn add_leases(
     database: &mut BoltReader<impl Read + Seek>,
     bucket: Option<Entry>,
     builder: &mut StateBuilder,
-) -> Result<(), Error> {
+) -> Result<u64, Error> {
+    let mut live_bytes = 0;
     database.for_each(bucket, |entry| {
+        live_bytes += LEASE_BYTES;
         let lease = LeaseRecord::decode(entry.value.clone());
         let lease = lease.map_err(|_| entry.damaged("a lease cannot be decoded"))?;
         // etcd also raises a TTL that is too short. Only its old versions granted more than the maximum, 285 years.
         let ttl_ms = u64::try_from(lease.ttl_seconds).unwrap_or(0).saturating_mul(1000);
         let added = builder.add_lease(LeaseId(lease.id), ttl_ms.clamp(MIN_LEASE_TTL_MS, MAX_LEASE_TTL_MS));
         added.map_err(|_| entry.damaged("the id of a lease is 0 or is used twice"))
-    })
+    })?;
+    Ok(live_bytes)
 }
 
 /// Adds the pairs at `locations`. Returns a warning if some name a lease that does not exist. etcd keeps such a key
 /// until it is deleted, so it gets no lease here.
 fn add_pairs(
     database: &mut BoltReader<impl Read + Seek>,
-    locations: Locations,
+    locations: impl Iterator<Item = Location>,
     builder: &mut StateBuilder,
 ) -> Result<Option<String>, Error> {
     let (mut orphans, mut first_orphan) = (0_u64, None);
-    for (offset, bytes) in locations.into_values() {
-        let record = KeyValueRecord::decode(database.read_at(offset, bytes)?);
+    for Location { offset, record_bytes, .. } in locations {
+        let record = KeyValueRecord::decode(database.read_at(offset, record_bytes as usize)?);
         let record = record.map_err(|_| Error::Damaged { offset, what: UNDECODABLE_CHANGE })?;
         if i64::try_from(record.version).is_err() {
             return Err(Error::Damaged { offset, what: "a key has a negative version" });
@@ -243,13 +318,9 @@ fn describe_users(
     auth: Option<Entry>,
     users: Option<Entry>,
 ) -> Result<(bool, Option<String>), Error> {
-    let (mut is_enabled, mut count) = (false, 0_u64);
+    let (mut is_enabled, count) = (false, database.keys(users)?.len());
     database.for_each(auth, |entry| {
         is_enabled |= entry.key == "authEnabled" && entry.value[..] == [1];
-        Ok(())
-    })?;
-    database.for_each(users, |_| {
-        count += 1;
         Ok(())
     })?;
     let state = if is_enabled { "on" } else { "off" };

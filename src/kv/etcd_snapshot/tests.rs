@@ -243,3 +243,31 @@ fn malformed_trees_are_rejected() {
     assert_rejected(&patched(&patched(&file, first_child, &[4]), second_child, &[3]), "out of order");
     assert_rejected(&with_meta(&file, PAGE, 56, &(1_u64 << 40).to_le_bytes()), "truncated");
 }
+
+#[test]
+fn digest_of_a_revision_depends_only_on_the_pairs_at_that_revision() {
+    let digests = |keys, meta| read(&database(keys, Vec::new(), meta)).unwrap().key_digests;
+    let history = vec![put(2, b"a", b"1", 0), put(3, b"b", b"2", 0), delete(4, "a"), put(5, b"b", b"3", 0)];
+    let mut whole = digests(history.clone(), Vec::new());
+    assert_eq!(digests(history[..2].to_vec(), Vec::new())[&Revision(3)], whole[&Revision(3)]);
+    assert_ne!(digests(vec![put(2, b"a", b"0", 0)], Vec::new())[&Revision(2)], whole[&Revision(2)]);
+    let compaction = vec![(SCHEDULED_COMPACTION.to_vec(), revision_key(Revision(4), 0))];
+    assert_eq!(
+        digests(vec![history[1].clone(), history[3].clone()], compaction),
+        whole.split_off(&Revision(4))
+    );
+}
+
+#[test]
+fn data_above_the_limit_is_rejected_with_a_size_that_suffices() {
+    let puts = (2..100).map(|revision| put(revision, &[1 + revision as u8 % 10], &[0; 100], 7));
+    let file = database(puts.collect(), vec![lease(7, 60)], Vec::new());
+    let exact = read(&file).unwrap().state.live_bytes();
+    let needed = |max_bytes| match EtcdSnapshot::read_within(Cursor::new(&file), max_bytes) {
+        Err(EtcdSnapshotError::TooLarge { live_bytes }) => Some(live_bytes),
+        read => read.map(|_| None).unwrap(),
+    };
+    assert_eq!([needed(exact), needed(exact - 1)], [None, Some(exact)]);
+    // Not even the keys fit, so the reader cannot tell which puts replace others.
+    assert!(needed(100) > Some(exact));
+}

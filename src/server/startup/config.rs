@@ -376,6 +376,12 @@ pub fn default_max_data_bytes(memory_bytes: u64) -> u64 {
     MIN_DEFAULT_DATA_BYTES.max(mebibytes << 20)
 }
 
+/// Returns the memory in bytes with which [`default_max_data_bytes`] reaches `quota_bytes`. It is a whole number of MiB.
+pub fn memory_for_quota(quota_bytes: u64) -> u64 {
+    let mebibytes = (quota_bytes.div_ceil(1 << 20) * 100).div_ceil(DEFAULT_DATA_PERCENT);
+    mebibytes.saturating_mul(1 << 20).saturating_add(BASE_MEMORY_BYTES)
+}
+
 fn max_data_bytes(flag: Option<u64>, memory_bytes: u64) -> Result<u64, ConfigError> {
     let max = memory_bytes / 3 * 2;
     match flag {

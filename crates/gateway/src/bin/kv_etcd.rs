@@ -24,6 +24,11 @@ fn main() -> ExitCode {
     ignore_file_size_signal();
     match settings::read(env::args_os().skip(1), env::vars_os(), process::memory_limit_bytes()) {
         Ok(Invocation::Serve(settings)) => launch::run(*settings),
+        Ok(Invocation::Check(settings, snapshot)) => {
+            let Err(error) = launch::check_conversion(&settings, &snapshot) else { return ExitCode::SUCCESS };
+            print_error(format_args!("kv_etcd: {error:#}"));
+            ExitCode::FAILURE
+        }
         Ok(Invocation::Print(text)) => {
             let Err(error) = ignore_broken_pipe(writeln!(stdout(), "{}", text.trim_end())) else {
                 return ExitCode::SUCCESS;

@@ -38,6 +38,7 @@ use kvstore_support::terminal::{allocator, chain_with_hint, notify_systemd, pid_
 use rustls::crypto::CryptoProvider;
 
 use self::settings::Settings;
+pub use self::start::check_conversion;
 use crate::server::Server;
 
 /// The stack of the node's thread, in bytes. It equals that of the main thread, on which `kvstore` runs the node.

@@ -23,7 +23,7 @@ mod discovery;
 mod handler;
 mod health;
 mod keep_alive;
-mod kv;
+pub(crate) mod kv;
 mod lane;
 mod lease;
 mod local_member;

@@ -1,10 +1,68 @@
 //! Conversions of the data directories that a real etcd has left.
 
-use anyhow::Result;
-use kv_gateway::api::StatusRequest;
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::process::Command;
 
-use crate::harness::{new_cluster, start_all};
-use crate::start::{start_etcd, stop_etcd};
+use anyhow::{Context, Result};
+use kv_gateway::api::{AlarmRequest, StatusRequest};
+use testkit::setup::eventually;
+
+use crate::harness::{KV_ETCD, Member, initial_cluster, leader, new_cluster, output_of, start_all};
+use crate::start::{all_have, conflict, fails_with, file, running_etcd, save, start_etcd, stop_etcd};
+
+const VALUE: &str = "the value that was acknowledged";
+const INCOMPLETE: &str = "may lack acknowledged writes";
+/// Makes etcd write its database only when it stops, deletes something or saves a snapshot.
+const RARE_FLUSHES: &str = "--backend-batch-interval=1h";
+
+/// Starts a cluster of etcd with `options` and short timeouts, and writes `key`.
+fn etcd_with(size: usize, options: &[&str]) -> Result<Vec<Member>> {
+    let mut members = new_cluster(size, |member| {
+        member.add_options(&["--heartbeat-interval=50", "--election-timeout=500"]).add_options(options);
+        Ok(())
+    })?;
+    start_etcd(&mut members)?;
+    Ok(members)
+}
+
+/// Kills those of `members` that have a process, and selects `kv_etcd` for their next start.
+fn kill_all(members: &mut [Member]) -> Result<()> {
+    members.iter_mut().for_each(|member| member.program = KV_ETCD.into());
+    members.iter_mut().filter(|member| member.pid().is_ok()).try_for_each(Member::kill)
+}
+
+/// Makes etcd write all that has been acknowledged to the database of `member`.
+fn flush(member: &Member) -> Result<()> {
+    member.get("key")?;
+    save(member, "snapshot").map(drop)
+}
+
+/// Changes one byte of [`VALUE`] in the database of a stopped member.
+fn damage(member: &Member) -> Result<()> {
+    let path = file(member, "snap/db");
+    let (bytes, database) = (fs::read(&path)?, fs::File::options().write(true).open(&path)?);
+    let windows = (0..1 << 20).zip(bytes.windows(VALUE.len()));
+    let offsets = Vec::from_iter(windows.filter(|(_, found)| *found == VALUE.as_bytes()));
+    assert!(!offsets.is_empty());
+    Ok(offsets.iter().try_for_each(|(offset, _)| database.write_all_at(b"T", *offset))?)
+}
+
+fn raise_corrupt_alarm(member: &Member) -> Result<()> {
+    member.client()?.call(&AlarmRequest { action: 1, member_id: member.id()?, alarm: 2 })?;
+    Ok(())
+}
+
+/// Runs `--check-conversion` with the flags of `member` and `options`. Returns whether it passed, and its table.
+fn check(member: &Member, snapshot: &str, options: &[&str]) -> Result<(bool, String)> {
+    let mut command = Command::new(KV_ETCD);
+    let output = command
+        .args(member.command().get_args())
+        .args(options)
+        .args(["--check-conversion", snapshot])
+        .output()?;
+    Ok((output.status.success(), String::from_utf8(output.stdout)?))
+}
 
 #[test]
 fn term_exceeds_the_highest_of_all_members_of_etcd() -> Result<()> {
@@ -24,4 +82,220 @@ fn term_exceeds_the_highest_of_all_members_of_etcd() -> Result<()> {
         assert!(member.client()?.call(&StatusRequest {})?.raft_term > term);
     }
     Ok(())
+}
+
+#[test]
+fn majority_overrules_a_damaged_value_even_under_the_corrupt_alarm() -> Result<()> {
+    let mut members = etcd_with(3, &[])?;
+    members.sort_by_cached_key(|member| member.id().ok());
+    members[0].put("key", VALUE)?;
+    all_have(&members, "key", VALUE)?;
+    // The third member decides, although it has stopped at an earlier revision.
+    stop_etcd(&mut members[2..])?;
+    members[0].put("later", "yes")?;
+    all_have(&members[..2], "later", "yes")?;
+    raise_corrupt_alarm(&members[0])?;
+    stop_etcd(&mut members[..2])?;
+    damage(&members[0])?;
+    start_all(&mut members)?;
+    members[1]
+        .wait_for_log(&format!("ignoring etcd's data at 127.0.0.1:{}", members[0].peer_port.number()))?;
+    all_have(&members, "later", "yes")?;
+    all_have(&members, "key", VALUE)
+}
+
+#[test]
+fn two_members_that_differ_convert_only_once_the_operator_has_chosen() -> Result<()> {
+    let mut members = etcd_with(2, &[])?;
+    members[0].put("key", VALUE)?;
+    all_have(&members, "key", VALUE)?;
+    stop_etcd(&mut members)?;
+    damage(&members[0])?;
+    conflict(&mut members, "whose data you trust, with `--force-new-cluster`")?;
+    kill_all(&mut members)?;
+    members[1].add_options(&["--force-new-cluster"]).start()?;
+    all_have(&members[1..], "key", VALUE)
+}
+
+#[test]
+fn lone_member_converts_only_once_its_corrupt_alarm_is_disarmed() -> Result<()> {
+    let mut members = etcd_with(1, &[])?;
+    raise_corrupt_alarm(&members[0])?;
+    stop_etcd(&mut members)?;
+    fails_with(&mut members[0], "run `etcdctl alarm disarm`")?;
+    members[0].program = "etcd".into();
+    members[0].start()?;
+    members[0].etcdctl(&["alarm", "disarm"])?;
+    stop_etcd(&mut members)?;
+    members[0].start()?;
+    all_have(&members, "key", "etcd")
+}
+
+#[test]
+fn killed_members_convert_if_one_database_has_every_committed_write() -> Result<()> {
+    let mut members = etcd_with(3, &[RARE_FLUSHES])?;
+    let first = leader(&members)?;
+    members.swap(0, first);
+    members.iter().try_for_each(flush)?;
+    members[0].put("key", VALUE)?;
+    flush(&members[1])?;
+    kill_all(&mut members[1..])?;
+    assert!(members[0].etcdctl(&["put", "key", "uncommitted", "--command-timeout=300ms"]).is_err());
+    kill_all(&mut members)?;
+    start_all(&mut members)?;
+    all_have(&members, "key", VALUE)
+}
+
+#[test]
+fn write_that_is_only_in_the_logs_is_converted_after_etcd_has_run_again() -> Result<()> {
+    for size in [1, 3] {
+        let mut members = etcd_with(size, &[RARE_FLUSHES])?;
+        members.iter().try_for_each(flush)?;
+        members[0].put("last", VALUE)?;
+        kill_all(&mut members)?;
+        conflict(&mut members, INCOMPLETE)?;
+        kill_all(&mut members)?;
+        start_etcd(&mut members)?;
+        stop_etcd(&mut members)?;
+        // This file remains after a clean stop if an earlier run was killed.
+        fs::write(file(&members[0], "wal/1.tmp"), "")?;
+        start_all(&mut members)?;
+        all_have(&members, "last", VALUE)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn killed_lone_member_converts_if_its_last_entries_have_changed_nothing() -> Result<()> {
+    let mut members = etcd_with(1, &[RARE_FLUSHES])?;
+    flush(&members[0])?;
+    members[0].etcdctl(&["del", "absent"])?;
+    let failing =
+        r#"{"compare": [{"key": "a2V5", "version": "7"}], "success": [{"request_put": {"key": "a2V5"}}]}"#;
+    assert!(
+        !members[0].client()?.call(&serde_json::from_str::<kv_gateway::api::TxnRequest>(failing)?)?.succeeded
+    );
+    members[0].etcdctl(&["alarm", "list"])?;
+    kill_all(&mut members)?;
+    members[0].start()?;
+    all_have(&members, "key", "etcd")
+}
+
+#[test]
+fn running_etcd_a_missing_log_and_an_outdated_database_are_rejected() -> Result<()> {
+    let mut members = etcd_with(1, &["--wal-dir=elsewhere"])?;
+    let (data, database) = (members[0].data_dir().display().to_string(), file(&members[0], "snap/db"));
+    let mut other = Member::new("other")?;
+    fails_with(other.add_options(&["--data-dir", &data]), "etcd is still using")?;
+    stop_etcd(&mut members)?;
+    fails_with(&mut other, "Check --wal-dir")?;
+    let outdated = fs::read(&database)?;
+    start_etcd(&mut members)?;
+    stop_etcd(&mut members)?;
+    let current = fs::read(&database)?;
+    fs::write(&database, outdated)?;
+    fails_with(&mut members[0], INCOMPLETE)?;
+    fs::write(&database, current)?;
+    members[0].start()?;
+    all_have(&members, "key", "etcd")
+}
+
+#[test]
+fn no_member_converts_until_all_have_space_for_new_keys() -> Result<()> {
+    let mut members = etcd_with(2, &[])?;
+    members[1].put("large", &"x".repeat(1_000_000))?;
+    stop_etcd(&mut members)?;
+    members[0].spawn()?;
+    // The second quota holds the data, but little else.
+    for quota in ["--quota-backend-bytes=500000", "--quota-backend-bytes=1100000"] {
+        fails_with(members[1].add_options(&[quota]), "at least 71 MiB of memory")?;
+    }
+    members[0].wait_for_log("a first start needs all members")?;
+    assert!(members.iter().all(|member| file(member, "snap/db").exists()));
+    members[1].add_options(&["--quota-backend-bytes=0"]).start()?;
+    members[1].put("new", "").map(drop)
+}
+
+#[test]
+fn directories_that_etcd_3_4_has_restored_convert_with_or_without_a_run_of_etcd() -> Result<()> {
+    // These are the programs of Debian 12. They leave the snapshot's members in the database.
+    testkit::require_program("/usr/bin/etcd");
+    let source = running_etcd(1)?.remove(0);
+    let snapshot = save(&source, "snapshot")?;
+    for runs_etcd in [false, true] {
+        let mut members = new_cluster(2, |_| Ok(()))?;
+        for member in &members {
+            let mut command = Command::new("/usr/bin/etcdctl");
+            command
+                .args(["snapshot", "restore", &snapshot, "--name", &member.name, "--data-dir"])
+                .arg(member.data_dir());
+            command.args(["--initial-cluster", &initial_cluster(&members)]);
+            output_of(command.args(["--initial-advertise-peer-urls", &member.peer_url()]))?;
+        }
+        if runs_etcd {
+            start_etcd(&mut members)?;
+            stop_etcd(&mut members)?;
+        }
+        start_all(&mut members)?;
+        all_have(&members, "key", "etcd")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn members_come_from_the_snap_file_and_the_changes_that_etcd_has_accepted() -> Result<()> {
+    for snapshots in ["--snapshot-count=1", "--snapshot-count=10000"] {
+        let mut members = etcd_with(2, &[snapshots, "--strict-reconfig-check=false"])?;
+        let (id, taken) = (format!("{:x}", members[1].id()?), members[0].peer_url());
+        let moved = members[1].peer_url().replace("127.0.0.1", "localhost");
+        members[0].etcdctl(&["member", "update", &id, "--peer-urls", &moved])?;
+        // etcd logs these two changes before it rejects them.
+        assert!(members[0].etcdctl(&["member", "update", &id, "--peer-urls", &taken]).is_err());
+        assert!(members[0].etcdctl(&["member", "add", "twin", "--peer-urls", &taken]).is_err());
+        eventually("a read", || members[1].get("key").ok())?;
+        stop_etcd(&mut members)?;
+        members[1].add_options(&["--initial-advertise-peer-urls", &moved]);
+        start_all(&mut members)?;
+        let list = members[0].etcdctl(&["member", "list"])?;
+        assert!(list.lines().count() == 2 && list.contains(&moved), "{list}");
+    }
+    Ok(())
+}
+
+#[test]
+fn check_finds_the_obstacles_while_etcd_serves_and_changes_nothing() -> Result<()> {
+    let members = etcd_with(2, &[])?;
+    let (member, snapshot) = (&members[0], save(&members[0], "snapshot")?);
+    let (is_passed, table) = check(member, &snapshot, &[])?;
+    let other = members[1].peer_port.number().to_string();
+    assert!(is_passed && table.contains(&other) && table.contains("s after etcd has stopped"), "{table}");
+    for (option, expected) in [
+        ("--quota-backend-bytes=10", "MiB of memory"),
+        ("--initial-advertise-peer-urls=http://192.0.2.1:2380", "if the member has moved"),
+        ("--access=missing.toml", "missing.toml"),
+    ] {
+        let (is_passed, table) = check(member, &snapshot, &[option])?;
+        let obstacle = table.lines().find(|line| line.contains("OBSTACLE")).context(option)?;
+        assert!(!is_passed && obstacle.contains(expected), "{table}");
+    }
+    assert_eq!(fs::read_dir(file(member, ""))?.count(), 2);
+
+    // A file replaces all other flags, but must not turn the check into a start.
+    let [config, data] = ["config", "unused"].map(|name| member.directory.path().join(name));
+    fs::write(&config, format!("data-dir: {}", data.display()))?;
+    let (is_passed, table) = check(member, &snapshot, &[&format!("--config-file={}", config.display())])?;
+    assert!(is_passed && table.contains("members are not checked") && !data.exists(), "{table}");
+    Ok(())
+}
+
+#[test]
+fn members_with_equal_data_each_import_it_and_do_not_wait_for_the_election_timeout() -> Result<()> {
+    let mut members = etcd_with(2, &[])?;
+    all_have(&members, "key", "etcd")?;
+    stop_etcd(&mut members)?;
+    members.iter_mut().for_each(|member| _ = member.add_options(&["--election-timeout=50000"]));
+    let began = std::time::Instant::now();
+    start_all(&mut members)?;
+    assert!(began.elapsed().as_secs() < 40);
+    members.iter().try_for_each(|member| member.wait_for_log("this member imports").map(drop))
 }

@@ -343,7 +343,7 @@ fn conversion_says_what_to_do_about_a_dead_or_moved_member() -> Result<()> {
     let dead = format!("{:x}", members[2].id()?);
     stop_etcd(&mut members)?;
     members[2].add_options(&["--initial-advertise-peer-urls=http://192.0.2.1:2380"]);
-    fails_with(&mut members[2], "if the member has moved, restore")?;
+    fails_with(&mut members[2], "if the member has moved")?;
     let members = &mut members[..2];
     for member in members.iter_mut() {
         member.add_options(&["--strict-reconfig-check=false"]).spawn()?;
@@ -367,39 +367,6 @@ fn live_etcd_peers_are_detected_with_and_without_tls() -> Result<()> {
         fails_with(&mut members[0], "one member at a time")?;
     }
     Ok(())
-}
-
-#[test]
-fn running_or_killed_etcd_is_rejected_until_it_stops_cleanly() -> Result<()> {
-    let mut members = new_cluster(1, |_| Ok(()))?;
-    members[0].add_options(&["--wal-dir=elsewhere"]);
-    start_etcd(&mut members)?;
-    let data = members[0].data_dir().display().to_string();
-    let mut other = Member::new("other")?;
-    fails_with(other.add_options(&["--data-dir", &data]), "etcd is still using")?;
-    members[0].kill()?;
-    fails_with(&mut other, "Check --wal-dir")?;
-    members[0].program = KV_ETCD.into();
-    fails_with(&mut members[0], "not stopped cleanly")?;
-
-    let (database, aside) = (file(&members[0], "snap/db"), file(&members[0], "aside"));
-    start_etcd(&mut members)?;
-    stop_etcd(&mut members)?;
-    let outdated = fs::read(&database)?;
-    start_etcd(&mut members)?;
-    stop_etcd(&mut members)?;
-    fs::rename(&database, &aside)?;
-    fs::write(&database, outdated)?;
-    fails_with(&mut members[0], "may lack acknowledged writes")?;
-    fs::rename(aside, database)?;
-    let spare = members[0].directory.path().join("elsewhere/1.tmp");
-    fs::write(&spare, "")?;
-    start_etcd(&mut members)?;
-    stop_etcd(&mut members)?;
-    fails_with(&mut members[0], "delete elsewhere/1.tmp")?;
-    fs::remove_file(spare)?;
-    members[0].start()?;
-    all_have(&members, "key", "etcd")
 }
 
 #[test]

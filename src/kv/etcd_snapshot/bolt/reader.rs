@@ -139,6 +139,16 @@ impl<R: Read + Seek> BoltReader<R> {
         self.walk(root, visit)
     }
 
+    /// Returns the keys of `bucket`, which should be small.
+    pub(crate) fn keys(&mut self, bucket: Option<Entry>) -> Result<Vec<Bytes>, Error> {
+        let mut keys = Vec::new();
+        self.for_each(bucket, |entry| {
+            keys.push(entry.key);
+            Ok(())
+        })?;
+        Ok(keys)
+    }
+
     /// Visits the entries below `page`. It does not recurse, because the file determines the depth.
     fn walk(
         &mut self,

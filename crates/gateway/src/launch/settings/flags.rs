@@ -145,7 +145,8 @@ pub(super) fn find(given: &str) -> Option<Flag> {
 pub(super) fn help() -> String {
     let mut text =
         "Runs a member of a kvstore cluster with etcd's settings, by default on localhost:2379.\n\n\
-                    Usage: kv_etcd [FLAGS] | --version | --help\n\n\
+                    Usage: kv_etcd [FLAGS] [--check-conversion SNAPSHOT] | --version | --help\n\n\
+                    --check-conversion only reports whether these flags can convert etcd's data, and how fast.\n\n\
                     The flags have etcd's meanings; docs/reference/kv-etcd.md lists the differences.\n\
                     Each is also a variable, such as ETCD_DATA_DIR, and a key of the YAML in --config-file.\n"
             .to_owned();

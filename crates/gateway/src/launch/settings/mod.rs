@@ -35,6 +35,8 @@ pub enum Invocation {
     Print(String),
     /// Run a member.
     Serve(Box<Settings>),
+    /// Check whether a member with these settings could convert the data in this snapshot.
+    Check(Box<Settings>, PathBuf),
 }
 
 /// The settings of a member, with all defaults filled in. The files that they name have not been read yet.
@@ -146,7 +148,12 @@ pub fn read(
     values.add_variables(variables)?;
     values.apply_file()?;
     values.check_support()?;
-    Ok(Invocation::Serve(Box::new(Settings::new(values, memory_bytes)?)))
+    let snapshot = values.snapshot_to_check.take();
+    let settings = Box::new(Settings::new(values, memory_bytes)?);
+    Ok(match snapshot {
+        Some(snapshot) => Invocation::Check(settings, snapshot.into()),
+        None => Invocation::Serve(settings),
+    })
 }
 
 impl Settings {

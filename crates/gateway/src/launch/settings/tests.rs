@@ -14,6 +14,7 @@ fn parse(line: &str) -> Result<Settings> {
     let variables = variables.map(|(name, text)| (name.into(), text.into()));
     match read(arguments.iter().map(OsString::from), variables, MEMORY_BYTES)? {
         Invocation::Serve(settings) => Ok(*settings),
+        Invocation::Check(..) => panic!("asked for a check"),
         Invocation::Print(text) => panic!("printed {text}"),
     }
 }

@@ -32,6 +32,8 @@ pub(super) struct Values {
     warnings: Vec<String>,
     /// Whether the values are from `--config-file`.
     pub(super) is_from_file: bool,
+    /// The value of `--check-conversion`. It is not in `given`, because a file that replaced it would start a member.
+    pub(super) snapshot_to_check: Option<String>,
 }
 
 impl Values {
@@ -55,6 +57,11 @@ impl Values {
             let flag = match name {
                 "h" | "help" => return Ok(Some(flags::help())),
                 "version" => return Ok(Some(flags::version())),
+                "check-conversion" => {
+                    let path = text.map(|text| Ok(text.to_owned())).or_else(|| arguments.next());
+                    self.snapshot_to_check = Some(path.context("--check-conversion needs a snapshot file")??);
+                    continue;
+                }
                 _ => flags::find(name)
                     .with_context(|| format!("unknown flag --{name}: correct or remove it"))?,
             };

@@ -7,15 +7,20 @@
 //! | `report`, `survey` | what the members report about themselves, and how to ask them |
 //! | `directory`, `etcd_files` | our files and etcd's in the data directory |
 //! | `plan` | a new cluster that is empty or has etcd's data |
+//! | `comparison`, `progress` | whose copy of etcd's data is imported, and the log lines during the import |
+//! | `check` | the checks of an import, without a start |
 //! | `successor` | a new cluster that has the data of a local log |
 //! | `watchdog` | the same rules while the node runs |
 //!
 //! All of this blocks. The process may be killed at any point.
 
 mod advice;
+mod check;
+mod comparison;
 mod directory;
 mod etcd_files;
 mod plan;
+mod progress;
 mod report;
 mod rules;
 mod successor;
@@ -33,6 +38,7 @@ use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::MemberRecord;
 
 use self::advice::Advice;
+pub use self::check::check_conversion;
 use self::directory::{Contents, Directory, Marker, Store};
 use self::report::Report;
 use self::rules::{Decision, Local};
@@ -200,6 +206,10 @@ impl Start<'_> {
                 }
                 Decision::Wait(_) => thread::sleep((local.waited / 20).clamp(PAUSES.0, PAUSES.1)),
             }
+            if let Some(plan) = &mut local.plan {
+                plan.update_digests(&survey.reports);
+                local.report.note.proposal = Some(plan.proposal(local.report.note.sender));
+            }
             local.earlier = survey.reports;
         }
         self.directory.finish_start(self.settings.force_new_cluster)?;
@@ -256,6 +266,10 @@ fn main_address(urls: &[Url]) -> String {
 /// etcd derives its cluster id from the settings, so a restored cluster has the id of the old one. Our nodes compare
 /// 64 more bits, which are random, so that members of the two never exchange entries.
 fn new_cluster_id(short_id: u64) -> ClusterId {
-    let random: u64 = rand::random();
+    cluster_id(short_id, rand::random())
+}
+
+/// Returns the cluster id that response headers show as `short_id`, and whose other 64 bits are `random`.
+fn cluster_id(short_id: u64, random: u64) -> ClusterId {
     ClusterId(u128::from(random ^ short_id) << 64 | u128::from(random))
 }

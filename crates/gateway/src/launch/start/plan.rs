@@ -1,27 +1,31 @@
 //! The new cluster that a member without a log wants to form.
 //!
 //! A cluster forms only once **all** of its members have reported the same [`Plan`], and none has a log. Without
-//! data, their nodes then bootstrap as usual. With etcd's data, the member that has the most of it writes a log that
-//! starts with this data and lists all members. The others start empty and receive it. So the first write already
-//! needs a majority.
+//! data, their nodes then bootstrap as usual. With etcd's data, the members [compare](super::comparison) their copies.
+//! Those that have the chosen one each write the same first log, which starts with this data and lists all members. The
+//! others start empty and receive it. So the first write already needs a majority.
 
-use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use kvstore::kv::StateMachine;
 use kvstore_core::layout;
-use kvstore_core::types::{NodeId, Revision, Term};
+use kvstore_core::types::{NodeId, Revision, Term, mebibytes};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord, MemberRole};
+use kvstore_core::wire::layout::to_bytes;
+use kvstore_storage::Batch;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
+use super::comparison::{self, Summary, Verdict};
 use super::directory::Marker;
-use super::etcd_files::{self, EtcdFiles, RESTORE};
+use super::etcd_files::{self, EtcdFiles, EtcdLog};
+use super::progress::with_progress;
 use super::report::{Lineage, Report, Source};
 use super::rules::Decision;
 use super::successor::skip_ahead;
 use super::survey::Survey;
-use super::{Start, main_address, new_cluster_id};
+use super::{Start, cluster_id, main_address, new_cluster_id};
 use crate::url::Url;
 
 /// The cluster that this member wants to form.
@@ -35,12 +39,19 @@ pub(super) struct Plan {
     pub(super) members: Vec<MemberRecord>,
     /// Describes the data. All members must have the same text.
     source: String,
-    /// The index in etcd's log that `data` has reached.
-    index: u64,
     /// The highest term that etcd has seen on this member.
     term: Term,
-    /// etcd's data, and the revision at which the new cluster starts.
-    data: Option<(StateMachine, Revision)>,
+    data: Option<Import>,
+}
+
+/// The local copy of etcd's data.
+struct Import {
+    state: StateMachine,
+    /// The revision at which the new cluster starts.
+    revision: Revision,
+    /// The digest of the pairs after each recent change.
+    key_digests: BTreeMap<Revision, u64>,
+    summary: Summary,
 }
 
 /// The summary of a [`Plan`] that a member sends in its survey responses.
@@ -49,17 +60,18 @@ pub(super) struct Proposal {
     sender: Member,
     ids: Vec<NodeId>,
     source: String,
-    index: u64,
     term: Term,
+    created_ms: u64,
+    summary: Option<Summary>,
 }
 
-layout! { struct Proposal { sender, ids, source, index, term } }
+layout! { struct Proposal { sender, ids, source, term, created_ms, summary } }
 
 impl Start<'_> {
     /// Returns the cluster that this member would form, or `None` if it may only join one.
     pub(super) fn plan(&self) -> Result<Option<Plan>> {
-        match etcd_files::read(&self.directory.path, self.settings.wal_dir.as_deref())? {
-            Some(files) => self.plan_import(files).map(Some),
+        match etcd_files::read(self.settings)? {
+            Some(files) => Ok(Some(self.plan_import(files))),
             None if self.settings.is_existing => Ok(None),
             None => self.plan_bootstrap().map(Some),
         }
@@ -84,32 +96,19 @@ impl Start<'_> {
             members,
             source: "an empty data directory".to_owned(),
             lineage: Lineage::new(Source::Empty, Vec::new()),
-            index: 0,
             term: Term::ZERO,
             data: None,
         })
     }
 
     /// Plans a cluster with etcd's data, ids and members. `--initial-cluster` often lacks members that were added later.
-    fn plan_import(&self, EtcdFiles { ids, raft, mut members, database }: EtcdFiles) -> Result<Plan> {
-        ensure!(
-            !database.has_authentication || self.settings.access.is_some(),
-            "etcd had authentication on, and its users are not imported, so any client could read the data. List the \
-             users in a file and pass it as --access"
-        );
-        // The first warning of a database without a checksum is about an unclean stop, which has been ruled out.
-        database
-            .warnings
-            .iter()
-            .skip(usize::from(!database.has_checksum))
-            .for_each(|line| log::warn!("{line}"));
-        let (local, state) = (NodeId(ids.member), database.state);
-        let (mut term, mut revision) = (Term(raft.term), state.revision());
-        // A restore writes term 1, and etcd's first election raises it.
-        let is_restored = raft.term == 1;
+    fn plan_import(&self, EtcdFiles { log, database, needed_bytes }: EtcdFiles) -> Plan {
+        let (is_restored, state) = (log.is_restored(), database.state);
+        let EtcdLog { cluster, mut local, mut members, mut term, positions } = log;
+        let mut revision = state.revision();
         let source = match is_restored {
             true => format!("a snapshot at revision {revision} with hash {:016x}", state.digest()),
-            false => format!("the data of the stopped etcd cluster {:x}", ids.cluster),
+            false => format!("the data of the stopped etcd cluster {cluster:x}"),
         };
         let mut lineage = Lineage::new(Source::Imported, Vec::new());
         if is_restored && members.len() == 1 {
@@ -117,7 +116,7 @@ impl Start<'_> {
             lineage.left_out = self.listed_peers();
         }
         if self.settings.force_new_cluster {
-            if members.iter().any(|record| record.id == local && self.advertises(&record.address)) {
+            if self.advertises(&local.address) {
                 lineage.source = Source::Predecessor;
             }
             if members.len() > 1 {
@@ -128,55 +127,70 @@ impl Start<'_> {
         }
         if self.settings.force_new_cluster || members.len() == 1 {
             let address = main_address(&self.settings.advertise_peer_urls);
-            members = vec![MemberRecord::invited(local, MemberRole::Voter, address)];
+            local = MemberRecord::invited(local.id, MemberRole::Voter, address);
+            members = vec![local.clone()];
         }
-        // etcd 3.5.16 omits a `member update` from its database, so the other members would dial the old address.
-        let record = members.iter().find(|record| record.id == local).expect("etcd lists the local member");
-        ensure!(
-            is_restored || self.advertises(&record.address),
-            "etcd's database has this member at {}, which is not in --initial-advertise-peer-urls. Correct the flag \
-             or, if the member has moved, {RESTORE}",
-            record.address
-        );
-        Ok(Plan {
-            cluster: ids.cluster,
-            local,
-            members,
-            source,
-            lineage,
-            index: raft.commit,
-            term,
-            data: Some((state, revision)),
-        })
+        let summary = Summary {
+            id: local.id,
+            address: local.address,
+            is_voter: local.role == MemberRole::Voter,
+            log: positions,
+            revision: state.revision(),
+            key_digests: BTreeMap::new(),
+            lease_digest: state.leases().digest(),
+            digest: etcd_hash(&to_bytes(&(state.digest(), members.clone()))),
+            needed_bytes,
+            quota_bytes: self.settings.max_data_bytes,
+        };
+        let data = Some(Import { state, revision, key_digests: database.key_digests, summary });
+        Plan { cluster, local: local.id, members, source, lineage, term, data }
     }
 
     /// Prepares the node to bootstrap with the others or, if `plan` has data, writes the first log of the cluster.
     pub(super) fn form(&mut self, plan: Plan, proposals: &[Proposal]) -> Result<()> {
         self.set_peers(plan.peers());
-        let Plan { local, mut members, lineage, .. } = plan;
-        let cluster = new_cluster_id(plan.cluster);
-        let Some((state, revision)) = plan.data else {
-            self.embedding.new_cluster = Some(cluster);
+        let Plan { local, mut members, mut lineage, .. } = plan;
+        lineage.created_ms = proposals.iter().map(|proposal| proposal.created_ms).fold(0, u64::max);
+        let Some(Import { state, revision, summary, .. }) = plan.data else {
+            self.embedding.new_cluster = Some(new_cluster_id(plan.cluster));
             return self.directory.write(Marker::Lineage, &lineage);
         };
+        let Verdict { importers, unconfirmed } = compare_data(proposals)?.expect("the comparison has ended");
         log::info!("this member imports {}", plan.source);
+        for address in unconfirmed {
+            log::warn!("ignoring etcd's data at {address}, which differs from that of the majority");
+        }
         lineage.left_out.iter().for_each(|peer| log::warn!("the new cluster does not include {peer}"));
         let version = VersionRange::SUPPORTED.highest;
         for (record, proposal) in members.iter_mut().zip(proposals) {
             (record.directory, record.cluster_version) = (Some(proposal.sender.incarnation), version);
-            // Only the importer can be the first leader, even in the rare case that a learner was ahead of all voters.
+            // Only an importer can be the first leader, even in the rare case that a learner was ahead of all voters.
             if record.id == local {
                 record.role = MemberRole::Voter;
             }
         }
+        // Clients such as Patroni reject a term below one that they have seen on any member of the same cluster.
+        let term = proposals.iter().map(|proposal| proposal.term).fold(Term(1), Term::max);
+        // The id is a hash of the first log, so importers get the same id exactly if they write the same log. It is
+        // unique, because `members` has the random incarnations of stores that are empty only once.
+        let first_log = to_bytes(&((summary.digest, revision), (term, members.clone())));
+        let cluster = cluster_id(plan.cluster, etcd_hash(&first_log));
         let configuration =
             Configuration::new(cluster, version, members).context("etcd had too many members")?;
         let member = configuration.member(local).expect("a plan lists the local member");
-        // Clients such as Patroni reject a term below one that they have seen on any member of the same cluster.
-        let term = proposals.iter().map(|proposal| proposal.term).fold(Term(1), Term::max);
+        let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
         let data = (term, state.into_restored(cluster, revision));
-        self.store =
-            Some(self.directory.restored_store(self.store.take(), member, configuration, &lineage, data)?);
+        let mut store = with_progress(&step, || {
+            self.directory.restored_store(self.store.take(), member, configuration, &lineage, data)
+        })?;
+        if importers[0] == local {
+            // A node that has voted for itself campaigns without waiting for the election timeout.
+            store.recovered.hard_state.voted_for = Some(member);
+            store
+                .storage
+                .persist(&Batch { hard_state: Some(store.recovered.hard_state), ..Batch::default() })?;
+        }
+        self.store = Some(store);
         Ok(())
     }
 }
@@ -199,12 +213,23 @@ impl Plan {
 
     pub(super) fn proposal(&self, sender: Member) -> Proposal {
         let ids = self.members.iter().map(|record| record.id).collect();
-        Proposal { sender, ids, source: self.source.clone(), index: self.index, term: self.term }
+        let (created_ms, summary) =
+            (self.lineage.created_ms, self.data.as_ref().map(|data| data.summary.clone()));
+        Proposal { sender, ids, source: self.source.clone(), term: self.term, created_ms, summary }
+    }
+
+    /// Makes later proposals include the digest of the local pairs at the revision of each member in `reports`.
+    pub(super) fn update_digests(&mut self, reports: &[Report]) {
+        let Some(Import { key_digests, summary, .. }) = &mut self.data else { return };
+        let others =
+            reports.iter().filter_map(|other| Some(other.note.proposal.as_ref()?.summary.as_ref()?.revision));
+        let digest_at = |revision| (revision, key_digests.get(&revision).copied());
+        summary.key_digests = others.chain([summary.revision]).map(digest_at).collect();
     }
 
     /// Decides whether all members agree with this plan of the member `local`, and whether that member acts on it.
     pub(super) fn compare(&self, local: &Report, survey: &Survey) -> Decision {
-        self.try_compare(local, survey).unwrap_or_else(|conflict| Decision::Fail(conflict.to_string()))
+        self.try_compare(local, survey).unwrap_or_else(|conflict| Decision::Fail(format!("{conflict:#}")))
     }
 
     fn try_compare(&self, local: &Report, survey: &Survey) -> Result<Decision> {
@@ -242,8 +267,8 @@ impl Plan {
             proposals.push(theirs);
         }
         if !missing.is_empty() {
-            let advice = match self.index {
-                0 => "remove it from --initial-cluster on all members",
+            let advice = match self.data {
+                None => "remove it from --initial-cluster on all members",
                 _ => "go back to etcd and run `etcdctl member remove`, or restore a snapshot without it",
             };
             return Ok(Decision::Wait(format!(
@@ -257,16 +282,20 @@ impl Plan {
             "two peer URLs lead to members with the same id. Give each member its own --name and peer URL, also for \
              `etcdutl snapshot restore`"
         );
-        let ranked = self.members.iter().zip(&proposals);
-        let best = ranked.max_by_key(|(record, proposal)| {
-            (proposal.index, record.role == MemberRole::Voter, Reverse(record.id))
-        });
-        let (importer, _) = best.expect("a plan has a member");
-        Ok(match self.data.is_none() || importer.id == self.local {
-            true => Decision::Form(proposals),
-            false => Decision::Wait(format!("the member at {} imports {}", importer.address, self.source)),
+        if self.data.is_none() {
+            return Ok(Decision::Form(proposals));
+        }
+        Ok(match compare_data(&proposals)? {
+            None => Decision::Wait("waiting for the other members to compare their data".to_owned()),
+            Some(verdict) if verdict.importers.contains(&self.local) => Decision::Form(proposals),
+            Some(_) => Decision::Wait(format!("waiting until another member has imported {}", self.source)),
         })
     }
+}
+
+fn compare_data(proposals: &[Proposal]) -> Result<Option<Verdict>> {
+    let summaries: Option<Vec<_>> = proposals.iter().map(|proposal| proposal.summary.as_ref()).collect();
+    comparison::compare(&summaries.context("a member has no data to import")?)
 }
 
 /// Returns the hash from which etcd takes its ids.

@@ -54,6 +54,14 @@ pub struct AccessConfig {
     pub token_ttl: Duration,
 }
 
+impl AccessConfig {
+    /// Fails if a gateway could not start with this file.
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
+        let wake: Wake = Arc::new(|| ());
+        Gate::start(Some(self.clone()), None, &wake).map(drop)
+    }
+}
+
 /// Returns whether a caller may use `method` without being a user. Clients call these before they log in, and none of
 /// them reveals or changes a key.
 pub(super) fn is_public(method: Method) -> bool {

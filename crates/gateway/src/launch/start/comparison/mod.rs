@@ -1,0 +1,150 @@
+//! Decides whose copy of etcd's data a new cluster imports. Every member reaches the same verdict from the same
+//! [`Summary`] of each member, without any I/O.
+//!
+//! The copy must be *confirmed*, because etcd's database has no checksums. It must also be *complete*: etcd
+//! acknowledges a write once that is in its log, but stores it in its database up to 100 ms later.
+
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, ensure};
+use kvstore_core::layout;
+use kvstore_core::types::{NodeId, Revision};
+
+use super::etcd_files::{RERUN_ETCD, check_quota};
+
+/// Indexes in one member's etcd log. A *change* is an entry that may affect the keys, the leases or the members.
+#[derive(Clone, Copy, Default)]
+pub(super) struct LogPositions {
+    /// The database includes all entries up to this one.
+    pub(super) applied: u64,
+    pub(super) last_change: u64,
+    /// The last change that this member knows to be committed.
+    pub(super) last_committed_change: u64,
+    pub(super) last_lease_change: u64,
+    /// Whether etcd may have committed entries without recording that.
+    pub(super) was_killed: bool,
+}
+
+layout! { struct LogPositions { applied, last_change, last_committed_change, last_lease_change, was_killed } }
+
+/// Describes one member's copy of etcd's data.
+#[derive(Clone, Default)]
+pub(super) struct Summary {
+    pub(super) id: NodeId,
+    pub(super) address: String,
+    pub(super) is_voter: bool,
+    pub(super) log: LogPositions,
+    pub(super) revision: Revision,
+    /// The digest of the pairs at the revision of each member, or `None` if the local history lacks that revision.
+    pub(super) key_digests: BTreeMap<Revision, Option<u64>>,
+    pub(super) lease_digest: u64,
+    /// The digest of all that this member would import, including the member list.
+    pub(super) digest: u64,
+    /// The quota that this copy needs, in bytes.
+    pub(super) needed_bytes: u64,
+    /// The quota that this member allows, in bytes.
+    pub(super) quota_bytes: u64,
+}
+
+layout! {
+    struct Summary { id, address, is_voter, log, revision, key_digests, lease_digest, digest, needed_bytes, quota_bytes }
+}
+
+/// The result of a successful comparison.
+pub(super) struct Verdict {
+    /// The members that write the chosen data to their stores. All others receive it from the leader.
+    pub(super) importers: Vec<NodeId>,
+    /// The addresses of the members whose data is wrong, or too old to compare.
+    pub(super) unconfirmed: Vec<String>,
+}
+
+/// Compares the summaries of `all` members. Returns `None` while one of them has yet to report a digest.
+///
+/// # Errors
+/// Fails if no copy is both confirmed and complete, or if the chosen one does not fit some member.
+pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
+    if !all.iter().all(|one| all.iter().all(|other| one.key_digests.contains_key(&other.revision))) {
+        return Ok(None);
+    }
+    // A member that a majority has overruled cannot dispute the later writes that only some members have.
+    let plausible = Vec::from_iter(all.iter().filter(|one| !one.is_overruled(all)));
+    let (confirmed, unconfirmed): (Vec<&Summary>, _) = all.iter().partition(|one| {
+        one.has_pairs_of_majority(all)
+            && plausible.iter().all(|other| one.agrees_with(other))
+            && !one.is_overruled(all)
+    });
+    let unconfirmed = Vec::from_iter(unconfirmed.iter().map(|one| one.address.clone()));
+    ensure!(
+        all.iter().any(|one| one.is_complete(all)),
+        "etcd was not stopped cleanly, so its databases may lack acknowledged writes. {RERUN_ETCD}"
+    );
+    let usable = confirmed.iter().filter(|one| one.is_complete(all));
+    let chosen = usable.max_by_key(|one| (one.log.applied, Reverse(one.id))).with_context(|| {
+        format!(
+            "etcd's members have different data, and no majority confirms that of {}. {RERUN_ETCD}. Alternatively, if \
+             that has not helped, start only the member whose data you trust, with `--force-new-cluster`",
+            unconfirmed.join(" or ")
+        )
+    })?;
+    for one in all {
+        check_quota(chosen.needed_bytes, one.quota_bytes)
+            .with_context(|| format!("on the member at {}", one.address))?;
+    }
+    // A learner that alone has the data imports it. Otherwise it waits, because only a voter could pass the data on.
+    let voters = all.iter().filter(|one| one.is_voter && one.digest == chosen.digest);
+    let mut importers = Vec::from_iter(voters.map(|one| one.id));
+    if importers.is_empty() {
+        importers.push(chosen.id);
+    }
+    Ok(Some(Verdict { importers, unconfirmed }))
+}
+
+impl Summary {
+    /// Returns whether a majority has the same pairs as this copy at some revision.
+    fn has_pairs_of_majority(&self, all: &[&Self]) -> bool {
+        all.iter().any(|point| {
+            let ours = self.key_digests[&point.revision];
+            ours.is_some() && is_majority(all, |one| one.key_digests[&point.revision] == ours)
+        })
+    }
+
+    /// Returns whether a majority agrees with a member that contradicts this copy, and contradicts this copy too.
+    fn is_overruled(&self, all: &[&Self]) -> bool {
+        let mut opponents = all.iter().filter(|other| !other.agrees_with(self));
+        opponents.any(|other| is_majority(all, |one| one.agrees_with(other) && !one.agrees_with(self)))
+    }
+
+    /// Returns whether the two copies are equal, as far as they can be compared.
+    ///
+    /// Members stop at different entries, so the pairs are compared at the lower revision. The leases have no history,
+    /// and can be compared only if none has changed in between.
+    fn agrees_with(&self, other: &Self) -> bool {
+        let (ours, theirs) = (self.log, other.log);
+        let (revision, index) = (self.revision.min(other.revision), ours.applied.min(theirs.applied));
+        let key_digests = self.key_digests[&revision].zip(other.key_digests[&revision]);
+        key_digests.is_none_or(|(ours, theirs)| ours == theirs)
+            && (self.lease_digest == other.lease_digest
+                || ours.last_lease_change.max(theirs.last_lease_change) > index)
+            && (self.revision == other.revision
+                || ours.last_committed_change.max(theirs.last_committed_change) > index)
+    }
+
+    /// Returns whether the logs of `all` members prove that this copy has every acknowledged write.
+    ///
+    /// A write is acknowledged only after a leader has committed it, and a leader that stops cleanly records that. A
+    /// commit can thus be unrecorded only if the entry is in the log of a killed member, and in those of a majority.
+    fn is_complete(&self, all: &[&Self]) -> bool {
+        let voters = all.iter().filter(|one| one.is_voter);
+        let ahead = Vec::from_iter(voters.clone().filter(|one| one.log.last_change > self.log.applied));
+        let may_be_committed = 2 * ahead.len() > voters.count() && ahead.iter().any(|one| one.log.was_killed);
+        !may_be_committed && all.iter().all(|one| one.log.last_committed_change <= self.log.applied)
+    }
+}
+
+fn is_majority(all: &[&Summary], condition: impl Fn(&Summary) -> bool) -> bool {
+    2 * all.iter().filter(|one| condition(one)).count() > all.len()
+}
