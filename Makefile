@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
 
-.PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity slow conformance machines ci clean
+.PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity conversion slow conformance machines ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/internals/testing.md).
 SOAK_SECONDS ?= 600
@@ -66,6 +66,12 @@ capacity:
 	cargo build --release --bin kv_gateway --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- capacity $(OPTIONS)
 
+# Compares the pause of a conversion with that of a restart of etcd, which it downloads, at 10 MiB, 100 MiB and 1 GiB.
+# `make conversion OPTIONS=--help` lists the options. See docs/performance.md.
+conversion:
+	cargo build --release --bin kv_etcd --bench system
+	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- conversion $(OPTIONS)
+
 # Compares kvstore with etcd, which it downloads, on slow disks, paused hosts and slow links.
 # `make slow OPTIONS=--help` lists the rows. See docs/performance.md.
 slow:
@@ -75,7 +81,9 @@ slow:
 # Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client against kv_gateway,
 # and etcd's end-to-end tests against kv_etcd. Without NAME, it then moves 100,000 keys from etcd and back.
 # `make conformance BINARIES=target/debug` uses binaries that are already built. See docs/internals/testing.md.
+# `make conformance ETCD_3_6=FOLDER` first converts the data of etcd 3.6 in that folder.
 conformance: $(if $(BINARIES),,all)
+	$(if $(ETCD_3_6),tests/conformance/etcd-3.6 $(ETCD_3_6),@echo "ETCD_3_6 is not set, so no data of etcd 3.6 is converted")
 	tests/conformance/run $(NAME)
 	$(if $(NAME),,SNAPSHOT_KEYS=100000 tests/run move_from_etcd_and_back)
 

@@ -8,14 +8,14 @@ use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{PutRequest, StatusRequest, StatusResponse};
 use kvstore_support::local_cluster::proxy::Mesh;
 use kvstore_support::local_cluster::{Port, free_ports};
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::grpc_client::GrpcClient;
 
 use crate::hosts::Hosts;
 
 /// The limit for each wait for the cluster.
-const TIMEOUT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A program that takes etcd's flags.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -105,6 +105,22 @@ impl Etcd {
         }
     }
 
+    /// Stops all nodes with SIGTERM. The leader is last, because it would wait for a stopping node to take over.
+    pub(crate) fn terminate_all(&mut self) -> Result<()> {
+        self.processes.swap(0, self.leader);
+        let (leader, followers) = self.processes.split_at_mut(1);
+        for group in [followers, leader] {
+            group.iter().try_for_each(|process| kill_process(Pid::from_child(process), Signal::TERM))?;
+            group.iter_mut().try_for_each(|process| process.wait().map(drop))?;
+        }
+        self.processes.clear();
+        Ok(())
+    }
+
+    pub(crate) fn data_dir(&self, node: usize) -> PathBuf {
+        self.directory.path().join(node.to_string())
+    }
+
     /// Waits until `node` has acknowledged a put.
     ///
     /// This does not use the Go client, whose pause of one second after a refused connection would hide the result.
@@ -161,7 +177,7 @@ impl Etcd {
         let (client, peer) = (url(node), url(nodes + node));
         let mut command = Command::new(self.program.path());
         command.args(["--name", &format!("n{node}"), "--log-level", "error"]);
-        command.arg("--data-dir").arg(self.directory.path().join(node.to_string()));
+        command.arg("--data-dir").arg(self.data_dir(node));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &advertised(node)]);
         command.args(["--initial-cluster", &cluster, "--initial-cluster-state", "new"]).args(&self.options);
@@ -169,7 +185,8 @@ impl Etcd {
         process.with_context(|| format!("cannot start {}", self.program.path().display()))
     }
 
-    fn connect(&self, node: usize) -> Option<GrpcClient> {
+    /// Opens a connection to `node`, or returns `None` if that fails.
+    pub(crate) fn connect(&self, node: usize) -> Option<GrpcClient> {
         GrpcClient::connect(&format!("http://127.0.0.1:{}", self.port(node)), None).ok()
     }
 
