@@ -179,11 +179,10 @@ impl Directory {
                 let mut report = describe_log(snapshot.as_ref(), &entries);
                 let member = report.configuration.as_ref().and_then(|configuration| configuration.member(id));
                 report.note.sender = member.unwrap_or(Member { id, ..Member::default() });
-                let lost = loss.map_or("no data".to_owned(), |loss| {
-                    format!("all writes after log index {}", loss.last_kept)
+                let lost = loss.map_or("no write is lost".to_owned(), |loss| {
+                    format!("this member has lost all writes after log index {}", loss.last_kept)
                 });
-                let defect =
-                    format!("{path} is damaged at offset {offset} ({what}), which costs this member {lost}");
+                let defect = format!("{path} is damaged at offset {offset} ({what}), and {lost}");
                 return Ok(Contents { store: None, report, defect: Some(defect) });
             }
             // `kvstore restore` writes no id file.
@@ -394,14 +393,13 @@ impl Directory {
         }
         self.change(Self::shut_out_etcd)?;
         self.remove(Marker::Unverified)?;
-        match is_forced {
-            true if self.has(Marker::Forced) => Ok(()),
-            true => self.write(Marker::Forced, &true),
-            false => self.remove(Marker::Forced),
+        if is_forced && !self.has(Marker::Forced) {
+            self.write(Marker::Forced, &true)?;
         }
+        Ok(())
     }
 
-    fn remove(&self, marker: Marker) -> Result<()> {
+    pub(super) fn remove(&self, marker: Marker) -> Result<()> {
         if !self.has(marker) {
             return Ok(());
         }

@@ -51,7 +51,7 @@ use crate::url::Url;
 const RESTART_SURVEY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The pause between two surveys grows from the first value to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
-/// A waiting member logs its reason after the first period, and then once in each second period.
+/// How long a member waits before it first logs why, and before it logs that again.
 const LOG_PERIODS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 /// How long a member that has rejected another's proposal keeps responding, so that the other reports the conflict too.
 const CONFLICT_LINGER: Duration = Duration::from_millis(200);
@@ -106,6 +106,9 @@ impl Start<'_> {
     fn read_directory(&mut self) -> Result<Local> {
         let Contents { store, mut report, defect } = self.directory.open()?;
         self.store = store;
+        if !self.settings.force_new_cluster {
+            self.directory.remove(Marker::Forced)?;
+        }
         let (mut peers, mut plan) = (self.listed_peers(), None);
         if report.configuration.is_none() && defect.is_none() {
             match self.directory.joined_peers()? {
@@ -127,6 +130,13 @@ impl Start<'_> {
         let mut local = Local { peers, defect, ..self.describe(report)? };
         if let Some(plan) = &plan {
             (local.report.address, local.report.note.lineage) = (plan.address(), plan.lineage.clone());
+        }
+        if local.report.records().len() > 1 && !local.report.has_member(&local.report) {
+            log::warn!(
+                "the log does not list this member at {}, so the others may take it for a copy. If it has moved, its peer \
+                 URL in the member list must equal --initial-advertise-peer-urls",
+                local.report.address
+            );
         }
         let is_forceable = local.report.records().len() > 1 || local.defect.is_some();
         local.report.note.is_forcing =

@@ -15,7 +15,8 @@ use super::plan::Proposal;
 pub(super) enum Source {
     /// The cluster started without data.
     Empty,
-    /// The data came from etcd, from a snapshot, or from a member that was forced at another address than its own.
+    /// The data came from etcd, from a snapshot, or from a `--force-new-cluster` that may have been a mistake. This is
+    /// also assumed for a store of an earlier release, which has no lineage.
     #[default]
     Imported,
     /// The cluster took the data and the place of an earlier one.
@@ -28,19 +29,21 @@ layout! { enum Source "source" { 1 => Empty, 2 => Imported, 3 => Predecessor } }
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lineage {
     pub(super) source: Source,
+    /// The full id of the cluster from whose log this one was formed, if any.
+    pub(super) predecessor: Option<ClusterId>,
     /// The Unix time in milliseconds, or 0 if it is unknown. It is above that of the predecessor.
     pub(super) created_ms: u64,
     /// The addresses of the members that were left out when the cluster was created. They may still have its data.
     pub(super) left_out: Vec<String>,
 }
 
-layout! { struct Lineage { source, created_ms, left_out } }
+layout! { struct Lineage { source, predecessor, created_ms, left_out } }
 
 impl Lineage {
     /// Returns the lineage of a cluster that is created now.
     pub(super) fn new(source: Source, left_out: Vec<String>) -> Self {
         let created_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        Self { source, created_ms, left_out }
+        Self { source, predecessor: None, created_ms, left_out }
     }
 }
 
@@ -166,10 +169,15 @@ impl<'a> Cluster<'a> {
             .collect()
     }
 
-    /// Returns whether a majority of the voters have responded with a report that satisfies `condition`.
-    pub(super) fn has_majority(&self, condition: impl Fn(&Report) -> bool) -> bool {
+    pub(super) fn have_all_responded(&self) -> bool {
         let voters = self.newest.voters();
-        2 * self.reports_of(&voters).into_iter().filter(|report| condition(report)).count() > voters.len()
+        self.reports_of(&voters).len() == voters.len()
+    }
+
+    /// Returns whether a majority of the voters have responded and are verified.
+    fn has_quorum(&self) -> bool {
+        let voters = self.newest.voters();
+        2 * self.reports_of(&voters).iter().filter(|report| report.is_verified()).count() > voters.len()
     }
 
     pub(super) fn has_leader(&self) -> bool {
@@ -178,11 +186,11 @@ impl<'a> Cluster<'a> {
 
     /// Returns whether the cluster has a leader or is about to elect one.
     pub(super) fn may_serve(&self) -> bool {
-        self.has_leader() || self.has_majority(Report::is_verified)
+        self.has_leader() || self.has_quorum()
     }
 
     /// Returns whether the cluster certainly serves. A leader alone is no proof, because it may have been deposed.
     pub(super) fn serves(&self) -> bool {
-        self.has_leader() && self.has_majority(Report::is_verified)
+        self.has_leader() && self.has_quorum()
     }
 }

@@ -13,6 +13,7 @@ use kvstore_core::types::{Incarnation, Revision, Term};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, MemberRecord, MemberRole};
 
+use super::directory::Marker;
 use super::report::{Lineage, Report, Source};
 use super::{Start, new_cluster_id};
 use crate::service::cluster::short_id;
@@ -30,8 +31,9 @@ impl Start<'_> {
             cluster_version: VersionRange::SUPPORTED.highest,
             ..MemberRecord::invited(report.note.sender.id, MemberRole::Voter, report.address.clone())
         };
-        // At another address, the store may be a copy for an experiment, which must not replace the real cluster.
-        let source = if report.has_member(report) { Source::Predecessor } else { Source::Imported };
+        // Neither a copy at another address nor a flag that was only left set may replace a cluster that still serves.
+        let is_deliberate = report.has_member(report) && !self.directory.has(Marker::Forced);
+        let source = if is_deliberate { Source::Predecessor } else { Source::Imported };
         let others = report.member_addresses().filter(|address| *address != report.address);
         let lineage = Lineage::new(source, others.map(str::to_owned).collect());
         let revision = self.form_successor(report, vec![record], lineage)?;
@@ -70,6 +72,7 @@ impl Start<'_> {
         let configuration = configuration.context("the members have reported an invalid configuration")?;
         let member = configuration.member(report.note.sender.id).expect("the local member is a voter");
         let (term, revision) = skip_ahead(old.term.max(voted_term), state.revision());
+        lineage.predecessor = report.cluster();
         lineage.created_ms = lineage.created_ms.max(report.note.lineage.created_ms.saturating_add(1));
         let data = (term, state.into_restored(cluster, revision));
         self.store = Some(self.directory.restored_store(None, member, configuration, &lineage, data)?);

@@ -67,7 +67,8 @@ impl Surveyor {
     /// Sets the response to surveys, and reloads the certificates. A running node does both itself.
     pub(super) fn prepare(&self, local: &Local) {
         // The others must not count on a log that the node cannot use.
-        let response = local.defect.is_none().then(|| local.report.to_response());
+        let response =
+            (local.defect.is_none() && local.yielded_to.is_none()).then(|| local.report.to_response());
         self.node.set_survey_response(response.unwrap_or_default());
         // The member may be waiting because of a wrong certificate. It has no links to close yet.
         _ = self.tls.as_deref().map(PeerTls::advance);

@@ -38,13 +38,16 @@ impl Watchdog {
                     self.directory.record_yield(&address);
                     return anyhow!(message);
                 }
-                Decision::Suspend(reason) => {
-                    return self.directory.suspend(reason).err().unwrap_or(Restart.into());
-                }
-                // The start comes to the same decision, and can carry it out.
-                _ => return Restart.into(),
+                Decision::Suspend(reason) => return self.restart(reason),
+                // The only other decision for a running member is to join a successor.
+                _ => return self.restart("the cluster has been restored"),
             }
         }
+    }
+
+    /// Marks the store as unverified, so that the next start waits for the other members' responses.
+    fn restart(&self, reason: &str) -> Error {
+        self.directory.suspend(reason).err().unwrap_or(Restart.into())
     }
 
     fn decide(&mut self) -> Decision {

@@ -87,12 +87,15 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     if report.configuration.is_none() {
         return decide_without_log(local, survey);
     }
-    // Rule 7
-    for other in survey.with_logs().filter(|other| rivals::is_successor(other, report)) {
-        let (id, expected) = (report.note.sender.id, [None, report.note.unverified]);
-        let record = other.record_at(&report.address);
-        if let Some(record) = record.filter(|record| record.id == id && expected.contains(&record.directory))
-        {
+    // Rule 7. A successor lists each voter by its new incarnation, and awaits the other members without one.
+    let is_ours = |record: &&MemberRecord| match record.directory {
+        Some(incarnation) => report.note.unverified == Some(incarnation),
+        None => record.id == report.note.sender.id && !report.voters().contains(&report.note.sender),
+    };
+    for other in
+        survey.with_logs().filter(|other| report.watches(other) && rivals::is_successor(other, report))
+    {
+        if let Some(record) = other.record_at(&report.address).filter(is_ours) {
             return Decision::Join(record.clone(), Box::new(other.clone()));
         }
     }
@@ -178,7 +181,7 @@ fn decide_force(local: &Local, survey: &Survey) -> Decision {
     // Rule 10
     if local.was_forced {
         let cluster = Cluster::of(report, survey.reports.iter().chain([report]));
-        if cluster.has_leader() || cluster.has_majority(|_| true) {
+        if cluster.may_serve() || cluster.have_all_responded() {
             return Decision::IgnoreForce;
         }
         if local.waited < REPEATED_FORCE_WAIT {

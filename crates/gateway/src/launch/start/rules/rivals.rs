@@ -4,8 +4,6 @@
 //! such as a wiped disk, and the older cluster wins. Both sides evaluate [`replaces`] on the same two reports, so at
 //! most one of them stops.
 
-use kvstore_core::types::ClusterId;
-
 use super::Local;
 use crate::launch::start::report::{Report, Source};
 use crate::launch::start::survey::Survey;
@@ -19,6 +17,8 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
         return match other.note.sender == ours.note.sender {
             // One store runs twice. The process at the member's recorded address is the member.
             true => ours.has_member(other) && !ours.has_member(ours) && other.is_verified(),
+            // Neither has missed a change of the voters, so the rules for unverified members apply.
+            false if ours.has_member(other) && other.voters() == ours.voters() => false,
             // The local store is from before the cluster grew.
             false => {
                 let is_behind = !ours.is_verified() && other.last_entry > ours.last_entry;
@@ -34,32 +34,33 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
     if !is_related {
         return false;
     }
-    if creation(other) > creation(ours) {
+    if is_newer(other, ours) {
         return replaces(other, ours, other_serves);
     }
-    // A forgotten member without a quorum must not stop a restored cluster, but an empty one is not worth keeping.
-    let is_suspect = ours.note.lineage.source == Source::Empty || !ours.is_verified();
     let is_contested = match other.watches(ours) {
-        true => other_serves || is_suspect,
+        true => other_serves || has_started_empty(ours),
         false => other_serves && ours.watches(other),
     };
     ours.is_alone() && is_contested && !replaces(ours, other, true)
 }
 
 /// Returns whether the cluster of `newer` was put in the place of that of `older` on purpose.
-///
-/// A cluster with several voters is replaced only from an address that it knows, so that no process elsewhere can
-/// stop it.
 fn replaces(newer: &Report, older: &Report, newer_serves: bool) -> bool {
-    if is_successor(newer, older) {
-        return older.watches(newer) || older.is_alone() && newer.watches(older);
-    }
     // Only an operator can give a cluster a second voter.
-    newer.voters().len() > 1
-        && match older.is_alone() {
-            true => newer.member_at(older).is_some(),
-            false => older.member_at(newer).is_some() && newer_serves,
-        }
+    let (is_successor, has_grown) = (is_successor(newer, older), newer.voters().len() > 1);
+    if older.is_alone() {
+        let is_deliberate = is_successor || has_grown && (newer_serves || has_started_empty(older));
+        return is_deliberate && (newer.member_at(older).is_some() || older.watches(newer))
+            || is_successor && newer.watches(older);
+    }
+    // A cluster with several voters is replaced only from an address that it knows, so no process elsewhere can stop it.
+    is_successor && older.member_at(newer).is_some() || has_grown && newer_serves && older.watches(newer)
+}
+
+/// Returns whether the cluster may be the result of a wiped disk. If it has one voter, it yields even to a member
+/// without a quorum. No other cluster does, because that member may only have been forgotten after a restore.
+fn has_started_empty(report: &Report) -> bool {
+    report.note.lineage.source == Source::Empty
 }
 
 /// Returns whether the cluster of `newer` was forced or recovered after that of `older` was created, under its id.
@@ -69,7 +70,7 @@ pub(super) fn is_successor(newer: &Report, older: &Report) -> bool {
         && newer.is_verified()
         && newer.cluster() != older.cluster()
         && visible_id(newer) == visible_id(older)
-        && creation(newer) > creation(older)
+        && is_newer(newer, older)
 }
 
 /// Returns the cluster id that clients see.
@@ -77,7 +78,11 @@ pub(super) fn visible_id(report: &Report) -> Option<u64> {
     report.cluster().map(short_id)
 }
 
-/// Returns a value that is greater for the newer of two clusters, and never equal.
-fn creation(report: &Report) -> (u64, Option<ClusterId>) {
-    (report.note.lineage.created_ms, report.cluster())
+/// Returns whether the cluster of `first` was created after the different cluster of `second`.
+fn is_newer(first: &Report, second: &Report) -> bool {
+    let rank = |report: &Report, other: &Report| {
+        let lineage = &report.note.lineage;
+        (lineage.predecessor == other.cluster(), lineage.created_ms, report.cluster())
+    };
+    rank(first, second) > rank(second, first)
 }

@@ -21,7 +21,7 @@ fn cluster(source: Source, created_ms: u64, ids: &[u64]) -> Vec<Report> {
             sender: member(*id),
             process: *id,
             opened: (BootNumber(2), LogIndex(5)),
-            lineage: Lineage { source, created_ms, left_out: Vec::new() },
+            lineage: Lineage { source, created_ms, ..Lineage::default() },
             ..Note::default()
         },
         ..Report::default()
@@ -107,6 +107,31 @@ fn copy_that_was_forced_at_another_address_yields() {
     copy[0].note.lineage.left_out = vec!["m1".to_owned()];
     assert_eq!(decisions(&[copy.clone(), serving(Source::Empty, 1, &[1, 2])].concat()), "yield run run");
     assert_eq!(decisions(&[copy, serving(Source::Empty, 1, &[1])].concat()), "yield run");
+}
+
+#[test]
+fn successor_wins_even_if_its_clock_is_behind() {
+    let (mut forced, old) = (serving(Source::Predecessor, 1, &[1]), serving(Source::Empty, 2, &[1, 2, 3]));
+    forced[0].note.lineage.predecessor = old[0].cluster();
+    assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run yield yield");
+}
+
+#[test]
+fn discarded_member_does_not_stop_a_successor_that_has_grown_or_moved() {
+    let mut grown = serving(Source::Predecessor, 2, &[4, 5]);
+    grown.iter_mut().for_each(|report| report.note.lineage.left_out = vec!["m2".to_owned()]);
+    assert_eq!(decisions(&[grown, serving(Source::Predecessor, 3, &[2])].concat()), "run run yield");
+    let mut moved = cluster(Source::Predecessor, 2, &[1]);
+    moved[0].note.unverified = Some(Incarnation(9));
+    assert_eq!(decisions(&[&moved, &cluster(Source::Empty, 1, &[1, 2, 3])[1..2]].concat()), "run run");
+}
+
+#[test]
+fn intact_log_wins_against_a_later_term_on_a_rolled_back_disk() {
+    let mut reports = with_copies(2, &[6, 9]);
+    reports[0].last_entry.0 = Term(2);
+    saw_more(&mut reports[1]);
+    assert_eq!(decisions(&reports), "wait recover");
 }
 
 #[test]

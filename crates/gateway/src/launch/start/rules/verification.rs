@@ -18,20 +18,20 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     let trusted = survey.reports.iter().filter(|other| !ours.is_verified() || ours.has_member(other));
     let cluster = Cluster::of(ours, trusted.chain([ours]));
     let voters = cluster.reports_of(&cluster.newest.voters());
-    let have_all_responded = voters.len() == cluster.newest.voters().len();
     if ours.is_verified() {
         // Rules 13 and 14
-        let will_return = |voter: &&Report| !voter.is_verified() && may_vote(voter, &cluster, &cluster);
+        let is_about_to_run = |voter: &&Report| !voter.is_verified() && may_vote(voter, &cluster, &cluster);
         return if is_outdated(ours, &cluster) {
             Decision::Suspend("another member has seen this one with more data than it has now")
-        } else if have_all_responded && !cluster.may_serve() && !voters.iter().any(will_return) {
+        } else if cluster.have_all_responded() && !cluster.may_serve() && !voters.iter().any(is_about_to_run)
+        {
             Decision::Suspend("too many voters run on copies of their data directories to elect a leader")
         } else {
             Decision::Run
         };
     }
     // Rule 15
-    if ours.is_alone() {
+    if ours.records().len() == 1 {
         return after_dials(local, Decision::Run);
     }
     if may_vote(ours, &Cluster::of(ours, &local.earlier), &cluster) {
@@ -42,9 +42,14 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     if cluster.has_leader() && (is_outdated(ours, &cluster) || !is_listed) {
         return Decision::Fail(advice.old_copy(&cluster));
     }
-    // Rule 17. A sole voter starts by rule 15 instead.
-    let newest = voters.iter().max_by_key(|voter| (voter.last_entry, voter.note.sender));
-    if have_all_responded
+    // Rule 17. Members whose disks were rolled back may have held an election since, so the term alone does not tell
+    // which log is the newest. The ranking uses only stored values, so that all voters agree on it.
+    let is_complete = |voter: &Report| {
+        let mut marks = voters.iter().flat_map(|other| &other.high_water_marks);
+        marks.all(|(member, mark)| *member != voter.note.sender || mark.index <= voter.last_entry.1)
+    };
+    let newest = voters.iter().max_by_key(|voter| (is_complete(voter), voter.last_entry, voter.note.sender));
+    if cluster.have_all_responded()
         && !cluster.has_leader()
         && voters.iter().all(|voter| !voter.is_verified())
         && newest.is_some_and(|newest| newest.note.process == ours.note.process)
@@ -69,7 +74,7 @@ fn is_outdated(member: &Report, cluster: &Cluster) -> bool {
 /// across two surveys, `earlier` and `now`, because those of a busy cluster never end at the same entry.
 fn may_vote(member: &Report, earlier: &Cluster, now: &Cluster) -> bool {
     let is_safe_among = |voters: Vec<Member>| {
-        let is_in_every_majority = |count: usize| 2 * count >= voters.len();
+        let intersects_every_majority = |count: usize| 2 * count >= voters.len();
         let [before, after] = [earlier, now].map(|cluster| {
             let verified = cluster.reports_of(&voters).into_iter().filter(|voter| voter.is_verified());
             Vec::from_iter(verified.map(|voter| voter.last_entry))
@@ -77,8 +82,8 @@ fn may_vote(member: &Report, earlier: &Cluster, now: &Cluster) -> bool {
         // This log has every entry that was committed with the member's help.
         let Some(target) = before.iter().max() else { return false };
         // A candidate that lacks the target gets no vote from a member that has it.
-        let opponents = after.iter().filter(|end| *end >= target || member.last_entry >= *target);
-        is_in_every_majority(before.len()) && is_in_every_majority(opponents.count())
+        let guarantors = after.iter().filter(|end| *end >= target || member.last_entry >= *target);
+        intersects_every_majority(before.len()) && intersects_every_majority(guarantors.count())
     };
     // If the voters have changed since the copy was made, the member could join a majority of either set.
     !is_outdated(member, now) && is_safe_among(member.voters()) && is_safe_among(now.newest.voters())
