@@ -1,10 +1,12 @@
 //! Starts, stops and calls the members of a cluster, and issues ordinary certificates for them.
 
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{PutRequest, RangeRequest, StatusRequest};
@@ -21,6 +23,11 @@ pub(crate) const KV_ETCD: &str = env!("CARGO_BIN_EXE_kv_etcd");
 /// The text that both `kv_etcd` and etcd log once they serve.
 pub(crate) const READY: &str = "ready to serve client requests";
 
+/// The peer ports of the most recently dropped members. Their clusters may still dial them, and would take a member of
+/// another test at the same port for one of their own that has been wiped.
+static RETIRED_PORTS: Mutex<VecDeque<Arc<Port>>> = Mutex::new(VecDeque::new());
+const MAX_RETIRED_PORTS: usize = 256;
+
 /// One member, which may be running. Changes to its fields apply from its next start.
 ///
 /// Dropping it kills the process, and prints the log of its last start, which a failed test shows.
@@ -35,7 +42,7 @@ pub(crate) struct Member {
     /// The scheme of the peer URL.
     pub(crate) peer_scheme: &'static str,
     pub(crate) client_port: Port,
-    pub(crate) peer_port: Port,
+    pub(crate) peer_port: Arc<Port>,
     process: Option<ChildGuard>,
     /// The working directory, which holds the data directory and the log.
     pub(crate) directory: TempDir,
@@ -56,7 +63,7 @@ impl Member {
             tls: None,
             peer_scheme: "http",
             client_port: ports.remove(0),
-            peer_port: ports.remove(0),
+            peer_port: ports.remove(0).into(),
             process: None,
             directory,
         })
@@ -206,6 +213,9 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
+        let mut retired = RETIRED_PORTS.lock().unwrap();
+        retired.push_front(Arc::clone(&self.peer_port));
+        retired.truncate(MAX_RETIRED_PORTS);
         eprintln!("--- The log of {}:\n{}", self.name, self.log());
     }
 }

@@ -58,7 +58,7 @@ fn joining<'a>(new: &'a mut Member, others: &[Member]) -> &'a mut Member {
 
 /// Gives a stopped member another peer URL.
 fn change_peer_port(member: &mut Member, port: Port) {
-    member.peer_port = port;
+    member.peer_port = port.into();
     member.options.clear();
 }
 

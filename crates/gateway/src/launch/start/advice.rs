@@ -56,14 +56,14 @@ impl Advice {
         } else {
             String::new()
         };
-        let cure = match (cluster, &local.report.configuration) {
+        let hint = match (cluster, &local.report.configuration) {
             (Some(cluster), _) => return format!("{defect}. {}", self.rejoin(&cluster)),
             (None, Some(_)) => {
                 format!("{consent}start it once with `--force-new-cluster` to serve the data that is left")
             }
             (None, None) => "restore a snapshot into a new data directory with etcdutl".to_owned(),
         };
-        format!("{defect}. If this member's cluster has other members, start them first. Otherwise, {cure}")
+        format!("{defect}. If this member's cluster has other members, start them first. Otherwise, {hint}")
     }
 
     pub(super) fn not_added(&self, cluster: &Cluster) -> String {
@@ -84,12 +84,12 @@ impl Advice {
     }
 
     pub(super) fn unverified(&self, cluster: &Cluster, survey: &Survey, is_outdated: bool) -> String {
-        let cure = match cluster.has_leader() {
+        let hint = match cluster.has_leader() {
             true => self.rejoin(cluster),
             false => force_advice(cluster),
         };
         let mut message = format!(
-            "the data directory is a copy; waiting until the other voters show that no write depends on it{}. {cure}",
+            "the data directory is a copy; waiting until the other voters show that no write depends on it{}. {hint}",
             missing(survey)
         );
         if !is_outdated {

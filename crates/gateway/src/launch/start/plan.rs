@@ -36,7 +36,7 @@ pub(super) struct Plan {
     pub(super) local: NodeId,
     pub(super) lineage: Lineage,
     /// The members, sorted by id. They include `local`.
-    pub(super) members: Vec<MemberRecord>,
+    members: Vec<MemberRecord>,
     /// Describes the data. All members must have the same text.
     source: String,
     /// The highest term that etcd has seen on this member.
@@ -196,6 +196,12 @@ impl Start<'_> {
 }
 
 impl Plan {
+    /// Returns whether the plan has only one or two members. That is typical of the flags of a cluster that has grown
+    /// since, and whose other members the survey has not reached.
+    pub(super) fn may_have_grown(&self) -> bool {
+        self.members.len() < 3
+    }
+
     /// Returns the address of the local member.
     pub(super) fn address(&self) -> String {
         let record = self.members.iter().find(|record| record.id == self.local);

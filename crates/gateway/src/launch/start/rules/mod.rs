@@ -140,8 +140,7 @@ fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
     // Rule 6
     match plan {
         None => Decision::Wait(advice.no_cluster_found(survey)),
-        // A list of one or two is typical of a cluster that has grown since, and that the survey has not reached.
-        Some(plan) if plan.members.len() < 3 => after_dials(local, plan.compare(report, survey)),
+        Some(plan) if plan.may_have_grown() => after_dials(local, plan.compare(report, survey)),
         Some(plan) => plan.compare(report, survey),
     }
 }
@@ -152,14 +151,14 @@ fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a Report> {
     let Local { report, plan, .. } = local;
     let has_place = |other: &Report| find_place(other, report.note.sender, &local.addresses).is_some();
     let is_ours = |other: &&Report| {
-        let has_left_us_out = other.watches(report)
-            && plan.as_ref().is_some_and(|plan| rivals::visible_id(other) == Some(plan.cluster));
-        local.peers.contains(&other.address)
-            || other.cluster() == report.cluster()
-            || other.member_at(report).is_some()
-            || has_left_us_out
-            // The member would otherwise serve an empty store where the operator expects it to join.
-            || has_place(other) && plan.as_ref().is_some_and(|plan| plan.lineage.source == Source::Empty)
+        if local.peers.contains(&other.address) || other.cluster() == report.cluster() {
+            return true;
+        }
+        let Some(plan) = plan else { return other.member_at(report).is_some() };
+        let is_related = rivals::visible_id(other) == Some(plan.cluster)
+            || plan.may_have_grown() && rivals::lists_by_name(other, local);
+        // A member that has been added must not serve an empty store because its flags were not changed.
+        is_related && other.watches(report) || has_place(other) && plan.lineage.source == Source::Empty
     };
     // An import with `--force-new-cluster` may replace a cluster that has lost its quorum.
     let is_forced = plan.as_ref().is_some_and(|plan| plan.lineage.source == Source::Predecessor);

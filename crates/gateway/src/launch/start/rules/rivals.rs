@@ -26,11 +26,8 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
             }
         };
     }
-    // An unrelated cluster may have been given a dead member's address, and must have no effect. But a wiped member
-    // derives another id from its flags if its cluster was once restored, so it is also recognised by its name.
-    let listed = other.record_at(&ours.address).and_then(Attributes::stored_in);
-    let is_named = listed.is_some_and(|listed| listed.name == local.advice.name);
-    let is_related = visible_id(other) == visible_id(ours) || is_named && ours.is_alone();
+    // An unrelated cluster may have been given a dead member's address, and must have no effect.
+    let is_related = visible_id(other) == visible_id(ours) || ours.is_alone() && lists_by_name(other, local);
     if !is_related {
         return false;
     }
@@ -71,6 +68,13 @@ pub(super) fn is_successor(newer: &Report, older: &Report) -> bool {
         && newer.cluster() != older.cluster()
         && visible_id(newer) == visible_id(older)
         && is_newer(newer, older)
+}
+
+/// Returns whether `other` lists the local member's name at its address. This identifies a wiped member whose cluster
+/// was once restored, and therefore no longer has the id that follows from that member's flags.
+pub(super) fn lists_by_name(other: &Report, local: &Local) -> bool {
+    let listed = other.record_at(&local.report.address).and_then(Attributes::stored_in);
+    listed.is_some_and(|listed| listed.name == local.advice.name)
 }
 
 /// Returns the cluster id that clients see.
