@@ -16,7 +16,6 @@ use kvstore_core::wire::client::Command;
 use kvstore_core::wire::peer::SpaceLevel;
 use kvstore_storage::Disk;
 
-use super::integrity::is_comparing;
 use super::{Replica, Transport};
 
 impl<D: Disk> Replica<D> {
@@ -50,12 +49,14 @@ impl<D: Disk> Replica<D> {
         self.storage.copy_for_inspection();
     }
 
-    /// Returns whether this node reaches enough intact voters to confirm a snapshot for its repair.
-    pub(super) fn can_be_repaired(&self) -> bool {
-        let voters = self.raft.log().voters();
-        let intact = voters.iter().filter(|voter| !self.raft.quarantined().contains_key(voter));
-        is_comparing(&self.raft)
-            && intact.filter(|voter| self.membership.is_linked(*voter)).count() >= voters.majority()
+    /// Returns whether this node is quarantined, and a restart would help without doing harm.
+    ///
+    /// A restart cures only damaged memory. If a majority has outvoted the node, the cause may be in its files, and it
+    /// would forget that verdict. An intact leader either repairs the node, or may need its vote to keep serving.
+    pub(super) fn should_restart_to_repair(&self) -> bool {
+        let has_intact_leader =
+            self.leader().is_some_and(|leader| !self.raft.quarantined().contains_key(&leader));
+        self.raft.is_quarantined() && self.snapshots.verification.has_found_corruption() && !has_intact_leader
     }
 
     /// Appends a harmless entry if a quarantined member has applied the leader's whole log. That member may already

@@ -219,7 +219,7 @@ impl<D: Disk> Replica<D> {
         if self.raft.write_latency().is_hung(now) {
             return Some("disk hangs");
         }
-        (self.raft.is_quarantined() && !self.can_be_repaired()).then_some("quarantined")
+        self.should_restart_to_repair().then_some("quarantined")
     }
 
     /// Returns the current usage and maximum of each of the replica's limits.

@@ -104,8 +104,8 @@ impl NodeHandle {
         self.lock().report.as_ref().map(|(report, _)| report.metrics.clone()).unwrap_or_default()
     }
 
-    /// Returns why a liveness probe should fail: the node's disk or event loop has been stuck for 20 seconds, or it is
-    /// quarantined and no majority can repair it. A node that is still starting counts as alive.
+    /// Returns why a liveness probe should fail: the node's disk or event loop has been stuck for 20 seconds, or it has
+    /// damaged memory and no intact leader. A node that is still starting counts as alive.
     pub fn restart_reason(&self) -> Option<&'static str> {
         match self.lock().report.as_ref()? {
             (_, age) if age.now() >= Instant::ZERO + HUNG_AFTER => Some("node hangs"),

@@ -184,7 +184,7 @@ impl Integrity {
 }
 
 /// Returns whether all members understand reports.
-pub(super) fn is_comparing(raft: &Raft) -> bool {
+fn is_comparing(raft: &Raft) -> bool {
     let committed = raft.log().configuration_at(raft.log().committed());
     committed.is_some_and(|configuration| configuration.cluster_version >= cluster_version::DIGESTS)
 }

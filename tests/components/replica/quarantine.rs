@@ -358,16 +358,31 @@ fn quarantined_follower_relays_no_write() {
 }
 
 #[test]
-fn quarantined_node_asks_for_a_restart_only_if_no_majority_can_repair_it() {
-    for (count, running, needs_restart) in [(1, 1, true), (2, 2, true), (3, 2, true), (3, 3, false)] {
+fn node_with_damaged_memory_asks_for_a_restart_only_without_an_intact_leader() {
+    for (count, running, needs_restart) in [(1, 1, true), (3, 1, true), (2, 2, false), (3, 2, false)] {
         let mut world = World::with_value(cluster_of(count));
         (running..count as usize).for_each(|node| world.kill(node));
         flip(&world.stored(0)[0]);
-        world.ask(0, 3, EXPORT);
+        world.ask(0, 3, RequestBody::Snapshot);
         world.until_quarantined(0);
+        world.idle(500);
         let now = world.now;
+        assert!(world.node(0).raft().is_quarantined());
         assert_eq!(world.node(0).restart_reason(now).is_some(), needs_restart, "{running} of {count}");
     }
+}
+
+#[test]
+fn outvoted_node_asks_for_no_restart() {
+    let mut world = World::with_value(cluster_of(3));
+    world.diverge(&[2]);
+    world.until_quarantined(2);
+    world.cut_off.insert(2);
+    (0..2).for_each(|node| world.kill(node));
+    world.idle(2_000);
+    let now = world.now;
+    assert!(world.node(2).raft().is_quarantined() && world.node(2).leader().is_none());
+    assert_eq!(world.node(2).restart_reason(now), None);
 }
 
 #[test]
