@@ -601,3 +601,28 @@ fn short_lived_client_opens_no_spare_connections() {
     script.put();
     assert_eq!(script.pull(), "put a seq 2 ack 2, wait 599");
 }
+
+#[test]
+fn proxy_keeps_dialling_a_member_that_is_down_for_an_hour() {
+    let mut script = Script::new(&[A, B, C]);
+    script.dispatcher.become_proxy(None);
+    script.put();
+    script.pull();
+    script.server_hello(A);
+    let mut dialled_at = script.now;
+    while script.now < Instant::ZERO + Duration::from_secs(3_600) {
+        let words = script.pull();
+        if words.contains("dial b") {
+            script.server_hello(B);
+        }
+        if words.contains("dial c") {
+            script.lost(C);
+            dialled_at = script.now;
+        }
+        assert!(script.now.since(dialled_at) <= Duration::from_secs(7), "no dial since {dialled_at:?}");
+        script.written(A, 11, false);
+        script.done();
+        script.advance(250);
+        script.put();
+    }
+}
