@@ -214,7 +214,9 @@ impl Cluster {
     /// Returns the highest revision that any response has reported, or 0, which means unknown, if the gateway has
     /// started during the current outage. A node that has restarted too knows only the revision of its last snapshot.
     pub(super) fn revision(&self) -> Revision {
-        if self.last_success.is_none() && self.is_failing() { Revision(0) } else { self.revision }
+        // The first probe takes a second to fail, so assume an outage until a leader has responded.
+        let may_be_outage = self.is_failing() || self.leader_term == Term::ZERO;
+        if self.last_success.is_none() && may_be_outage { Revision(0) } else { self.revision }
     }
 
     /// Returns the size of the data and the quota at the last successful probe. Both are 0 before the first.

@@ -133,6 +133,8 @@ fn node_that_restarts_alone_shows_neither_old_keys_nor_an_old_revision() -> Resu
     (0..3).try_for_each(|node| kill(&mut cluster, node))?;
     cluster.start(0)?;
     assert_eq!(revision(&client.call(&StatusRequest {})?.header), written);
+    let new_gateway = Gateway::start_for(&[cluster.endpoint(0)])?;
+    assert_eq!(revision(&new_gateway.client()?.call(&StatusRequest {})?.header), 0);
     let serializable = RangeRequest { serializable: true, ..get("k") };
     client.call_with(&serializable, &[("grpc-timeout", "1500m")]).unwrap_err();
     cluster.start(1)?;
