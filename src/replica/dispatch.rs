@@ -454,6 +454,10 @@ impl<D: Disk> Replica<D> {
     /// Serves one request of an export. `Begin` must have waited for its read index.
     fn on_export_step(&mut self, now: Instant, waiter: Waiter, step: ExportStep) -> Result<(), RequestError> {
         match step {
+            // This node may only be lagging, and its log would then lack writes that `Begin` waits for.
+            ExportStep::BeginLocal if self.raft.is_sticky(now) => {
+                Err(busy("this node has a leader: request an ordinary export"))
+            }
             ExportStep::BeginLocal if !self.can_export_log() => Err(RequestError::NoLeader),
             ExportStep::Begin | ExportStep::BeginLocal => self.snapshots.downloads.begin_export(
                 now,

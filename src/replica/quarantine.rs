@@ -51,7 +51,7 @@ impl<D: Disk> Replica<D> {
 
     /// Returns whether this node is quarantined, and a restart would help without doing harm.
     ///
-    /// A restart cures only damaged memory. If a majority has outvoted the node, the cause may be in its files, and it
+    /// A restart fixes only damaged memory. If a majority has outvoted the node, the cause may be in its files, and it
     /// would forget that verdict. An intact leader either repairs the node, or may need its vote to keep serving.
     pub(super) fn should_restart_to_repair(&self) -> bool {
         let has_intact_leader =

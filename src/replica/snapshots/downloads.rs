@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::client::{ExportId, RequestError};
+use kvstore_core::wire::client::{ExportId, RequestError, StoreError};
 use kvstore_core::wire::entry::Snapshot;
 use kvstore_storage::{Disk, Storage};
 
@@ -51,9 +51,12 @@ impl Kind {
     }
 }
 
+/// The channel for the result of a background job.
+type Job = Receiver<Result<Encoder, RequestError>>;
+
 enum Stage {
     /// A background job has the encoder.
-    Encoding(Receiver<Encoder>),
+    Encoding(Job),
     Ready(Encoder),
 }
 
@@ -144,7 +147,7 @@ impl Downloads {
         let chunk_bytes = self.chunk_bytes;
         let encode = move |state| Encoder::backup(&snapshot, state, chunk_bytes, &verification);
         self.begin(now, waiter, Kind::Backup, state, state.index(), |clone| {
-            storage.run_in_background(move || encode(clone))
+            storage.run_in_background(move || Ok(encode(clone)))
         })
     }
 
@@ -169,9 +172,12 @@ impl Downloads {
                 for batch in batches {
                     batch?.iter().for_each(|entry| clone.replay(entry));
                 }
-                Ok(encode(clone))
+                Ok(match clone.has_unfinished_move() {
+                    true => Err(RequestError::Store(StoreError::Following)),
+                    false => Ok(encode(clone)),
+                })
             }),
-            false => storage.run_in_background(move || encode(clone)),
+            false => storage.run_in_background(move || Ok(encode(clone))),
         })?;
         self.exports_begun += 1;
         Ok(())
@@ -184,7 +190,7 @@ impl Downloads {
         kind: Kind,
         state: &StateMachine,
         index: LogIndex,
-        start_job: impl FnOnce(StateMachine) -> Receiver<Encoder>,
+        start_job: impl FnOnce(StateMachine) -> Job,
     ) -> Result<(), RequestError> {
         if !waiter.account.may_join(self.slots(kind), MAX_DOWNLOADS) {
             let (count, plural) = (self.slots(kind).count(), kind.plural());
@@ -364,7 +370,11 @@ impl Download {
         let mut encoder = match self.stage {
             Stage::Ready(encoder) => encoder,
             Stage::Encoding(ref job) => match job.try_recv() {
-                Ok(encoder) => encoder,
+                Ok(Ok(encoder)) => encoder,
+                Ok(Err(error)) => {
+                    responder.reject(self.request?.0, error);
+                    return None;
+                }
                 Err(TryRecvError::Empty) => return Some(self),
                 Err(TryRecvError::Disconnected) => {
                     responder
@@ -378,7 +388,7 @@ impl Download {
             return None;
         }
         if !encoder.is_measured() {
-            let stage = Stage::Encoding(storage.run_in_background(move || encoder.advance()));
+            let stage = Stage::Encoding(storage.run_in_background(move || Ok(encoder.advance())));
             return Some(Self { stage, ..self });
         }
         if !verification.allows(self.index) {
@@ -403,7 +413,7 @@ impl Download {
             Some(_) => {
                 // The job replaces the latest chunk, so only the next one can be requested from now on.
                 let position = Some((encoder.id, encoder.end()..encoder.end()));
-                let stage = Stage::Encoding(storage.run_in_background(move || encoder.advance()));
+                let stage = Stage::Encoding(storage.run_in_background(move || Ok(encoder.advance())));
                 return Some(Self { stage, position, ..self });
             }
             None => {}

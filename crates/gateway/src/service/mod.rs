@@ -302,7 +302,12 @@ impl Service {
                 let out = &mut self.locks.intercept(now, out);
                 self.unary.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
             } else if let Some(call) = self.snapshots.owner(id) {
-                self.snapshots.on_finished(call, result, &mut Turn { now, cluster: &mut self.cluster, out });
+                self.snapshots.on_finished(
+                    call,
+                    id,
+                    result,
+                    &mut Turn { now, cluster: &mut self.cluster, out },
+                );
             } else if let Some(publication) = self.publication.take_if(|it| it.has_started(id)) {
                 self.publication = publication.on_finished(now, result.map(|reply| reply.value));
             } else if !self.cluster.finish_probe(now, id, &result) {

@@ -2,6 +2,9 @@
 //!
 //! A node encodes the file as an *export*. The gateway requests one chunk at a time, and only when the caller has
 //! capacity for it. The file ends with its checksum, so a call that fails leaves nothing that looks complete.
+//!
+//! While there seems to be no leader, the gateway also requests a *local* export, and uses whichever begins first. The
+//! ordinary request keeps running, because a node may already be encoding its export, or the leader may return.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,8 +41,10 @@ struct Download {
     head: CallHead,
     /// Set once the caller's request has arrived.
     permit: Option<Permit>,
-    /// The first request. It becomes [`ExportStep::BeginLocal`] if there is no leader.
-    begin: ExportStep,
+    /// The request for a local export, while it runs beside the request for the first chunk.
+    fallback: Option<RequestId>,
+    /// Whether the chunks come from a local export.
+    is_local: bool,
     /// Set once a node has sent the first chunk.
     export: Option<ExportId>,
     sent_bytes: u64,
@@ -78,7 +83,8 @@ impl Snapshots {
                 let download = Download {
                     head,
                     permit: None,
-                    begin: ExportStep::Begin,
+                    fallback: None,
+                    is_local: false,
                     export: None,
                     sent_bytes: 0,
                     waiting,
@@ -117,7 +123,7 @@ impl Snapshots {
             if let Waiting::Turn(_) = download.waiting {
                 let offset = download.sent_bytes;
                 let step =
-                    download.export.map_or(download.begin, |export| ExportStep::Read { export, offset });
+                    download.export.map_or(ExportStep::Begin, |export| ExportStep::Read { export, offset });
                 download.waiting =
                     Waiting::Node(download.request(now, CHUNK_TIMEOUT, RequestBody::Export(step), cluster));
             }
@@ -126,13 +132,35 @@ impl Snapshots {
 
     /// Returns the call that waits for the request `id`.
     pub(super) fn owner(&self, id: RequestId) -> Option<CallKey> {
-        self.downloads.iter().find(|(_, download)| download.waiting == Waiting::Node(id)).map(|(key, _)| *key)
+        self.downloads
+            .iter()
+            .find(|(_, download)| download.requests().any(|other| other == id))
+            .map(|(key, _)| *key)
     }
 
-    /// Handles the result of the request that `key` waits for.
-    pub(super) fn on_finished(&mut self, key: CallKey, result: Result<Completion, Error>, turn: &mut Turn) {
+    /// Handles the result of the request `id`, which `key` waits for.
+    pub(super) fn on_finished(
+        &mut self,
+        key: CallKey,
+        id: RequestId,
+        result: Result<Completion, Error>,
+        turn: &mut Turn,
+    ) {
         let download = self.downloads.get_mut(&key).expect("the call is waiting");
-        download.waiting = Waiting::Caller(turn.now);
+        if download.fallback.take_if(|fallback| *fallback == id).is_some() {
+            match result {
+                // A node of release 0.1.0 does not know local exports.
+                Err(Error::Rejected { reason: Rejection::Malformed, .. }) => return,
+                Err(_) => {}
+                Ok(_) => log::warn!(
+                    "there is no leader, so the snapshot comes from one node's log, and may lack recent writes"
+                ),
+            }
+            download.is_local = true;
+        }
+        // If the slower request has begun an export too, that export expires.
+        download.requests().filter(|other| *other != id).for_each(|other| turn.cluster.cancel(other));
+        (download.waiting, download.fallback) = (Waiting::Caller(turn.now), None);
         let (remaining_bytes, blob) = match result.map(|reply| reply.value) {
             Ok(ResponseBody::ExportChunk { export, remaining_bytes, chunk }) => {
                 download.export = Some(export);
@@ -155,7 +183,7 @@ impl Snapshots {
         if remaining_bytes == 0 {
             // Nothing waits for the response. If the request is lost, the last backup only appears older than it is.
             // A local export may be outdated, so it must not silence the alert about old backups.
-            if download.begin == ExportStep::Begin {
+            if !download.is_local {
                 download.request(turn.now, DEFAULT_TIMEOUT, RequestBody::RecordBackup, turn.cluster);
             }
             self.end(key, Ok(()), turn);
@@ -168,10 +196,8 @@ impl Snapshots {
     pub(super) fn release_abandoned(&mut self, now: Instant, cluster: &mut Cluster) {
         let mut cancelled = Vec::new();
         for (key, download) in self.downloads.iter_mut().filter(|(_, download)| download.is_abandoned) {
-            if let Waiting::Node(id) = download.waiting
-                && !cluster.awaits_response(id)
-            {
-                cluster.cancel(id);
+            if !download.requests().any(|id| cluster.awaits_response(id)) {
+                download.requests().for_each(|id| cluster.cancel(id));
                 download.waiting = Waiting::Caller(now);
                 cancelled.push(*key);
             }
@@ -182,25 +208,11 @@ impl Snapshots {
     }
 
     /// Ends the calls whose deadline has passed, whose caller has stalled, or that reach no node. The calls that are
-    /// waiting for a missing leader begin again as local exports.
+    /// waiting for a missing leader also request a local export.
     pub(super) fn expire(&mut self, turn: &mut Turn) {
         let is_leaderless = turn.cluster.is_leaderless(turn.now);
-        for download in self.downloads.values_mut().filter(|_| is_leaderless) {
-            if let Download {
-                begin: ExportStep::Begin,
-                export: None,
-                waiting: Waiting::Node(id),
-                is_abandoned: false,
-                ..
-            } = *download
-                && !download.head.requires_leader
-            {
-                log::warn!(
-                    "there is no leader, so the snapshot comes from one node's log, and may lack recent writes"
-                );
-                turn.cluster.cancel(id);
-                (download.begin, download.waiting) = (ExportStep::BeginLocal, Waiting::Turn(turn.now));
-            }
+        for download in self.downloads.values_mut() {
+            download.update_fallback(turn.now, turn.cluster);
         }
         let failure = |download: &Download| match download.waiting {
             _ if download.is_abandoned => None,
@@ -225,9 +237,7 @@ impl Snapshots {
     /// Ends every call with `status`, without waiting for the nodes.
     pub(super) fn end_all(&mut self, status: &Status, turn: &mut Turn) {
         for (key, download) in std::mem::take(&mut self.downloads) {
-            if let Waiting::Node(id) = download.waiting {
-                turn.cluster.cancel(id);
-            }
+            download.requests().for_each(|id| turn.cluster.cancel(id));
             turn.out.finish(key, Err(status.clone()));
         }
     }
@@ -253,6 +263,24 @@ impl Snapshots {
 }
 
 impl Download {
+    /// Returns the requests that this download waits for.
+    fn requests(&self) -> impl Iterator<Item = RequestId> {
+        let ordinary = if let Waiting::Node(id) = self.waiting { Some(id) } else { None };
+        ordinary.into_iter().chain(self.fallback)
+    }
+
+    /// Requests a local export if the first chunk is waiting for a leader, and withdraws that request once there is one.
+    fn update_fallback(&mut self, now: Instant, cluster: &mut Cluster) {
+        let is_beginning =
+            matches!(self, Self { export: None, waiting: Waiting::Node(_), is_abandoned: false, .. });
+        if !cluster.is_leaderless(now) {
+            self.fallback.take().into_iter().for_each(|id| cluster.cancel(id));
+        } else if is_beginning && self.fallback.is_none() && !self.head.requires_leader {
+            let body = RequestBody::Export(ExportStep::BeginLocal);
+            self.fallback = Some(self.request(now, CHUNK_TIMEOUT, body, cluster));
+        }
+    }
+
     fn request(
         &self,
         now: Instant,
