@@ -20,12 +20,13 @@ class Client:
     """A client of the API server on `machine`.
 
     `written` and `watched` give the time at which each object's creation was acknowledged, and at which its event
-    arrived. `failures` describes each request that failed.
+    arrived. `failures` describes each request that failed, and `revisions` has the revision of each write.
     """
 
     def __init__(self, machine):
         self.machine, self.label = machine, secrets.token_hex(4)
         self.requests, self.failures, self.written, self.watched = 0, [], {}, {}
+        self.revisions = []
         self.objects = f"{CONFIG_MAPS}?labelSelector=client={self.label}"
         # kubeadm makes this certificate a cluster administrator.
         pki = machine.path("/etc/kubernetes/pki")
@@ -54,7 +55,9 @@ class Client:
         """Creates objects and reads each one back, until the event `stopping` is set."""
         for number in count():
             name = f"{self.label}-{number}"
-            if self.request("POST", CONFIG_MAPS, {"metadata": {"name": name, "labels": {"client": self.label}}}):
+            metadata = {"name": name, "labels": {"client": self.label}}
+            if created := self.request("POST", CONFIG_MAPS, {"metadata": metadata}):
+                self.revisions.append(int(created["metadata"]["resourceVersion"]))
                 self.written[name] = time.monotonic()
                 self.request("GET", f"{CONFIG_MAPS}/{name}")
             if stopping.wait(WRITE_INTERVAL_SECONDS):
@@ -74,11 +77,17 @@ class Client:
         goal = len(self.written) + 2
         wait_until(f"a write through {self.machine.name}", lambda: len(self.written) >= goal)
 
+    def _missing(self, options=""):
+        listed = json.loads(self.machine.run(f"kubectl get --raw '{self.objects}{options}'"))["items"]
+        return self.written.keys() - {item["metadata"]["name"] for item in listed}
+
     def check_writes(self):
-        """Checks that every acknowledged object exists."""
-        listed = json.loads(self.machine.run(f"kubectl get --raw '{self.objects}'"))["items"]
-        lost = self.written.keys() - {item["metadata"]["name"] for item in listed}
+        """Checks that the revisions have risen, and that every acknowledged object exists."""
+        assert all(earlier < later for earlier, later in pairwise(self.revisions)), self.revisions
+        lost = self._missing()
         assert not lost, f"acknowledged writes were lost: {lost}"
+        # This list comes from the API server's cache, which stays incomplete if its watch has missed a change.
+        wait_until(f"a complete cache on {self.machine.name}", lambda: not self._missing("&resourceVersion=0"))
 
     def check_watch(self):
         """Checks that the watch has delivered every acknowledged write."""

@@ -19,6 +19,8 @@ LOGIN = f"--cacert {PKI}/ca.crt --cert {PKI}/healthcheck-client.crt --key {PKI}/
 LOCAL_ETCDCTL = f"etcdctl --endpoints https://127.0.0.1:2379 {LOGIN} --dial-timeout 60s --command-timeout 60s"
 # The programs in the pods that every control plane runs, except for etcd.
 PROGRAMS = ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "busybox httpd"]
+# These programs exit if they cannot renew their leases for 10 seconds.
+LEASE_HOLDERS = ["kube-controller-manager", "kube-scheduler"]
 
 
 def commands(heading, language="sh"):
@@ -51,14 +53,14 @@ def wait_for_control_plane(machine):
 
 
 @contextmanager
-def no_restarts(machines):
-    """Checks that no pod on `machines` restarts, except for etcd's."""
+def no_restarts(machines, except_for=()):
+    """Checks that no pod on `machines` restarts, other than etcd's and those of the programs in `except_for`."""
     before = [pod_processes(machine) for machine in machines]
     yield
     # Until it has renewed its lease, a controller manager or scheduler may still be about to exit.
     wait_for_renewals(machines[0])
     for machine, processes in zip(machines, before):
-        exited = processes - pod_processes(machine)
+        exited = {(pid, name) for pid, name in processes - pod_processes(machine) if name not in except_for}
         assert not exited, f"processes of pods on {machine.name} have exited: {exited}"
 
 
@@ -101,6 +103,14 @@ def api_server_leases(machine):
     return {b64decode(key["key"]).decode().removeprefix(API_SERVER_LEASES): key["create_revision"] for key in keys}
 
 
+def check_undisturbed(clients):
+    """Checks that no request of `clients` has failed, and that their watches have not stalled."""
+    for client in clients:
+        assert not client.failures, client.failures
+        stall = longest_gap(client.watched)
+        assert stall <= STALL_LIMIT_SECONDS, f"a watch stalled for {stall:.2f} s"
+
+
 def fail_power(machines, victim, role):
     """Cuts the power of `victim` until its leases have expired and the survivors have taken over."""
     step(f"cutting the power of {victim.name}, whose node is {role}")
@@ -114,9 +124,7 @@ def fail_power(machines, victim, role):
         wait_until("the victim's lease to expire", lambda: victim.address not in api_server_leases(witness), interval=1)
     row = measurements(f"power failure of {role}", clients)
     assert api_server_leases(witness) == leases, "a surviving API server lost its lease"
-    for client in clients:
-        assert not client.failures, client.failures
-        assert longest_gap(client.watched) <= STALL_LIMIT_SECONDS, row
+    check_undisturbed(clients)
     step(f"booting {victim.name}")
     victim.power_on()
     wait_for_control_plane(victim)
@@ -140,6 +148,12 @@ def kubeadm_init(lab):
     deploy("web", [second, first])
     check_store([first, second], "kv_gateway")
     assert "/registry/pods/default/web-" in first.run(debian.etcdctl("get --prefix /registry/pods --keys-only"))
+    step("cutting the power of the leader")
+    in_parallel(wait_for_control_plane, [first, second])
+    with clients_of([first, second]) as clients, no_restarts([first, second]):
+        debian.leader(lab).power_off()
+    print_table([measurements("power failure of the leader", clients)])
+    check_undisturbed(clients)
 
 
 PARTS = [kubeadm_init]

@@ -5,7 +5,7 @@ import json
 import debian
 import kubeadm
 import kubernetes
-from guide import adapted
+from api_load import clients_of
 from lab import fetched, in_parallel, print_table, step, wait_until
 
 ETCDCTL = "etcdctl --dial-timeout 60s --command-timeout 60s"
@@ -46,15 +46,7 @@ def leader(machines):
 
 def administer(machine, script):
     """Runs `script` with the settings of the guide's section about the image."""
-    return machine.run(kubeadm.commands("Stopping all control planes", "bash")[0] + script)
-
-
-def while_stopped(machines, script):
-    """Stops all control planes, runs `script` on the first, and waits until they serve again."""
-    stop, start = kubeadm.commands("Stopping all control planes")
-    administer(machines[0], stop + script + start)
-    in_parallel(kubeadm.wait_for_control_plane, machines)
-    check_members(machines)
+    return machine.run(kubeadm.commands("Running a command on all control planes", "bash")[0] + script)
 
 
 def fail_all_power(machines):
@@ -79,15 +71,18 @@ def reset_and_rejoin(machines):
     check_members(machines)
 
 
-def restore(machines, also=""):
-    """Restores all members from a new snapshot. The script `also` runs before they start."""
+def restore(machines):
+    """Restores all members from a new snapshot."""
     step("restoring all members from a snapshot")
     first = machines[0]
-    save, restore_all = kubeadm.commands("Restoring a snapshot")
+    save, stop, start = kubeadm.commands("Restoring a snapshot")
+    [replace] = kubeadm.commands("Replacing the data directories")
     first.run("kubectl create configmap in-snapshot")
     administer(first, save)
     lost_revision = int(first.run("kubectl create configmap after-snapshot -o jsonpath={.metadata.resourceVersion}"))
-    while_stopped(machines, restore_all + also)
+    administer(first, stop + replace + start)
+    in_parallel(kubeadm.wait_for_control_plane, machines)
+    check_members(machines)
     for machine in machines:
         names = machine.run("kubectl get configmaps")
         assert "in-snapshot" in names and "after-snapshot" not in names, names
@@ -113,21 +108,47 @@ def kubeadm_image(lab):
     restore(machines)
 
 
+def wait_for_reconnection(machine):
+    """Waits until the API server has no connection left whose other end the guide's firewall rules have reset."""
+
+    def has_both_ends():
+        lines = machine.run("ss -Htn state established 'src 127.0.0.1:2379 or dst 127.0.0.1:2379'").splitlines()
+        sockets = {tuple(line.split()[2:4]) for line in lines}
+        return sockets and all((remote, local) in sockets for local, remote in sockets)
+
+    wait_until(f"the API server on {machine.name} to reconnect", has_both_ends, interval=1)
+
+
+def change_store(machines, event, script, is_kvstore):
+    """Runs `script` while clients write through every API server, and returns a row of the report."""
+    step(event)
+    block, unblock = kubeadm.commands("Blocking the API")
+    with kubeadm.no_restarts(machines, except_for=kubeadm.LEASE_HOLDERS):
+        with clients_of(machines) as clients:
+            administer(machines[0], block + script + unblock)
+            step("the members serve")
+        row = kubeadm.measurements(event, clients, watches_survive=False)
+        check_program(machines, is_kvstore)
+        check_members(machines)
+        in_parallel(kubeadm.wait_for_control_plane, machines)
+        in_parallel(wait_for_reconnection, machines)
+        kubeadm.deploy("on-kvstore" if is_kvstore else "back-on-etcd", machines)
+    return row
+
+
 def kubeadm_convert(lab):
-    """Changes the image of three control planes that have etcd's data, and goes back through a snapshot."""
+    """Converts the etcd of three control planes and goes back, while the API servers, their clients and pods run."""
     first, *others = machines = in_parallel(lab.boot, debian.NODES)
     kubernetes.init(first)
     kubernetes.join(first, others)
     kubeadm.deploy("on-etcd", machines)
-    step("changing the image")
-    [change] = kubeadm.commands("Converting an existing cluster")
-    while_stopped(machines, change)
-    check_program(machines, is_kvstore=True)
-    first.run("kubectl get daemonset on-etcd")
-    kubeadm.deploy("on-kvstore", machines)
-    etcd_repository = kubernetes.image_names()["etcd"].rpartition("/")[0]
-    restore(machines, also=adapted(change, kubernetes.OUR_REPOSITORY, etcd_repository))
-    check_program(machines, is_kvstore=False)
+    in_parallel(kubeadm.wait_for_control_plane, machines)
+    [conversion] = kubeadm.commands("Converting an existing cluster")
+    stop, start = kubeadm.commands("Going back to etcd")
+    [replace] = kubeadm.commands("Replacing the data directories")
+    rows = [change_store(machines, "conversion", conversion, is_kvstore=True)]
+    rows.append(change_store(machines, "going back to etcd", stop + replace + start, is_kvstore=False))
+    print_table(rows)
 
 
 def install_etcd(machine):
@@ -173,8 +194,9 @@ def convert(machines):
     keys = stored_keys(machines[0])
     in_parallel(divert, machines)
     _, stop, start = debian.commands("Under Debian's etcd service")
-    checksums = "cksum /etc/default/etcd /var/lib/etcd/default/member/{snap,wal}/*"
-    before = [machine.run(stop + checksums) for machine in machines]
+    checksums = "cksum /etc/default/etcd {snap,wal}/*"
+    member = "/var/lib/etcd/default/member"
+    before = [machine.run(f"{stop}cd {member}; {checksums}") for machine in machines]
     for machine in machines:
         machine.run(start)
     for machine in machines:
@@ -185,7 +207,7 @@ def convert(machines):
     for machine in machines:
         machine.run("systemctl restart etcd")
         assert stored_keys(machine) == [key for key in keys if "lease" not in key]
-    assert [machine.run(checksums) for machine in machines] == before
+    assert [machine.run(f"cd {member}/etcd-before-conversion; {checksums}") for machine in machines] == before
 
 
 def etcd_service(lab):
