@@ -1,13 +1,14 @@
 //! Starts gateways and etcd clusters for the tests, and injects failures into a cluster.
 
 use std::io::{BufRead, BufReader};
+use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use kv_gateway::api::{RangeRequest, Status, StatusRequest};
+use kv_gateway::api::{RangeRequest, Status};
 use kvstore_core::wire::client::RoleName;
 use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
@@ -21,7 +22,7 @@ pub(crate) const GATEWAY: &str = env!("CARGO_BIN_EXE_kv_gateway");
 /// A `kv_gateway` process, which is killed on drop.
 pub(crate) struct Gateway {
     process: ChildGuard,
-    port: Arc<Port>,
+    port: Port,
     log: Mutex<mpsc::Receiver<String>>,
 }
 
@@ -42,12 +43,12 @@ impl Gateway {
         options: &[&str],
         open_files: Option<u32>,
     ) -> Result<Self> {
-        Self::start_on(free_ports(1)?.remove(0).into(), &endpoints(cluster), options, open_files)
+        Self::start_on(free_ports(1)?.remove(0), &endpoints(cluster), options, open_files)
     }
 
     /// Like [`start`](Self::start), for the nodes at these `HOST:PORT` addresses.
     pub(crate) fn start_for(endpoints: &[String]) -> Result<Self> {
-        Self::start_on(free_ports(1)?.remove(0).into(), endpoints, &[], None)
+        Self::start_on(free_ports(1)?.remove(0), endpoints, &[], None)
     }
 
     /// Stops the gateway with `signal`, and starts one without options on the same port.
@@ -57,12 +58,7 @@ impl Gateway {
         Self::start_on(self.port, &endpoints(cluster), &[], None)
     }
 
-    fn start_on(
-        port: Arc<Port>,
-        endpoints: &[String],
-        options: &[&str],
-        open_files: Option<u32>,
-    ) -> Result<Self> {
+    fn start_on(port: Port, endpoints: &[String], options: &[&str], open_files: Option<u32>) -> Result<Self> {
         // Only a gateway that serves other machines needs `--insecure`.
         let host = if options.contains(&"--insecure") { "0.0.0.0" } else { "127.0.0.1" };
         let address = format!("{host}:{}", port.number());
@@ -148,7 +144,7 @@ fn nodes(cluster: &Cluster) -> impl Iterator<Item = usize> {
 pub(crate) struct Etcd {
     members: Vec<ChildGuard>,
     /// The client ports of all members, followed by their peer ports.
-    ports: Vec<Arc<Port>>,
+    ports: Vec<Port>,
     /// The program, and the options that all members share.
     command: Vec<String>,
     /// How to connect, if the members serve their clients over TLS.
@@ -165,22 +161,12 @@ impl Etcd {
     /// Like [`start`](Self::start), but with more command-line options. If they enable TLS, `tls` must have a
     /// client's files.
     pub(crate) fn start_with(members: usize, options: &[&str], tls: Option<TlsFiles>) -> Result<Self> {
-        Self::start_program("etcd", members, options, tls)
-    }
-
-    /// Like [`start_with`](Self::start_with), but runs `program`.
-    pub(crate) fn start_program(
-        program: &str,
-        members: usize,
-        options: &[&str],
-        tls: Option<TlsFiles>,
-    ) -> Result<Self> {
         // A sync costs nothing in memory.
         let prefix = "kvstore-etcd-";
         let directory =
             TempDir::with_prefix_in(prefix, "/dev/shm").or_else(|_| TempDir::with_prefix(prefix))?;
-        let ports = free_ports(2 * members)?.into_iter().map(Arc::new).collect();
-        let command = [&[program], options].concat().into_iter().map(str::to_owned).collect();
+        let ports = free_ports(2 * members)?;
+        let command = [&["etcd"], options].concat().into_iter().map(str::to_owned).collect();
         let mut etcd = Self { members: Vec::new(), ports, command, tls, directory };
         etcd.members = (0..members).map(|member| etcd.spawn(member)).collect::<Result<_>>()?;
         (0..members).try_for_each(|member| etcd.wait_for(member))?;
@@ -188,14 +174,10 @@ impl Etcd {
     }
 
     fn spawn(&self, member: usize) -> Result<ChildGuard> {
-        let members = self.ports.len() / 2;
-        let peer_url = |member: usize| format!("http://127.0.0.1:{}", self.ports[members + member].number());
-        let peers: Vec<String> =
-            (0..members).map(|member| format!("m{member}={}", peer_url(member))).collect();
-        let (client, peer) = (self.url(member), peer_url(member));
+        let (client, peer) = (self.url(member), self.peer_url(member));
         let mut command = Command::new(&self.command[0]);
-        command.args(["--name", &format!("m{member}"), "--initial-cluster", &peers.join(",")]);
-        command.arg("--data-dir").arg(self.directory.path().join(member.to_string()));
+        command.args(["--name", &format!("m{member}"), "--initial-cluster", &self.initial_cluster()]);
+        command.arg("--data-dir").arg(self.data(member));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
         command.args(&self.command[1..]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -209,6 +191,40 @@ impl Etcd {
             let result = GrpcClient::connect(&self.url(member), self.tls.as_ref()).ok()?.call(&read);
             (result.is_ok() || result == Err(Status::USER_EMPTY)).then_some(())
         })
+    }
+
+    /// Stops all members with SIGTERM, and waits until they have exited.
+    pub(crate) fn stop(&mut self) -> Result<()> {
+        for member in &self.members {
+            kill_process(Pid::from_child(&member.0), Signal::TERM)?;
+        }
+        for member in &mut self.members {
+            eventually("a member's exit", || member.0.try_wait().ok().flatten())?;
+        }
+        Ok(())
+    }
+
+    /// Starts `program` with the options of each stopped member, and does not wait for it.
+    pub(crate) fn start_as(&mut self, program: &str) -> Result<()> {
+        self.command[0] = program.to_owned();
+        self.members = (0..self.members.len()).map(|member| self.spawn(member)).collect::<Result<_>>()?;
+        Ok(())
+    }
+
+    /// Returns the data directory of the member with this index.
+    pub(crate) fn data(&self, member: usize) -> PathBuf {
+        self.directory.path().join(member.to_string())
+    }
+
+    /// Returns the peer URL of the member with this index.
+    pub(crate) fn peer_url(&self, member: usize) -> String {
+        format!("http://127.0.0.1:{}", self.ports[self.ports.len() / 2 + member].number())
+    }
+
+    /// Returns the value of `--initial-cluster`.
+    pub(crate) fn initial_cluster(&self) -> String {
+        let peers = (0..self.ports.len() / 2).map(|member| format!("m{member}={}", self.peer_url(member)));
+        Vec::from_iter(peers).join(",")
     }
 
     /// Returns the client port of the member with this index.
