@@ -1,11 +1,13 @@
 # Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
 
-.PHONY: all deb dist test test-all planted mutants demo soak fuzz compare capacity conversion slow conformance machines ci clean
+.PHONY: all deb dist test test-all planted mutants demo soak careless fuzz compare capacity conversion slow conformance machines ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/internals/testing.md).
 SOAK_SECONDS ?= 600
 # How long `make fuzz` runs each target.
 FUZZ_SECONDS ?= 60
+# How many plans `make careless` runs.
+SEEDS ?= 500
 
 all:
 	cargo build --release
@@ -43,6 +45,13 @@ demo: all
 soak:
 	SIM_JUDGE_SPEED=1 SIM_FROM=$$(date +%s) SIM_SECONDS=$(SOAK_SECONDS) cargo test --release --test simulation many -- --ignored --nocapture
 	SOAK_SECONDS=$(SOAK_SECONDS) cargo test --release --test soak under_long_load -- --nocapture
+
+# Plays a careless operator on kv_etcd, with fresh seeds, and downloads etcd for it. SIM_FROM selects the first seed,
+# STEPS replaces the generated steps, and PROGRAM tests another binary. See docs/internals/testing.md.
+careless:
+	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH SIM_FROM=$${SIM_FROM:-$$(date +%s)000} CARELESS_SEEDS=$(SEEDS) \
+		$(if $(STEPS),CARELESS_STEPS='$(STEPS)') $(if $(PROGRAM),CARELESS_PROGRAM='$(abspath $(PROGRAM))') \
+		cargo test --test launch careless::fresh_seeds -- --nocapture
 
 # Needs cargo-fuzz. The sanitizer is off because the crate has no unsafe code. RUSTC_BOOTSTRAP allows the unstable
 # compiler flags that cargo-fuzz passes.

@@ -216,7 +216,10 @@ impl Drop for Member {
         let mut retired = RETIRED_PORTS.lock().unwrap();
         retired.push_front(Arc::clone(&self.peer_port));
         retired.truncate(MAX_RETIRED_PORTS);
-        eprintln!("--- The log of {}:\n{}", self.name, self.log());
+        let log = self.log();
+        if !log.is_empty() {
+            eprintln!("--- The log of {}:\n{log}", self.name);
+        }
     }
 }
 

@@ -1,0 +1,209 @@
+//! Ends an incident: starts all members, and does what their messages advise until all of them serve.
+
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use kvstore_support::local_cluster::TIMEOUT;
+use rustix::process::Signal;
+
+use super::advice::Advice;
+use super::machine::{self, FORCE, Machine, POLL};
+use super::operator::Operator;
+use super::oracle::{Machines, View};
+use super::plan::MACHINES;
+use crate::harness::output_of;
+
+/// How long the operator lets the members try before following advice that is meant for a wait that does not end.
+const STUCK_AFTER: Duration = Duration::from_secs(4);
+/// The pause before a member that has exited is started again.
+const RESTART_PAUSE: Duration = Duration::from_secs(2);
+/// Advice that takes more interventions than this leads in a circle.
+const MAX_INTERVENTIONS: usize = 2 * MACHINES;
+
+/// What a repair does next.
+enum Next {
+    Finish,
+    /// Follow the advice of this machine.
+    Follow(usize, Advice),
+    /// Choose between clusters that do not list each other's members. No member can make that choice.
+    Merge,
+    /// Build a new cluster, because no member has any data left beyond that in the snapshot.
+    Rebuild,
+}
+
+impl Operator {
+    pub(super) fn repair(&mut self) -> Result<()> {
+        for machine in self.running()? {
+            if self.machines[machine].is_etcd() && !self.uses_etcd {
+                self.end(machine, Signal::TERM)?;
+            }
+        }
+        self.start_wanted()?;
+        // Forgotten processes get their chance to do harm before the operator ends them.
+        if !self.running()?.is_subset(&self.wanted) {
+            self.settle()?;
+            (&self.running()? - &self.wanted)
+                .into_iter()
+                .try_for_each(|machine| self.end(machine, Signal::KILL))?;
+        }
+        self.oracle.on_repair(&self.wanted);
+        for _ in 0..MAX_INTERVENTIONS {
+            match self.wait_for_next()? {
+                (Next::Finish, views) => {
+                    self.was_etcd_killed = false;
+                    return self.oracle.on_repaired(&views);
+                }
+                (Next::Follow(machine, advice), views) => {
+                    self.follow(machine, advice, &views)
+                        .with_context(|| format!("the advice of m{machine} does not work"))?;
+                }
+                (Next::Merge, views) => self.merge(&views)?,
+                (Next::Rebuild, _) => self.rebuild()?,
+            }
+        }
+        bail!("the members do not all serve after {MAX_INTERVENTIONS} interventions")
+    }
+
+    fn start_wanted(&mut self) -> Result<()> {
+        self.wanted.clone().into_iter().try_for_each(|machine| self.start(machine, &[]))
+    }
+
+    /// Restarts members as a supervisor does, until there is something to do. Returns that, and the latest round.
+    fn wait_for_next(&mut self) -> Result<(Next, Vec<View>)> {
+        let began = Instant::now();
+        let (mut changed_at, mut failed_before) = (began, Machines::new());
+        loop {
+            self.start_wanted()?;
+            let views = self.settle()?;
+            let failing = &self.wanted - &views.iter().map(|view| view.machine).collect();
+            if views.iter().any(|view| !view.agrees_with(&views[0])) {
+                return Ok((Next::Merge, views));
+            } else if failing.is_empty() {
+                return Ok((Next::Finish, views));
+            } else if failing != failed_before {
+                (changed_at, failed_before) = (Instant::now(), failing.clone());
+                // Earlier warnings describe a time when the other members were in another state.
+                self.machines.iter_mut().for_each(Machine::skip_warnings);
+            }
+            if views.is_empty() && self.oracle.is_complete(&self.wanted) && !self.was_etcd_killed {
+                ensure!(
+                    began.elapsed() < TIMEOUT,
+                    "all members were started with the cluster's data, but none serves"
+                );
+            } else if let Some(next) = self.choose(&failing, !views.is_empty(), changed_at.elapsed()) {
+                return Ok((next, views));
+            }
+            ensure!(
+                began.elapsed() < TIMEOUT + STUCK_AFTER,
+                "{failing:?} do not serve, and give no usable advice"
+            );
+            let (paused, ready) = (Instant::now(), self.ready(&failing));
+            while paused.elapsed() < RESTART_PAUSE.max(began.elapsed() / 4) && self.ready(&failing) == ready {
+                thread::sleep(4 * POLL);
+            }
+        }
+    }
+
+    fn ready(&self, machines: &Machines) -> usize {
+        machines.iter().filter(|machine| self.machines[**machine].is_ready()).count()
+    }
+
+    /// Reads the messages of the `failing` members, and returns what to do after having `waited`, if anything.
+    fn choose(&self, failing: &Machines, has_cluster: bool, waited: Duration) -> Option<Next> {
+        if !has_cluster && waited > STUCK_AFTER && self.oracle.needs_rebuild(&self.wanted) {
+            return Some(Next::Rebuild);
+        }
+        let mut ways = Vec::new();
+        for &machine in failing {
+            let has_exited = !self.machines[machine].member.is_running();
+            let message = self.machines[machine].message().unwrap_or_default();
+            for (rank, way) in (1..).zip(Advice::parse(&message)) {
+                let Some(advice) = way.filter(|advice| advice.needs_cluster() == has_cluster) else {
+                    continue;
+                };
+                // An error says how to join a cluster that serves. All other advice is for a problem that persists.
+                if (has_exited && has_cluster) || waited > rank * rank * STUCK_AFTER {
+                    ways.push((rank, Next::Follow(machine, advice)));
+                }
+            }
+        }
+        ways.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, next)| next)
+    }
+
+    /// Follows the advice of `machine`, and checks that it has the promised effect. `views` are of the serving members.
+    fn follow(&mut self, machine: usize, advice: Advice, views: &[View]) -> Result<()> {
+        self.note(format!("  following m{machine}: {advice:?}"));
+        self.advice_count += 1;
+        let joins = advice.needs_cluster();
+        let (commands, flags) = match advice {
+            Advice::Run { commands, flags } => (commands, flags),
+            Advice::RerunEtcd => return self.rerun_etcd(),
+            Advice::Force(address) => {
+                let target =
+                    self.machines.iter().position(|other| other.member.peer_url().ends_with(&address));
+                let target = target.context("no member has that address")?;
+                if self.machines[target].is_forced {
+                    self.end(target, Signal::TERM)?;
+                    self.start(target, &[])?;
+                    self.machines[target].member.wait_for_log("kvstore::")?;
+                }
+                return self.force(target, true);
+            }
+        };
+        self.end(machine, Signal::TERM)?;
+        let endpoints =
+            Vec::from_iter(views.iter().map(|view| self.machines[view.machine].member.client_url()));
+        for command in commands {
+            let mut shell = Command::new("sh");
+            shell.args(["-c", &command]).current_dir(&self.machines[machine].member.directory);
+            shell.envs([("ETCDCTL_DIAL_TIMEOUT", "30s"), ("ETCDCTL_COMMAND_TIMEOUT", "30s")]);
+            output_of(shell.env("ETCDCTL_ENDPOINTS", endpoints.join(","))).context(command)?;
+        }
+        if flags == [FORCE] {
+            return self.force(machine, true);
+        }
+        self.machines[machine].member.options.extend(flags);
+        if joins {
+            self.machines[machine].bootstraps.clear();
+            self.oracle.on_advised_wipe(machine);
+            self.oracle.on_add(machine);
+            self.start(machine, &[])?;
+            self.machines[machine].wait_until_ready()?;
+        }
+        Ok(())
+    }
+
+    /// Lets etcd bring its files up to date on the machines that have them.
+    fn rerun_etcd(&mut self) -> Result<()> {
+        let mut machines = self.wanted.clone();
+        machines.iter().try_for_each(|machine| self.end(*machine, Signal::TERM))?;
+        machines.retain(|machine| self.machines[*machine].member.data_dir().join("member/snap/db").is_file());
+        machines.iter().try_for_each(|machine| self.machines[*machine].spawn("etcd".as_ref(), &[]))?;
+        machines.iter().try_for_each(|machine| self.machines[*machine].wait_until_ready())?;
+        self.settle()?;
+        machines.iter().try_for_each(|machine| self.end(*machine, Signal::TERM))?;
+        self.was_etcd_killed = false;
+        Ok(())
+    }
+
+    /// Keeps one of the clusters in `views`, and adds the members of the others to it.
+    fn merge(&mut self, views: &[View]) -> Result<()> {
+        let kept = views
+            .iter()
+            .max_by_key(|view| (self.oracle.is_of_cluster(view.machine), self.oracle.has_required(view)));
+        let kept = kept.context("no member serves")?;
+        self.note(format!("  keeping the cluster of m{}", kept.machine));
+        let others =
+            Vec::from_iter(views.iter().filter(|view| !view.agrees_with(kept)).map(|view| view.machine));
+        others.iter().try_for_each(|machine| self.end(*machine, Signal::KILL))?;
+        for machine in others {
+            machine::delete(&self.machines[machine].member.data_dir())?;
+            self.oracle.on_advised_wipe(machine);
+            self.add_through(kept, machine)?;
+            self.machines[machine].wait_until_ready()?;
+        }
+        Ok(())
+    }
+}
