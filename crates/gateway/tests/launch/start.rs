@@ -172,6 +172,23 @@ fn import_distinguishes_a_learner_from_one_that_etcd_has_promoted() -> Result<()
 }
 
 #[test]
+fn first_member_that_was_wiped_before_a_conversion_yields_to_the_data_of_etcd() -> Result<()> {
+    let mut members = running_etcd(1)?;
+    let mut new = Member::new("second")?;
+    members[0].etcdctl(&["member", "add", "second", "--learner", "--peer-urls", &new.peer_url()])?;
+    let list = initial_cluster([&members[0], &new]);
+    new.program = "etcd".into();
+    new.add_options(&["--initial-cluster", &list, "--initial-cluster-state=existing"]).start()?;
+    members.push(new);
+    stop_etcd(&mut members)?;
+    fs::remove_dir_all(members[0].data_dir())?;
+    members[0].start()?;
+    members[1].spawn()?;
+    members[1].wait_for_log("go back to etcd")?;
+    members[0].wait_for_log("would serve other data").map(drop)
+}
+
+#[test]
 fn new_cluster_names_the_missing_member_and_gets_the_ids_of_etcd() -> Result<()> {
     let mut members = running_etcd(3)?;
     let (cluster, id, _) = header(&members[1])?;
@@ -347,7 +364,7 @@ fn conversion_says_what_to_do_about_a_dead_or_moved_member() -> Result<()> {
     let members = &mut members[..2];
     for member in members.iter_mut() {
         member.add_options(&["--strict-reconfig-check=false"]).spawn()?;
-        member.wait_for_log("go back to etcd and run `etcdctl member remove`")?;
+        member.wait_for_log("go back to etcd and remove it there")?;
     }
     members.iter_mut().try_for_each(Member::terminate)?;
     start_etcd(members)?;

@@ -40,13 +40,22 @@ impl Advice {
 
     /// Explains a stop in favour of the member at `address`, whose cluster is `None` if it no longer responds.
     pub(super) fn yielded(&self, address: &str, cluster: Option<Cluster>) -> String {
-        let unreachable = "That member does not respond now: start it, and then this one, to get the commands for joining it";
+        let unreachable = "That cluster is not running now: start it, and then this member, to get the commands for joining it";
         format!(
             "this member would serve other data than the cluster at {address}, because one of the two was wiped, \
              restored or forced without the other. {}. Alternatively, to keep this member's data, stop that cluster \
              permanently and run {}",
             cluster.map_or(unreachable.to_owned(), |cluster| self.rejoin(&cluster)),
             self.delete(Marker::Yielded)
+        )
+    }
+
+    pub(super) fn stalemate(&self, rival: &Cluster) -> String {
+        format!(
+            "this member has no quorum, and the member at {} serves other data, which may be older. {}. Alternatively, \
+             to keep this member's data, stop that cluster, and start the other members or force a new cluster here",
+            rival.newest.address,
+            self.rejoin(rival)
         )
     }
 
@@ -133,7 +142,7 @@ impl Advice {
     }
 
     /// Returns the steps that make this member a new member of `cluster`.
-    fn rejoin(&self, cluster: &Cluster) -> String {
+    pub(super) fn rejoin(&self, cluster: &Cluster) -> String {
         if !cluster.may_serve() {
             return force_advice(cluster);
         }
@@ -163,7 +172,7 @@ impl Advice {
 fn force_advice(cluster: &Cluster) -> String {
     format!(
         "That cluster has no quorum, so start its other members. If their data is lost, restart the member at {}, \
-         which has the newest log, once with --force-new-cluster",
+         which has the newest log, once with --force-new-cluster. If its last start had that flag, first restart it without",
         cluster.newest.address
     )
 }

@@ -182,8 +182,10 @@ impl Start<'_> {
                 if is_restart { RESTART_SURVEY_TIMEOUT } else { Duration::MAX },
             );
             match rules::decide(&local, &survey) {
-                Decision::Run if report.records().len() > 1 => break self.set_peers(self.listed_peers()),
-                Decision::Run => break,
+                Decision::Run | Decision::Warn(_) if report.records().len() > 1 => {
+                    break self.set_peers(self.listed_peers());
+                }
+                Decision::Run | Decision::Warn(_) => break,
                 Decision::Form(proposals) => {
                     break self.form(local.plan.take().expect("only a plan is formed"), &proposals)?;
                 }

@@ -22,7 +22,7 @@ use super::directory::Marker;
 use super::etcd_files::{self, EtcdFiles, EtcdLog};
 use super::progress::with_progress;
 use super::report::{Lineage, Report, Source};
-use super::rules::Decision;
+use super::rules::{Decision, Local};
 use super::successor::skip_ahead;
 use super::survey::Survey;
 use super::{Start, cluster_id, main_address, new_cluster_id};
@@ -66,6 +66,14 @@ pub(super) struct Proposal {
 }
 
 layout! { struct Proposal { sender, ids, source, term, created_ms, summary } }
+
+impl Proposal {
+    /// Returns whether the sender has the data of an etcd cluster that has run with the member `id`.
+    pub(super) fn converts(&self, id: NodeId) -> bool {
+        // A restore writes term 1, and etcd's first election raises it.
+        self.term > Term(1) && self.ids.contains(&id)
+    }
+}
 
 impl Start<'_> {
     /// Returns the cluster that this member would form, or `None` if it may only join one.
@@ -234,21 +242,27 @@ impl Plan {
     }
 
     /// Decides whether all members agree with this plan of the member `local`, and whether that member acts on it.
-    pub(super) fn compare(&self, local: &Report, survey: &Survey) -> Decision {
+    pub(super) fn compare(&self, local: &Local, survey: &Survey) -> Decision {
         self.try_compare(local, survey).unwrap_or_else(|conflict| Decision::Fail(format!("{conflict:#}")))
     }
 
-    fn try_compare(&self, local: &Report, survey: &Survey) -> Result<Decision> {
+    fn try_compare(&self, local: &Local, survey: &Survey) -> Result<Decision> {
         for other in survey.reports.iter().filter(|other| self.lineage.left_out.contains(&other.address)) {
             let is_forming = other.configuration.is_none() && other.note.proposal.is_some();
+            let cluster = survey.cluster_of(other);
             ensure!(
-                !is_forming && !survey.cluster_of(other).may_serve(),
-                "this member was forced or restored for a cluster of one, but the member at {} is running too. Stop all \
+                !is_forming && !cluster.may_serve(),
+                "this member was forced or restored for a cluster of one, but the member at {} is running too. {} all \
                  other members. To restore several, pass --name, --initial-cluster and --initial-advertise-peer-urls to etcdutl",
-                other.address
+                other.address,
+                if is_forming {
+                    "Stop".to_owned()
+                } else {
+                    local.advice.rejoin(&cluster) + ". Alternatively, stop"
+                }
             );
         }
-        let ours = self.proposal(local.note.sender);
+        let ours = self.proposal(local.report.note.sender);
         let (mut proposals, mut missing) = (vec![ours.clone()], Vec::new());
         for address in self.peers() {
             let report = survey.reports.iter().find(|other| other.address == address);
@@ -258,6 +272,11 @@ impl Plan {
                 missing.push(format!("{address} ({cause})"));
                 continue;
             };
+            // This member has the cluster's current data, which a restore would discard.
+            if ours.converts(self.local) && ours.source != theirs.source {
+                missing.push(format!("{address} (it has {})", theirs.source));
+                continue;
+            }
             ensure!(
                 ours.source == theirs.source,
                 "this member has {}, but the member at {address} has {}. Restore the same snapshot on all members",
@@ -267,7 +286,7 @@ impl Plan {
             ensure!(
                 ours.ids == theirs.ids,
                 "the member at {address} has another cluster token or member list. Use the same --initial-cluster-token \
-                 and --initial-cluster on all members, also for `etcdutl snapshot restore`. Before a conversion, let all \
+                 and --initial-cluster on all members, also for a restore. Before a conversion, let all \
                  of etcd's members catch up"
             );
             proposals.push(theirs);
@@ -275,10 +294,10 @@ impl Plan {
         if !missing.is_empty() {
             let advice = match self.data {
                 None => "remove it from --initial-cluster on all members",
-                _ => "go back to etcd and run `etcdctl member remove`, or restore a snapshot without it",
+                _ => "go back to etcd and remove it there, or restore a snapshot without it",
             };
             return Ok(Decision::Wait(format!(
-                "a first start needs all members; waiting for {}. If a member is gone permanently, {advice}",
+                "a first start needs all members; waiting for {}. If a member or its data is gone permanently, {advice}",
                 missing.join(", ")
             )));
         }
@@ -286,7 +305,7 @@ impl Plan {
         ensure!(
             proposals.iter().map(|proposal| &proposal.sender.id).eq(&ours.ids),
             "two peer URLs lead to members with the same id. Give each member its own --name and peer URL, also for \
-             `etcdutl snapshot restore`"
+             a restore"
         );
         if self.data.is_none() {
             return Ok(Decision::Form(proposals));

@@ -81,14 +81,21 @@ impl Surveyor {
         let mut addresses = BTreeSet::from_iter(report.member_addresses().map(str::to_owned));
         addresses.extend(report.note.lineage.left_out.iter().chain(yielded_to).cloned());
         // A verified member of a larger cluster follows only its log, so that no other process can stop it.
-        if report.voters().len() <= 1 || !report.is_verified() || report.note.is_forcing {
+        if report.voters().len() <= 1
+            || !report.is_verified()
+            || report.note.is_forcing
+            || yielded_to.is_some()
+        {
             addresses.extend(self.node.take_callers());
             addresses.extend(peers.iter().chain(earlier.iter().map(|other| &other.address)).cloned());
         }
         addresses.retain(|address| !linked.contains(address));
         let mut survey = Survey::default();
         self.ask_all(&report.address, &addresses, timeout, &mut survey);
-        let listed = survey.reports.iter().flat_map(Report::member_addresses).map(str::to_owned);
+        // The linked members matter once there is any response to judge.
+        let local_list = survey.reports.first().map(|_| report);
+        let listed =
+            survey.reports.iter().chain(local_list).flat_map(Report::member_addresses).map(str::to_owned);
         let further = listed.filter(|address| !addresses.contains(address)).collect();
         self.ask_all(&report.address, &further, timeout, &mut survey);
         survey

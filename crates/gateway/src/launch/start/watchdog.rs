@@ -3,10 +3,11 @@
 //! A start can only consider the members that run at that moment. The others may boot at any later time.
 
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Error, anyhow};
 
+use super::LOG_PERIODS;
 use super::directory::Directory;
 use super::report::Report;
 use super::rules::{self, Decision, Local};
@@ -30,10 +31,15 @@ pub(in crate::launch) struct Watchdog {
 impl Watchdog {
     /// Blocks until the member must stop serving, and returns the reason, which may be a [`Restart`].
     pub(in crate::launch) fn run(mut self) -> Error {
+        let mut log_at = Instant::now();
         loop {
             thread::sleep(PERIOD);
             match self.decide() {
-                Decision::Run => {}
+                Decision::Warn(message) if log_at <= Instant::now() => {
+                    log::warn!("{message}");
+                    log_at = Instant::now() + LOG_PERIODS.1;
+                }
+                Decision::Run | Decision::Warn(_) => {}
                 Decision::Yield { address, message } => {
                     self.directory.record_yield(&address);
                     return anyhow!(message);

@@ -18,6 +18,8 @@ use super::survey::Survey;
 
 /// The time in which a cluster dials a missing member at least three times.
 const DIAL_WAIT: Duration = Duration::from_millis(240);
+/// The time in which a cluster surveys a member that it has left out at least once.
+const SURVEY_WAIT: Duration = Duration::from_millis(750);
 /// How long a member waits for a majority before it acts on a `--force-new-cluster` that may have been left set.
 const REPEATED_FORCE_WAIT: Duration = Duration::from_secs(5);
 
@@ -49,6 +51,8 @@ pub(super) struct Local {
 pub(super) enum Decision {
     /// Start the node, or let it keep running.
     Run,
+    /// Like `Run`, but the member cannot serve until the operator acts on this message.
+    Warn(String),
     /// Log this reason, and survey again.
     Wait(String),
     /// Exit with this message.
@@ -76,7 +80,14 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     // Rule 1
     if let Some(address) = &local.yielded_to {
         let other = survey.with_logs().find(|other| other.address == *address);
-        return Decision::Fail(advice.yielded(address, other.map(|other| survey.cluster_of(other))));
+        // That member may have been lost since, while its cluster lives on.
+        let found =
+            find_cluster(local, survey).into_iter().chain(other).map(|other| survey.cluster_of(other));
+        let cluster = found.max_by_key(Cluster::may_serve);
+        return match cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT {
+            true => Decision::Fail(advice.yielded(address, cluster)),
+            false => Decision::Wait("looking for the cluster to which this member has yielded".to_owned()),
+        };
     }
     // Rule 2. A flag that was left set is no consent to the loss of data.
     let is_salvage = report.note.is_forcing && !local.was_forced;
@@ -100,6 +111,14 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
         }
     }
     // Rules 8 and 9
+    if let Some(other) =
+        survey.reports.iter().find(|other| rivals::was_wiped_before_conversion(report, other))
+    {
+        return Decision::Yield {
+            address: other.address.clone(),
+            message: advice.yielded(&other.address, None),
+        };
+    }
     if let Some(other) = survey.with_logs().find(|other| rivals::must_yield(local, other, survey)) {
         let message = advice.yielded(&other.address, Some(survey.cluster_of(other)));
         return match report.is_verified() || report.is_alone() {
@@ -108,9 +127,13 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
             false => Decision::Fail(message),
         };
     }
-    match report.note.is_forcing {
-        true => decide_force(local, survey),
-        false => verification::decide(local, survey),
+    if report.note.is_forcing {
+        return decide_force(local, survey);
+    }
+    match (verification::decide(local, survey), rivals::find_stalemate(report, survey)) {
+        (Decision::Run, Some(rival)) => Decision::Warn(advice.stalemate(&rival)),
+        (Decision::Wait(_), Some(rival)) => Decision::Wait(advice.stalemate(&rival)),
+        (decision, _) => decision,
     }
 }
 
@@ -140,8 +163,8 @@ fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
     // Rule 6
     match plan {
         None => Decision::Wait(advice.no_cluster_found(survey)),
-        Some(plan) if plan.may_have_grown() => after_dials(local, plan.compare(report, survey)),
-        Some(plan) => plan.compare(report, survey),
+        Some(plan) if plan.may_have_grown() => after_dials(local, plan.compare(local, survey)),
+        Some(plan) => plan.compare(local, survey),
     }
 }
 
@@ -154,16 +177,21 @@ fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a Report> {
         if local.peers.contains(&other.address) || other.cluster() == report.cluster() {
             return true;
         }
-        let Some(plan) = plan else { return other.member_at(report).is_some() };
+        let Some(plan) = plan else { return other.watches(report) };
         let is_related = rivals::visible_id(other) == Some(plan.cluster)
             || plan.may_have_grown() && rivals::lists_by_name(other, local);
+        // A copy that was forced at another address has left all members out, but must not stop their import.
+        let may_leave_out =
+            plan.lineage.source == Source::Empty || other.note.lineage.source == Source::Predecessor;
+        let has_claim = other.member_at(report).is_some() || may_leave_out && other.watches(report);
         // A member that has been added must not serve an empty store because its flags were not changed.
-        is_related && other.watches(report) || has_place(other) && plan.lineage.source == Source::Empty
+        is_related && has_claim || has_place(other) && plan.lineage.source == Source::Empty
     };
     // An import with `--force-new-cluster` may replace a cluster that has lost its quorum.
     let is_forced = plan.as_ref().is_some_and(|plan| plan.lineage.source == Source::Predecessor);
     let candidates =
         survey.with_logs().filter(is_ours).filter(|other| !is_forced || survey.cluster_of(other).may_serve());
+    let candidates = candidates.filter(|other| !rivals::was_wiped_before_conversion(other, report));
     candidates.max_by_key(|other| (has_place(other), survey.cluster_of(other).may_serve()))
 }
 

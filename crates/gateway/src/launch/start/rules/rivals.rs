@@ -5,7 +5,7 @@
 //! most one of them stops.
 
 use super::Local;
-use crate::launch::start::report::{Report, Source};
+use crate::launch::start::report::{Cluster, Report, Source};
 use crate::launch::start::survey::Survey;
 use crate::service::Attributes;
 use crate::service::cluster::short_id;
@@ -41,6 +41,24 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
     ours.is_alone() && is_contested && !replaces(ours, other, true)
 }
 
+/// Returns whether `lone` has started empty in the place of a member of the etcd cluster that `other` is converting.
+pub(super) fn was_wiped_before_conversion(lone: &Report, other: &Report) -> bool {
+    let proposal = other.note.proposal.as_ref().filter(|_| other.configuration.is_none());
+    lone.is_alone()
+        && has_started_empty(lone)
+        && proposal.is_some_and(|proposal| proposal.converts(lone.note.sender.id))
+}
+
+/// Returns another cluster that serves at the address of a member, if the local cluster has no quorum. Neither side
+/// has to yield then, so only the operator can say which data counts.
+pub(super) fn find_stalemate<'a>(ours: &Report, survey: &'a Survey) -> Option<Cluster<'a>> {
+    let rivals = survey
+        .with_logs()
+        .filter(|other| other.cluster() != ours.cluster() && ours.member_at(other).is_some());
+    let rival = rivals.map(|other| survey.cluster_of(other)).find(Cluster::serves);
+    rival.filter(|_| !Cluster::of(ours, survey.reports.iter().chain([ours])).may_serve())
+}
+
 /// Returns whether the cluster of `newer` was put in the place of that of `older` on purpose.
 fn replaces(newer: &Report, older: &Report, newer_serves: bool) -> bool {
     // Only an operator can give a cluster a second voter.
@@ -51,7 +69,9 @@ fn replaces(newer: &Report, older: &Report, newer_serves: bool) -> bool {
             || is_successor && newer.watches(older);
     }
     // A cluster with several voters is replaced only from an address that it knows, so no process elsewhere can stop it.
-    is_successor && older.member_at(newer).is_some() || has_grown && newer_serves && older.watches(newer)
+    // An unverified member does not run anyway, and its copy may be from before that address was added.
+    let is_known = older.member_at(newer).is_some() || !older.is_verified() && newer.watches(older);
+    is_successor && is_known || has_grown && newer_serves && older.watches(newer)
 }
 
 /// Returns whether the cluster may be the result of a wiped disk. If it has one voter, it yields even to a member

@@ -59,6 +59,7 @@ fn local(report: &Report, earlier: &[Report]) -> Local {
 fn name_of_decision(local: &Local, others: &[Report]) -> &'static str {
     match decide(local, &Survey { reports: others.to_vec(), ..Survey::default() }) {
         Decision::Run => "run",
+        Decision::Warn(_) => "warn",
         Decision::Wait(_) => "wait",
         Decision::Fail(_) => "fail",
         Decision::Yield { .. } => "yield",
@@ -86,7 +87,7 @@ fn only_a_deliberate_cluster_replaces_an_older_one() {
     for (source, ids, with_quorum, without_quorum) in [
         (Source::Predecessor, &[1][..], "run yield yield", "run yield"),
         (Source::Empty, &[1], "yield run run", "yield run"),
-        (Source::Imported, &[1], "yield run run", "run run"),
+        (Source::Imported, &[1], "yield run run", "run warn"),
         (Source::Empty, &[1, 4], "run run yield yield", "run run yield"),
     ] {
         let new = serving(source, 2, ids);
@@ -216,4 +217,39 @@ fn force_acts_unless_it_would_split_a_cluster_or_was_left_set() {
     assert_eq!(name_of_decision(&repeated, &[]), "fail");
     reports[1].note.is_forcing = true;
     assert_eq!(decisions(&reports[..2]), "fail fail");
+}
+
+/// Returns a cluster of one at `m4` that has left out `m1`.
+fn without_first(source: Source) -> Vec<Report> {
+    let mut reports = serving(source, 2, &[4]);
+    reports[0].note.lineage.left_out = vec!["m1".to_owned()];
+    reports
+}
+
+#[test]
+fn member_that_was_left_out_learns_how_to_join_from_any_member() {
+    let old = local(&cluster(Source::Empty, 1, &[1, 2, 4])[0], &[]);
+    let wiped = local(&Report { address: "m1".to_owned(), ..Report::default() }, &[]);
+    let survey = Survey { reports: without_first(Source::Predecessor), ..Survey::default() };
+    for local in [Local { yielded_to: Some("m2".to_owned()), ..old }, wiped] {
+        assert!(matches!(decide(&local, &survey), Decision::Fail(message) if message.contains("member add")));
+    }
+}
+
+#[test]
+fn copy_that_was_forced_at_another_address_does_not_stop_an_import() {
+    let mut importer = local(&Report { address: "m1".to_owned(), ..Report::default() }, &[]);
+    importer.plan.insert(Plan::default()).cluster = 7;
+    for (source, is_found) in [(Source::Imported, false), (Source::Predecessor, true)] {
+        let survey = Survey { reports: without_first(source), ..Survey::default() };
+        assert_eq!(find_cluster(&importer, &survey).is_some(), is_found, "{source:?}");
+    }
+}
+
+#[test]
+fn only_a_copy_exits_for_a_successor_at_an_address_that_it_does_not_know() {
+    for (copies, expected) in [(1, "fail run"), (0, "run run")] {
+        let reports = [&with_copies(copies, &[5, 5])[..1], &without_first(Source::Predecessor)].concat();
+        assert_eq!(decisions(&reports), expected);
+    }
 }
