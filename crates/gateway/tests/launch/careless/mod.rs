@@ -120,6 +120,8 @@ fn run(name: &str, plan: &Plan) -> Result<usize> {
     let program = env::var_os("CARELESS_PROGRAM").unwrap_or(KV_ETCD.into());
     let mut operator = Operator::new(program.into())?;
     let result = plan.0.iter().try_for_each(|step| operator.run(step));
+    // All members must exit before any port is released, or they would dial the members of another test.
+    operator.machines.iter_mut().for_each(|machine| _ = machine.member.kill());
     let logs = String::from_iter(operator.machines.iter_mut().map(machine::Machine::take_logs));
     let Err(error) = result else { return Ok(operator.advice_count) };
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("careless-{name}.log"));

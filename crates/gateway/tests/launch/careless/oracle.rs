@@ -203,6 +203,7 @@ impl Oracle {
         {
             self.give_up_cluster();
         }
+        // Members that have yielded no longer report their data, so they cannot stop a wiped member.
         if may_start_empty {
             return;
         }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use kvstore_support::local_cluster::TIMEOUT;
 use rustix::process::Signal;
+use testkit::setup::eventually;
 
 use super::advice::Advice;
 use super::machine::{self, FORCE, Machine, POLL};
@@ -14,6 +15,7 @@ use super::operator::Operator;
 use super::oracle::{Machines, View};
 use super::plan::MACHINES;
 use crate::harness::output_of;
+use crate::peer_port::survey;
 
 /// How long the operator lets the members try before following advice that is meant for a wait that does not end.
 const STUCK_AFTER: Duration = Duration::from_secs(4);
@@ -147,7 +149,10 @@ impl Operator {
                 if self.machines[target].is_forced {
                     self.end(target, Signal::TERM)?;
                     self.start(target, &[])?;
-                    self.machines[target].member.wait_for_log("kvstore::")?;
+                    let member = &self.machines[target].member;
+                    eventually("a start without the flag", || {
+                        (survey(member).is_ok() || !member.is_running()).then_some(())
+                    })?;
                 }
                 return self.force(target, true);
             }
