@@ -55,6 +55,8 @@ pub(super) fn find_stalemate<'a>(ours: &Report, survey: &'a Survey) -> Option<Cl
     let rivals = survey
         .with_logs()
         .filter(|other| other.cluster() != ours.cluster() && ours.member_at(other).is_some());
+    // A wiped member is about to yield, and the operator must not be told to join it.
+    let rivals = rivals.filter(|other| !(other.is_alone() && has_started_empty(other)));
     let rival = rivals.map(|other| survey.cluster_of(other)).find(Cluster::serves);
     rival.filter(|_| !Cluster::of(ours, survey.reports.iter().chain([ours])).may_serve())
 }
