@@ -61,7 +61,12 @@ impl Watchdog {
         let report = &mut self.local.report;
         *report = Report::new(report.address.clone(), response);
         if report.configuration.is_none() {
-            return Decision::Run;
+            // The cluster may have discarded this member while it was joining. It serves nothing, so it need not exit.
+            let survey = self.surveyor.survey(&self.local, &[], Duration::MAX);
+            return match rules::decide(&self.local, &survey) {
+                Decision::Fail(message) => Decision::Warn(message),
+                _ => Decision::Run,
+            };
         }
         let survey = self.surveyor.survey(&self.local, &linked, Duration::MAX);
         // Reports from before and after a change of the members would look like a contradiction.
