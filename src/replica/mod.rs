@@ -196,11 +196,25 @@ impl<D: Disk> Replica<D> {
         recovered: Recovered,
         clock: impl FnOnce() -> Instant,
     ) -> Result<Self, StateError> {
+        Self::with_state(options, storage, recovered, None, clock)
+    }
+
+    /// Does the same as [`Replica::new`], but takes the snapshot's `state` if the caller has it in memory.
+    pub(crate) fn with_state(
+        options: ReplicaOptions,
+        storage: Storage<D>,
+        recovered: Recovered,
+        state: Option<StateMachine>,
+        clock: impl FnOnce() -> Instant,
+    ) -> Result<Self, StateError> {
         let this_node = Member { id: recovered.node, incarnation: recovered.incarnation };
         let config = raft::Config { member: this_node, ..options.raft };
         let snapshots =
             Snapshots::new(options.snapshots, options.sessions, options.memory_bytes, storage.snapshot_id());
-        let (state, snapshot) = recovered::state_and_snapshot(recovered.snapshot, options.sessions)?;
+        let (state, snapshot) = match state {
+            Some(state) => (state, recovered.snapshot.map(|found| found.snapshot)),
+            None => recovered::state_and_snapshot(recovered.snapshot, options.sessions)?,
+        };
         check_commands(&recovered.entries)?;
         let now = clock();
         let local = LocalNode {

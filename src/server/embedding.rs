@@ -41,6 +41,9 @@ pub struct Embedding {
     pub also_listen: Vec<String>,
     /// The id that the cluster gets if this node bootstraps it, or `None` for a random one. It must be unique.
     pub new_cluster: Option<ClusterId>,
+    /// The state in the node's snapshot, if the program has just written that. The node then need not load it. Drop
+    /// this clone once the node exists, because it keeps replaced values in memory.
+    pub restored_state: Option<crate::kv::StateMachine>,
     /// The TLS of the connections to other nodes, or `None` for plain text.
     pub peer_tls: Option<Arc<dyn super::PeerTls>>,
 }

@@ -124,7 +124,7 @@ pub fn inspect<D: Disk>(disk: &mut D) -> Inspection {
 pub fn has_joined<D: Disk>(disk: &mut D) -> bool {
     let mut survey = None;
     // A directory that is partly damaged still shows whether its node has joined.
-    _ = recovery::survey(disk, None, StorageOptions::default().versions, 0, &mut survey);
+    _ = recovery::survey(disk, None, StorageOptions::default().versions, 0, None, &mut survey);
     survey.is_some_and(|survey| survey.summary().state.join_record.is_some())
 }
 
@@ -147,7 +147,7 @@ fn begin_start<D: Disk>(
     survey: &mut Option<Survey<D::File>>,
 ) -> Result<Start, OpenError> {
     recovery::check_restored(disk)?;
-    recovery::survey(disk, None, options.versions, usize::MAX, survey)?;
+    recovery::survey(disk, None, options.versions, usize::MAX, None, survey)?;
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);
     recovery::sort_files(disk, options, snapshot)?;
     let torn = survey.as_ref().and_then(|survey| {

@@ -264,7 +264,22 @@ impl<D: Disk> Storage<D> {
         incarnation: Incarnation,
     ) -> Result<(Self, Recovered), OpenError> {
         recovery::check_restored(&mut disk)?;
-        Self::open_any(disk, node, options, incarnation)
+        Self::open_any(disk, node, options, incarnation, None)
+    }
+
+    /// Opens a directory into which the caller has just [restored](restore()) `snapshot`, and whose state it still has in
+    /// memory. The snapshot's file is not read, so [`RecoveredSnapshot::state`] is empty.
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    pub fn open_restored(
+        disk: D,
+        member: Member,
+        options: StorageOptions,
+        snapshot: Snapshot,
+    ) -> Result<(Self, Recovered), OpenError> {
+        let known = RecoveredSnapshot { snapshot, state: Vec::new() };
+        Self::open_any(disk, member.id, options, member.incarnation, Some(known))
     }
 
     /// Opens and recovers a data directory without checking for an unfinished restore, so that the restore
@@ -274,10 +289,11 @@ impl<D: Disk> Storage<D> {
         node: NodeId,
         options: StorageOptions,
         incarnation: Incarnation,
+        known: Option<RecoveredSnapshot>,
     ) -> Result<(Self, Recovered), OpenError> {
         let options = options.rounded();
         let mut survey = None;
-        recovery::survey(&mut disk, Some(node), options.versions, RECOVERED_BYTES, &mut survey)?;
+        recovery::survey(&mut disk, Some(node), options.versions, RECOVERED_BYTES, known, &mut survey)?;
         let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
         let ClassifiedFiles { spares, useless } = recovery::sort_files(&mut disk, options, snapshot)?;
         // Remove old snapshots only after `resume` has synced the log. Until then, the log record that refers

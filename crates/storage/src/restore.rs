@@ -51,7 +51,7 @@ pub fn restore<D: Disk>(
     state: impl Iterator<Item = Bytes> + Send + 'static,
 ) -> Result<(), RestoreError> {
     clear(&mut disk)?;
-    let (mut storage, _) = Storage::open_any(disk, node, options, incarnation)?;
+    let (mut storage, _) = Storage::open_any(disk, node, options, incarnation, None)?;
     let join_record =
         JoinRecord { cluster: snapshot.configuration.cluster, index: snapshot.index, removed: None };
     let hard_state = HardState { term: snapshot.term, voted_for: None };

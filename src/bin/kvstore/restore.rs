@@ -193,7 +193,7 @@ fn make((term, state): RestoredState, cluster: ClusterId, config: &ServerConfig)
     if restored.is_err() && is_new && !is_anothers {
         _ = fs::remove_dir_all(&config.data_dir);
     }
-    Ok(restored?)
+    Ok(restored.map(drop)?)
 }
 
 /// Returns an error if the target data directory `place` contains a subdirectory. A node would ignore the

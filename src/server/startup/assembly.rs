@@ -36,7 +36,11 @@ pub(in crate::server) fn create_node<D: Disk>(
     // Raise the limit on open files before listening, because the listener needs a higher file descriptor than
     // any connection.
     let descriptors = net::raise_descriptor_limit();
-    let replica = Replica::new(replica_options(config, random.random()), storage, recovered, || clock.now())?;
+    let state = config.embedded.as_ref().and_then(|embedding| embedding.restored_state.clone());
+    let replica =
+        Replica::with_state(replica_options(config, random.random()), storage, recovered, state, || {
+            clock.now()
+        })?;
     drop(ports.responder);
     let now = clock.now();
     peers::warn_of_list(&config.peers, replica.configuration());

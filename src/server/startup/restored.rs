@@ -26,7 +26,8 @@ pub fn revision_at(time: SystemTime) -> Revision {
 }
 
 /// Turns the empty directory `disk` into the data directory of `member`. Its log starts with a snapshot of `state`,
-/// whose last entry is from `term`. Any other members of `configuration` must start empty, and receive that snapshot.
+/// whose last entry is from `term`. Any other members of `configuration` must start empty, or with the same snapshot.
+/// Returns the snapshot's metadata.
 ///
 /// # Errors
 /// See [`RestoreError`].
@@ -37,11 +38,11 @@ pub fn write_restored(
     configuration: Configuration,
     term: Term,
     state: StateMachine,
-) -> Result<(), RestoreError> {
+) -> Result<Snapshot, RestoreError> {
     let snapshot = Snapshot { index: state.index(), term, timestamp: state.cluster_time(), configuration };
     let mut writer = SnapshotWriter::new(state);
     let slices = std::iter::from_fn(move || writer.next_slice(MAX_SNAPSHOT_CHUNK_BYTES));
-    restore(disk, member.id, options, member.incarnation, snapshot, slices)
+    restore(disk, member.id, options, member.incarnation, snapshot.clone(), slices).map(|()| snapshot)
 }
 
 #[cfg(test)]

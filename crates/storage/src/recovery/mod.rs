@@ -121,12 +121,13 @@ pub(super) fn segment_numbers<D: Disk>(disk: &mut D) -> Result<Vec<u64>, OpenErr
 
 /// Replays the whole log into `survey`, which stays `None` for a new directory. If `node` is given, the log
 /// must belong to that node. After an error, `survey` holds the state replayed so far. `entry_bytes` limits
-/// the memory for the most recent entries.
+/// the memory for the most recent entries. A `known` snapshot is used instead of the snapshot's file.
 pub(super) fn survey<D: Disk>(
     disk: &mut D,
     node: Option<NodeId>,
     versions: VersionRange,
     entry_bytes: usize,
+    known: Option<RecoveredSnapshot>,
     survey: &mut Option<Survey<D::File>>,
 ) -> Result<(), OpenError> {
     for number in segment_numbers(disk)? {
@@ -143,7 +144,7 @@ pub(super) fn survey<D: Disk>(
         let what = format!("record {} was stored and cannot be read", scan.last + 1);
         return Err(damaged(disk, name, scan.end, what));
     }
-    survey.join_snapshot(disk)?;
+    survey.join_snapshot(disk, known)?;
     survey.check_cluster_version(disk, versions)
 }
 
@@ -388,7 +389,11 @@ impl<F> Survey<F> {
 
     /// Loads the snapshot that the log refers to, and skips the entries that it covers. Without a snapshot,
     /// the log must start at index 1.
-    fn join_snapshot<D: Disk<File = F>>(&mut self, disk: &mut D) -> Result<(), OpenError> {
+    fn join_snapshot<D: Disk<File = F>>(
+        &mut self,
+        disk: &mut D,
+        known: Option<RecoveredSnapshot>,
+    ) -> Result<(), OpenError> {
         let snapshot = self.summary.state.snapshot;
         let start = snapshot.map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let oldest = segment_name(self.held[0].segment);
@@ -403,7 +408,7 @@ impl<F> Survey<F> {
         }
         self.base = start;
         if let Some(id) = snapshot {
-            let recovered = read_named_snapshot(disk, &id)?;
+            let recovered = known.map_or_else(|| read_named_snapshot(disk, &id), Ok)?;
             self.snapshot = Some(recovered);
         }
         Ok(())

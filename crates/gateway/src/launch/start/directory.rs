@@ -86,6 +86,8 @@ impl Marker {
 pub(super) struct Store {
     pub(super) storage: Storage<FileDisk>,
     pub(super) recovered: Recovered,
+    /// The state of a snapshot that this process has written. `recovered` then lacks it.
+    pub(super) restored_state: Option<StateMachine>,
 }
 
 impl Store {
@@ -224,7 +226,7 @@ impl Directory {
     fn open_store(&self, id: NodeId) -> Result<Store, OpenError> {
         let disk = FileDisk::open(&self.store_path())?;
         let (storage, recovered) = Storage::open(disk, id, self.options, Incarnation(rand::random()))?;
-        Ok(Store { storage, recovered })
+        Ok(Store { storage, recovered, restored_state: None })
     }
 
     /// Returns the snapshot and all entries of a store that is not open, up to any damage.
@@ -288,10 +290,20 @@ impl Directory {
         lineage: &Lineage,
         (term, state): (Term, StateMachine),
     ) -> Result<Store> {
-        self.replace(empty, member.id, |disk, path| {
-            write_restored(disk, self.options, member, configuration, term, state)?;
-            self.change(|_| Marker::Lineage.write_to(path, lineage))
-        })
+        let partial = self.path.join(PARTIAL);
+        let snapshot = write_restored(
+            FileDisk::open(&partial)?,
+            self.options,
+            member,
+            configuration,
+            term,
+            state.clone(),
+        )?;
+        self.change(|_| Marker::Lineage.write_to(&partial, lineage))?;
+        self.install_partial(empty, member.id)?;
+        let (storage, recovered) =
+            Storage::open_restored(FileDisk::open(&self.store_path())?, member, self.options, snapshot)?;
+        Ok(Store { storage, recovered, restored_state: Some(state) })
     }
 
     /// Replaces the store atomically by one that `fill` writes. Keeps the old one, unless it is passed as `empty`.
@@ -303,6 +315,13 @@ impl Directory {
     ) -> Result<Store> {
         let partial = self.path.join(PARTIAL);
         fill(FileDisk::open(&partial)?, &partial)?;
+        self.install_partial(empty, id)?;
+        Ok(self.open_store(id)?)
+    }
+
+    /// Completes the store that has been written for the member `id`, and makes it current.
+    fn install_partial(&self, empty: Option<Store>, id: NodeId) -> Result<()> {
+        let partial = self.path.join(PARTIAL);
         self.change(|_| {
             mark_as_original(&partial.join(ORIGIN))?;
             write_durably(&partial, ID, format!("{:x}\n", id.0))?;
@@ -312,8 +331,7 @@ impl Directory {
                 fs::rename(self.store_path(), &partial)?;
             }
             self.install_next()
-        })?;
-        Ok(self.open_store(id)?)
+        })
     }
 
     /// Deletes a partial store, and makes a complete one current. A crash in between only repeats the remaining steps.

@@ -89,12 +89,12 @@ pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<(Server,
     let local = start.read_directory()?;
     let local = start.prepare(local)?;
     let Start { directory, store, surveyor, config, embedding, .. } = start;
-    let Store { storage, recovered } = store.expect("a member that may run has a store");
+    let Store { storage, recovered, restored_state } = store.expect("a member that may run has a store");
     let config = ServerConfig {
         node: recovered.node,
         advertise: local.report.address.clone(),
         data_dir: directory.store_path(),
-        embedded: Some(embedding),
+        embedded: Some(Embedding { restored_state, ..embedding }),
         ..config
     };
     let server = Server::open(&config, ports, storage, recovered, rand::random())?;

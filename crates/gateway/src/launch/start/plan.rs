@@ -157,9 +157,10 @@ impl Start<'_> {
     /// Prepares the node to bootstrap with the others or, if `plan` has data, writes the first log of the cluster.
     pub(super) fn form(&mut self, plan: Plan, proposals: &[Proposal]) -> Result<()> {
         self.set_peers(plan.peers());
-        let Plan { local, mut members, mut lineage, .. } = plan;
+        let first_log = plan.first_log(proposals);
+        let Plan { local, mut lineage, .. } = plan;
         lineage.created_ms = proposals.iter().map(|proposal| proposal.created_ms).fold(0, u64::max);
-        let Some(Import { state, revision, summary, .. }) = plan.data else {
+        let Some(Import { state, revision, .. }) = plan.data else {
             self.embedding.new_cluster = Some(new_cluster_id(plan.cluster));
             return self.directory.write(Marker::Lineage, &lineage);
         };
@@ -169,25 +170,10 @@ impl Start<'_> {
             log::warn!("ignoring etcd's data at {address}, which differs from that of the majority");
         }
         lineage.left_out.iter().for_each(|peer| log::warn!("the new cluster does not include {peer}"));
-        let version = VersionRange::SUPPORTED.highest;
-        for (record, proposal) in members.iter_mut().zip(proposals) {
-            (record.directory, record.cluster_version) = (Some(proposal.sender.incarnation), version);
-            // Only an importer can be the first leader, even in the rare case that a learner was ahead of all voters.
-            if record.id == local {
-                record.role = MemberRole::Voter;
-            }
-        }
-        // Clients such as Patroni reject a term below one that they have seen on any member of the same cluster.
-        let term = proposals.iter().map(|proposal| proposal.term).fold(Term(1), Term::max);
-        // The id is a hash of the first log, so importers get the same id exactly if they write the same log. It is
-        // unique, because `members` has the random incarnations of stores that are empty only once.
-        let first_log = to_bytes(&((summary.digest, revision), (term, members.clone())));
-        let cluster = cluster_id(plan.cluster, etcd_hash(&first_log));
-        let configuration =
-            Configuration::new(cluster, version, members).context("etcd had too many members")?;
+        let (configuration, term) = first_log.context("etcd had too many members")?;
         let member = configuration.member(local).expect("a plan lists the local member");
         let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
-        let data = (term, state.into_restored(cluster, revision));
+        let data = (term, state.into_restored(configuration.cluster, revision));
         let mut store = with_progress(&step, || {
             self.directory.restored_store(self.store.take(), member, configuration, &lineage, data)
         })?;
@@ -239,6 +225,32 @@ impl Plan {
             reports.iter().filter_map(|other| Some(other.note.proposal.as_ref()?.summary.as_ref()?.revision));
         let digest_at = |revision| (revision, key_digests.get(&revision).copied());
         summary.key_digests = others.chain([summary.revision]).map(digest_at).collect();
+    }
+
+    /// Returns the configuration and the term with which this member would import its data, if they are valid.
+    fn first_log(&self, proposals: &[Proposal]) -> Option<(Configuration, Term)> {
+        let (data, mut members) = (self.data.as_ref()?, self.members.clone());
+        let version = VersionRange::SUPPORTED.highest;
+        for (record, proposal) in members.iter_mut().zip(proposals) {
+            (record.directory, record.cluster_version) = (Some(proposal.sender.incarnation), version);
+            // Only an importer can be the first leader, even in the rare case that a learner was ahead of all voters.
+            if record.id == self.local {
+                record.role = MemberRole::Voter;
+            }
+        }
+        // Clients such as Patroni reject a term below one that they have seen on any member of the same cluster.
+        let term = proposals.iter().map(|proposal| proposal.term).fold(Term(1), Term::max);
+        // The id is a hash of the first log, so importers get the same id exactly if they write the same log. It is
+        // unique, because `members` has the random incarnations of stores that are empty only once.
+        let first_log = to_bytes(&((data.summary.digest, data.revision), (term, members.clone())));
+        let cluster = cluster_id(self.cluster, etcd_hash(&first_log));
+        Some((Configuration::new(cluster, version, members)?, term))
+    }
+
+    /// Returns the decision to import, if that gives this member the log with which the faster member `other` has begun.
+    pub(super) fn import_like(&self, other: &Report, local: &Local, survey: &Survey) -> Option<Decision> {
+        let Decision::Form(proposals) = self.compare(local, survey) else { return None };
+        (self.first_log(&proposals)?.0.cluster == other.cluster()?).then_some(Decision::Form(proposals))
     }
 
     /// Decides whether all members agree with this plan of the member `local`, and whether that member acts on it.

@@ -147,7 +147,9 @@ fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
         let cluster = survey.cluster_of(other);
         // Rule 4
         if let Some(record) = find_place(cluster.newest, report.note.sender, &local.addresses) {
-            return Decision::Join(record.clone(), Box::new(cluster.newest.clone()));
+            let import = plan.as_ref().and_then(|plan| plan.import_like(other, local, survey));
+            return import
+                .unwrap_or_else(|| Decision::Join(record.clone(), Box::new(cluster.newest.clone())));
         }
         // Rule 5
         let address = other.address.clone();
