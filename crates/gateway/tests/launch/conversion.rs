@@ -299,3 +299,48 @@ fn members_with_equal_data_each_import_it_and_do_not_wait_for_the_election_timeo
     assert!(began.elapsed().as_secs() < 40);
     members.iter().try_for_each(|member| member.wait_for_log("this member imports").map(drop))
 }
+
+#[test]
+fn v2_keys_are_dropped_only_once_the_v2_api_is_off() -> Result<()> {
+    for snapshots in ["--snapshot-count=1", "--snapshot-count=10000"] {
+        let mut members = etcd_with(1, &["--enable-v2", snapshots])?;
+        let snapshot = save(&members[0], "snapshot")?;
+        assert!(check(&members[0], &snapshot, &[])?.0);
+        let mut set = Command::new("etcdctl");
+        output_of(set.env("ETCDCTL_API", "2").args([
+            "--endpoints",
+            &members[0].client_url(),
+            "set",
+            "old",
+            "1",
+        ]))?;
+        (0..3).try_for_each(|_| members[0].put("key", VALUE).map(drop))?;
+        stop_etcd(&mut members)?;
+        fails_with(&mut members[0], "`--enable-v2=false`")?;
+        members[0].add_options(&["--enable-v2=false"]).start()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn clean_stop_of_etcd_3_4_does_not_excuse_an_outdated_database() -> Result<()> {
+    testkit::require_program("/usr/bin/etcd");
+    let (mut member, mut databases) = (Member::new("m0")?, Vec::new());
+    member.program = "/usr/bin/etcd".into();
+    for value in ["outdated", VALUE] {
+        member.start()?;
+        member.put("key", value)?;
+        // etcd 3.4 stores its index for neither of these.
+        member.etcdctl(&["lease", "grant", "600"])?;
+        member.etcdctl(&["del", "absent"])?;
+        member.signal(rustix::process::Signal::TERM)?;
+        member.wait_for_exit()?;
+        databases.push(fs::read(file(&member, "snap/db"))?);
+    }
+    member.program = KV_ETCD.into();
+    fs::write(file(&member, "snap/db"), &databases[0])?;
+    fails_with(&mut member, INCOMPLETE)?;
+    fs::write(file(&member, "snap/db"), &databases[1])?;
+    member.start()?;
+    all_have(&[member], "key", VALUE)
+}

@@ -317,7 +317,7 @@ fn members_with_different_data_form_no_cluster() -> Result<()> {
         let mut members = new_cluster(2, |_| Ok(()))?;
         restore(&members[0], &members, &older, &[])?;
         other.iter().try_for_each(|snapshot| restore(&members[1], &members, snapshot, &[]))?;
-        conflict(&mut members, "Restore the same snapshot")?;
+        conflict(&mut members, "use the same snapshot")?;
     }
     Ok(())
 }

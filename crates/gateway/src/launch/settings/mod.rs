@@ -67,6 +67,8 @@ pub struct Settings {
     pub is_existing: bool,
     /// Whether to continue with the stored data as the only member.
     pub force_new_cluster: bool,
+    /// Whether etcd served its v2 API with these settings, in which case a conversion must not drop its v2 keys.
+    pub enable_v2: bool,
     /// The files for `https` client and metrics URLs. Each option has the others that it requires.
     pub client_tls: EtcdTlsFlags,
     /// Whether `https` client URLs use a self-signed certificate if `client_tls` has none.
@@ -199,6 +201,7 @@ impl Settings {
             initial_cluster_token: values.raw("initial-cluster-token").unwrap_or("etcd-cluster").to_owned(),
             is_existing: state.unwrap_or(false),
             force_new_cluster: values.is_on("force-new-cluster"),
+            enable_v2: values.is_on("enable-v2"),
             client_tls: security::client_tls(&values, has_https, has_https_metrics)?,
             auto_tls: values.is_on("auto-tls"),
             client_allowed_hostnames: values.list("client-cert-allowed-hostname"),

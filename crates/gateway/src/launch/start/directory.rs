@@ -168,9 +168,18 @@ impl Directory {
     pub(super) fn open(&self) -> Result<Contents> {
         let store_path = self.store_path();
         if !store_path.try_exists()? {
-            let has_existed =
-                self.path.join(SNAP).is_file() || self.fingerprint.is_some() && !self.has_new_etcd_files();
-            let defect = has_existed
+            // Earlier releases left etcd's files in place after a conversion, so they may be outdated.
+            ensure!(
+                self.fingerprint.is_none() || self.has_new_etcd_files(),
+                "{} is missing. If this member has never served as kv_etcd, run `rm {}` to convert etcd's files. \
+                 Otherwise they lack every later write, so put that directory back or replace the member",
+                store_path.display(),
+                quoted(self.path.join(IMPORTED))
+            );
+            let defect = self
+                .path
+                .join(SNAP)
+                .is_file()
                 .then(|| format!("{} is missing, and with it this member's data", store_path.display()));
             return Ok(Contents { defect, ..Contents::default() });
         }

@@ -19,7 +19,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::comparison::{self, Summary, Verdict};
 use super::directory::Marker;
-use super::etcd_files::{self, EtcdFiles, EtcdLog};
+use super::etcd_files::{self, EtcdFiles, EtcdLog, REPLACE_IN_ETCD};
 use super::progress::with_progress;
 use super::report::{Lineage, Report, Source};
 use super::rules::{Decision, Local};
@@ -112,7 +112,7 @@ impl Start<'_> {
     /// Plans a cluster with etcd's data, ids and members. `--initial-cluster` often lacks members that were added later.
     fn plan_import(&self, EtcdFiles { log, database, needed_bytes }: EtcdFiles) -> Plan {
         let (is_restored, state) = (log.is_restored(), database.state);
-        let EtcdLog { cluster, mut local, mut members, mut term, positions } = log;
+        let EtcdLog { cluster, mut local, mut members, mut term, positions, .. } = log;
         let mut revision = state.revision();
         let source = match is_restored {
             true => format!("a snapshot at revision {revision} with hash {:016x}", state.digest()),
@@ -142,6 +142,7 @@ impl Start<'_> {
             id: local.id,
             address: local.address,
             is_voter: local.role == MemberRole::Voter,
+            has_corrupt_alarm: database.has_corrupt_alarm,
             log: positions,
             revision: state.revision(),
             key_digests: BTreeMap::new(),
@@ -291,7 +292,8 @@ impl Plan {
             }
             ensure!(
                 ours.source == theirs.source,
-                "this member has {}, but the member at {address} has {}. Restore the same snapshot on all members",
+                "this member has {}, but the member at {address} has {}. Check that --data-dir is mounted. If a member \
+                 of a stopped etcd has lost its files, {REPLACE_IN_ETCD}. For a restore, use the same snapshot on all members",
                 ours.source,
                 theirs.source
             );

@@ -37,6 +37,7 @@ pub(super) struct Summary {
     pub(super) id: NodeId,
     pub(super) address: String,
     pub(super) is_voter: bool,
+    pub(super) has_corrupt_alarm: bool,
     pub(super) log: LogPositions,
     pub(super) revision: Revision,
     /// The digest of the pairs at the revision of each member, or `None` if the local history lacks that revision.
@@ -51,7 +52,7 @@ pub(super) struct Summary {
 }
 
 layout! {
-    struct Summary { id, address, is_voter, log, revision, key_digests, lease_digest, digest, needed_bytes, quota_bytes }
+    struct Summary { id, address, is_voter, has_corrupt_alarm, log, revision, key_digests, lease_digest, digest, needed_bytes, quota_bytes }
 }
 
 /// The result of a successful comparison.
@@ -73,7 +74,7 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
     // A member that a majority has overruled cannot dispute the later writes that only some members have.
     let plausible = Vec::from_iter(all.iter().filter(|one| !one.is_overruled(all)));
     let (confirmed, unconfirmed): (Vec<&Summary>, _) = all.iter().partition(|one| {
-        one.has_pairs_of_majority(all)
+        one.matches_majority(all)
             && plausible.iter().all(|other| one.agrees_with(other))
             && !one.is_overruled(all)
     });
@@ -85,7 +86,7 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
     let usable = confirmed.iter().filter(|one| one.is_complete(all));
     let chosen = usable.max_by_key(|one| (one.log.applied, Reverse(one.id))).with_context(|| {
         format!(
-            "etcd's members have different data, and no majority confirms that of {}. {RERUN_ETCD}. Alternatively, if \
+            "etcd's members differ or lag far behind, and no majority confirms the data at {}. {RERUN_ETCD}. Alternatively, if \
              that has not helped, start only the member whose data you trust, with `--force-new-cluster`",
             unconfirmed.join(" or ")
         )
@@ -104,15 +105,18 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
 }
 
 impl Summary {
-    /// Returns whether a majority has the same pairs as this copy at some revision.
-    fn has_pairs_of_majority(&self, all: &[&Self]) -> bool {
-        all.iter().any(|point| {
-            let ours = self.key_digests[&point.revision];
-            ours.is_some() && is_majority(all, |one| one.key_digests[&point.revision] == ours)
+    /// Returns whether a majority has the same pairs as this copy at some revision. If etcd has reported
+    /// corruption that no overruled member explains, it may be in the last writes, so only the latest revision counts.
+    fn matches_majority(&self, all: &[&Self]) -> bool {
+        let has_alarm =
+            all.iter().any(|one| one.has_corrupt_alarm) && !all.iter().any(|one| one.is_overruled(all));
+        all.iter().map(|one| if has_alarm { self.revision } else { one.revision }).any(|revision| {
+            let ours = self.key_digests[&revision];
+            ours.is_some() && is_majority(all, |one| one.key_digests[&revision] == ours)
         })
     }
 
-    /// Returns whether a majority agrees with a member that contradicts this copy, and contradicts this copy too.
+    /// Returns whether a majority contradicts this copy, and agrees on another one.
     fn is_overruled(&self, all: &[&Self]) -> bool {
         let mut opponents = all.iter().filter(|other| !other.agrees_with(self));
         opponents.any(|other| is_majority(all, |one| one.agrees_with(other) && !one.agrees_with(self)))

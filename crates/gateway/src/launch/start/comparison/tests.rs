@@ -75,6 +75,8 @@ fn dispute_without_a_majority_is_an_error() {
     check(&[9, 9, 5], |all| damage(&mut all[0], 7), DIFFERENT);
     // The healthy members lack the latest writes.
     check(&[9, 5, 5], |all| damage(&mut all[0], 3), DIFFERENT);
+    // The alarm may be about a write that only one member has.
+    check(&[5, 7, 9], |all| all[0].has_corrupt_alarm = true, DIFFERENT);
     // A compaction has removed the only common revision.
     check(&[9, 5], |all| _ = all[0].key_digests.insert(Revision(5), None), DIFFERENT);
 }

@@ -49,8 +49,8 @@ struct Attributes {
     is_learner: bool,
 }
 
-/// Returns the members in the `.snap` file at `path`.
-pub(super) fn read(path: &Path) -> Result<Vec<MemberRecord>> {
+/// Returns the members in the `.snap` file at `path`, and whether that file has keys of the v2 API.
+pub(super) fn read(path: &Path) -> Result<(Vec<MemberRecord>, bool)> {
     let SnapFile { checksum, snapshot } = SnapFile::decode(&fs::read(path)?[..])?;
     ensure!(checksum == crc32c::crc32c(&snapshot), "its checksum does not match");
     // prost decodes a `String` from the first field of a message.
@@ -61,7 +61,8 @@ pub(super) fn read(path: &Path) -> Result<Vec<MemberRecord>> {
         let attributes = member["Children"]["raftAttributes"]["Value"].as_str().unwrap_or_default();
         parse_member(NodeId(u64::from_str_radix(id, 16)?), attributes)
     });
-    records.collect()
+    let v2_keys = store.pointer("/Root/Children/1/Children").and_then(|keys| keys.as_object());
+    Ok((records.collect::<Result<_>>()?, v2_keys.is_some_and(|keys| !keys.is_empty())))
 }
 
 impl MemberChange {

@@ -35,8 +35,12 @@ const NEEDED_SEGMENTS: u64 = 4;
 /// The advice for files that cannot be imported.
 const RESTORE: &str = "restore one snapshot on all members with etcdutl";
 /// The advice for files that etcd can bring up to date.
-pub(super) const RERUN_ETCD: &str = "Start etcd again on all members (with --force-new-cluster only if its quorum is \
-    lost), write any key once all serve, stop one after the other with SIGTERM, and convert again";
+pub(super) const RERUN_ETCD: &str = "Start etcd again on all members, disarm any alarm, write any key once all serve, stop \
+    one after the other with SIGTERM, and convert again. If etcd has lost its quorum, do that on only one member, with \
+    --force-new-cluster";
+/// The advice for a member whose files are lost or unreadable, although the other members may have the data.
+pub(super) const REPLACE_IN_ETCD: &str =
+    "start etcd again on the other members, replace that member there, and convert again";
 
 /// The content of etcd's data directory.
 pub(super) struct EtcdFiles {
@@ -78,8 +82,7 @@ pub(super) fn read(settings: &Settings) -> Result<Option<EtcdFiles>> {
         );
         return Ok(None);
     }
-    let database =
-        with_progress("import 1/3: reading etcd's database twice", || read_database(settings, &path))?;
+    let database = with_progress("import 1/3: reading etcd's database", || read_database(settings, &path))?;
     let was_killed = SPARE_FILES.iter().any(|name| wal_dir.join(name).exists());
     let ending = if was_killed { Ending::Killed } else { Ending::Stopped };
     let log = with_progress("import 2/3: reading etcd's log", || read_log(settings, &database, ending))?;
@@ -109,13 +112,20 @@ pub(super) fn read_database(settings: &Settings, path: &Path) -> Result<EtcdSnap
     if let Err(EtcdSnapshotError::TooLarge { live_bytes }) = database {
         check_quota(with_headroom(live_bytes), settings.max_data_bytes)?;
     }
-    database.with_context(|| cannot_read(path))
+    database.map_err(|error| {
+        anyhow::anyhow!("{}: {error}. If one member's file is damaged, {REPLACE_IN_ETCD}", cannot_read(path))
+    })
 }
 
 /// Reads the log that belongs to `database`, and checks that this member can take its place among the members in it.
 pub(super) fn read_log(settings: &Settings, database: &EtcdSnapshot, ending: Ending) -> Result<EtcdLog> {
     let log = EtcdLog::read(&settings.data_dir.join("member/snap"), &wal_dir(settings), ending, database)
         .map_err(|error| anyhow::anyhow!("{error:#}. {RERUN_ETCD}. Alternatively, {RESTORE}"))?;
+    ensure!(
+        !(log.has_v2_keys && settings.enable_v2),
+        "clients have written to etcd's v2 API, which kvstore neither serves nor imports. Move them to the v3 API, and \
+         then start with `--enable-v2=false`"
+    );
     if settings.force_new_cluster {
         return Ok(log);
     }
@@ -161,7 +171,7 @@ fn check_users(settings: &Settings, database: &EtcdSnapshot) -> Result<String> {
     Ok(if settings.access.is_some() { "taken from --access" } else { "authentication is off" }.to_owned())
 }
 
-/// Returns the quota of which `live_bytes` leave an eighth for new keys and the history.
+/// Returns the smallest quota that holds `live_bytes`, and has an eighth left for new keys and the history.
 pub(super) fn with_headroom(live_bytes: u64) -> u64 {
     live_bytes + live_bytes.div_ceil(7)
 }
@@ -172,7 +182,8 @@ pub(super) fn check_quota(needed_bytes: u64, quota_bytes: u64) -> Result<String>
         format!("the data needs a quota of {}, and has {}", mebibytes(needed_bytes), mebibytes(quota_bytes));
     ensure!(
         needed_bytes <= quota_bytes,
-        "{usage}. Give every member at least {} MiB of memory, and remove a lower limit with `--quota-backend-bytes=0`",
+        "{usage}. Give every member at least {} MiB of memory, and lift any smaller quota with \
+         `--quota-backend-bytes=0`. Alternatively, delete keys in etcd, and compact it",
         memory_for_quota(needed_bytes) >> 20
     );
     Ok(usage)

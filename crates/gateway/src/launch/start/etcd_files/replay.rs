@@ -27,6 +27,7 @@ pub(in crate::launch::start) struct EtcdLog {
     pub(crate) members: Vec<MemberRecord>,
     pub(crate) term: Term,
     pub(crate) positions: LogPositions,
+    pub(crate) has_v2_keys: bool,
 }
 
 /// What an entry may change.
@@ -54,6 +55,14 @@ struct Request {
     enable_authentication: Option<Bytes>,
 }
 
+/// etcd's message `Request`, which is a call of the v2 API.
+#[derive(Message)]
+struct V2Request {
+    /// The keys of clients are below `/1/`.
+    #[prost(string, tag = 3)]
+    path: String,
+}
+
 impl EtcdLog {
     /// Reads the latest `.snap` file in `snap_dir` and the log after it, and relates them to `database`.
     pub(super) fn read(
@@ -62,16 +71,22 @@ impl EtcdLog {
         ending: Ending,
         database: &EtcdSnapshot,
     ) -> Result<Self> {
-        let (mut members, base) = match numbered_files(snap_dir, ".snap")?.pop() {
+        let ((mut members, mut has_v2_keys), base) = match numbered_files(snap_dir, ".snap")?.pop() {
             Some((path, index)) => (members::read(&path).with_context(|| cannot_read(&path))?, index),
-            None => (Vec::new(), 0),
+            None => Default::default(),
         };
         let (mut changes, mut applied) = (Vec::new(), database.applied_index);
         let Wal { ids, raft, .. } = Wal::read(wal_dir, base, ending, |entry| {
             let index = entry.index;
             changes.truncate(changes.partition_point(|(earlier, _)| *earlier < index));
             if index > base {
-                let last_change = changes.last().map_or(base, |(index, _)| *index);
+                has_v2_keys |=
+                    V2Request::decode(entry.data.clone()).is_ok_and(|call| call.path.starts_with("/1/"));
+                // Without an exact index, the database of a clean stop may include later changes of other kinds.
+                let is_exact = database.is_index_exact || ending != Ending::Stopped;
+                let last_change =
+                    changes.iter().rfind(|(_, change)| is_exact || matches!(change, Change::Data));
+                let last_change = last_change.map_or(base, |(index, _)| *index);
                 let state = (last_change..index).contains(&applied).then_some(&database.state);
                 changes.extend(change_of(entry, state)?.map(|change| (index, change)));
             }
@@ -81,7 +96,10 @@ impl EtcdLog {
         // The log of a killed member may lack the latest commit index, which etcd does not sync.
         let commit = raft.commit.max(applied);
         if ending == Ending::Stopped && !database.is_index_exact {
-            applied = commit;
+            // This etcd stores its index whenever a key changes, so a later change of a key is really missing.
+            let missing =
+                changes.iter().find(|(index, change)| *index > applied && matches!(change, Change::Data));
+            applied = missing.map_or(commit, |(index, _)| commit.min(index - 1));
         }
         // The entries up to `base` are unknown, so that index counts as a change of every kind.
         let (mut last_change, mut last_committed_change, mut last_lease_change) = (base, base, base);
@@ -91,7 +109,7 @@ impl EtcdLog {
                 last_committed_change = index;
             }
             match change {
-                Change::Leases => last_lease_change = index,
+                Change::Leases if index <= commit => last_lease_change = index,
                 Change::Members(change) if index <= commit => {
                     change.apply(&mut members, &database.member_ids)?
                 }
@@ -104,7 +122,7 @@ impl EtcdLog {
         let was_killed = ending == Ending::Killed;
         let positions =
             LogPositions { applied, last_change, last_committed_change, last_lease_change, was_killed };
-        Ok(Self { cluster: ids.cluster, local, members, term: Term(raft.term), positions })
+        Ok(Self { cluster: ids.cluster, local, members, term: Term(raft.term), positions, has_v2_keys })
     }
 
     /// Returns whether the files are from a restore. That writes term 1, and etcd's first election raises it.
