@@ -125,7 +125,7 @@ impl Start<'_> {
         }
         if self.settings.force_new_cluster {
             if self.advertises(&local.address) {
-                lineage.source = Source::Predecessor;
+                lineage.source = Source::Succession;
             }
             if members.len() > 1 {
                 let addresses = members.iter().map(|record| record.address.clone());

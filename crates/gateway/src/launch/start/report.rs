@@ -20,10 +20,10 @@ pub(super) enum Source {
     #[default]
     Imported,
     /// The cluster took the data and the place of an earlier one.
-    Predecessor,
+    Succession,
 }
 
-layout! { enum Source "source" { 1 => Empty, 2 => Imported, 3 => Predecessor } }
+layout! { enum Source "source" { 1 => Empty, 2 => Imported, 3 => Succession } }
 
 /// How and when a cluster was created. Each member stores this, and a new member takes it from the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Report {
     }
 
     /// Returns whether the sender is its cluster's only voter, and can therefore serve without any other member.
-    pub(super) fn is_alone(&self) -> bool {
+    pub(super) fn is_only_voter(&self) -> bool {
         self.voters() == [self.note.sender]
     }
 

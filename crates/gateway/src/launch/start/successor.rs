@@ -33,7 +33,7 @@ impl Start<'_> {
         };
         // Neither a copy at another address nor a flag that was only left set may replace a cluster that still serves.
         let is_deliberate = report.has_member(report) && !self.directory.has(Marker::Forced);
-        let source = if is_deliberate { Source::Predecessor } else { Source::Imported };
+        let source = if is_deliberate { Source::Succession } else { Source::Imported };
         let others = report.member_addresses().filter(|address| *address != report.address);
         let lineage = Lineage::new(source, others.map(str::to_owned).collect());
         let revision = self.form_successor(report, vec![record], lineage)?;
@@ -46,7 +46,7 @@ impl Start<'_> {
 
     /// Forms a successor with the members in `records`. All except the member of `report` start empty.
     pub(super) fn recover(&mut self, report: &Report, records: Vec<MemberRecord>) -> Result<()> {
-        let lineage = Lineage::new(Source::Predecessor, report.note.lineage.left_out.clone());
+        let lineage = Lineage::new(Source::Succession, report.note.lineage.left_out.clone());
         let revision = self.form_successor(report, records, lineage)?;
         log::warn!(
             "the cluster was started from copies of its data directories. It continues from the newest log, which is \

@@ -121,7 +121,7 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     }
     if let Some(other) = survey.with_logs().find(|other| rivals::must_yield(local, other, survey)) {
         let message = advice.yielded(&other.address, Some(survey.cluster_of(other)));
-        return match report.is_verified() || report.is_alone() {
+        return match report.is_verified() || report.is_only_voter() {
             true => Decision::Yield { address: other.address.clone(), message },
             // This member cannot start without the others, and the operator may be about to restore them too.
             false => Decision::Fail(message),
@@ -184,13 +184,13 @@ fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a Report> {
             || plan.may_have_grown() && rivals::lists_by_name(other, local);
         // A copy that was forced at another address has left all members out, but must not stop their import.
         let may_leave_out =
-            plan.lineage.source == Source::Empty || other.note.lineage.source == Source::Predecessor;
+            plan.lineage.source == Source::Empty || other.note.lineage.source == Source::Succession;
         let has_claim = other.member_at(report).is_some() || may_leave_out && other.watches(report);
         // A member that has been added must not serve an empty store because its flags were not changed.
         is_related && has_claim || has_place(other) && plan.lineage.source == Source::Empty
     };
     // An import with `--force-new-cluster` may replace a cluster that has lost its quorum.
-    let is_forced = plan.as_ref().is_some_and(|plan| plan.lineage.source == Source::Predecessor);
+    let is_forced = plan.as_ref().is_some_and(|plan| plan.lineage.source == Source::Succession);
     let candidates =
         survey.with_logs().filter(is_ours).filter(|other| !is_forced || survey.cluster_of(other).may_serve());
     let candidates = candidates.filter(|other| !rivals::was_wiped_before_conversion(other, report));

@@ -22,12 +22,13 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
             // The local store is from before the cluster grew.
             false => {
                 let is_behind = !ours.is_verified() && other.last_entry > ours.last_entry;
-                ours.is_alone() && (other_serves || is_behind || other.proves_outdated(ours))
+                ours.is_only_voter() && (other_serves || is_behind || other.proves_outdated(ours))
             }
         };
     }
     // An unrelated cluster may have been given a dead member's address, and must have no effect.
-    let is_related = visible_id(other) == visible_id(ours) || ours.is_alone() && lists_by_name(other, local);
+    let is_related =
+        visible_id(other) == visible_id(ours) || ours.is_only_voter() && lists_by_name(other, local);
     if !is_related {
         return false;
     }
@@ -38,13 +39,13 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
         true => other_serves || has_started_empty(ours),
         false => other_serves && ours.watches(other),
     };
-    ours.is_alone() && is_contested && !replaces(ours, other, true)
+    ours.is_only_voter() && is_contested && !replaces(ours, other, true)
 }
 
 /// Returns whether `lone` has started empty in the place of a member of the etcd cluster that `other` is converting.
 pub(super) fn was_wiped_before_conversion(lone: &Report, other: &Report) -> bool {
     let proposal = other.note.proposal.as_ref().filter(|_| other.configuration.is_none());
-    lone.is_alone()
+    lone.is_only_voter()
         && has_started_empty(lone)
         && proposal.is_some_and(|proposal| proposal.converts(lone.note.sender.id))
 }
@@ -56,7 +57,7 @@ pub(super) fn find_stalemate<'a>(ours: &Report, survey: &'a Survey) -> Option<Cl
         .with_logs()
         .filter(|other| other.cluster() != ours.cluster() && ours.member_at(other).is_some());
     // A wiped member is about to yield, and the operator must not be told to join it.
-    let rivals = rivals.filter(|other| !(other.is_alone() && has_started_empty(other)));
+    let rivals = rivals.filter(|other| !(other.is_only_voter() && has_started_empty(other)));
     let rival = rivals.map(|other| survey.cluster_of(other)).find(Cluster::serves);
     rival.filter(|_| !Cluster::of(ours, survey.reports.iter().chain([ours])).may_serve())
 }
@@ -65,7 +66,7 @@ pub(super) fn find_stalemate<'a>(ours: &Report, survey: &'a Survey) -> Option<Cl
 fn replaces(newer: &Report, older: &Report, newer_serves: bool) -> bool {
     // Only an operator can give a cluster a second voter.
     let (is_successor, has_grown) = (is_successor(newer, older), newer.voters().len() > 1);
-    if older.is_alone() {
+    if older.is_only_voter() {
         let is_deliberate = is_successor || has_grown && (newer_serves || has_started_empty(older));
         return is_deliberate && (newer.member_at(older).is_some() || older.watches(newer))
             || is_successor && newer.watches(older);
@@ -85,7 +86,7 @@ fn has_started_empty(report: &Report) -> bool {
 /// Returns whether the cluster of `newer` was forced or recovered after that of `older` was created, under its id.
 /// An unverified store does not count, because it may be the backup of a successor that was abandoned.
 pub(super) fn is_successor(newer: &Report, older: &Report) -> bool {
-    newer.note.lineage.source == Source::Predecessor
+    newer.note.lineage.source == Source::Succession
         && newer.is_verified()
         && newer.cluster() != older.cluster()
         && visible_id(newer) == visible_id(older)

@@ -85,7 +85,7 @@ fn decisions(reports: &[Report]) -> String {
 fn only_a_deliberate_cluster_replaces_an_older_one() {
     let old = serving(Source::Empty, 1, &[1, 2, 3]);
     for (source, ids, with_quorum, without_quorum) in [
-        (Source::Predecessor, &[1][..], "run yield yield", "run yield"),
+        (Source::Succession, &[1][..], "run yield yield", "run yield"),
         (Source::Empty, &[1], "yield run run", "yield run"),
         (Source::Imported, &[1], "yield run run", "run warn"),
         (Source::Empty, &[1, 4], "run run yield yield", "run run yield"),
@@ -112,17 +112,17 @@ fn copy_that_was_forced_at_another_address_yields() {
 
 #[test]
 fn successor_wins_even_if_its_clock_is_behind() {
-    let (mut forced, old) = (serving(Source::Predecessor, 1, &[1]), serving(Source::Empty, 2, &[1, 2, 3]));
+    let (mut forced, old) = (serving(Source::Succession, 1, &[1]), serving(Source::Empty, 2, &[1, 2, 3]));
     forced[0].note.lineage.predecessor = old[0].cluster();
     assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run yield yield");
 }
 
 #[test]
 fn discarded_member_does_not_stop_a_successor_that_has_grown_or_moved() {
-    let mut grown = serving(Source::Predecessor, 2, &[4, 5]);
+    let mut grown = serving(Source::Succession, 2, &[4, 5]);
     grown.iter_mut().for_each(|report| report.note.lineage.left_out = vec!["m2".to_owned()]);
-    assert_eq!(decisions(&[grown, serving(Source::Predecessor, 3, &[2])].concat()), "run run yield");
-    let mut moved = cluster(Source::Predecessor, 2, &[1]);
+    assert_eq!(decisions(&[grown, serving(Source::Succession, 3, &[2])].concat()), "run run yield");
+    let mut moved = cluster(Source::Succession, 2, &[1]);
     moved[0].note.unverified = Some(Incarnation(9));
     assert_eq!(decisions(&[&moved, &cluster(Source::Empty, 1, &[1, 2, 3])[1..2]].concat()), "run run");
 }
@@ -137,7 +137,7 @@ fn intact_log_wins_against_a_later_term_on_a_rolled_back_disk() {
 
 #[test]
 fn later_of_two_forced_members_wins() {
-    let mut both = [serving(Source::Predecessor, 2, &[1]), serving(Source::Predecessor, 3, &[2])].concat();
+    let mut both = [serving(Source::Succession, 2, &[1]), serving(Source::Succession, 3, &[2])].concat();
     both[0].note.lineage.left_out = vec!["m2".to_owned()];
     both[1].note.lineage.left_out = vec!["m1".to_owned()];
     assert_eq!(decisions(&both), "yield run");
@@ -145,7 +145,7 @@ fn later_of_two_forced_members_wins() {
 
 #[test]
 fn cluster_with_another_id_at_the_address_of_a_dead_member_has_no_effect() {
-    let mut other = serving(Source::Predecessor, 2, &[1]);
+    let mut other = serving(Source::Succession, 2, &[1]);
     other[0].configuration.as_mut().unwrap().cluster = ClusterId(99);
     assert_eq!(decisions(&[&other, &serving(Source::Empty, 1, &[1, 2, 3])[1..]].concat()), "run run run");
 }
@@ -196,7 +196,7 @@ fn newest_log_leads_once_all_voters_have_stopped_their_nodes() {
 
 #[test]
 fn copy_joins_a_successor_only_with_the_incarnation_that_it_lists() {
-    let (mut copies, successor) = (with_copies(2, &[5, 5]), cluster(Source::Predecessor, 2, &[1, 2]));
+    let (mut copies, successor) = (with_copies(2, &[5, 5]), cluster(Source::Succession, 2, &[1, 2]));
     assert_eq!(decisions(&[&copies[..1], &successor[1..]].concat()), "fail run");
     copies[0].note.unverified = Some(member(1).incarnation);
     assert_eq!(decisions(&[&copies[..1], &successor[1..]].concat()), "join run");
@@ -230,7 +230,7 @@ fn without_first(source: Source) -> Vec<Report> {
 fn member_that_was_left_out_learns_how_to_join_from_any_member() {
     let old = local(&cluster(Source::Empty, 1, &[1, 2, 4])[0], &[]);
     let wiped = local(&Report { address: "m1".to_owned(), ..Report::default() }, &[]);
-    let survey = Survey { reports: without_first(Source::Predecessor), ..Survey::default() };
+    let survey = Survey { reports: without_first(Source::Succession), ..Survey::default() };
     for local in [Local { yielded_to: Some("m2".to_owned()), ..old }, wiped] {
         assert!(matches!(decide(&local, &survey), Decision::Fail(message) if message.contains("member add")));
     }
@@ -240,7 +240,7 @@ fn member_that_was_left_out_learns_how_to_join_from_any_member() {
 fn copy_that_was_forced_at_another_address_does_not_stop_an_import() {
     let mut importer = local(&Report { address: "m1".to_owned(), ..Report::default() }, &[]);
     importer.plan.insert(Plan::default()).cluster = 7;
-    for (source, is_found) in [(Source::Imported, false), (Source::Predecessor, true)] {
+    for (source, is_found) in [(Source::Imported, false), (Source::Succession, true)] {
         let survey = Survey { reports: without_first(source), ..Survey::default() };
         assert_eq!(find_cluster(&importer, &survey).is_some(), is_found, "{source:?}");
     }
@@ -249,7 +249,7 @@ fn copy_that_was_forced_at_another_address_does_not_stop_an_import() {
 #[test]
 fn only_a_copy_exits_for_a_successor_at_an_address_that_it_does_not_know() {
     for (copies, expected) in [(1, "fail run"), (0, "run run")] {
-        let reports = [&with_copies(copies, &[5, 5])[..1], &without_first(Source::Predecessor)].concat();
+        let reports = [&with_copies(copies, &[5, 5])[..1], &without_first(Source::Succession)].concat();
         assert_eq!(decisions(&reports), expected);
     }
 }
