@@ -185,7 +185,10 @@ fn first_member_that_was_wiped_before_a_conversion_yields_to_the_data_of_etcd() 
     members[0].start()?;
     members[1].spawn()?;
     members[1].wait_for_log("go back to etcd")?;
-    members[0].wait_for_log("would serve other data").map(drop)
+    yields(&mut members[0])?;
+    fs::remove_dir_all(members[0].data_dir())?;
+    let list = initial_cluster(&members);
+    fails_with(members[0].add_options(&["--initial-cluster", &list]), "is converting etcd's data")
 }
 
 #[test]

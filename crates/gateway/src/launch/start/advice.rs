@@ -11,6 +11,7 @@ use std::time::Duration;
 use kvstore_support::terminal::shell_word;
 
 use super::directory::{Marker, move_aside};
+use super::etcd_files::REPLACE_IN_ETCD;
 use super::report::{Cluster, Report};
 use super::rules::Local;
 use super::survey::Survey;
@@ -52,7 +53,8 @@ impl Advice {
 
     pub(super) fn stalemate(&self, rival: &Cluster) -> String {
         format!(
-            "this member has no quorum, and the member at {} serves other data, which may be older. {}. Alternatively, \
+            "this member has no quorum, and the member at {} serves other data, which may be older or unrelated, so \
+             check it first. {}. Alternatively, \
              to keep this member's data, stop that cluster, and start the other members or force a new cluster here",
             rival.newest.address,
             self.rejoin(rival)
@@ -81,6 +83,13 @@ impl Advice {
              Check that --data-dir is mounted. {}. To restore a snapshot, stop all members first",
             cluster.newest.address,
             self.rejoin(cluster)
+        )
+    }
+
+    pub(super) fn wiped_before_conversion(&self, address: &str) -> String {
+        format!(
+            "the member at {address} is converting etcd's data, but this member has none of it. Check that --data-dir \
+             is mounted. If a member has lost its files, {REPLACE_IN_ETCD}"
         )
     }
 
@@ -128,7 +137,8 @@ impl Advice {
     pub(super) fn repeated_force(&self, wait: Duration) -> String {
         format!(
             "--force-new-cluster was also set at the last start. Unless a majority responds within {wait:?}, this \
-             member discards the others again. If the flag was only left set, stop this member now and remove the flag"
+             member discards the others again, but yields if they return with a quorum, so wipe them. If the flag was only \
+             left set, stop this member now and remove the flag"
         )
     }
 

@@ -59,19 +59,20 @@ struct Import {
 pub(super) struct Proposal {
     sender: Member,
     ids: Vec<NodeId>,
+    addresses: Vec<String>,
     source: String,
     term: Term,
     created_ms: u64,
     summary: Option<Summary>,
 }
 
-layout! { struct Proposal { sender, ids, source, term, created_ms, summary } }
+layout! { struct Proposal { sender, ids, addresses, source, term, created_ms, summary } }
 
 impl Proposal {
-    /// Returns whether the sender has the data of an etcd cluster that has run with the member `id`.
-    pub(super) fn converts(&self, id: NodeId) -> bool {
+    /// Returns whether the sender has the data of an etcd cluster that has run with a member at `address`.
+    pub(super) fn converts(&self, address: &String) -> bool {
         // A restore writes term 1, and etcd's first election raises it.
-        self.term > Term(1) && self.ids.contains(&id)
+        self.term > Term(1) && self.addresses.contains(address)
     }
 }
 
@@ -213,10 +214,10 @@ impl Plan {
     }
 
     pub(super) fn proposal(&self, sender: Member) -> Proposal {
-        let ids = self.members.iter().map(|record| record.id).collect();
+        let (ids, addresses) = self.members.iter().map(|record| (record.id, record.address.clone())).unzip();
         let (created_ms, summary) =
             (self.lineage.created_ms, self.data.as_ref().map(|data| data.summary.clone()));
-        Proposal { sender, ids, source: self.source.clone(), term: self.term, created_ms, summary }
+        Proposal { sender, ids, addresses, source: self.source.clone(), term: self.term, created_ms, summary }
     }
 
     /// Makes later proposals include the digest of the local pairs at the revision of each member in `reports`.
@@ -242,7 +243,7 @@ impl Plan {
         // Clients such as Patroni reject a term below one that they have seen on any member of the same cluster.
         let term = proposals.iter().map(|proposal| proposal.term).fold(Term(1), Term::max);
         // The id is a hash of the first log, so importers get the same id exactly if they write the same log. It is
-        // unique, because `members` has the random incarnations of stores that are empty only once.
+        // unique, because `members` has the random incarnations of the stores, each of which imports only once.
         let first_log = to_bytes(&((data.summary.digest, data.revision), (term, members.clone())));
         let cluster = cluster_id(self.cluster, etcd_hash(&first_log));
         Some((Configuration::new(cluster, version, members)?, term))
@@ -286,7 +287,7 @@ impl Plan {
                 continue;
             };
             // This member has the cluster's current data, which a restore would discard.
-            if ours.converts(self.local) && ours.source != theirs.source {
+            if ours.converts(&address) && ours.source != theirs.source {
                 missing.push(format!("{address} (it has {})", theirs.source));
                 continue;
             }

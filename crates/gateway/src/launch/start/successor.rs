@@ -38,8 +38,8 @@ impl Start<'_> {
         let lineage = Lineage::new(source, others.map(str::to_owned).collect());
         let revision = self.form_successor(report, vec![record], lineage)?;
         log::warn!(
-            "--force-new-cluster: this member forms a new cluster alone, at revision {revision}. Remove the flag \
-             before its next start"
+            "--force-new-cluster: this member forms a new cluster alone, at revision {revision}. Restart it \
+             without the flag before you add members"
         );
         Ok(())
     }

@@ -141,10 +141,12 @@ impl Summary {
     ///
     /// A write is acknowledged only after a leader has committed it, and a leader that stops cleanly records that. A
     /// commit can thus be unrecorded only if the entry is in the log of a killed member, and in those of a majority.
+    /// Exactly half of the voters count too, because they may have been a majority before the last change of members.
     fn is_complete(&self, all: &[&Self]) -> bool {
         let voters = all.iter().filter(|one| one.is_voter);
         let ahead = Vec::from_iter(voters.clone().filter(|one| one.log.last_change > self.log.applied));
-        let may_be_committed = 2 * ahead.len() > voters.count() && ahead.iter().any(|one| one.log.was_killed);
+        let may_be_committed =
+            2 * ahead.len() >= voters.count() && ahead.iter().any(|one| one.log.was_killed);
         !may_be_committed && all.iter().all(|one| one.log.last_committed_change <= self.log.applied)
     }
 }

@@ -93,7 +93,7 @@ fn unapplied_entry_matters_only_if_it_may_be_committed() {
     for (size, holders, killed, expected) in [
         (1, 0, 0..1, "[0]"),
         (1, 1, 0..1, INCOMPLETE),
-        (2, 1, 0..2, "[0, 1]"),
+        (2, 1, 0..2, INCOMPLETE),
         (3, 1, 0..3, "[0, 1, 2]"),
         (3, 3, 0..0, "[0, 1, 2]"),
         (3, 2, 2..3, "[0, 1, 2]"),

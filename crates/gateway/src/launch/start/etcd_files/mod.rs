@@ -120,7 +120,11 @@ pub(super) fn read_database(settings: &Settings, path: &Path) -> Result<EtcdSnap
 /// Reads the log that belongs to `database`, and checks that this member can take its place among the members in it.
 pub(super) fn read_log(settings: &Settings, database: &EtcdSnapshot, ending: Ending) -> Result<EtcdLog> {
     let log = EtcdLog::read(&settings.data_dir.join("member/snap"), &wal_dir(settings), ending, database)
-        .map_err(|error| anyhow::anyhow!("{error:#}. {RERUN_ETCD}. Alternatively, {RESTORE}"))?;
+        .map_err(|error| {
+            anyhow::anyhow!(
+                "{error:#}. {RERUN_ETCD}. Alternatively, if one log is damaged, {REPLACE_IN_ETCD}"
+            )
+        })?;
     ensure!(
         !(log.has_v2_keys && settings.enable_v2),
         "clients have written to etcd's v2 API, which kvstore neither serves nor imports. Move them to the v3 API, and \

@@ -163,6 +163,11 @@ fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
         };
     }
     // Rule 6
+    if let Some(other) =
+        survey.reports.iter().find(|other| rivals::was_wiped_before_conversion(report, other))
+    {
+        return Decision::Fail(advice.wiped_before_conversion(&other.address));
+    }
     match plan {
         None => Decision::Wait(advice.no_cluster_found(survey)),
         Some(plan) if plan.may_have_grown() => after_dials(local, plan.compare(local, survey)),

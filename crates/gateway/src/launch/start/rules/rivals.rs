@@ -42,12 +42,12 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
     ours.is_only_voter() && is_contested && !replaces(ours, other, true)
 }
 
-/// Returns whether `lone` has started empty in the place of a member of the etcd cluster that `other` is converting.
+/// Returns whether `lone` starts or has started empty in the place of a member of the etcd cluster that `other` is converting.
 pub(super) fn was_wiped_before_conversion(lone: &Report, other: &Report) -> bool {
     let proposal = other.note.proposal.as_ref().filter(|_| other.configuration.is_none());
-    lone.is_only_voter()
+    lone.voters().len() <= 1
         && has_started_empty(lone)
-        && proposal.is_some_and(|proposal| proposal.converts(lone.note.sender.id))
+        && proposal.is_some_and(|proposal| proposal.converts(&lone.address))
 }
 
 /// Returns another cluster that serves at the address of a member, if the local cluster has no quorum. Neither side

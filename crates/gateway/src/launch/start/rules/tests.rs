@@ -1,5 +1,5 @@
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
-use kvstore_core::wire::entry::{Configuration, HighWaterMark};
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, MemberRole};
 
 use super::*;
 use crate::launch::start::report::{Lineage, Note};
@@ -133,6 +133,17 @@ fn intact_log_wins_against_a_later_term_on_a_rolled_back_disk() {
     reports[0].last_entry.0 = Term(2);
     saw_more(&mut reports[1]);
     assert_eq!(decisions(&reports), "wait recover");
+}
+
+#[test]
+fn copy_of_an_only_voter_forms_a_successor_only_if_its_learner_is_ahead() {
+    let mut reports = with_copies(2, &[5, 9]);
+    let mut records = reports[0].records().to_vec();
+    records[1].role = MemberRole::Reader;
+    let configuration = Configuration::new(ClusterId(7), 1, records);
+    reports.iter_mut().for_each(|report| report.configuration = configuration.clone());
+    assert_eq!(decisions(&reports[..1]), "run");
+    assert_eq!(decisions(&reports), "recover wait");
 }
 
 #[test]

@@ -30,8 +30,8 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
             Decision::Run
         };
     }
-    // Rule 15
-    if ours.records().len() == 1 {
+    // Rule 15. The copy of an only voter may be from before its cluster grew, so it forms a successor only if it must.
+    if ours.is_only_voter() && !is_outdated(ours, &cluster) && cluster.newest.last_entry == ours.last_entry {
         return after_dials(local, Decision::Run);
     }
     if may_vote(ours, &Cluster::of(ours, &local.earlier), &cluster) {
