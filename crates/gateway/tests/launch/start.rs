@@ -563,6 +563,14 @@ fn damaged_log_is_salvaged_or_replaced_as_advised() -> Result<()> {
 }
 
 #[test]
+fn deleted_log_is_not_taken_for_an_empty_directory() -> Result<()> {
+    let mut member = running(1)?.remove(0);
+    member.terminate()?;
+    fs::remove_file(file(&member, "kvstore/0000000001.wal"))?;
+    (0..2).try_for_each(|_| fails_with(&mut member, "the log is missing"))
+}
+
+#[test]
 fn files_in_the_wrong_place_are_not_taken_for_an_empty_directory() -> Result<()> {
     let mut members = running(1)?;
     members[0].put("key", "kept")?;

@@ -70,7 +70,10 @@ impl Advice {
         let hint = match (cluster, &local.report.configuration) {
             (Some(cluster), _) => return format!("{defect}. {}", self.rejoin(&cluster)),
             (None, Some(_)) => {
-                format!("{consent}start it once with `--force-new-cluster` to serve the data that is left")
+                format!(
+                    "{consent}start it once with `--force-new-cluster` to serve the data that is left, which \
+                 may be none. Alternatively, restore a snapshot with etcdutl, if that has more of the data"
+                )
             }
             (None, None) => "restore a snapshot into a new data directory with etcdutl".to_owned(),
         };
@@ -95,7 +98,7 @@ impl Advice {
 
     pub(super) fn old_copy(&self, cluster: &Cluster) -> String {
         format!(
-            "the data directory is an old copy. {}. Alternatively, put the current directory back, or restore the \
+            "the data directory is an old copy, and its cluster serves without it. {}. Alternatively, put the current directory back, or restore the \
              directories of all members",
             self.rejoin(cluster)
         )
@@ -137,7 +140,7 @@ impl Advice {
     pub(super) fn repeated_force(&self, wait: Duration) -> String {
         format!(
             "--force-new-cluster was also set at the last start. Unless a majority responds within {wait:?}, this \
-             member discards the others again, but yields if they return with a quorum, so wipe them. If the flag was only \
+             member discards the others again, but yields if they return with a quorum and later writes, so wipe them. If the flag was only \
              left set, stop this member now and remove the flag"
         )
     }

@@ -183,6 +183,16 @@ impl Directory {
                 .then(|| format!("{} is missing, and with it this member's data", store_path.display()));
             return Ok(Contents { defect, ..Contents::default() });
         }
+        // Segments and snapshots have numbers as names. Opening a store without any would create an empty log.
+        let is_log_file =
+            |file: fs::DirEntry| file.file_name().to_string_lossy().starts_with(char::is_numeric);
+        if self.path.join(SNAP).is_file() && !fs::read_dir(&store_path)?.flatten().any(is_log_file) {
+            let defect = Some(format!(
+                "the log is missing from {}, and with it this member's data",
+                store_path.display()
+            ));
+            return Ok(Contents { defect, ..Contents::default() });
+        }
         let id = self.read_id();
         let store = match self.open_store(id) {
             Err(OpenError::Damaged { path, offset, what }) => {

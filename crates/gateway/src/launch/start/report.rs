@@ -31,19 +31,21 @@ pub(super) struct Lineage {
     pub(super) source: Source,
     /// The full id of the cluster from whose log this one was formed, if any.
     pub(super) predecessor: Option<ClusterId>,
+    /// The end of the predecessor's log, if a repeated `--force-new-cluster` formed this cluster at the member's address.
+    pub(super) forced_again_at: Option<(Term, LogIndex)>,
     /// The Unix time in milliseconds, or 0 if it is unknown. It is above that of the predecessor.
     pub(super) created_ms: u64,
     /// The addresses of the members that were left out when the cluster was created. They may still have its data.
     pub(super) left_out: Vec<String>,
 }
 
-layout! { struct Lineage { source, predecessor, created_ms, left_out } }
+layout! { struct Lineage { source, predecessor, forced_again_at, created_ms, left_out } }
 
 impl Lineage {
     /// Returns the lineage of a cluster that is created now.
     pub(super) fn new(source: Source, left_out: Vec<String>) -> Self {
         let created_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        Self { source, predecessor: None, created_ms, left_out }
+        Self { source, created_ms, left_out, ..Self::default() }
     }
 }
 

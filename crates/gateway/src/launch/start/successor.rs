@@ -32,10 +32,11 @@ impl Start<'_> {
             ..MemberRecord::invited(report.note.sender.id, MemberRole::Voter, report.address.clone())
         };
         // Neither a copy at another address nor a flag that was only left set may replace a cluster that still serves.
-        let is_deliberate = report.has_member(report) && !self.directory.has(Marker::Forced);
-        let source = if is_deliberate { Source::Succession } else { Source::Imported };
+        let (is_in_place, is_repeated) = (report.has_member(report), self.directory.has(Marker::Forced));
+        let source = if is_in_place && !is_repeated { Source::Succession } else { Source::Imported };
         let others = report.member_addresses().filter(|address| *address != report.address);
-        let lineage = Lineage::new(source, others.map(str::to_owned).collect());
+        let mut lineage = Lineage::new(source, others.map(str::to_owned).collect());
+        lineage.forced_again_at = (is_in_place && is_repeated).then_some(report.last_entry);
         let revision = self.form_successor(report, vec![record], lineage)?;
         log::warn!(
             "--force-new-cluster: this member forms a new cluster alone, at revision {revision}. Restart it \

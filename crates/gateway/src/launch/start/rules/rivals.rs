@@ -33,13 +33,23 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
         return false;
     }
     if is_newer(other, ours) {
-        return replaces(other, ours, other_serves);
+        return replaces(other, ours, other_serves) || loses_nothing_to(ours, other, survey);
     }
     let is_contested = match other.watches(ours) {
         true => other_serves || has_started_empty(ours),
         false => other_serves && ours.watches(other),
     };
     ours.is_only_voter() && is_contested && !replaces(ours, other, true)
+}
+
+/// Returns whether `other` was forced by a repeated flag, and has all local entries while the local cluster has no leader.
+/// Yielding is then harmless even if that flag was only left set.
+fn loses_nothing_to(ours: &Report, other: &Report, survey: &Survey) -> bool {
+    let lineage = &other.note.lineage;
+    lineage.predecessor == ours.cluster()
+        && lineage.forced_again_at >= Some(ours.last_entry)
+        && ours.member_at(other).is_some()
+        && !Cluster::of(ours, survey.reports.iter().chain([ours])).has_leader()
 }
 
 /// Returns whether `lone` starts or has started empty in the place of a member of the etcd cluster that `other` is converting.

@@ -147,6 +147,18 @@ fn copy_of_an_only_voter_forms_a_successor_only_if_its_learner_is_ahead() {
 }
 
 #[test]
+fn repeated_force_wins_only_if_the_old_members_lose_nothing() {
+    let (mut forced, mut old) = (serving(Source::Imported, 2, &[1]), cluster(Source::Empty, 1, &[1, 2, 3]));
+    let lineage = &mut forced[0].note.lineage;
+    (lineage.predecessor, lineage.forced_again_at) = (old[0].cluster(), Some(old[0].last_entry));
+    assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run yield yield");
+    old[2].last_entry.1 = LogIndex(6);
+    assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run yield run");
+    old[2].is_leader = true;
+    assert_eq!(decisions(&[&forced, &old[1..]].concat()), "yield run run");
+}
+
+#[test]
 fn later_of_two_forced_members_wins() {
     let mut both = [serving(Source::Succession, 2, &[1]), serving(Source::Succession, 3, &[2])].concat();
     both[0].note.lineage.left_out = vec!["m2".to_owned()];
