@@ -184,8 +184,11 @@ impl Directory {
             return Ok(Contents { defect, ..Contents::default() });
         }
         // Segments and snapshots have numbers as names. Opening a store without any would create an empty log.
-        let is_log_file =
-            |file: fs::DirEntry| file.file_name().to_string_lossy().starts_with(char::is_numeric);
+        let is_log_file = |file: fs::DirEntry| {
+            file.file_name()
+                .to_str()
+                .is_some_and(|name| name.starts_with(char::is_numeric) && is_node_file_name(name))
+        };
         if self.path.join(SNAP).is_file() && !fs::read_dir(&store_path)?.flatten().any(is_log_file) {
             let defect = Some(format!(
                 "the log is missing from {}, and with it this member's data",
@@ -267,7 +270,7 @@ impl Directory {
     pub(super) fn empty_store(&self, current: Option<Store>, id: NodeId) -> Result<Store> {
         match current {
             Some(store) if store.recovered.node == id => Ok(store),
-            unusable => self.replace(unusable, id, |_, _| Ok(())),
+            unusable => self.replace(unusable, id, None, |_| Ok(())),
         }
     }
 
@@ -288,15 +291,7 @@ impl Directory {
         };
         match current.filter(|store| !store.has_log()) {
             Some(store) if store.recovered.node == record.id => mark(&self.store_path()).map(|()| store),
-            empty => self.replace(empty, record.id, |disk, path| {
-                Storage::open(
-                    disk,
-                    record.id,
-                    self.options,
-                    record.directory.unwrap_or(Incarnation(rand::random())),
-                )?;
-                mark(path)
-            }),
+            empty => self.replace(empty, record.id, record.directory, mark),
         }
     }
 
@@ -325,15 +320,19 @@ impl Directory {
         Ok(Store { storage, recovered, restored_state: Some(state) })
     }
 
-    /// Replaces the store atomically by one that `fill` writes. Keeps the old one, unless it is passed as `empty`.
+    /// Replaces the store atomically by one without entries, to which `mark` may add files. Its incarnation is random
+    /// by default. Keeps the old store, unless it is passed as `empty`.
     fn replace(
         &self,
         empty: Option<Store>,
         id: NodeId,
-        fill: impl FnOnce(FileDisk, &Path) -> Result<()>,
+        incarnation: Option<Incarnation>,
+        mark: impl FnOnce(&Path) -> Result<()>,
     ) -> Result<Store> {
         let partial = self.path.join(PARTIAL);
-        fill(FileDisk::open(&partial)?, &partial)?;
+        let incarnation = incarnation.unwrap_or(Incarnation(rand::random()));
+        Storage::open(FileDisk::open(&partial)?, id, self.options, incarnation)?;
+        mark(&partial)?;
         self.install_partial(empty, id)?;
         Ok(self.open_store(id)?)
     }

@@ -2,8 +2,8 @@
 //!
 //! A start can only consider the members that run at that moment. The others may boot at any later time.
 
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{mem, thread};
 
 use anyhow::{Error, anyhow};
 
@@ -69,12 +69,16 @@ impl Watchdog {
             };
         }
         let survey = self.surveyor.survey(&self.local, &linked, Duration::MAX);
-        // Reports from before and after a change of the members would look like a contradiction.
-        match survey.reports.is_empty()
-            || self.surveyor.node.observe().0.configuration != self.local.report.configuration
-        {
-            true => Decision::Run,
-            false => rules::decide(&self.local, &survey),
+        if survey.reports.is_empty() {
+            return Decision::Run;
+        }
+        // A survey can take seconds, in which the local cluster may have elected a leader or changed its members.
+        let current = Report::new(self.local.report.address.clone(), self.surveyor.node.observe().0);
+        let earlier = mem::replace(&mut self.local.report, current);
+        match earlier.configuration == self.local.report.configuration {
+            true => rules::decide(&self.local, &survey),
+            // Reports from before and after that change would look like a contradiction.
+            false => Decision::Run,
         }
     }
 }

@@ -45,7 +45,13 @@ impl Operator {
         self.start_wanted()?;
         // Forgotten processes get their chance to do harm before the operator ends them.
         if !self.running()?.is_subset(&self.wanted) {
-            self.settle()?;
+            // A removed member that has bootstrapped a cluster with the others is needed again.
+            let views = self.settle()?;
+            for view in &views {
+                if views.iter().any(|other| self.wanted.contains(&other.machine) && other.agrees_with(view)) {
+                    self.wanted.insert(view.machine);
+                }
+            }
             (&self.running()? - &self.wanted)
                 .into_iter()
                 .try_for_each(|machine| self.end(machine, Signal::KILL))?;
@@ -122,11 +128,15 @@ impl Operator {
             let has_exited = !self.machines[machine].member.is_running();
             let message = self.machines[machine].message().unwrap_or_default();
             for (rank, way) in (1..).zip(Advice::parse(&message)) {
-                let Some(advice) = way.filter(|advice| advice.needs_cluster() == has_cluster) else {
+                // A member may have yielded to a process that is gone, and know nothing of the cluster that serves now.
+                let is_last_resort = has_exited && message.contains("That cluster is not running now");
+                let Some(advice) =
+                    way.filter(|advice| advice.needs_cluster() == has_cluster || is_last_resort)
+                else {
                     continue;
                 };
                 // An error says how to join a cluster that serves. All other advice is for a problem that persists.
-                if (has_exited && has_cluster) || waited > rank * rank * STUCK_AFTER {
+                if (has_exited && advice.needs_cluster()) || waited > rank * rank * STUCK_AFTER {
                     ways.push((rank, Next::Follow(machine, advice)));
                 }
             }

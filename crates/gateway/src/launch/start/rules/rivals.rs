@@ -42,14 +42,15 @@ pub(super) fn must_yield(local: &Local, other: &Report, survey: &Survey) -> bool
     ours.is_only_voter() && is_contested && !replaces(ours, other, true)
 }
 
-/// Returns whether `other` was forced by a repeated flag, and has all local entries while the local cluster has no leader.
+/// Returns whether `other` was forced by a repeated flag, and has all entries of the local cluster, which has no leader.
 /// Yielding is then harmless even if that flag was only left set.
 fn loses_nothing_to(ours: &Report, other: &Report, survey: &Survey) -> bool {
-    let lineage = &other.note.lineage;
-    lineage.predecessor == ours.cluster()
-        && lineage.forced_again_at >= Some(ours.last_entry)
+    let (lineage, cluster) = (&other.note.lineage, Cluster::of(ours, survey.reports.iter().chain([ours])));
+    other.is_verified()
+        && lineage.predecessor == ours.cluster()
+        && lineage.forced_again_at >= Some(cluster.newest.last_entry)
         && ours.member_at(other).is_some()
-        && !Cluster::of(ours, survey.reports.iter().chain([ours])).has_leader()
+        && !cluster.has_leader()
 }
 
 /// Returns whether `lone` starts or has started empty in the place of a member of the etcd cluster that `other` is converting.

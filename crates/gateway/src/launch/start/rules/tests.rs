@@ -153,7 +153,7 @@ fn repeated_force_wins_only_if_the_old_members_lose_nothing() {
     (lineage.predecessor, lineage.forced_again_at) = (old[0].cluster(), Some(old[0].last_entry));
     assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run yield yield");
     old[2].last_entry.1 = LogIndex(6);
-    assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run yield run");
+    assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run run run");
     old[2].is_leader = true;
     assert_eq!(decisions(&[&forced, &old[1..]].concat()), "yield run run");
 }
