@@ -92,7 +92,8 @@ impl Advice {
     pub(super) fn wiped_before_conversion(&self, address: &str) -> String {
         format!(
             "the member at {address} is converting etcd's data, but this member has none of it. Check that --data-dir \
-             is mounted. If a member has lost its files, {REPLACE_IN_ETCD}"
+             is mounted. If a member has lost its files, {REPLACE_IN_ETCD}. Alternatively, if the rest are no \
+             majority, restart the member at {address} once with --force-new-cluster"
         )
     }
 

@@ -227,6 +227,7 @@ impl Start<'_> {
         self.directory.finish_start(self.settings.force_new_cluster)?;
         let mut running =
             self.describe(self.store.as_ref().expect("a member that may run has a store").report())?;
+        running.peers = self.directory.joined_peers()?.unwrap_or_default();
         running.report.address = local.report.address;
         // A slower member of a new cluster still has to compare its proposal with this one.
         running.report.note.proposal = local.report.note.proposal;

@@ -68,6 +68,8 @@ impl Watchdog {
                 _ => Decision::Run,
             };
         }
+        // From now on, the log lists the other members.
+        self.local.peers.clear();
         let survey = self.surveyor.survey(&self.local, &linked, Duration::MAX);
         if survey.reports.is_empty() {
             return Decision::Run;
