@@ -53,7 +53,7 @@ impl Advice {
 
     pub(super) fn stalemate(&self, rival: &Cluster) -> String {
         format!(
-            "this member has no quorum, and the member at {} serves other data, which may be older or unrelated, so \
+            "this member has no quorum, and the member at {} has other data, which may be older or unrelated, so \
              check it first. {}. Alternatively, \
              to keep this member's data, stop that cluster, and start the other members or force a new cluster here",
             rival.newest.address,

@@ -264,8 +264,10 @@ impl Plan {
         for other in survey.reports.iter().filter(|other| self.lineage.left_out.contains(&other.address)) {
             let is_forming = other.configuration.is_none() && other.note.proposal.is_some();
             let cluster = survey.cluster_of(other);
+            // A cluster that has added this member counts even while it has no quorum.
+            let is_added = other.record_at(&local.report.address).is_some_and(MemberRecord::is_awaited);
             ensure!(
-                !is_forming && !cluster.may_serve(),
+                !is_forming && !is_added && !cluster.may_serve(),
                 "this member was forced or restored for a cluster of one, but the member at {} is running too. {} all \
                  other members. To restore several, pass --name, --initial-cluster and --initial-advertise-peer-urls to etcdutl",
                 other.address,

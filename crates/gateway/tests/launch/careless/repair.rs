@@ -164,7 +164,7 @@ impl Operator {
                         (survey(member).is_ok() || !member.is_running()).then_some(())
                     })?;
                 }
-                return self.force(target, true);
+                return self.force_as_advised(target);
             }
         };
         self.end(machine, Signal::TERM)?;
@@ -188,6 +188,19 @@ impl Operator {
             self.machines[machine].wait_until_ready()?;
         }
         Ok(())
+    }
+
+    /// Forces `machine`. If it has the files of a killed etcd, its error first asks for a forced run of etcd.
+    fn force_as_advised(&mut self, machine: usize) -> Result<()> {
+        let result = self.force(machine, true);
+        let message = self.machines[machine].message().unwrap_or_default();
+        if result.is_ok() || Advice::parse(&message)[0] != Some(Advice::RerunEtcd) {
+            return result;
+        }
+        self.machines[machine].spawn("etcd".as_ref(), &[FORCE])?;
+        self.machines[machine].wait_until_ready()?;
+        self.end(machine, Signal::TERM)?;
+        self.force(machine, true)
     }
 
     /// Lets etcd bring its files up to date on the machines that have them.

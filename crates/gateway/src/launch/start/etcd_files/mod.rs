@@ -37,7 +37,7 @@ const RESTORE: &str = "restore one snapshot on all members with etcdutl";
 /// The advice for files that etcd can bring up to date.
 pub(super) const RERUN_ETCD: &str = "Start etcd again on all members, disarm any alarm, write any key once all serve, stop \
     one after the other with SIGTERM, and convert again. If etcd has lost its quorum, do that on only one member, with \
-    --force-new-cluster";
+    --force-new-cluster, with which etcd can drop its last writes";
 /// The advice for a member whose files are lost or unreadable, although the other members may have the data.
 pub(super) const REPLACE_IN_ETCD: &str =
     "start etcd again on the other members, replace that member there, and convert again";

@@ -176,7 +176,7 @@ fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
 }
 
 /// Returns a report from the cluster in which a member without a usable log belongs. A cluster that awaits the
-/// member is preferred, and then one that serves.
+/// member is preferred, then one that serves, and then one that does not run on a copy.
 fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a Report> {
     let Local { report, plan, .. } = local;
     let has_place = |other: &Report| find_place(other, report.note.sender, &local.addresses).is_some();
@@ -199,7 +199,8 @@ fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a Report> {
     let candidates =
         survey.with_logs().filter(is_ours).filter(|other| !is_forced || survey.cluster_of(other).may_serve());
     let candidates = candidates.filter(|other| !rivals::was_wiped_before_conversion(other, report));
-    candidates.max_by_key(|other| (has_place(other), survey.cluster_of(other).may_serve()))
+    candidates
+        .max_by_key(|other| (has_place(other), survey.cluster_of(other).may_serve(), other.is_verified()))
 }
 
 /// Returns the record in `cluster` that lists the store of `member`, or that awaits a member at one of `addresses`.

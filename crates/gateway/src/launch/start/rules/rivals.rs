@@ -61,7 +61,7 @@ pub(super) fn was_wiped_before_conversion(lone: &Report, other: &Report) -> bool
         && proposal.is_some_and(|proposal| proposal.converts(&lone.address))
 }
 
-/// Returns another cluster that serves at the address of a member, if the local cluster has no quorum. Neither side
+/// Returns another cluster at the address of a member, if the local cluster has no quorum. Neither side
 /// has to yield then, so only the operator can say which data counts.
 pub(super) fn find_stalemate<'a>(ours: &Report, survey: &'a Survey) -> Option<Cluster<'a>> {
     let rivals = survey
@@ -69,7 +69,12 @@ pub(super) fn find_stalemate<'a>(ours: &Report, survey: &'a Survey) -> Option<Cl
         .filter(|other| other.cluster() != ours.cluster() && ours.member_at(other).is_some());
     // A wiped member is about to yield, and the operator must not be told to join it.
     let rivals = rivals.filter(|other| !(other.is_only_voter() && has_started_empty(other)));
-    let rival = rivals.map(|other| survey.cluster_of(other)).find(Cluster::serves);
+    // Nor must the operator be told to force a copy from before a restore, even if the restored cluster has no quorum.
+    let outdates_copy =
+        |other: &Report| !ours.is_verified() && other.member_at(ours).is_some() && is_newer(other, ours);
+    let rival = rivals
+        .map(|other| survey.cluster_of(other))
+        .find(|rival| rival.serves() || outdates_copy(rival.newest));
     rival.filter(|_| !Cluster::of(ours, survey.reports.iter().chain([ours])).may_serve())
 }
 
