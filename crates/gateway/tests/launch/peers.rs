@@ -43,7 +43,8 @@ impl Impostor {
             cluster: None,
             node,
             incarnation,
-            boot: BootNumber(1000),
+            // Each opening of a store raises its boot number by up to 2^24, and the impostor must not look older.
+            boot: BootNumber(1 << 40),
             last_index: LogIndex(1000),
             dial: DialNumber(7),
             advertise: listener.local_addr()?.to_string(),
