@@ -113,7 +113,8 @@ fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     fill(&cluster, 40, 100)?;
     cluster.wait_until_whole()?;
-    (0..3).try_for_each(|node| kill(&mut cluster, node))?;
+    // The survivor dies first, because a failover between two kills would add another term to its log.
+    (0..3).rev().try_for_each(|node| kill(&mut cluster, node))?;
     let mut fresh = prepared(1)?;
     let restored = restore(&fresh, 0, &cluster.data(2))?;
     ensure!(restored.status == 0 && restored.text().contains("term 1"), "{restored:?}");
