@@ -111,7 +111,7 @@ impl Reconfiguration {
             ChangeError::NotLeader | ChangeError::NotYet(_) => RequestError::MembersMoved,
             ChangeError::NoStep => RequestError::Members(error.to_string()),
         })?;
-        // The failed transfers for an earlier, cancelled removal must not delay a new one.
+        // Reset the pause between leadership transfers, which may have grown during a removal that was cancelled.
         self.leadership_transfer = None;
         self.awaited.push((waiter, reported));
         Ok(index)

@@ -86,7 +86,7 @@ pub(super) fn read(settings: &Settings) -> Result<Option<EtcdFiles>> {
     let was_killed = SPARE_FILES.iter().any(|name| wal_dir.join(name).exists());
     let ending = if was_killed { Ending::Killed } else { Ending::Stopped };
     let log = with_progress("import 2/3: reading etcd's log", || read_log(settings, &database, ending))?;
-    // A cluster must be able to restore its own snapshot, even if it was full.
+    // A restore needs no free quota, because the snapshot of a full cluster could otherwise never be restored.
     let live_bytes = database.state.live_bytes();
     let needed_bytes = if log.is_restored() { live_bytes } else { with_headroom(live_bytes) };
     for (_, result) in check_data(settings, &database, needed_bytes) {

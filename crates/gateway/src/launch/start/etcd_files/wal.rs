@@ -35,7 +35,7 @@ pub(in crate::launch::start) enum Ending {
     Running,
 }
 
-/// etcd's message `walpb.Record`.
+/// One record in etcd's write-ahead log (its protobuf message `walpb.Record`).
 #[derive(Message)]
 struct Record {
     #[prost(int64, tag = 1)]
