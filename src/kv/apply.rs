@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
+use kvstore_core::types::{ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence};
 use kvstore_core::wire::client::properties::Effect;
-use kvstore_core::wire::client::{Command, Operation, Outcome, StoreError, Write};
+use kvstore_core::wire::client::{Command, Operation, Outcome, RequestError, StoreError, Write};
 use kvstore_core::wire::entry::{Entry, Payload};
 
 use super::keyspace::{Budget, HistoryLimits};
@@ -118,6 +118,24 @@ impl StateMachine {
                 self.apply_fully(index, timestamp, command);
             }
         }
+    }
+
+    /// Applies a write from the log of another store to a state that was imported from that store. This uses neither
+    /// a log index nor a session.
+    ///
+    /// # Errors
+    /// Fails, and changes nothing, if a client would get an error for this write.
+    pub fn apply_imported(&mut self, operation: Operation) -> Result<(), RequestError> {
+        let client = ClientId::Ephemeral { born: self.cluster_time, nonce: 0 };
+        let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
+        check_write(&write)?;
+        let (plan, summary) = self.plan(Caller::default(), &write);
+        if let Summary::Failed(error) = summary {
+            return Err(RequestError::Store(error));
+        }
+        self.perform_steps(&plan, &mut 0, u64::MAX);
+        self.keyspace.commit();
+        Ok(())
     }
 
     /// Applies a configuration entry of the cluster `cluster`.

@@ -315,12 +315,6 @@ impl StateMachine {
         Ok(results.map_or_else(ResponseBody::Outline, ResponseBody::Txn))
     }
 
-    /// Returns whether `txn` is valid, and would complete without changing a key.
-    pub fn is_unchanged_by(&self, txn: &Txn) -> bool {
-        let summary = check_txn(txn).map(|()| Plan::txn(self.readable(), txn, &mut |_| Ok(())).1);
-        matches!(summary, Ok(Summary::Txn { changed: false, .. }))
-    }
-
     /// Returns the recent changes to the keys.
     pub fn changes(&self) -> &History {
         &self.keyspace.history

@@ -69,6 +69,8 @@ pub struct EtcdSnapshot {
     pub has_checksum: bool,
     /// Whether etcd required its clients to authenticate.
     pub has_authentication: bool,
+    /// Whether etcd had any alarm, and therefore rejected some writes.
+    pub has_alarm: bool,
     /// Whether etcd had found that its members have different data.
     pub has_corrupt_alarm: bool,
     /// The index of an entry of etcd's log, up to which the file includes all entries.
@@ -130,7 +132,8 @@ impl EtcdSnapshot {
         warnings.extend(add_pairs(&mut database, index.locations.into_values(), &mut builder)?);
         let (has_authentication, warning) = describe_users(&mut database, auth, users)?;
         warnings.extend(warning);
-        let has_corrupt_alarm = database.keys(alarms)?.iter().any(|key| key.ends_with(&CORRUPT_ALARM));
+        let alarms = database.keys(alarms)?;
+        let has_corrupt_alarm = alarms.iter().any(|key| key.ends_with(&CORRUPT_ALARM));
         if has_corrupt_alarm {
             warnings.push("etcd had a CORRUPT alarm, so the data of one of its members is wrong".to_owned());
         }
@@ -149,6 +152,7 @@ impl EtcdSnapshot {
             file_bytes,
             has_checksum,
             has_authentication,
+            has_alarm: !alarms.is_empty(),
             has_corrupt_alarm,
             applied_index,
             is_index_exact,

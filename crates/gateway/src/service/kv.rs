@@ -54,7 +54,7 @@ pub(super) fn streamed_range(request: RangeRequest) -> Result<Range, Status> {
 }
 
 /// Checks and translates a put.
-pub(super) fn put(request: &PutRequest) -> Result<Put, Status> {
+pub(crate) fn put(request: &PutRequest) -> Result<Put, Status> {
     if request.key.is_empty() {
         return Err(Status::EMPTY_KEY);
     }

@@ -25,7 +25,7 @@ mod health;
 mod keep_alive;
 pub(crate) mod kv;
 mod lane;
-mod lease;
+pub(crate) mod lease;
 mod local_member;
 mod locks;
 mod members;

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use kv_gateway::api::{AlarmRequest, StatusRequest};
+use kv_gateway::api::{AlarmRequest, LeaseGrantRequest, RangeRequest, StatusRequest};
 use testkit::setup::eventually;
 
 use crate::harness::{KV_ETCD, Member, initial_cluster, leader, new_cluster, output_of, start_all};
@@ -163,6 +163,61 @@ fn write_that_is_only_in_the_logs_is_converted_after_etcd_has_run_again() -> Res
         all_have(&members, "last", VALUE)?;
     }
     Ok(())
+}
+
+#[test]
+fn forced_member_keeps_the_writes_that_are_only_in_its_log() -> Result<()> {
+    let mut members = etcd_with(2, &[RARE_FLUSHES])?;
+    members.iter().try_for_each(flush)?;
+    let mut client = members[0].client()?;
+    for id in [1, 2] {
+        client.call(&LeaseGrantRequest { id, ttl: 600 })?;
+        members[0].etcdctl(&["put", &format!("leased{id}"), VALUE, &format!("--lease={id}")])?;
+    }
+    members[0].etcdctl(&["lease", "revoke", "1"])?;
+    assert!(members[0].etcdctl(&["put", "rejected", VALUE, "--lease=1"]).is_err());
+    members[0].etcdctl(&["del", "key"])?;
+    client.call(&LeaseGrantRequest { id: 3, ttl: 600 })?;
+    members[0].etcdctl(&["put", "last", VALUE, "--lease=3"])?;
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    let expected = client.call(&all)?.kvs;
+    kill_all(&mut members)?;
+    members[1].add_options(&["--force-new-cluster"]).start()?;
+    assert_eq!(members[1].client()?.call(&all)?.kvs, expected);
+    Ok(())
+}
+
+#[test]
+fn forced_member_does_not_apply_a_write_that_an_alarm_has_rejected() -> Result<()> {
+    for is_alarm_in_database in [false, true] {
+        let mut members = etcd_with(1, &[RARE_FLUSHES])?;
+        flush(&members[0])?;
+        members[0].client()?.call(&AlarmRequest { action: 1, member_id: members[0].id()?, alarm: 1 })?;
+        if is_alarm_in_database {
+            flush(&members[0])?;
+        }
+        assert!(members[0].etcdctl(&["put", "key", "rejected"]).is_err());
+        kill_all(&mut members)?;
+        fails_with(members[0].add_options(&["--force-new-cluster"]), "only etcd can tell their effects")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn members_that_wait_for_a_lost_one_advise_forcing_the_newest_log() -> Result<()> {
+    let mut members = running_etcd(3)?;
+    // The highest id would win a tie.
+    members.sort_by_cached_key(|member| member.id().ok());
+    stop_etcd(&mut members[1..2])?;
+    members[0].put("last", VALUE)?;
+    kill_all(&mut members)?;
+    members[..2].iter_mut().try_for_each(Member::spawn)?;
+    let newest = members[0].peer_url().replace("http://", "");
+    members[1].wait_for_log(&format!("restart the member at {newest} once with --force-new-cluster"))?;
+    kill_all(&mut members)?;
+    members[0].add_options(&["--force-new-cluster"]).start()?;
+    fails_with(&mut members[1], "etcdctl member add")?;
+    all_have(&members[..1], "last", VALUE)
 }
 
 #[test]

@@ -11,7 +11,6 @@ use std::time::Duration;
 use kvstore_support::terminal::shell_word;
 
 use super::directory::{Marker, move_aside};
-use super::etcd_files::REPLACE_IN_ETCD;
 use super::report::{Cluster, Report};
 use super::rules::Local;
 use super::survey::Survey;
@@ -92,8 +91,7 @@ impl Advice {
     pub(super) fn wiped_before_conversion(&self, address: &str) -> String {
         format!(
             "the member at {address} is converting etcd's data, but this member has none of it. Check that --data-dir \
-             is mounted. If a member has lost its files, {REPLACE_IN_ETCD}. Alternatively, if the rest are no \
-             majority, restart the member at {address} once with --force-new-cluster"
+             is mounted. If the files are lost, follow the advice in the log of that member"
         )
     }
 

@@ -19,7 +19,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::comparison::{self, Summary, Verdict};
 use super::directory::Marker;
-use super::etcd_files::{self, EtcdFiles, EtcdLog, REPLACE_IN_ETCD};
+use super::etcd_files::{self, EtcdFiles, EtcdLog};
 use super::progress::with_progress;
 use super::report::{Lineage, Report, Source};
 use super::rules::{Decision, Local};
@@ -295,8 +295,9 @@ impl Plan {
             }
             ensure!(
                 ours.source == theirs.source,
-                "this member has {}, but the member at {address} has {}. Check that --data-dir is mounted. If a member \
-                 of a stopped etcd has lost its files, {REPLACE_IN_ETCD}. For a restore, use the same snapshot on all members",
+                "this member has {}, but the member at {address} has {}. Check that --data-dir is mounted. For a \
+                 restore, use the same snapshot on all members. For a conversion, follow the advice of the members that \
+                 have etcd's data",
                 ours.source,
                 theirs.source
             );
@@ -309,9 +310,15 @@ impl Plan {
             proposals.push(theirs);
         }
         if !missing.is_empty() {
-            let advice = match self.data {
-                None => "remove it from --initial-cluster on all members",
-                _ => "go back to etcd and remove it there, or restore a snapshot without it",
+            let summaries = proposals.iter().filter_map(|proposal| proposal.summary.as_ref());
+            let advice = match summaries.max_by_key(|summary| (summary.log.last_entry, summary.id)) {
+                None => "remove it from --initial-cluster on all members".to_owned(),
+                Some(Summary { address, .. }) if ours.converts(address) => format!(
+                    "go back to etcd and remove it there. Alternatively, if etcd has no quorum and all members that \
+                     still have data respond, stop all members, restart the member at {address} once with \
+                     --force-new-cluster, and then start the others. Writes that only the lost members had are gone"
+                ),
+                Some(_) => "restore the snapshot without it".to_owned(),
             };
             return Ok(Decision::Wait(format!(
                 "a first start needs all members; waiting for {}. If a member or its data is gone permanently, {advice}",

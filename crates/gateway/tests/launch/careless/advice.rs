@@ -9,7 +9,7 @@ pub(super) enum Advice {
     /// Stop the member, run `commands` in a shell, and start it with `flags` added.
     Run { commands: Vec<String>, flags: Vec<String> },
     /// Restart the member with this peer address once with `--force-new-cluster`.
-    Force(String),
+    Force { address: String, stops_others: bool },
     /// Start etcd again on all members, write a key, stop it cleanly, and convert again.
     RerunEtcd,
 }
@@ -21,10 +21,11 @@ impl Advice {
     }
 
     fn parse_way(text: &str) -> Option<Self> {
-        if let Some((_, rest)) = text.split_once("restart the member at ")
+        if let Some((before, rest)) = text.split_once("restart the member at ")
             && rest.contains("--force-new-cluster")
         {
-            return rest.split([',', ' ']).next().map(|address| Self::Force(address.to_owned()));
+            let address = rest.split([',', ' ']).next()?.to_owned();
+            return Some(Self::Force { address, stops_others: before.ends_with("stop all members, ") });
         }
         if text.contains("Start etcd again on all members") {
             return Some(Self::RerunEtcd);

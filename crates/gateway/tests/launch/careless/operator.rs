@@ -241,6 +241,7 @@ impl Operator {
         self.settle()?;
         let others = self.running()?;
         let must_act = is_advised || (!self.oracle.may_exit(machine) && others.is_empty());
+        let is_repeated = self.machines[machine].is_forced;
         self.start(machine, &[FORCE])?;
         let (forced, began) = (&self.machines[machine], Instant::now());
         let members = loop {
@@ -259,7 +260,12 @@ impl Operator {
         } else if members.len() == 1 {
             self.oracle.on_force(machine, &others, is_advised);
         }
-        ensure!(members.len() == 1 || !must_act, "{FORCE} has not made m{machine} a cluster of one");
+        // An only voter that has just added a member serves without it. A flag that was left set must not drop that member.
+        let serves_anyway = is_repeated && !is_advised && !members.is_empty();
+        ensure!(
+            members.len() == 1 || !must_act || serves_anyway,
+            "{FORCE} has not made m{machine} a cluster of one"
+        );
         Ok(())
     }
 

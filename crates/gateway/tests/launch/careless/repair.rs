@@ -152,7 +152,10 @@ impl Operator {
         let (commands, flags) = match advice {
             Advice::Run { commands, flags } => (commands, flags),
             Advice::RerunEtcd => return self.rerun_etcd(),
-            Advice::Force(address) => {
+            Advice::Force { address, stops_others } => {
+                if stops_others {
+                    self.running()?.into_iter().try_for_each(|machine| self.end(machine, Signal::TERM))?;
+                }
                 let target =
                     self.machines.iter().position(|other| other.member.peer_url().ends_with(&address));
                 let target = target.context("no member has that address")?;
@@ -164,7 +167,7 @@ impl Operator {
                         (survey(member).is_ok() || !member.is_running()).then_some(())
                     })?;
                 }
-                return self.force_as_advised(target);
+                return self.force(target, true);
             }
         };
         self.end(machine, Signal::TERM)?;
@@ -188,19 +191,6 @@ impl Operator {
             self.machines[machine].wait_until_ready()?;
         }
         Ok(())
-    }
-
-    /// Forces `machine`. If it has the files of a killed etcd, its error first asks for a forced run of etcd.
-    fn force_as_advised(&mut self, machine: usize) -> Result<()> {
-        let result = self.force(machine, true);
-        let message = self.machines[machine].message().unwrap_or_default();
-        if result.is_ok() || Advice::parse(&message)[0] != Some(Advice::RerunEtcd) {
-            return result;
-        }
-        self.machines[machine].spawn("etcd".as_ref(), &[FORCE])?;
-        self.machines[machine].wait_until_ready()?;
-        self.end(machine, Signal::TERM)?;
-        self.force(machine, true)
     }
 
     /// Lets etcd bring its files up to date on the machines that have them.

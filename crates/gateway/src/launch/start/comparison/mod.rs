@@ -21,6 +21,8 @@ use super::etcd_files::{RERUN_ETCD, check_quota};
 pub(super) struct LogPositions {
     /// The database includes all entries up to this one.
     pub(super) applied: u64,
+    /// The term and the index of the last entry.
+    pub(super) last_entry: (u64, u64),
     pub(super) last_change: u64,
     /// The last change that this member knows to be committed.
     pub(super) last_committed_change: u64,
@@ -29,7 +31,7 @@ pub(super) struct LogPositions {
     pub(super) was_killed: bool,
 }
 
-layout! { struct LogPositions { applied, last_change, last_committed_change, last_lease_change, was_killed } }
+layout! { struct LogPositions { applied, last_entry, last_change, last_committed_change, last_lease_change, was_killed } }
 
 /// Describes one member's copy of etcd's data.
 #[derive(Clone, Default)]

@@ -36,10 +36,10 @@ const NEEDED_SEGMENTS: u64 = 4;
 const RESTORE: &str = "restore one snapshot on all members with etcdutl";
 /// The advice for files that etcd can bring up to date.
 pub(super) const RERUN_ETCD: &str = "Start etcd again on all members, disarm any alarm, write any key once all serve, stop \
-    one after the other with SIGTERM, and convert again. If etcd has lost its quorum, do that on only one member, with \
-    --force-new-cluster, with which etcd can drop its last writes";
+    one after the other with SIGTERM, and convert again. If etcd has lost its quorum, convert only the member with \
+    the newest data, with --force-new-cluster";
 /// The advice for a member whose files are lost or unreadable, although the other members may have the data.
-pub(super) const REPLACE_IN_ETCD: &str =
+const REPLACE_IN_ETCD: &str =
     "start etcd again on the other members, replace that member there, and convert again";
 
 /// The content of etcd's data directory.
@@ -82,10 +82,14 @@ pub(super) fn read(settings: &Settings) -> Result<Option<EtcdFiles>> {
         );
         return Ok(None);
     }
-    let database = with_progress("import 1/3: reading etcd's database", || read_database(settings, &path))?;
+    let mut database =
+        with_progress("import 1/3: reading etcd's database", || read_database(settings, &path))?;
     let was_killed = SPARE_FILES.iter().any(|name| wal_dir.join(name).exists());
     let ending = if was_killed { Ending::Killed } else { Ending::Stopped };
-    let log = with_progress("import 2/3: reading etcd's log", || read_log(settings, &database, ending))?;
+    let mut log = with_progress("import 2/3: reading etcd's log", || read_log(settings, &database, ending))?;
+    if settings.force_new_cluster {
+        adopt_whole_log(&mut log, &mut database)?;
+    }
     // A restore needs no free quota, because the snapshot of a full cluster could otherwise never be restored.
     let live_bytes = database.state.live_bytes();
     let needed_bytes = if log.is_restored() { live_bytes } else { with_headroom(live_bytes) };
@@ -95,6 +99,20 @@ pub(super) fn read(settings: &Settings) -> Result<Option<EtcdFiles>> {
     // The first warning of a database without a checksum is about the faults that the comparison looks for.
     database.warnings.iter().skip(usize::from(!database.has_checksum)).for_each(|line| log::warn!("{line}"));
     Ok(Some(EtcdFiles { log, database, needed_bytes }))
+}
+
+/// Brings `database` up to the end of `log`. A member that is forced cannot ask the others which entries they have
+/// committed, so it has to keep all of them.
+fn adopt_whole_log(log: &mut EtcdLog, database: &mut EtcdSnapshot) -> Result<()> {
+    database.state = log.replayed.take().context(
+        "etcd's log has writes that its database lacks, and only etcd can tell their effects. Start etcd on all \
+         remaining members, remove the lost ones, disarm any alarm, write any key, stop etcd with SIGTERM, and convert \
+         again. Without a quorum, etcd needs --force-new-cluster, with which it can drop the last acknowledged writes",
+    )?;
+    // No other member compares this digest.
+    database.key_digests.insert(database.state.revision(), 0);
+    log.positions.applied = log.positions.applied.max(log.positions.last_change);
+    Ok(())
 }
 
 fn wal_dir(settings: &Settings) -> PathBuf {
@@ -122,7 +140,7 @@ pub(super) fn read_log(settings: &Settings, database: &EtcdSnapshot, ending: End
     let log = EtcdLog::read(&settings.data_dir.join("member/snap"), &wal_dir(settings), ending, database)
         .map_err(|error| {
             anyhow::anyhow!(
-                "{error:#}. {RERUN_ETCD}. Alternatively, if one log is damaged, {REPLACE_IN_ETCD}"
+                "{error:#}. {RERUN_ETCD}. Alternatively, if one log is damaged, {REPLACE_IN_ETCD}, or {RESTORE}"
             )
         })?;
     ensure!(

@@ -5,16 +5,18 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvstore::kv::{EtcdSnapshot, StateMachine};
-use kvstore_client::Txn;
-use kvstore_core::types::{NodeId, Term};
+use kvstore_core::types::account::Caller;
+use kvstore_core::types::{LeaseId, NodeId, Term};
+use kvstore_core::wire::client::{Operation, RequestError, StoreError, Txn};
 use kvstore_core::wire::entry::MemberRecord;
 use prost::Message;
 
 use super::members::{self, MemberChange};
 use super::wal::{Ending, Entry, Wal};
 use super::{cannot_read, numbered_files};
+use crate::api::{AlarmAction, AlarmRequest, LeaseRevokeRequest};
 use crate::launch::start::comparison::LogPositions;
-use crate::service::kv;
+use crate::service::{kv, lease};
 
 /// The highest term that can be imported. A member that starts empty rejects terms above 2^32 as implausible.
 const MAX_TERM: u64 = 1 << 31;
@@ -28,17 +30,19 @@ pub(in crate::launch::start) struct EtcdLog {
     pub(crate) term: Term,
     pub(crate) positions: LogPositions,
     pub(crate) has_v2_keys: bool,
+    /// The data after all entries, committed or not. It is `None` if the effect of some entry is uncertain.
+    pub(super) replayed: Option<StateMachine>,
 }
 
-/// What an entry may change.
+/// What an entry may change. The operation is missing if it is not needed, or has no equivalent in kvstore.
 enum Change {
     /// The keys, or whether clients must authenticate.
-    Data,
-    Leases,
+    Data(Option<Operation>),
+    Leases(Option<Operation>),
     Members(MemberChange),
 }
 
-/// The kinds of etcd's message `InternalRaftRequest` that affect an import. Compactions, alarms and users do not.
+/// The kinds of etcd's message `InternalRaftRequest` that affect an import. Compactions and users do not.
 #[derive(Message)]
 struct Request {
     #[prost(bytes = "bytes", optional, tag = 4)]
@@ -51,6 +55,8 @@ struct Request {
     grant: Option<Bytes>,
     #[prost(bytes = "bytes", optional, tag = 9)]
     revoke: Option<Bytes>,
+    #[prost(message, optional, tag = 10)]
+    alarm: Option<AlarmRequest>,
     #[prost(bytes = "bytes", optional, tag = 1000)]
     enable_authentication: Option<Bytes>,
 }
@@ -75,30 +81,37 @@ impl EtcdLog {
             Some((path, index)) => (members::read(&path).with_context(|| cannot_read(&path))?, index),
             None => Default::default(),
         };
-        let (mut changes, mut applied) = (Vec::new(), database.applied_index);
+        let mut applied = database.applied_index;
+        // Without an exact index, the database of a clean stop may include later entries that change no key.
+        let may_be_ahead = ending == Ending::Stopped && !database.is_index_exact;
+        let can_replay = ending != Ending::Running && (applied >= base || may_be_ahead);
+        let mut changes = Vec::new();
+        let mut last_entry = (0, base);
+        // etcd logs a write before it checks the alarms and the user's permissions.
+        let mut may_have_rejected = database.has_alarm || database.has_authentication;
         let Wal { ids, raft, .. } = Wal::read(wal_dir, base, ending, |entry| {
             let index = entry.index;
             changes.truncate(changes.partition_point(|(earlier, _)| *earlier < index));
+            last_entry = (entry.term, index.max(base));
             if index > base {
                 has_v2_keys |=
                     V2Request::decode(entry.data.clone()).is_ok_and(|call| call.path.starts_with("/1/"));
-                // Without an exact index, the database of a clean stop may include later changes of other kinds.
-                let is_exact = database.is_index_exact || ending != Ending::Stopped;
-                let last_change =
-                    changes.iter().rfind(|(_, change)| is_exact || matches!(change, Change::Data));
-                let last_change = last_change.map_or(base, |(index, _)| *index);
-                let state = (last_change..index).contains(&applied).then_some(&database.state);
-                changes.extend(change_of(entry, state)?.map(|change| (index, change)));
+                may_have_rejected |= index > applied && changes_alarm(&entry);
+                changes
+                    .extend(change_of(entry, can_replay && index > applied)?.map(|change| (index, change)));
             }
             Ok(())
         })?;
+        let replayed = if can_replay { replay(&mut changes, database) } else { None };
+        let replayed =
+            replayed.filter(|state| !may_have_rejected || state.digest() == database.state.digest());
         ensure!(raft.term <= MAX_TERM, "the term {} is too high", raft.term);
         // The log of a killed member may lack the latest commit index, which etcd does not sync.
         let commit = raft.commit.max(applied);
-        if ending == Ending::Stopped && !database.is_index_exact {
+        if may_be_ahead {
             // This etcd stores its index whenever a key changes, so a later change of a key is really missing.
             let missing =
-                changes.iter().find(|(index, change)| *index > applied && matches!(change, Change::Data));
+                changes.iter().find(|(index, change)| *index > applied && matches!(change, Change::Data(_)));
             applied = missing.map_or(commit, |(index, _)| commit.min(index - 1));
         }
         // The entries up to `base` are unknown, so that index counts as a change of every kind.
@@ -109,7 +122,7 @@ impl EtcdLog {
                 last_committed_change = index;
             }
             match change {
-                Change::Leases if index <= commit => last_lease_change = index,
+                Change::Leases(_) if index <= commit => last_lease_change = index,
                 Change::Members(change) if index <= commit => {
                     change.apply(&mut members, &database.member_ids)?
                 }
@@ -120,9 +133,23 @@ impl EtcdLog {
         let local = members.iter().find(|record| record.id == NodeId(ids.member));
         let local = local.context("etcd's member list lacks this member")?.clone();
         let was_killed = ending == Ending::Killed;
-        let positions =
-            LogPositions { applied, last_change, last_committed_change, last_lease_change, was_killed };
-        Ok(Self { cluster: ids.cluster, local, members, term: Term(raft.term), positions, has_v2_keys })
+        let positions = LogPositions {
+            applied,
+            last_entry,
+            last_change,
+            last_committed_change,
+            last_lease_change,
+            was_killed,
+        };
+        Ok(Self {
+            cluster: ids.cluster,
+            local,
+            members,
+            term: Term(raft.term),
+            positions,
+            has_v2_keys,
+            replayed,
+        })
     }
 
     /// Returns whether the files are from a restore. That writes term 1, and etcd's first election raises it.
@@ -131,32 +158,72 @@ impl EtcdLog {
     }
 }
 
-/// Returns what `entry` may change. `state` is the data just before the entry, if that is known.
+/// Applies the `changes` that `database` lacks to a clone of its state. Returns that clone, unless etcd might have
+/// reached another result.
 ///
-/// etcd does not write its database after a delete or a transaction that has changed nothing. The database of a killed
-/// member can therefore be complete although such entries follow its index.
-fn change_of(entry: Entry, state: Option<&StateMachine>) -> Result<Option<Change>> {
+/// Also removes the deletes and transactions that leave the database's keys as they are. etcd does not write its
+/// database after those, so that of a killed member can be complete although they follow its index.
+fn replay(changes: &mut Vec<(u64, Change)>, database: &EtcdSnapshot) -> Option<StateMachine> {
+    let mut state = database.state.clone();
+    let mut is_certain = true;
+    changes.retain_mut(|(index, change)| {
+        let (Change::Data(operation) | Change::Leases(operation)) = change else { return true };
+        if *index <= database.applied_index || !is_certain {
+            return true;
+        }
+        is_certain = match operation.take().map(|operation| state.apply_imported(operation)) {
+            Some(Ok(())) => true,
+            // Any other error may come from one of our limits, or from the history that was not imported.
+            Some(Err(RequestError::Store(error))) => {
+                matches!(
+                    error,
+                    StoreError::KeyNotFound | StoreError::LeaseNotFound(_) | StoreError::LeaseExists(_)
+                )
+            }
+            _ => false,
+        };
+        !is_certain || state.revision() > database.state.revision() || matches!(change, Change::Leases(_))
+    });
+    is_certain.then_some(state)
+}
+
+fn changes_alarm(entry: &Entry) -> bool {
+    let request = Request::decode(entry.data.clone()).unwrap_or_default();
+    request.alarm.is_some_and(|alarm| alarm.action != AlarmAction::Get as i32)
+}
+
+/// Returns what `entry` may change, with its operation if that `is_needed`.
+fn change_of(entry: Entry, is_needed: bool) -> Result<Option<Change>> {
     if entry.changes_members {
         return Ok(Some(Change::Members(MemberChange::decode(entry.data)?)));
     }
     // As in etcd, an entry that is no such request belongs to the v2 API.
     let request = Request::decode(entry.data).unwrap_or_default();
+    let operation = if is_needed { request.to_operation() } else { None };
     if request.grant.is_some() || request.revoke.is_some() {
-        return Ok(Some(Change::Leases));
+        return Ok(Some(Change::Leases(operation)));
     }
-    let kinds = [&request.put, &request.delete, &request.txn, &request.enable_authentication];
-    let is_write = kinds.into_iter().any(Option::is_some);
-    let has_no_effect =
-        state.is_some_and(|state| request.into_txn().is_some_and(|txn| state.is_unchanged_by(&txn)));
-    Ok((is_write && !has_no_effect).then_some(Change::Data))
+    let kinds = [request.put, request.delete, request.txn, request.enable_authentication];
+    Ok(kinds.iter().any(Option::is_some).then_some(Change::Data(operation)))
 }
 
 impl Request {
-    /// Translates a valid delete or transaction.
-    fn into_txn(self) -> Option<Txn> {
-        match self.delete {
-            Some(delete) => Some(Txn::default().then(kv::delete_range(Message::decode(delete).ok()?).ok()?)),
-            None => kv::txn(Message::decode(self.txn?).ok()?, usize::MAX).ok(),
-        }
+    /// Translates a valid change of keys or leases.
+    fn to_operation(&self) -> Option<Operation> {
+        Some(if let Some(grant) = decode(&self.grant) {
+            lease::grant(&grant, Caller::NONE).ok()?
+        } else if let Some(LeaseRevokeRequest { id }) = decode(&self.revoke) {
+            Operation::RevokeLease { id: LeaseId(id) }
+        } else if let Some(put) = decode(&self.put) {
+            Operation::Txn(Txn::default().then(kv::put(&put).ok()?))
+        } else if let Some(delete) = decode(&self.delete) {
+            Operation::Txn(Txn::default().then(kv::delete_range(delete).ok()?))
+        } else {
+            Operation::Txn(kv::txn(decode(&self.txn)?, usize::MAX).ok()?)
+        })
     }
+}
+
+fn decode<M: Message + Default>(field: &Option<Bytes>) -> Option<M> {
+    M::decode(field.clone()?).ok()
 }

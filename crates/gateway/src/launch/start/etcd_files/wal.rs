@@ -65,11 +65,13 @@ pub(super) struct RaftState {
     pub(super) commit: u64,
 }
 
-/// etcd's message `raftpb.Entry`, without the term. It replaces the entries that are logged from its index on.
+/// etcd's message `raftpb.Entry`. It replaces the entries that are logged from its index on.
 #[derive(Message)]
 pub(super) struct Entry {
     #[prost(bool, tag = 1)]
     pub(super) changes_members: bool,
+    #[prost(uint64, tag = 2)]
+    pub(super) term: u64,
     #[prost(uint64, tag = 3)]
     pub(super) index: u64,
     #[prost(bytes = "bytes", tag = 4)]
@@ -173,10 +175,7 @@ mod tests {
     /// Returns a file that continues the checksum of an earlier one, and ends with two entries of 1,000 bytes.
     fn file() -> Vec<u8> {
         let entry = |index| {
-            (
-                ENTRY_RECORD,
-                Entry { index, data: vec![1; 1000].into(), changes_members: false }.encode_to_vec(),
-            )
+            (ENTRY_RECORD, Entry { index, data: vec![1; 1000].into(), ..Entry::default() }.encode_to_vec())
         };
         let state = (STATE_RECORD, RaftState { term: 2, commit: 300 }.encode_to_vec());
         let ids = (IDS_RECORD, Ids { member: 7, cluster: 8 }.encode_to_vec());
