@@ -245,8 +245,12 @@ impl Start<'_> {
                 cluster.address
             );
         }
-        self.store =
-            Some(self.directory.joining_store(self.store.take(), record, &cluster.note.lineage, &peers)?);
+        self.store = Some(self.directory.joining_store(
+            self.store.take(),
+            record,
+            &cluster.note.lineage.established(),
+            &peers,
+        )?);
         self.set_peers(peers);
         self.config.join = true;
         Ok(())

@@ -13,7 +13,7 @@ use super::plan::Proposal;
 /// How a cluster got its first data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Source {
-    /// The cluster started without data.
+    /// The cluster started without data, and may be the result of one wiped disk.
     Empty,
     /// The data came from etcd, from a snapshot, or from a `--force-new-cluster` that may have been a mistake. This is
     /// also assumed for a store of an earlier release, which has no lineage.
@@ -21,9 +21,11 @@ pub(super) enum Source {
     Imported,
     /// The cluster took the data and the place of an earlier one.
     Succession,
+    /// The cluster started without data, but has had several members, which only an operator can bring about.
+    Established,
 }
 
-layout! { enum Source "source" { 1 => Empty, 2 => Imported, 3 => Succession } }
+layout! { enum Source "source" { 1 => Empty, 2 => Imported, 3 => Succession, 4 => Established } }
 
 /// How and when a cluster was created. Each member stores this, and a new member takes it from the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,6 +48,12 @@ impl Lineage {
     pub(super) fn new(source: Source, left_out: Vec<String>) -> Self {
         let created_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         Self { source, created_ms, left_out, ..Self::default() }
+    }
+
+    /// Returns this lineage as it is once the cluster has several members.
+    pub(super) fn established(&self) -> Self {
+        let source = if self.source == Source::Empty { Source::Established } else { self.source };
+        Self { source, ..self.clone() }
     }
 }
 

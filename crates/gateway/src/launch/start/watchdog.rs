@@ -8,8 +8,8 @@ use std::{mem, thread};
 use anyhow::{Error, anyhow};
 
 use super::LOG_PERIODS;
-use super::directory::Directory;
-use super::report::Report;
+use super::directory::{Directory, Marker};
+use super::report::{Report, Source};
 use super::rules::{self, Decision, Local};
 use super::survey::Surveyor;
 
@@ -70,6 +70,12 @@ impl Watchdog {
         }
         // From now on, the log lists the other members.
         self.local.peers.clear();
+        if report.voters().len() > 1 && report.note.lineage.source == Source::Empty {
+            report.note.lineage = report.note.lineage.established();
+            // After a failure, the first survey after the next start tries again.
+            _ = self.directory.write(Marker::Lineage, &report.note.lineage);
+            self.surveyor.prepare(&self.local);
+        }
         let survey = self.surveyor.survey(&self.local, &linked, Duration::MAX);
         if survey.reports.is_empty() {
             return Decision::Run;
