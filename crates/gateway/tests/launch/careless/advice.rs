@@ -12,6 +12,8 @@ pub(super) enum Advice {
     Force { address: String, stops_others: bool },
     /// Start etcd again on all members, write a key, stop it cleanly, and convert again.
     RerunEtcd,
+    /// Stop all other members, and start this one.
+    StartAlone,
 }
 
 impl Advice {
@@ -29,6 +31,9 @@ impl Advice {
         }
         if text.contains("Start etcd again on all members") {
             return Some(Self::RerunEtcd);
+        }
+        if text.contains("Stop all other members") {
+            return Some(Self::StartAlone);
         }
         let quoted = text.split('`').skip(1).step_by(2).map(str::to_owned);
         let (flags, commands): (Vec<_>, Vec<_>) = quoted.partition(|text| text.starts_with("--"));

@@ -254,6 +254,11 @@ impl Oracle {
             && all.iter().any(|data| data.members != *machines || data.writes != all[0].writes)
     }
 
+    /// Returns the members that the directories of `machines` list.
+    pub(super) fn listed_by(&self, machines: &Machines) -> Machines {
+        machines.iter().flat_map(|machine| self.directories[*machine].members.clone()).collect()
+    }
+
     pub(super) fn has_required(&self, view: &View) -> bool {
         self.required.is_subset(&view.writes)
     }

@@ -33,6 +33,8 @@ enum Next {
     Merge,
     /// Build a new cluster, because no member has any data left beyond that in the snapshot.
     Rebuild,
+    /// Start these removed machines too, because copies from before their removal have made them members again.
+    Recall(Machines),
 }
 
 impl Operator {
@@ -68,6 +70,7 @@ impl Operator {
                         .with_context(|| format!("the advice of m{machine} does not work"))?;
                 }
                 (Next::Merge, views) => self.merge(&views)?,
+                (Next::Recall(machines), _) => self.wanted.extend(machines),
                 (Next::Rebuild, _) => self.rebuild()?,
             }
         }
@@ -129,7 +132,9 @@ impl Operator {
             let message = self.machines[machine].message().unwrap_or_default();
             for (rank, way) in (1..).zip(Advice::parse(&message)) {
                 // A member may have yielded to a process that is gone, and know nothing of the cluster that serves now.
-                let is_last_resort = has_exited && message.contains("That cluster is not running now");
+                let is_last_resort = has_exited
+                    && (way == Some(Advice::StartAlone)
+                        || message.contains("That cluster is not running now"));
                 let Some(advice) =
                     way.filter(|advice| advice.needs_cluster() == has_cluster || is_last_resort)
                 else {
@@ -141,6 +146,11 @@ impl Operator {
                 }
             }
         }
+        let removed = &self.oracle.listed_by(&self.wanted) - &self.wanted;
+        // The second way in a message becomes due after four times `STUCK_AFTER`.
+        if ways.is_empty() && !has_cluster && !removed.is_empty() && waited > 5 * STUCK_AFTER {
+            return Some(Next::Recall(removed));
+        }
         ways.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, next)| next)
     }
 
@@ -151,6 +161,11 @@ impl Operator {
         let joins = advice.needs_cluster();
         let (commands, flags) = match advice {
             Advice::Run { commands, flags } => (commands, flags),
+            Advice::StartAlone => {
+                self.running()?.into_iter().try_for_each(|other| self.end(other, Signal::TERM))?;
+                self.start(machine, &[])?;
+                return self.machines[machine].wait_until_ready();
+            }
             Advice::RerunEtcd => return self.rerun_etcd(),
             Advice::Force { address, stops_others } => {
                 if stops_others {
