@@ -311,16 +311,7 @@ impl Plan {
             proposals.push(theirs);
         }
         if !missing.is_empty() {
-            let summaries = proposals.iter().filter_map(|proposal| proposal.summary.as_ref());
-            let advice = match summaries.max_by_key(|summary| (summary.log.last_entry, summary.id)) {
-                None => "remove it from --initial-cluster on all members".to_owned(),
-                Some(Summary { address, .. }) if ours.converts(address) => format!(
-                    "go back to etcd and remove it there. Alternatively, if etcd has no quorum and all members that \
-                     still have data respond, stop all members, restart the member at {address} once with \
-                     --force-new-cluster, and then start the others. Writes that only the lost members had are gone"
-                ),
-                Some(_) => "restore the snapshot without it".to_owned(),
-            };
+            let advice = advice_for_lost_member(&ours, &proposals);
             return Ok(Decision::Wait(format!(
                 "a first start needs all members; waiting for {}. If a member or its data is gone permanently, {advice}",
                 missing.join(", ")
@@ -340,6 +331,20 @@ impl Plan {
             Some(verdict) if verdict.importers.contains(&self.local) => Decision::Form(proposals),
             Some(_) => Decision::Wait(format!("waiting until another member has imported {}", self.source)),
         })
+    }
+}
+
+/// Returns what the operator can do if a member never joins those that have sent `proposals`.
+fn advice_for_lost_member(ours: &Proposal, proposals: &[Proposal]) -> String {
+    let summaries = proposals.iter().filter_map(|proposal| proposal.summary.as_ref());
+    match summaries.max_by_key(|summary| (summary.log.last_entry, summary.id)) {
+        None => "remove it from --initial-cluster on all members".to_owned(),
+        Some(Summary { address, .. }) if ours.converts(address) => format!(
+            "go back to etcd and remove it there. Alternatively, if etcd has no quorum and all members that \
+             still have data respond, stop all members, restart the member at {address} once with \
+             --force-new-cluster, and then start the others. Writes that only the lost members had are gone"
+        ),
+        Some(_) => "restore the snapshot without it".to_owned(),
     }
 }
 
