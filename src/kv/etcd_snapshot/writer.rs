@@ -34,9 +34,10 @@ impl EtcdSnapshotWriter {
     pub fn new(state: StateMachine) -> Self {
         // etcd accepts a watch that starts at its compacted revision, and the snapshot lacks the deletes of the state's
         // revision. With an extra, empty revision, a watch that has seen those resumes, and every earlier one fails.
-        let end = state.revision().next().min(Revision(i64::MAX.cast_unsigned()));
+        let revision = state.revision();
+        let end = revision.next().min(Revision(i64::MAX.cast_unsigned()));
         let buckets = [
-            (KEY_BUCKET, key_bucket(state.keyspace.store, end)),
+            (KEY_BUCKET, key_bucket(state.keyspace.store, revision)),
             (LEASE_BUCKET, lease_bucket(state.leases)),
             (META_BUCKET, meta_bucket(end)),
         ];

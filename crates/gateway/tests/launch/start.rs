@@ -297,7 +297,7 @@ fn restore_on_one_member_takes_a_bumped_revision() -> Result<()> {
     members[0].kill()?;
     restore(&members[0], &members, &snapshot, &["--bump-revision=1000", "--mark-compacted"])?;
     members[0].start()?;
-    assert_eq!(header(&members[0])?.2, revision + 1 + 1000, "a snapshot ends with one empty revision");
+    assert_eq!(header(&members[0])?.2, revision + 1000);
     all_have(&members, "key", "saved")
 }
 
