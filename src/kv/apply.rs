@@ -1,9 +1,12 @@
 //! Applies log entries to the state machine, in one call or spread over several.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence};
 use kvstore_core::wire::client::properties::Effect;
+use kvstore_core::wire::client::users::{Author, UserCommand};
 use kvstore_core::wire::client::{Command, Operation, Outcome, RequestError, StoreError, Write};
 use kvstore_core::wire::entry::{Entry, Payload};
 
@@ -18,6 +21,8 @@ use super::{Applied, StateMachine, check_write};
 const SESSION_WORK_BYTES: u64 = 4 << 10;
 /// The approximate cost of renewing one lease, in the same unit.
 const LEASE_WORK_BYTES: u64 = 2 << 10;
+/// The approximate cost of adding or renewing one token, in the same unit.
+const TOKEN_WORK_BYTES: u64 = 8 << 10;
 /// An entry that needs more work than this, about a millisecond, is spread over several calls.
 const MAX_IMMEDIATE_WORK_BYTES: u64 = 4 << 20;
 
@@ -41,9 +46,10 @@ enum Report {
 }
 
 /// The client that sent a write, as far as the log entry describes it.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Caller<'a> {
     account: Account,
+    author: Author,
     /// The key prefixes that the client may write, or `None` if no lease needs to be checked against them.
     writable: Option<&'a [Bytes]>,
 }
@@ -62,12 +68,23 @@ impl StateMachine {
         match command {
             Command::Write(write) => self.apply_write(index, timestamp, Caller::default(), write),
             Command::AuthenticatedWrite(account, write) => {
-                self.apply_write(index, timestamp, Caller { account, writable: None }, write)
+                self.apply_write(index, timestamp, Caller { account, ..Caller::default() }, write)
             }
-            Command::RestrictedWrite(account, prefixes, write) => {
-                self.apply_write(index, timestamp, Caller { account, writable: Some(&prefixes) }, write)
-            }
+            Command::RestrictedWrite(account, prefixes, write) => self.apply_write(
+                index,
+                timestamp,
+                Caller { account, author: Author::Anonymous, writable: Some(&prefixes) },
+                write,
+            ),
+            Command::UserWrite(account, author, prefixes, write) => self.apply_write(
+                index,
+                timestamp,
+                Caller { account, author, writable: prefixes.as_deref() },
+                write,
+            ),
+            Command::Users(command) => self.apply_user_command(index, timestamp, command),
             Command::ExpireSessions => self.execute(index, timestamp, Plan::default(), |state| {
+                Arc::make_mut(&mut state.users.tokens).expire(timestamp);
                 let count = state.sessions.expire(timestamp);
                 state.other_work_bytes += count as u64 * SESSION_WORK_BYTES;
                 Ok(Report::Known(Applied::Expired { count }))
@@ -83,6 +100,21 @@ impl StateMachine {
             }),
             Command::ExpireLeases => self.expire_lease(index, timestamp, timestamp),
             Command::ExpireLeasesBefore(time) => self.expire_lease(index, timestamp, time.min(timestamp)),
+        }
+    }
+
+    fn apply_user_command(
+        &mut self,
+        index: LogIndex,
+        timestamp: ClusterTime,
+        command: UserCommand,
+    ) -> Applied {
+        self.advance(index, timestamp);
+        let count = if let UserCommand::RenewTokens { tokens, .. } = &command { tokens.len() } else { 1 };
+        self.other_work_bytes += count as u64 * TOKEN_WORK_BYTES;
+        match self.users.apply(timestamp, command) {
+            Ok(()) => Applied::Written { revision: self.revision(), outcome: Outcome::Done, cached: false },
+            Err(error) => Applied::Rejected(error.into()),
         }
     }
 
@@ -124,12 +156,13 @@ impl StateMachine {
     /// a log index nor a session.
     ///
     /// # Errors
-    /// Fails, and changes nothing, if a client would get an error for this write.
-    pub fn apply_imported(&mut self, operation: Operation) -> Result<(), RequestError> {
+    /// Fails, and changes nothing, if `author` would get an error for this write.
+    pub fn apply_imported(&mut self, author: &Author, operation: Operation) -> Result<(), RequestError> {
         let client = ClientId::Ephemeral { born: self.cluster_time, nonce: 0 };
         let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
         check_write(&write)?;
-        let (plan, summary) = self.plan(Caller::default(), &write);
+        self.authorize_write(author, &write)?;
+        let (plan, summary) = self.plan(&Caller::default(), &write);
         if let Summary::Failed(error) = summary {
             return Err(RequestError::Store(error));
         }
@@ -201,14 +234,19 @@ impl StateMachine {
         caller: Caller<'_>,
         write: Write,
     ) -> Applied {
-        if let Operation::Txn(txn) = &write.operation {
-            self.other_work_bytes += txn::fixed_work_bytes(txn);
-        }
-        if let Err(error) = check_write(&write) {
+        self.other_work_bytes += match &write.operation {
+            Operation::Txn(txn) => txn::fixed_work_bytes(txn),
+            Operation::ChangeUsers(_) => self.users.table.work_bytes(),
+            _ => 0,
+        };
+        // A write that is denied leaves no result in its session, so its client can retry it after a new login.
+        if let Err(error) =
+            check_write(&write).and_then(|()| Ok(self.authorize_write(&caller.author, &write)?))
+        {
             self.advance(index, timestamp);
             return Applied::Rejected(error);
         }
-        let (mut plan, mut summary) = self.plan(caller, &write);
+        let (mut plan, mut summary) = self.plan(&caller, &write);
         if let Err(error) = self.check_quota(&plan) {
             plan.steps.clear();
             summary = Summary::Failed(error);
@@ -228,7 +266,7 @@ impl StateMachine {
     }
 
     /// Decides what `write` would do if it is new.
-    fn plan(&self, Caller { account, writable }: Caller<'_>, write: &Write) -> (Plan, Summary) {
+    fn plan(&self, &Caller { account, writable, .. }: &Caller<'_>, write: &Write) -> (Plan, Summary) {
         let done = |step| (Plan::of(step), Summary::Done);
         let unchanged = |summary| (Plan::default(), summary);
         let put = |key: &Bytes, value: &Bytes| {
@@ -271,6 +309,10 @@ impl StateMachine {
             &Operation::RevokeLease { id } => match self.leases.check_access(id, writable) {
                 Ok(()) => (Plan::end_lease(&self.leases, id), Summary::Done),
                 Err(error) => unchanged(Summary::Failed(error)),
+            },
+            Operation::ChangeUsers(change) => match self.users.table.changed(change) {
+                Ok(table) => done(Step::SetUsers(Arc::new(table))),
+                Err(error) => unchanged(Summary::Failed(StoreError::Auth(error))),
             },
             Operation::Compact { revision } => Plan::compact(&self.keyspace, *revision),
             Operation::SetLeaseLimit { max_leases } => done(Step::SetLeaseLimit(*max_leases)),
@@ -333,6 +375,7 @@ impl StateMachine {
             Step::GrantLease { id, ttl_ms, payer } => {
                 self.leases.grant(*id, *ttl_ms, *payer, self.cluster_time)
             }
+            Step::SetUsers(table) => self.users.set_table(Arc::clone(table)),
             Step::RemoveLease(id) => self.leases.remove(*id),
             Step::SetLeaseLimit(max_leases) => self.leases.set_limit(*max_leases),
             Step::Compact(revision) => self.keyspace.history.compact(*revision),

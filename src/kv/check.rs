@@ -52,6 +52,7 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
             Err(RequestError::Store(StoreError::TtlOutOfRange))
         }
         Operation::Delete { .. }
+        | Operation::ChangeUsers(_)
         | Operation::Follow { .. }
         | Operation::CloseSession { .. }
         | Operation::GrantLease { .. }

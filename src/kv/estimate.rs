@@ -34,6 +34,7 @@ impl StateMachine {
         match operation {
             Operation::Txn(txn) => Estimate { new_keys, ..Estimate::new(self) }.of_txn(txn),
             Operation::RevokeLease { id } => self.estimate_lease_end(*id),
+            Operation::ChangeUsers(_) => self.users.table.work_bytes(),
             // A compaction takes logarithmic time, and leaves freeing much memory to another thread.
             Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
@@ -63,9 +64,15 @@ impl StateMachine {
                 Estimate { revision, ..Estimate::new(self) }.of_txn(txn)
             }
             Subject::Lease(id, Some(_)) => self.leases.key_count(*id) as u64 * EXAMINED_KEY_BYTES,
+            // The check of a user's permissions examines a key of each lease.
+            Subject::Leases if self.users.is_enabled() => self.leases.len() as u64 * EXAMINED_KEY_BYTES,
             Subject::Leases => (self.leases.len() * size_of::<LeaseId>()) as u64,
             Subject::Write(_) | Subject::Key(_) | Subject::Watch(_) | Subject::Lease(_, None) => 0,
-            Subject::Renewal | Subject::Announce(_) | Subject::Status | Subject::Admin => 0,
+            Subject::Renewal(_)
+            | Subject::Users(_)
+            | Subject::Announce(_)
+            | Subject::Status
+            | Subject::Admin => 0,
         }
     }
 }

@@ -48,6 +48,7 @@ mod sessions;
 mod snapshot;
 mod store;
 mod txn;
+mod users;
 
 use std::fmt;
 
@@ -73,6 +74,8 @@ pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
 use store::{Hash64, Store};
 use txn::Plan;
 pub(crate) use txn::oldest_read;
+pub(crate) use users::MAX_TOKENS;
+pub use users::Users;
 
 /// The seed for the digest of the whole state. Each kind of hashed object has a different seed (domain).
 const STATE_DOMAIN: u64 = 5;
@@ -118,7 +121,7 @@ pub struct Recorded {
     pub outcome: Outcome,
 }
 
-/// The data, history, leases and sessions after applying a prefix of the log.
+/// The data, history, leases, sessions and users after applying a prefix of the log.
 ///
 /// Cloning copies only pointers, and the clone does not see later changes.
 ///
@@ -134,6 +137,7 @@ pub struct StateMachine {
     keyspace: Keyspace,
     leases: Leases,
     sessions: Sessions,
+    users: Users,
     storage_limits: StorageLimits,
     /// What a live move by release 0.1 has left. See [`legacy_move`].
     following: Option<Box<Following>>,
@@ -160,6 +164,7 @@ impl StateMachine {
             keyspace: Keyspace::default(),
             leases: Leases::default(),
             sessions: Sessions::new(limits, ClusterTime::ZERO),
+            users: Users::default(),
             storage_limits: StorageLimits::NONE,
             following: None,
             staged: Store::default(),
@@ -175,7 +180,7 @@ impl StateMachine {
     }
 
     /// Returns the state with which the new cluster `cluster` starts when it is restored from this one. It has no
-    /// history, is at `revision`, and follows no other store.
+    /// history and no tokens, is at `revision`, and follows no other store.
     ///
     /// # Panics
     /// If `revision` is below the current one.
@@ -184,6 +189,7 @@ impl StateMachine {
         assert!(revision >= self.revision(), "a restore must not lower the revision");
         self.keyspace.restart_history(revision);
         self.abandon_source();
+        self.users.tokens = Default::default();
         Self { cluster, ..self }
     }
 
@@ -194,16 +200,26 @@ impl StateMachine {
         clone
     }
 
-    /// Returns the whole state, and leaves an empty one with the same cluster, index, revision, time, quota and
+    /// Returns the whole state, and leaves an empty one with the same cluster, index, revision, time, quota, users and
     /// following state.
     pub(crate) fn take_data(&mut self, limits: SessionLimits) -> Self {
         let Self { cluster, cluster_time, storage_limits, .. } = *self;
         let (index, following) = (self.index(), self.following.clone());
+        let users = self.users.clone();
         let mut keyspace = Keyspace::default();
         keyspace.restart_history(self.revision());
         std::mem::replace(
             self,
-            Self { cluster, index, cluster_time, storage_limits, following, keyspace, ..Self::new(limits) },
+            Self {
+                cluster,
+                index,
+                cluster_time,
+                storage_limits,
+                following,
+                keyspace,
+                users,
+                ..Self::new(limits)
+            },
         )
     }
 
@@ -335,6 +351,11 @@ impl StateMachine {
         &self.leases
     }
 
+    /// Returns the users, their roles and their tokens.
+    pub fn users(&self) -> &Users {
+        &self.users
+    }
+
     /// Returns the number of keys.
     pub fn key_count(&self) -> usize {
         self.keyspace.store.len()
@@ -357,6 +378,7 @@ impl StateMachine {
         // Pairs and changes take fewer bytes in a snapshot than they count as stored.
         FILE_OVERHEAD_BYTES
             + pairs
+            + (self.users.table.bytes + self.users.tokens.bytes()) as u64
             + following
             + self.changes().bytes()
             + self.leases.snapshot_bytes()
@@ -423,13 +445,17 @@ impl StateMachine {
     /// Returns the cluster time at which the leader should next propose an `ExpireSessions` entry. That
     /// time may be in the past.
     ///
-    /// A proposal is due as soon as a session has outlived its lifetime. One is also due after a quarter of
+    /// A proposal is due as soon as a session or token has outlived its lifetime. One is also due after a quarter of
     /// the session lifetime without any entry, to keep the log's timestamps close to the leader's clock.
     /// Clients create their ids from that clock, but a new leader resumes from the log's last timestamp. If
     /// the two were far apart, the new leader would reject those ids as too far in the future.
     pub fn next_expiry(&self) -> ClusterTime {
         let idle = self.cluster_time.plus(self.sessions.lifetime() / 4);
-        self.sessions.next_expiry().map_or(idle, |expiry| expiry.min(idle))
+        self.sessions
+            .next_expiry()
+            .into_iter()
+            .chain(self.users.tokens.next_expiry())
+            .fold(idle, ClusterTime::min)
     }
 
     /// Returns a hash of the whole replicated state. It is maintained incrementally, so
@@ -447,7 +473,8 @@ impl StateMachine {
             .number(self.keyspace.store.digest())
             .number(self.changes().digest())
             .number(self.leases.digest())
-            .number(self.sessions.digest())
+            // Adding the users keeps the digest of a state without any as it was in release 0.1.
+            .number(self.sessions.digest().wrapping_add(self.users.digest()))
             .number(self.storage_limits.quota_bytes)
             .number(self.storage_limits.history_bytes)
             .finish()

@@ -18,6 +18,9 @@
 //!   type 9   revision revision u64 | timestamp u64          (of the changes that follow)
 //!   type 10  source   the following state, as in a status (absent if the store has never followed another)
 //!   type 11  staged   pair (of the source's next revision)
+//!   type 12  users    is enabled u8 | revision u64 | list of (name, optional hash, list of roles)
+//!                     | list of (name, list of grants)      (absent if the store has never had users)
+//!   type 13  token    id u128 | user | deadline u64
 //! stored pair: is the value omitted u8 | pair (see `store/pair.rs`)
 //! holder:    account u64 | postdated u8
 //! ```
@@ -28,7 +31,7 @@
 //! A shared value is written once. If a change in the history put it, the later pair that has it omits it, and the
 //! reader shares it again.
 //!
-//! The order is: header, limits, source, changes, key-value pairs, staged pairs, leases, ephemeral sessions, named
+//! The order is: header, limits, source, changes, key-value pairs, staged pairs, users, tokens, leases, ephemeral sessions, named
 //! sessions, closed ids, end. Each group is sorted, so two nodes at the same index produce identical bytes. Checksums are left to the storage
 //! and network layers. The final digest verifies that the rebuilt state equals the original.
 //!
@@ -37,17 +40,20 @@
 //! since it was written.
 
 use std::num::Wrapping;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Revision};
 use kvstore_core::wire::client::SESSION_WINDOW;
-use kvstore_core::wire::layout::{put, take};
+use kvstore_core::wire::client::users::TokenId;
+use kvstore_core::wire::layout::{put, take, to_bytes};
 use kvstore_core::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
 use thiserror::Error;
 
 use super::keyspace::HistoryLimits;
 use super::sessions::{MAX_TRACE_BYTES, SessionLeaves, SessionLimits, SessionState, Sessions};
 use super::store::{KeyValues, Leaf, Leaves, Pair, SharedLeaf, SharedValue, Store};
+use super::users::{Table, Tokens};
 use super::{History, LeaseRecord, StateMachine};
 
 /// The version of the snapshot's state format.
@@ -68,6 +74,8 @@ const LIMITS: u8 = 8;
 const REVISION: u8 = 9;
 const SOURCE: u8 = 10;
 const STAGED: u8 = 11;
+const USERS: u8 = 12;
+const TOKEN: u8 = 13;
 
 /// The writer encodes about this many bytes of changes or pairs at a time.
 const BATCH_BYTES: usize = 8 << 10;
@@ -84,6 +92,11 @@ pub struct SnapshotWriter {
     staged: Store,
     /// The number of staged pairs that have been written.
     staged_written: usize,
+    /// The table of users, until it is written.
+    users: Option<Arc<Table>>,
+    tokens: Arc<Tokens>,
+    /// The lowest id that an unwritten token can have.
+    next_token: Option<TokenId>,
     leases: Leaves<Vec<LeaseRecord>>,
     /// The session trees that remain to be written, in reverse order.
     sessions: Vec<SessionLeaves>,
@@ -119,6 +132,7 @@ impl SnapshotWriter {
             state.keyspace.store.digest(),
             state.staged.digest(),
             state.leases.sum_of_hashes(),
+            state.users.digest(),
             state.sessions.sum_of_hashes(),
         ];
         let mut pending = Writer::new();
@@ -148,6 +162,9 @@ impl SnapshotWriter {
             leaf: None,
             staged: state.staged,
             staged_written: 0,
+            users: Some(state.users.table).filter(|table| table.bytes > 0),
+            tokens: state.users.tokens,
+            next_token: Some(0),
             leases: state.leases.into_leaves(),
             sessions,
             written,
@@ -226,6 +243,18 @@ impl SnapshotWriter {
             self.staged_written += 1;
             put_item(&mut self.pending, STAGED, |out| pair.encode(|part| out.put(part)));
             self.unwritten -= pair.recomputed_hash();
+            return;
+        }
+        if let Some(table) = self.users.take() {
+            let encoded = to_bytes(&table.content);
+            put_item(&mut self.pending, USERS, |out| out.put(&encoded));
+            self.unwritten -= Table::hash(&encoded);
+            return;
+        }
+        if let Some(token) = self.next_token.and_then(|id| self.tokens.first_from(id)) {
+            self.next_token = token.id.checked_add(1);
+            put_item(&mut self.pending, TOKEN, |out| put(token, out));
+            self.unwritten -= token.hash();
             return;
         }
         if let Some(leaf) = self.leases.next() {
@@ -423,6 +452,8 @@ impl SnapshotReader {
                     return Err(SnapshotError::Contradiction("it contains an invalid or duplicate lease id"));
                 }
             }
+            USERS => self.state.users.table = Arc::new(Table::new(take(item, "users")?)),
+            TOKEN => Arc::make_mut(&mut self.state.users.tokens).insert(take(item, "token")?),
             LIMITS => self.state.storage_limits = take(item, "limits")?,
             SOURCE => self.state.following = Some(take(item, "following state")?),
             REVISION => {

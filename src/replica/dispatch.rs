@@ -7,19 +7,22 @@
 use kvstore_core::raft::ProposeError;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
+use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, LeaseId, LogIndex, Revision};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_core::wire::client::properties::{Flag, Properties, Route, Timing};
+use kvstore_core::wire::client::users::{AuthError, Author};
 use kvstore_core::wire::client::{
     Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RequestBody, RequestError, ResponseBody,
     StoreError, Txn, UnresponsiveLeader, Write,
 };
 use kvstore_core::wire::entry::Member;
+use kvstore_core::wire::layout::to_bytes;
 use kvstore_core::wire::peer::RelayRequest;
 use kvstore_storage::Disk;
 
 use super::membership::is_joining;
-use super::requests::{Pacer, PendingRequest};
+use super::requests::{Pacer, PendingRequest, digest_of};
 use super::snapshots::FileId;
 use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, busy};
 use super::watches::NewWatch;
@@ -55,6 +58,16 @@ impl<D: Disk> Replica<D> {
         if self.raft.is_quarantined() && !pending.request.body.has(Flag::Unjoined) {
             return Err(self.not_leader());
         }
+        if !self.supports_users() {
+            if pending.request.body.has(Flag::NeedsUsers) {
+                return Err(RequestError::Malformed(
+                    "users need cluster version 0.2: upgrade all nodes".into(),
+                ));
+            }
+            // Authentication is off, and a member of release 0.1 could decode neither field.
+            pending.requester.proof = None;
+            pending.author = Author::Anonymous;
+        }
         if let Some(leader) = self.relay_target(&pending) {
             pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
@@ -80,7 +93,9 @@ impl<D: Disk> Replica<D> {
         if is_for_leader && !self.raft.is_leader() {
             return Err(self.not_leader());
         }
+        pending.awaits_authorization = timing != Timing::Read && self.authorize_on_arrival(&pending)?;
         match timing {
+            _ if pending.awaits_authorization => self.on_read(now, pending)?,
             Timing::Now => self.execute(now, waiter, pending, &mut 0)?,
             Timing::Read => self.on_read(now, pending)?,
             Timing::Stale => self.on_stale_read(now, pending)?,
@@ -113,8 +128,13 @@ impl<D: Disk> Replica<D> {
                 self.page_response(now, &range, page)
             }
             R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
-            R::Watch { keys, from, previous, credit, resumed } => {
-                self.start_watch(waiter, NewWatch { keys, from, previous, credit, resumed })
+            R::Watch { ref keys, from, previous, credit, resumed } => {
+                // All watches of a connection count towards one account.
+                let waiter = Waiter { account: pending.connection_account(), ..waiter };
+                self.start_watch(
+                    waiter,
+                    NewWatch { keys: keys.clone(), author: pending.author, from, previous, credit, resumed },
+                )
             }
             R::WatchCredit { watch, bytes } => {
                 self.watches.add_credit(waiter.client, watch, bytes);
@@ -130,7 +150,10 @@ impl<D: Disk> Replica<D> {
                 let (time, caller) = (self.clock.read(now, self.state.cluster_time()), pending.identities());
                 leases::lease_info(self.state.leases(), id, keys_from.clone(), caller, time, work_bytes)
             }
-            R::ListLeases => leases::list_leases(self.state.leases()),
+            R::ListLeases => {
+                *work_bytes += pending.work_bytes;
+                leases::list_leases(self.state.leases())
+            }
             R::Status => ResponseBody::Status(Box::new(self.status())),
             R::Warnings | R::LeaderWarnings => ResponseBody::Warnings(self.warnings(now)),
             R::Announce { id, payload } => self.announcements.announce(now, id, &payload),
@@ -156,12 +179,17 @@ impl<D: Disk> Replica<D> {
             R::Backup { snapshot: Some(snapshot), offset } => {
                 return self.snapshots.downloads.read(waiter, FileId::Backup(snapshot), offset);
             }
-            R::Export(step) => return self.on_export_step(now, waiter, step),
+            R::Export(step) => return self.on_export_step(now, pending, step),
             R::RecordBackup => {
                 self.counters.last_backup = Some(now);
                 ResponseBody::BackupRecorded
             }
-            R::Forwarded { .. } | R::Limited { .. } => unreachable!("a pending request has been unwrapped"),
+            R::LogIn { .. } if !self.state.users().is_enabled() => return Err(AuthError::NotEnabled.into()),
+            R::LogIn { .. } | R::HashPassword { .. } => return self.passwords.push(pending),
+            R::Users(query) => ResponseBody::Users(self.state.users().report(&pending.author, &query)?),
+            R::AsUser { .. } | R::Forwarded { .. } | R::Limited { .. } => {
+                unreachable!("a pending request has been unwrapped")
+            }
         };
         self.respond_within(waiter, body, max_bytes, work_bytes)
     }
@@ -201,8 +229,9 @@ impl<D: Disk> Replica<D> {
     /// Serves a request that `from` has relayed. Only a current member may vouch for a client: a removed node can
     /// keep its link for a while, but has lost its permissions.
     pub(super) fn on_relay_request(&mut self, now: Instant, from: Member, request: RelayRequest) {
-        let pending = self.relay.on_request(now, from, request);
-        if self.configuration().is_none_or(|configuration| configuration.member(from.id) != Some(from)) {
+        let mut pending = self.relay.on_request(now, from, request);
+        self.identify(&mut pending);
+        if !self.is_member(from) {
             self.reject(pending.waiter(), RequestError::NoLeader);
         } else if matches!(pending.request.body, RequestBody::Write(_)) && !self.requests.takes_requests(now)
         {
@@ -211,6 +240,10 @@ impl<D: Disk> Replica<D> {
         } else {
             self.serve(now, pending);
         }
+    }
+
+    pub(super) fn is_member(&self, peer: Member) -> bool {
+        self.configuration().is_some_and(|configuration| configuration.member(peer.id) == Some(peer))
     }
 
     /// Stops waiting for the requests that were relayed to a leader for which `is_lost` holds. They may still be
@@ -322,7 +355,8 @@ impl<D: Disk> Replica<D> {
         }
 
         let new_keys = if let Operation::Txn(txn) = &write.operation { txn.item_count() as u64 } else { 0 };
-        let command = Command::write_from(waiter.account, pending.identities(), write);
+        let command =
+            Command::write_from(waiter.account, pending.author.clone(), pending.identities(), write);
         let timestamp = self.clock.read(now, self.state.cluster_time());
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
         match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
@@ -452,7 +486,19 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Serves one request of an export. `Begin` must have waited for its read index.
-    fn on_export_step(&mut self, now: Instant, waiter: Waiter, step: ExportStep) -> Result<(), RequestError> {
+    fn on_export_step(
+        &mut self,
+        now: Instant,
+        pending: PendingRequest,
+        step: ExportStep,
+    ) -> Result<(), RequestError> {
+        // An export belongs to its account. A node that has restarted without a leader cannot check users, so it must
+        // be impossible to get this account without the same token or certificate.
+        let account = match &pending.author {
+            Author::Anonymous => pending.connection_account(),
+            author => Account(digest_of(&to_bytes(author)) as u64),
+        };
+        let waiter = Waiter { account, ..pending.waiter() };
         match step {
             // This node may only be lagging, and its log would then lack writes that `Begin` waits for.
             ExportStep::BeginLocal if self.raft.is_sticky(now) => {
@@ -462,7 +508,7 @@ impl<D: Disk> Replica<D> {
             ExportStep::Begin | ExportStep::BeginLocal => self.snapshots.downloads.begin_export(
                 now,
                 waiter,
-                (self.raft.member().id, step == ExportStep::BeginLocal),
+                (self.raft.member().id, (step == ExportStep::BeginLocal).then_some(pending.author)),
                 self.snapshots.verification.clone(),
                 &self.state,
                 &mut self.storage,
@@ -499,12 +545,18 @@ impl<D: Disk> Replica<D> {
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.
     fn respond_to_read(&mut self, now: Instant, pending: PendingRequest) -> u64 {
         let (waiter, mut work_bytes) = (pending.waiter(), 0);
+        let estimate = if pending.is_overdue(now) { 0 } else { pending.work_bytes };
         let error = if pending.is_abandoned_scan(now) {
             busy("the deadline passed while the read waited for other expensive reads")
+        } else if let Err(error) = self.authorize(&pending) {
+            error
+        } else if pending.awaits_authorization {
+            self.serve(now, pending);
+            return 0;
         } else if self.state.has_unfinished_move() && pending.request.body.has(Flag::Keys) {
             RequestError::Store(StoreError::Following)
         } else if let RequestBody::Write(write) = &pending.request.body {
-            // The only write in the read queue is a retry that has already been applied.
+            // Any other write in the read queue is a retry that has already been applied.
             return self.respond_with_recorded(now, &write.clone(), pending);
         } else {
             let result = self.execute(now, waiter, pending, &mut work_bytes);
@@ -512,7 +564,8 @@ impl<D: Disk> Replica<D> {
             return work_bytes;
         };
         self.reject(waiter, error);
-        ITEM_BYTES as u64
+        // Checking the permissions of a scan can take as long as the scan itself.
+        estimate.max(ITEM_BYTES as u64)
     }
 
     /// Runs a read-only transaction, and holds its revision if the client must read the results in pages.
@@ -615,11 +668,11 @@ impl<D: Disk> Replica<D> {
         self.responses.at(self.header()).respond(waiter, body);
     }
 
-    fn reject(&mut self, waiter: Waiter, error: RequestError) {
+    pub(super) fn reject(&mut self, waiter: Waiter, error: RequestError) {
         self.responses.at(self.header()).reject(waiter, error);
     }
 
-    fn not_leader(&self) -> RequestError {
+    pub(super) fn not_leader(&self) -> RequestError {
         match self.raft.is_quarantined() && self.raft.is_leader() {
             true => RequestError::NotLeader { term: self.raft.term(), leader: None },
             false => self.membership.not_leader(&self.raft),

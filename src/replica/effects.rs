@@ -171,6 +171,7 @@ impl<D: Disk> Replica<D> {
         self.report_to_peers(now, transport);
         self.check_integrity(now, transport);
         self.work_on_snapshots(now, clock, transport)?;
+        self.work_on_users(now, transport);
         self.maintain_log_and_memory(now)?;
         self.end_turn(now);
         Ok(())

@@ -13,6 +13,7 @@
 //! | folder | owns |
 //! |---|---|
 //! | `leases/` | grants and renewals that wait for a timestamp or a log entry; proposing lease expiry |
+//! | `users/` | passwords that wait to be checked; renewing tokens; setting the root password |
 //! | `relay/` | requests that a follower passes to the leader for a client that cannot reach it |
 //! | `requests/` | reads, writes and parked requests that wait for a response; the pace of expensive writes |
 //! | `announcements.rs` | what gateways have announced to this node as the leader |
@@ -30,9 +31,11 @@
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
 //!
 //! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects, `dispatch.rs`
-//! routes client requests, `quarantine.rs` handles a wrong state, and `queries.rs` has its read-only views.
+//! routes client requests, `authorization.rs` checks their users,
+//! `quarantine.rs` handles a wrong state, and `queries.rs` has its read-only views.
 
 mod announcements;
+mod authorization;
 mod budget;
 mod catch_up;
 mod counters;
@@ -55,6 +58,7 @@ mod snapshots;
 mod space;
 mod time;
 mod transport;
+mod users;
 mod watches;
 
 use announcements::Announcements;
@@ -88,6 +92,8 @@ use time::{ClusterClock, ReplicaTimer, SessionExpiry, Timers};
 use transport::Responses;
 pub(crate) use transport::resource_usage;
 pub use transport::{ClientConnection, Transport};
+use users::{Passwords, UserUpkeep};
+pub use users::{UserOptions, hash_password};
 pub use watches::WatchCounters;
 use watches::Watches;
 
@@ -122,6 +128,8 @@ pub struct ReplicaOptions {
     pub always_relays: bool,
     /// When to take snapshots, and how much of the log to keep after one.
     pub snapshots: SnapshotOptions,
+    /// The settings for passwords and tokens.
+    pub users: UserOptions,
 }
 
 /// One cluster node without its sockets.
@@ -129,7 +137,7 @@ pub struct ReplicaOptions {
 /// Invariants:
 /// - The state machine's index equals the log's applied index. An entry that takes several turns to apply
 ///   counts in neither until it is complete, and reads and snapshots wait for it.
-/// - While a snapshot is being loaded, the state machine is empty except for its index, revision and time. Nothing is
+/// - While a snapshot is being loaded, the state machine is empty except for its index, revision, time and users. Nothing is
 ///   then applied to it or read from it ([`Replica::has_state`]), and neither while it is quarantined.
 /// - Every response is queued in `responses`, and is sent only after the state that it reports is durable on
 ///   a majority.
@@ -160,6 +168,8 @@ pub struct Replica<D: Disk> {
     clock: ClusterClock,
     session_expiry: SessionExpiry,
     leases: LeaseKeeper,
+    passwords: Passwords,
+    user_upkeep: UserUpkeep,
 
     /// Whether applying entries used up the last turn. A waiting scan then runs first in this turn, so that
     /// expensive writes cannot starve scans.
@@ -252,6 +262,8 @@ impl<D: Disk> Replica<D> {
             clock: ClusterClock::default(),
             session_expiry: SessionExpiry::new(now),
             leases: LeaseKeeper::new(budget.waiting_writes),
+            passwords: Passwords::new(options.users.bcrypt_cost),
+            user_upkeep: UserUpkeep::new(options.users),
             is_scan_due: false,
             counters: Counters::default(),
             event_log: EventLog::new(now),
@@ -276,7 +288,8 @@ impl<D: Disk> Replica<D> {
             PeerMessage::JoinRequest(join_request) if self.raft.is_leader() => {
                 self.on_join_request(now, join_request)
             }
-            PeerMessage::JoinRequest(_) | PeerMessage::Introduction(_) => {}
+            PeerMessage::Users(command) if self.is_member(from) => self.propose_user_command(now, command),
+            PeerMessage::JoinRequest(_) | PeerMessage::Users(_) | PeerMessage::Introduction(_) => {}
             PeerMessage::RelayRequest(request) => self.on_relay_request(now, from, *request),
             PeerMessage::RelayResponse(response) => {
                 self.relay.on_response(from, *response, &mut self.responses)
@@ -323,7 +336,9 @@ impl<D: Disk> Replica<D> {
     /// Handles a client request. The response is sent by `process_ready`, in this turn of the event loop or a
     /// later one.
     pub fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
-        self.serve(now, self.requests.accept(now, client, request));
+        let mut pending = self.requests.accept(now, client, request);
+        self.identify(&mut pending);
+        self.serve(now, pending);
     }
 
     /// Drops a closed connection's reads, watches and requests that were waiting for a leader. Its writes
@@ -331,6 +346,7 @@ impl<D: Disk> Replica<D> {
     pub fn on_client_gone(&mut self, client: ClientConnection) {
         self.requests.on_client_gone(client, &mut self.timers);
         self.pacer.on_client_gone(client);
+        self.passwords.on_client_gone(client);
         self.relay.on_client_gone(client);
         self.leadership_transfer.on_client_gone(client);
         self.snapshots.on_client_gone(client);
@@ -427,6 +443,8 @@ impl<D: Disk> Replica<D> {
                 // These timers only wake the event loop. `process_ready` checks for their work in every turn.
                 ReplicaTimer::Leases
                 | ReplicaTimer::Pacing
+                | ReplicaTimer::Passwords
+                | ReplicaTimer::Users
                 | ReplicaTimer::Defragmentation
                 | ReplicaTimer::Integrity
                 | ReplicaTimer::Announcements
@@ -462,6 +480,7 @@ impl<D: Disk> Replica<D> {
         self.send_responses(transport);
         // The watches of a quarantined node have all ended, but some may still have to be notified.
         if self.snapshots.has_state() {
+            self.watches.end_forbidden(&self.state, self.header(), transport);
             self.watches.deliver(self.state.changes(), self.header(), transport);
         }
     }
@@ -725,6 +744,8 @@ impl<D: Disk> Replica<D> {
             (ReplicaTimer::Raft, Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX)),
             (ReplicaTimer::Expiry, self.session_expiry.deadline(&self.clock, &self.state)),
             (ReplicaTimer::Leases, self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space)),
+            (ReplicaTimer::Passwords, self.passwords.deadline()),
+            (ReplicaTimer::Users, self.upkeep_deadline()),
             (ReplicaTimer::Pacing, self.pacer.deadline(now)),
             (ReplicaTimer::Defragmentation, self.defragmentation.deadline()),
             (ReplicaTimer::Announcements, self.membership.status_deadline(&self.space, &self.raft)),

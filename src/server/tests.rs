@@ -32,6 +32,7 @@ fn open() -> (Server, String, TempDir) {
         http: None,
         upgrade_after_secs: config::DEFAULT_UPGRADE_AFTER_SECS,
         slow_call_ms: 0,
+        users: Default::default(),
         max_watches: None,
         max_memory_bytes: 8 << 30,
         max_data_bytes: None,

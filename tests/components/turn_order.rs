@@ -183,6 +183,7 @@ impl Node {
             versions: VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
             slow_call: Duration::from_millis(300),
+            users: Default::default(),
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
             max_data_bytes: u64::MAX,

@@ -295,6 +295,7 @@ impl SimNode {
             versions,
             upgrade_after: election_max * 2,
             slow_call: Duration::from_millis(300),
+            users: Default::default(),
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
             max_data_bytes: start.max_data_bytes,

@@ -97,6 +97,7 @@ pub use kvstore_core::{
         Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue, LeaseInfo,
         MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS, Op, OpResult, Put, Range, RangeEnd,
         RangeResult, Relation, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
+        users::{AuthError, Secret},
     },
     wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES},
 };

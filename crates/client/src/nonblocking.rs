@@ -53,7 +53,10 @@
 pub use kvstore_core::{
     time::{Clock, Instant},
     types::identity::{Identity, IdentityError, Permission, Principal},
-    wire::client::{ExportId, ExportStep, Operation, Outcome, RequestBody, RequestError, ResponseBody},
+    wire::client::{
+        ExportId, ExportStep, Operation, Outcome, RequestBody, RequestError, ResponseBody,
+        users::{Proof, Requester},
+    },
 };
 #[doc(no_inline)]
 pub use mio;

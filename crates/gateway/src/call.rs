@@ -12,6 +12,7 @@ use kvstore_client::KeyRange;
 use kvstore_client::nonblocking::Instant;
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::identity::Identity;
+use kvstore_core::wire::client::users::{Proof, Requester, Secret, is_valid_name};
 
 use crate::api::{Event, EventType, Method, Request, Response, Status, WatchResponse};
 use crate::shares::Permit;
@@ -41,17 +42,14 @@ pub struct CallHead {
     pub method: Method,
     /// The protocol of the call.
     pub encoding: Encoding,
-    /// The permissions to which the nodes limit the call, or `None` for all of the gateway's. A transport sets those of
-    /// the caller's certificate, under `--listen-tls`. With `--access`, the service gets only those that the user has too.
+    /// The caller's certificate under `--listen-tls`, to whose permissions the nodes limit the call.
     pub identity: Option<Arc<Identity>>,
-    /// The common name in the caller's verified certificate, under `--client-cert-auth`. It is never empty. With
-    /// `--access`, the service gets the name of the call's user here.
+    /// The common name in the caller's verified certificate, under `--client-cert-auth`. It is never empty.
     pub common_name: Option<Arc<str>>,
     /// The caller's address, for the log. It is set before the call reaches the service.
     pub address: Option<SocketAddr>,
-    /// The token from the `token` or `authorization` header, which has not been verified. It must not be logged, and is
-    /// removed before the call reaches the service.
-    pub token: Option<String>,
+    /// The token from the `token` or `authorization` header. Only the nodes can verify it.
+    pub token: Option<Secret>,
     /// The caller whose share of each limit the call uses.
     pub caller: Caller,
     /// The time at which the caller gives up, from the `grpc-timeout` header.
@@ -60,6 +58,28 @@ pub struct CallHead {
     pub requires_leader: bool,
     /// Whether the call is a watch stream whose client accepts progress notifications that it did not ask for.
     pub accepts_progress: bool,
+}
+
+impl CallHead {
+    /// Returns the caller's token or, only if it has none, the name in its certificate.
+    pub(crate) fn proof(&self) -> Proof {
+        match (&self.token, self.common_name.as_deref().or(self.identity.as_deref().map(Identity::user))) {
+            (Some(token), _) => Proof::Token(token.clone()),
+            (None, Some(name)) if is_valid_name(name) => Proof::Certificate(name.to_owned()),
+            (None, _) => Proof::Missing,
+        }
+    }
+
+    /// Returns whether the call needs no user. Patroni 3 lists the members in JSON before it logs in.
+    pub(crate) fn is_public(&self) -> bool {
+        self.method.is_public() || self.method == Method::MemberList && self.encoding == Encoding::Json
+    }
+
+    /// Returns the party for which the gateway sends this call's requests.
+    pub(crate) fn requester(&self) -> Requester {
+        let proof = (!self.is_public()).then(|| self.proof());
+        Requester { identity: self.identity.clone(), proof, needs_root: self.method.needs_root() }
+    }
 }
 
 /// What a transport reports to the service. The first input of every call is [`Input::Opened`].

@@ -17,7 +17,7 @@ use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_support::terminal::{ENDPOINTS_VARIABLE, TLS_VARIABLE, VariableError, find_nodes};
 use thiserror::Error;
 
-use crate::server::{AccessConfig, ClusterTls, Endpoint, EtcdTlsFlags, ListenerTls, LocalNode, Security};
+use crate::server::{ClusterTls, Endpoint, EtcdTlsFlags, ListenerTls, LocalNode, Security};
 use crate::service::{ServiceConfig, Tuning};
 use crate::shares::Limits;
 
@@ -46,13 +46,6 @@ pub struct Flags {
     listen_tls: Option<PathBuf>,
     #[command(flatten)]
     etcd_tls: EtcdTlsFlags,
-    /// Accept only the users in this TOML file, by password or by the name in a certificate. The file is reloaded
-    /// when it changes
-    #[arg(long, value_name = "FILE")]
-    access: Option<PathBuf>,
-    /// How long the token of a login stays valid without being used
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
-    auth_token_ttl: u32,
     /// This gateway's URL in the member list, which some clients use instead of their configured endpoints
     /// [default: the URL of --listen]
     #[arg(long, value_name = "URL[,...]")]
@@ -92,8 +85,6 @@ pub struct Config {
     pub listen: Vec<Endpoint>,
     /// The listener's certificate, or `None` to serve plain text.
     pub listen_tls: Option<Box<dyn ListenerTls>>,
-    /// The users, or `None` if callers need not be users.
-    pub access: Option<AccessConfig>,
     /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
     /// Whether only the watches that ask for progress notifications get them.
@@ -119,20 +110,14 @@ impl Config {
                     continue;
                 }
                 (ListenerKind::Http, _) => "may read this gateway's /metrics, in plain text",
-                _ if self.access.is_some() => continue,
                 (_, Some(tls)) if !tls.requires_certificate() => {
-                    "has all of this gateway's permissions: add --trusted-ca-file or --access"
+                    "has all of this gateway's permissions unless authentication is on: run `etcdctl auth enable`, or \
+                     add --trusted-ca-file"
                 }
                 (_, Some(_)) if security != Security::Tls => "needs no certificate: remove its http:// URL",
                 _ => continue,
             };
             log::warn!("{option}: any client that can reach {address} {exposure}");
-        }
-        if self.access.is_some() && self.service.tls.is_none() && self.node.is_none() {
-            log::warn!(
-                "--access does not protect the nodes: they use plain text, so any client that can reach one has \
-                 every permission. Give them certificates, and add --tls"
-            );
         }
     }
 }
@@ -200,13 +185,11 @@ impl Flags {
         let service = ServiceConfig { endpoints, tls, advertise, discovers, member: None, limits, tuning };
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
-        let token_ttl = Duration::from_secs(self.auth_token_ttl.into());
         let security = if serves_tls { Security::Tls } else { Security::Plain };
         let listen = Endpoint { address: listen, kind: ListenerKind::Main, security, option: "--listen" };
         Ok(Config {
             listen: [listen].into_iter().chain(http).collect(),
             listen_tls: self.listener_tls()?,
-            access: self.access.map(|path| AccessConfig { path, token_ttl }),
             hosts,
             no_unrequested_progress: self.no_unrequested_progress,
             max_streams: None,

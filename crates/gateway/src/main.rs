@@ -46,11 +46,8 @@ enum Command {
 fn main() -> ExitCode {
     pid_one::exit_on_signal();
     ignore_file_size_signal();
-    if asks_for_live_move() {
-        return wrong_usage(
-            "`move`, --standby and KVSTORE_GATEWAY_STANDBY were removed, because the live move could corrupt etcd. \
-             Convert etcd with kv_etcd instead, or remove the setting if your move has ended",
-        );
+    if let Some(message) = removed_setting() {
+        return wrong_usage(message);
     }
     let command = VARIABLES.document(Cli::command());
     let invocation = match VARIABLES.apply(&command, env::args_os().collect(), env::vars_os()) {
@@ -80,11 +77,30 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns whether the command line or the environment has a setting of the live move of release 0.1.
-fn asks_for_live_move() -> bool {
-    env::args_os().nth(1).is_some_and(|word| word == "move")
-        || env::args_os().any(|word| word == "--standby")
-        || env::var_os("KVSTORE_GATEWAY_STANDBY").is_some()
+/// Returns the error for a setting of release 0.1 that no longer exists, if the command line or the environment has one.
+fn removed_setting() -> Option<&'static str> {
+    let is_set = |flag, variable| {
+        env::args_os().any(|word| word.to_string_lossy().split('=').next() == Some(flag))
+            || env::var_os(variable).is_some()
+    };
+    if env::args_os().nth(1).is_some_and(|word| word == "move")
+        || is_set("--standby", "KVSTORE_GATEWAY_STANDBY")
+    {
+        Some(
+            "`move`, --standby and KVSTORE_GATEWAY_STANDBY were removed, because the live move could corrupt etcd. \
+             Convert etcd with kv_etcd instead, or remove the setting if your move has ended",
+        )
+    } else if is_set("--access", "KVSTORE_GATEWAY_ACCESS") {
+        Some(
+            "--access and KVSTORE_GATEWAY_ACCESS were removed, because the nodes now keep the users. Start the nodes \
+             with --root-password-file, remove this setting, and then create the users with `etcdctl user add`. See \
+             docs/reference/users.md",
+        )
+    } else if is_set("--auth-token-ttl", "KVSTORE_GATEWAY_AUTH_TOKEN_TTL") {
+        Some("--auth-token-ttl is now an option of the nodes: set it there")
+    } else {
+        None
+    }
 }
 
 fn serve(config: Config) -> anyhow::Result<()> {

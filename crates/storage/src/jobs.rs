@@ -43,6 +43,8 @@ pub enum JobKind {
     Reads,
     /// Does long computations, such as encoding a backup.
     Compute,
+    /// Checks and hashes passwords. Logins and backups must not wait for each other.
+    Passwords,
     /// Frees large values.
     Drops,
 }
@@ -79,7 +81,7 @@ pub(super) enum JobWork<F> {
     /// Frees and closes an unlinked snapshot file.
     Close(Arc<F>),
     /// Does work without I/O that would take too long on the event loop.
-    Compute(Box<dyn FnOnce() + Send>),
+    Compute(JobKind, Box<dyn FnOnce() + Send>),
     /// Frees a large value. Dropping the job has the same effect as running it.
     Drop(Box<dyn Send>),
 }
@@ -116,7 +118,8 @@ impl<F> Job<F> {
             | JobWork::Reread(_) => JobKind::Snapshots,
             JobWork::MakeSpare { .. } | JobWork::Clear(_) | JobWork::Unlink(..) => JobKind::Files,
             JobWork::Read(_) | JobWork::ReadEntries(_) => JobKind::Reads,
-            JobWork::Compute(_) | JobWork::Replay(..) => JobKind::Compute,
+            JobWork::Compute(kind, _) => kind,
+            JobWork::Replay(..) => JobKind::Compute,
             JobWork::Drop(_) => JobKind::Drops,
         }
     }
@@ -151,7 +154,7 @@ impl<F> Job<F> {
                 wal::clear(disk, options, vec![Obsolete::File(name)]).map(|_| JobOutcome::Nothing)
             }
             JobWork::Close(file) => free(disk, options, &file).map(|()| JobOutcome::Nothing),
-            JobWork::Compute(work) => {
+            JobWork::Compute(_, work) => {
                 work();
                 Ok(JobOutcome::Nothing)
             }

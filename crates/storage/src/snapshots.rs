@@ -22,6 +22,7 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Snapshot, SnapshotId};
 use kvstore_core::wire::layout::to_bytes;
 
+use super::JobKind;
 use super::disk::Disk;
 use super::draft::Draft;
 use super::entry_index::EntryIndex;
@@ -288,9 +289,18 @@ impl<D: Disk> Storage<D> {
         &mut self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Receiver<T> {
+        self.run_as(JobKind::Compute, work)
+    }
+
+    /// Does the same as [`run_in_background`](Self::run_in_background), on the thread for jobs of this `kind`.
+    pub fn run_as<T: Send + 'static>(
+        &mut self,
+        kind: JobKind,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Receiver<T> {
         let (sender, result) = mpsc::channel();
         // Sending fails if the caller does not want the result, which is harmless.
-        self.begin(JobWork::Compute(Box::new(move || _ = sender.send(work()))));
+        self.begin(JobWork::Compute(kind, Box::new(move || _ = sender.send(work()))));
         result
     }
 

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | `key` | a [revision key](revision_key), followed by `t` for a delete | a [`KeyValueRecord`] |
 //! | `lease` | the id, big-endian | a [`LeaseRecord`] |
+//! | `auth`, `authUsers`, `authRoles` | a name | see [`users`] |
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | a revision key |
 //!
 //! The `key` bucket is etcd's history. It has every change since the last compaction, and the latest put of each key
@@ -14,6 +15,7 @@
 
 mod bolt;
 mod reader;
+mod users;
 mod writer;
 
 pub use bolt::{MAGIC_END as ETCD_MAGIC_END, has_magic as is_etcd_snapshot};
@@ -29,8 +31,6 @@ use super::BuildError;
 const KEY_BUCKET: &[u8] = b"key";
 const LEASE_BUCKET: &[u8] = b"lease";
 const META_BUCKET: &[u8] = b"meta";
-const AUTH_BUCKET: &[u8] = b"auth";
-const USERS_BUCKET: &[u8] = b"authUsers";
 const MEMBERS_BUCKET: &[u8] = b"members";
 const ALARM_BUCKET: &[u8] = b"alarm";
 const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
@@ -78,6 +78,9 @@ pub enum EtcdSnapshotError {
         /// What the keys and leases count towards the quota, or an upper limit of that.
         live_bytes: u64,
     },
+    /// kvstore cannot hold the users and roles, for this reason.
+    #[error("its users and roles cannot be stored: {0}. Change them in etcd, and save a new snapshot")]
+    Users(String),
     /// kvstore cannot hold a key or its value.
     #[error("key {key} cannot be stored: {cause}. Change or delete the key in etcd, and save a new snapshot")]
     Key {

@@ -13,9 +13,9 @@ use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltReader, Entry};
 use super::{
-    ALARM_BUCKET, AUTH_BUCKET, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION,
-    KEY_BUCKET, KeyValueRecord, LEASE_BUCKET, LeaseRecord, MEMBERS_BUCKET, META_BUCKET, SCHEDULED_COMPACTION,
-    USERS_BUCKET, parse_revision_key,
+    ALARM_BUCKET, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION, KEY_BUCKET,
+    KeyValueRecord, LEASE_BUCKET, LeaseRecord, MEMBERS_BUCKET, META_BUCKET, SCHEDULED_COMPACTION,
+    parse_revision_key, users,
 };
 use crate::kv::quota::LEASE_BYTES;
 use crate::kv::store::Hash64;
@@ -60,15 +60,13 @@ struct KeyIndex {
 /// The content of a snapshot of etcd, or of its `member/snap/db`.
 #[derive(Debug)]
 pub struct EtcdSnapshot {
-    /// The keys and leases at etcd's revision, without history. Each lease has its whole TTL left.
+    /// The keys, leases and users at etcd's revision, without history. Each lease has its whole TTL left.
     pub state: StateMachine,
     /// The size of the file, in bytes.
     pub file_bytes: u64,
     /// Whether the file had a checksum, which matched. `member/snap/db` has none, and neither has a snapshot that
     /// has lost its end.
     pub has_checksum: bool,
-    /// Whether etcd required its clients to authenticate.
-    pub has_authentication: bool,
     /// Whether etcd had any alarm, and therefore rejected some writes.
     pub has_alarm: bool,
     /// Whether etcd had found that its members have different data.
@@ -110,14 +108,15 @@ impl EtcdSnapshot {
                     .to_owned(),
             );
         }
-        let [keys, leases, meta, auth, users, members, alarms] = database.buckets([
+        let [keys, leases, meta, members, alarms, user_buckets @ ..] = database.buckets([
             KEY_BUCKET,
             LEASE_BUCKET,
             META_BUCKET,
-            AUTH_BUCKET,
-            USERS_BUCKET,
             MEMBERS_BUCKET,
             ALARM_BUCKET,
+            users::SWITCH_BUCKET,
+            users::USERS_BUCKET,
+            users::ROLES_BUCKET,
         ])?;
         if keys.is_none() || meta.is_none() {
             return Err(Error::NotEtcd);
@@ -130,8 +129,6 @@ impl EtcdSnapshot {
             return Err(Error::TooLarge { live_bytes });
         }
         warnings.extend(add_pairs(&mut database, index.locations.into_values(), &mut builder)?);
-        let (has_authentication, warning) = describe_users(&mut database, auth, users)?;
-        warnings.extend(warning);
         let alarms = database.keys(alarms)?;
         let has_corrupt_alarm = alarms.iter().any(|key| key.ends_with(&CORRUPT_ALARM));
         if has_corrupt_alarm {
@@ -139,7 +136,8 @@ impl EtcdSnapshot {
         }
         let parse_id = |key: &[u8]| u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok().map(NodeId);
         let member_ids = database.keys(members)?.iter().filter_map(|key| parse_id(key)).collect();
-        let state = builder.finish();
+        let mut state = builder.finish();
+        state.users.table = users::read(&mut database, user_buckets)?.into();
         let (count, limit) = (state.leases.len(), state.leases.limit());
         if limit > DEFAULT_MAX_LEASES {
             warnings.push(format!(
@@ -151,7 +149,6 @@ impl EtcdSnapshot {
             state,
             file_bytes,
             has_checksum,
-            has_authentication,
             has_alarm: !alarms.is_empty(),
             has_corrupt_alarm,
             applied_index,
@@ -314,27 +311,6 @@ fn add_pairs(
     Ok(first_orphan.map(|key| {
         format!("keys whose lease does not exist are kept without a lease (count: {orphans}, first: {key})")
     }))
-}
-
-/// Returns whether etcd had authentication on, and a warning if it did or if it had users.
-fn describe_users(
-    database: &mut BoltReader<impl Read + Seek>,
-    auth: Option<Entry>,
-    users: Option<Entry>,
-) -> Result<(bool, Option<String>), Error> {
-    let (mut is_enabled, count) = (false, database.keys(users)?.len());
-    database.for_each(auth, |entry| {
-        is_enabled |= entry.key == "authEnabled" && entry.value[..] == [1];
-        Ok(())
-    })?;
-    let state = if is_enabled { "on" } else { "off" };
-    let warning = (is_enabled || count > 0).then(|| {
-        format!(
-            "etcd's users and roles are not carried over (authentication: {state}, users: {count}). List them in \
-             the file for `kv_gateway --access`"
-        )
-    });
-    Ok((is_enabled, warning))
 }
 
 fn describe_key(key: &[u8]) -> String {

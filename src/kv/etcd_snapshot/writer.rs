@@ -1,4 +1,4 @@
-//! Encodes the keys and leases of a state as a snapshot that etcd can restore.
+//! Encodes the keys, leases and users of a state as a snapshot that etcd can restore.
 
 use bytes::Bytes;
 use kvstore_core::types::Revision;
@@ -7,15 +7,14 @@ use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltWriter, Bucket};
 use super::{
-    AUTH_BUCKET, ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord, LEASE_BUCKET,
-    LeaseRecord, META_BUCKET, SCHEDULED_COMPACTION, USERS_BUCKET, revision_key,
+    ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord, LEASE_BUCKET, LeaseRecord,
+    META_BUCKET, SCHEDULED_COMPACTION, revision_key, users,
 };
 use crate::kv::store::Store;
 use crate::kv::{Leases, StateMachine};
 
 /// The buckets that etcd expects, and for which kvstore has no data.
-const EMPTY_BUCKETS: [&[u8]; 7] =
-    [b"alarm", AUTH_BUCKET, b"authRoles", USERS_BUCKET, b"cluster", b"members", b"members_removed"];
+const EMPTY_BUCKETS: [&[u8]; 4] = [b"alarm", b"cluster", b"members", b"members_removed"];
 
 /// Encodes a clone of the state machine, one slice at a time. It reads the values from the clone, and adds only an
 /// index of 16 bytes per key and 40 bytes per page.
@@ -42,7 +41,9 @@ impl EtcdSnapshotWriter {
             (META_BUCKET, meta_bucket(end)),
         ];
         let empty = EMPTY_BUCKETS.map(|name| (name, Bucket::of(Vec::new())));
-        let database = BoltWriter::new(buckets.into_iter().chain(empty));
+        let database = BoltWriter::new(
+            buckets.into_iter().chain(users::buckets(&state.users.table.content)).chain(empty),
+        );
         Self { database, pending: Bytes::new(), checksum: Some(Context::new(&SHA256)) }
     }
 

@@ -33,7 +33,7 @@ impl Span {
 /// A set of keys, stored as spans.
 ///
 /// Invariant: the spans are disjoint and not empty. The map leads from the start of each to its end.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Spans(BTreeMap<Bytes, Option<Bytes>>);
 
 impl Spans {
@@ -44,8 +44,13 @@ impl Spans {
 
     /// Returns whether a span contains `key`.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        let before = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
-        before.is_some_and(|(_, end)| end.as_deref().is_none_or(|end| key < end))
+        self.end_of_span(key).is_some()
+    }
+
+    /// Returns the end of the span that contains `key`, if there is such a span.
+    pub(crate) fn end_of_span(&self, key: &[u8]) -> Option<&Option<Bytes>> {
+        let (_, end) = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        end.as_deref().is_none_or(|end| key < end).then_some(end)
     }
 
     /// Adds `span` to the set. Calls `on_new` with each part that was not in the set yet, in key order.

@@ -1,6 +1,7 @@
 //! Decides what a write will do, without changing the state.
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, LeaseId, Revision};
@@ -15,6 +16,7 @@ use crate::kv::lease::Payer;
 use crate::kv::legacy_move::revision_after;
 use crate::kv::sessions::Summary;
 use crate::kv::store::{Pair, Span, Spans, put_varint};
+use crate::kv::users::Table;
 
 /// One change to the state. Performing it cannot fail.
 #[derive(Clone, Debug)]
@@ -42,6 +44,7 @@ pub(crate) enum Step {
     SetHistoryLimit(u64),
     SetHistoryAge(u64),
     CloseSession(ClientId),
+    SetUsers(Arc<Table>),
     /// Replays a step that this owner of a live move sent.
     Follow(u64, Box<FollowStep>),
 }

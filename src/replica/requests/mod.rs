@@ -30,7 +30,7 @@ use kvstore_core::wire::client::{Command, Request, RequestError, ResponseBody};
 use kvstore_core::wire::entry::Member;
 pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
 use parking::Parking;
-pub(super) use pending::PendingRequest;
+pub(super) use pending::{PendingRequest, digest_of};
 use reads::Reads;
 use writes::Writes;
 

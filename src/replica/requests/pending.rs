@@ -7,7 +7,9 @@ use kvstore_core::types::Revision;
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::types::identity::Identity;
 use kvstore_core::wire::client::properties::Subject;
+use kvstore_core::wire::client::users::{Author, Proof, Requester};
 use kvstore_core::wire::client::{Operation, RangeEnd, Request, RequestBody};
+use ring::digest::{SHA256, digest};
 
 use super::fair_queue::EXPENSIVE_BYTES;
 use crate::replica::QueueLimit;
@@ -25,14 +27,18 @@ const PACING_TIME: Duration = Duration::from_millis(750);
 #[derive(Debug)]
 pub(crate) struct PendingRequest {
     pub(crate) client: ClientConnection,
-    pub(super) account: Account,
+    pub(crate) account: Account,
     /// The sender's identity, or `None` for a plain-text client.
     identity: Option<Arc<Identity>>,
-    /// The identity on whose behalf the sender forwarded the request, if it did.
-    caller: Option<Arc<Identity>>,
+    /// The party for which the sender made the request.
+    pub(crate) requester: Requester,
+    /// The user that `requester` claims to be.
+    pub(crate) author: Author,
+    /// Whether the request waits for a read index only so that its user can be checked. It is then routed again.
+    pub(crate) awaits_authorization: bool,
     /// The size above which the result of a read is replaced with an error, in bytes.
     pub(crate) max_result_bytes: usize,
-    /// Invariant: the body is neither [`RequestBody::Forwarded`] nor [`RequestBody::Limited`].
+    /// Invariant: the body does not wrap another request.
     pub(crate) request: Request,
     /// All timeouts count from the arrival in this trace, so waiting a second time does not extend them.
     pub(crate) trace: Trace,
@@ -48,9 +54,12 @@ impl PendingRequest {
         identity: Option<Arc<Identity>>,
         request: Request,
     ) -> Self {
-        let (caller, request) = match request.body {
-            RequestBody::Forwarded { caller, body } => (Some(caller), Request { body: *body, ..request }),
-            _ => (None, request),
+        let (requester, body) = Requester::split(request.body);
+        let request = Request { body, ..request };
+        let author = match &requester.proof {
+            None | Some(Proof::Missing) => Author::Anonymous,
+            Some(Proof::Token(token)) => Author::Token(digest_of(token.expose())),
+            Some(Proof::Certificate(name)) => Author::Name(name.clone()),
         };
         let (max_result_bytes, request) = match request.body {
             RequestBody::Limited { max_bytes, body } => {
@@ -59,7 +68,18 @@ impl PendingRequest {
             _ => (usize::MAX, request),
         };
         let trace = Trace::new(now, &request.body);
-        Self { client, account, identity, caller, max_result_bytes, request, trace, work_bytes: 0 }
+        Self {
+            client,
+            account,
+            identity,
+            requester,
+            author,
+            awaits_authorization: false,
+            max_result_bytes,
+            request,
+            trace,
+            work_bytes: 0,
+        }
     }
 
     /// Returns the time until which the request may wait for a leader.
@@ -84,24 +104,32 @@ impl PendingRequest {
 
     /// Returns whether this is an expensive scan whose client has stopped waiting for it.
     pub(crate) fn is_abandoned_scan(&self, now: Instant) -> bool {
-        self.work_bytes >= EXPENSIVE_BYTES && now.since(self.trace.arrived_at) > self.time_left()
+        self.work_bytes >= EXPENSIVE_BYTES && self.is_overdue(now)
+    }
+
+    /// Returns whether the client has stopped waiting.
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
+        now.since(self.trace.arrived_at) > self.time_left()
+    }
+
+    /// Returns the account of the request's connection, whichever user the request has.
+    pub(crate) fn connection_account(&self) -> Account {
+        Account::of(self.identity.as_deref())
     }
 
     /// Returns the sender's identity, and the request as the sender sent it.
     pub(crate) fn into_original(self) -> (Option<Arc<Identity>>, Request) {
-        let Self { identity, caller, max_result_bytes, mut request, .. } = self;
+        let Self { identity, requester, max_result_bytes, mut request, .. } = self;
         if let Ok(max_bytes) = u32::try_from(max_result_bytes) {
             request.body = RequestBody::Limited { max_bytes, body: Box::new(request.body) };
         }
-        if let Some(caller) = caller {
-            request.body = RequestBody::Forwarded { caller, body: Box::new(request.body) };
-        }
+        request.body = requester.wrap(request.body);
         (identity, request)
     }
 
     /// Returns the identities that must each permit the request.
     pub(crate) fn identities(&self) -> impl Iterator<Item = &Identity> {
-        self.identity.as_deref().into_iter().chain(self.caller.as_deref())
+        self.identity.as_deref().into_iter().chain(self.requester.identity.as_deref())
     }
 
     /// Returns whether serving this request as a read may examine many keys. A write is served as a read if it
@@ -118,7 +146,8 @@ impl PendingRequest {
             Subject::Admin => matches!(self.request.body, RequestBody::Hash { .. }),
             Subject::Key(_)
             | Subject::Watch(_)
-            | Subject::Renewal
+            | Subject::Renewal(_)
+            | Subject::Users(_)
             | Subject::Announce(_)
             | Subject::Status => false,
         }
@@ -135,6 +164,11 @@ impl PendingRequest {
             trace: self.trace,
         }
     }
+}
+
+/// Returns the first 128 bits of the SHA-256 of `bytes`.
+pub(crate) fn digest_of(bytes: &[u8]) -> u128 {
+    u128::from_le_bytes(*digest(&SHA256, bytes).as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
 }
 
 /// The number of waiting requests and the bytes of their keys and values, in total and by account.

@@ -16,6 +16,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::wire::client::users::Author;
 use kvstore_core::wire::client::{ExportId, RequestError, StoreError};
 use kvstore_core::wire::entry::Snapshot;
 use kvstore_storage::{Disk, Storage};
@@ -151,13 +152,13 @@ impl Downloads {
         })
     }
 
-    /// Starts an export of `state` on `node`, which is this node. If the export `is_local`, it includes the rest of the
-    /// log in `storage`. `waiter` gets the first chunk.
+    /// Starts an export of `state` on `node`, which is this node. With a `local_author`, the export is local: it
+    /// includes the rest of the log in `storage`, and that author must be root at the end of the log. `waiter` gets the first chunk.
     pub(crate) fn begin_export(
         &mut self,
         now: Instant,
         waiter: Waiter,
-        (node, is_local): (NodeId, bool),
+        (node, local_author): (NodeId, Option<Author>),
         verification: Verification,
         state: &StateMachine,
         storage: &mut Storage<impl Disk>,
@@ -166,18 +167,18 @@ impl Downloads {
         let encode = move |state: StateMachine| {
             Encoder::export(ExportId { node, index: state.index(), number }, state, &verification)
         };
-        let index = if is_local { LogIndex::ZERO } else { state.index() };
-        self.begin(now, waiter, Kind::Export, state, index, |mut clone| match is_local {
-            true => storage.replay_entries(clone.index().next(), move |batches| {
+        let index = if local_author.is_some() { LogIndex::ZERO } else { state.index() };
+        self.begin(now, waiter, Kind::Export, state, index, |mut clone| match local_author {
+            Some(author) => storage.replay_entries(clone.index().next(), move |batches| {
                 for batch in batches {
                     batch?.iter().for_each(|entry| clone.replay(entry));
                 }
                 Ok(match clone.has_unfinished_move() {
                     true => Err(RequestError::Store(StoreError::Following)),
-                    false => Ok(encode(clone)),
+                    false => clone.require_root(&author).map(|()| encode(clone)).map_err(RequestError::from),
                 })
             }),
-            false => storage.run_in_background(move || Ok(encode(clone))),
+            None => storage.run_in_background(move || Ok(encode(clone))),
         })?;
         self.exports_begun += 1;
         Ok(())

@@ -28,6 +28,10 @@ pub(crate) enum ReplicaTimer {
     Snapshot,
     /// The watches are due their progress notices, or retained changes may have expired.
     Watches,
+    /// A host's pause after a wrong password has ended.
+    Passwords,
+    /// The used tokens or the root password are due to be sent to the leader.
+    Users,
 }
 
 /// The replica's timer wheel. Each request that waits for a leader has a timer; every other kind of

@@ -59,9 +59,9 @@ fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])> {
         Subject::Txn(txn) => ("txn", first_key(txn)),
         Subject::Watch(keys) => ("watch", &keys.start),
         Subject::Lease(..) | Subject::Leases => ("lease", &[]),
-        Subject::Renewal => ("renewal", &[]),
+        Subject::Renewal(_) => ("renewal", &[]),
         // Probes would crowd out the calls of users, and backups are slow by nature.
-        Subject::Announce(_) | Subject::Status | Subject::Admin => return None,
+        Subject::Announce(_) | Subject::Status | Subject::Users(_) | Subject::Admin => return None,
     })
 }
 

@@ -1,6 +1,7 @@
 //! One watch: its position in the history, and how it reads the next frame of events from there.
 
 use kvstore_core::types::Revision;
+use kvstore_core::wire::client::users::Author;
 use kvstore_core::wire::client::{Event, ResponseBody};
 
 use super::index::Interval;
@@ -55,6 +56,7 @@ impl Position {
 #[derive(Debug)]
 pub(super) struct Cursor {
     pub(super) keys: Interval,
+    pub(super) author: Author,
     /// All events before this position have been sent. It is not updated while the watch waits in the index.
     pub(super) next: Position,
     with_previous: bool,
@@ -83,9 +85,16 @@ pub(super) struct Read {
 }
 
 impl Cursor {
-    pub(super) fn new(keys: Interval, from: Revision, with_previous: bool, credit: u32) -> Self {
+    pub(super) fn new(
+        keys: Interval,
+        author: Author,
+        from: Revision,
+        with_previous: bool,
+        credit: u32,
+    ) -> Self {
         Self {
             keys,
+            author,
             next: Position::start_of(from),
             with_previous,
             credit: credit.into(),

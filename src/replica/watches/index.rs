@@ -33,6 +33,14 @@ impl End {
 }
 
 impl Interval {
+    pub(super) fn to_range(&self) -> KeyRange {
+        let end = match &self.end {
+            End::Before(end) => RangeEnd::Before(end.clone()),
+            End::Unbounded => RangeEnd::Unbounded,
+        };
+        KeyRange { start: self.start.clone(), end }
+    }
+
     pub(super) fn new(keys: KeyRange) -> Self {
         let end = match keys.end {
             RangeEnd::Single => End::Before([&keys.start[..], &[0]].concat().into()),

@@ -27,6 +27,7 @@
 //! 5. **End.** An error with the watch's id is its last frame, and may come in the middle of a revision.
 //!    `Compacted` is final. After `NoLeader` (the node is cut off or does not keep up with the leader) or
 //!    `NotLeader` (it was removed), the client resumes on another node. An election alone ends no watch.
+//!    A change of the users ends the watches that it forbids, before any later event.
 //! 6. **Cancellation.** `CancelWatch` and `WatchCredit` get no response. They are ignored if the watch has
 //!    ended or is not created yet, so a client that gives up early cancels when `WatchCreated` arrives.
 //!    Frames that were sent before the node read `CancelWatch` still arrive.
@@ -58,6 +59,7 @@ use kvstore_core::raft::{Raft, ReadState};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_core::types::account::Usage;
+use kvstore_core::wire::client::users::{Author, TokenId};
 use kvstore_core::wire::client::{KeyRange, RangeEnd, RequestError, ResponseBody, StoreError};
 use leader_check::LeaderCheck;
 use output::{Output, STEP_WORK};
@@ -65,7 +67,7 @@ use round_robin::RoundRobin;
 use subscriber::{Ending, Subscriber};
 
 use super::transport::{ClientConnection, Header, Transport, Waiter, busy};
-use crate::kv::History;
+use crate::kv::{History, StateMachine};
 
 /// The keys that delimit the watched ranges may take this many bytes for each watch that the node allows.
 const KEY_BYTES_PER_WATCH: usize = 512;
@@ -89,6 +91,7 @@ type WatchId = (ClientConnection, u64);
 #[derive(Debug)]
 pub(super) struct NewWatch {
     pub(super) keys: KeyRange,
+    pub(super) author: Author,
     pub(super) from: Revision,
     pub(super) previous: bool,
     pub(super) credit: u32,
@@ -100,7 +103,7 @@ pub(super) struct NewWatch {
 pub struct WatchCounters {
     /// The number of events sent.
     pub events: u64,
-    /// The number of watches that the node ended, because they fell behind the history or the node was cut
+    /// The number of watches that the node ended, because they fell behind the history, lost their permission, or the node was cut
     /// off.
     pub ended: u64,
 }
@@ -123,6 +126,8 @@ pub(super) struct Watches {
     /// The oldest compacted revision from which a watch has read since this was last taken.
     compacted_read: Option<Revision>,
     leader_check: LeaderCheck,
+    /// The revision of the users against which all watches have been checked while authentication was on.
+    checked_users: Option<u64>,
     next_tick: Instant,
     next_early_tick: Instant,
     /// The history's horizon at the last tick.
@@ -148,7 +153,7 @@ impl Watches {
     pub(super) fn start(
         &mut self,
         waiter: Waiter,
-        NewWatch { keys, from, previous, credit, resumed }: NewWatch,
+        NewWatch { keys, author, from, previous, credit, resumed }: NewWatch,
         history: &History,
     ) -> Result<(), RequestError> {
         let Waiter { client, account, request, .. } = waiter;
@@ -185,7 +190,7 @@ impl Watches {
         self.needed = self.needed.min(from);
         self.leader_check.on_read_served();
         let subscriber = self.subscribers.entry(client).or_insert_with(|| Subscriber::new(client, account));
-        subscriber.insert(request, Cursor::new(keys, from, previous, credit));
+        subscriber.insert(request, Cursor::new(keys, author, from, previous, credit));
         self.ready.insert(client);
         Ok(())
     }
@@ -267,6 +272,17 @@ impl Watches {
         self.compacted_read.take()
     }
 
+    /// Returns the token of each watch that has one.
+    pub(super) fn tokens(&self) -> impl Iterator<Item = TokenId> {
+        self.cursors().filter_map(
+            |(_, cursor)| if let Author::Token(token) = cursor.author { Some(token) } else { None },
+        )
+    }
+
+    fn cursors(&self) -> impl Iterator<Item = (WatchId, &Cursor)> {
+        self.subscribers.values().flat_map(Subscriber::cursors)
+    }
+
     /// Takes note of the result of a read index request, in case `tick` made that request.
     pub(super) fn on_read_state(&mut self, state: &ReadState) {
         self.leader_check.on_read_state(state);
@@ -306,6 +322,27 @@ impl Watches {
 
 // Delivery.
 impl Watches {
+    /// Ends the watches that their users may no longer have, if the users have changed. Call it before `deliver`.
+    pub(super) fn end_forbidden(
+        &mut self,
+        state: &StateMachine,
+        header: Header,
+        transport: &mut impl Transport,
+    ) {
+        let revision = state.users().revision();
+        if !state.users().is_enabled() || self.checked_users.replace(revision) == Some(revision) {
+            return;
+        }
+        let forbidden = Vec::from_iter(self.cursors().filter_map(|(id, cursor)| {
+            Some((id, state.require(&cursor.author, |user| user.may_read(&cursor.keys.to_range())).err()?))
+        }));
+        let mut out = Output::new(transport, header);
+        for ((client, id), error) in forbidden {
+            self.fail(client, id, error.into(), &mut out);
+        }
+        self.counters.ended += out.errors;
+    }
+
     /// Sends a limited amount of events, progress notices and errors, and flushes `transport`.
     pub(super) fn deliver(&mut self, history: &History, header: Header, transport: &mut impl Transport) {
         if !self.has_work(history) {

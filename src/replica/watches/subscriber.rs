@@ -59,6 +59,11 @@ pub(super) struct Subscriber {
 }
 
 impl Subscriber {
+    /// Returns each watch's cursor, after its connection and its id.
+    pub(super) fn cursors(&self) -> impl Iterator<Item = ((ClientConnection, u64), &Cursor)> {
+        self.cursors.iter().map(|(id, cursor)| ((self.client, *id), &**cursor))
+    }
+
     pub(super) fn new(client: ClientConnection, account: Account) -> Self {
         Self { client, account, ..Self::default() }
     }

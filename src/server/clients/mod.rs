@@ -18,6 +18,7 @@
 //! The frames of watches are never withheld, and do not count as responses to requests. The replica produces
 //! them only while the connection's `stream_window` is open, and half of the memory for output is free.
 
+mod claims;
 mod permissions;
 mod shares;
 mod stream_window;
@@ -386,8 +387,11 @@ impl Clients {
         self.input_turn.take_if(|turn| turn.id == id);
         self.in_flight.set(client, client.unanswered + 1);
         let (request, rejected) = match Request::decode(payload) {
-            Ok(request) => {
+            Ok(mut request) => {
                 self.counts.on_request(&request.body);
+                if !connections.is_in_process(id) {
+                    claims::restrict(&mut request.body, client.identity.as_ref(), client.address);
+                }
                 // Check permissions before the session lookup, because a cached result may contain a value.
                 let Err(rejected) = permissions::check(client.identity.as_ref(), &request.body) else {
                     if request.body.has(Flag::OneWay) {

@@ -4,6 +4,7 @@
 use kvstore_core::types::ClientId;
 use kvstore_core::types::identity::{Identity, Permission, Principal};
 use kvstore_core::wire::client::properties::Subject;
+use kvstore_core::wire::client::users::UserQuery;
 use kvstore_core::wire::client::{KeyRange, Op, Operation, RequestBody, RequestError, Txn, Write};
 
 /// The empty prefix, which every key starts with.
@@ -14,6 +15,9 @@ const ALL_KEYS: &[u8] = b"";
 ///
 /// Permissions on the keys that are attached to a lease depend on the state, and are checked later.
 pub(super) fn check(identity: Option<&Identity>, body: &RequestBody) -> Result<(), RequestError> {
+    if let RequestBody::AsUser { body, .. } = body {
+        return check(identity, body);
+    }
     if let RequestBody::Forwarded { caller, body } = body {
         check_identity(caller, body)?;
     }
@@ -38,11 +42,12 @@ fn check_identity(identity: &Identity, body: &RequestBody) -> Result<(), Request
         Subject::Key(key) => Permission::Read(key.as_ref().into()),
         Subject::Range(range) | Subject::Page(range) => Permission::Read(common_prefix(&range.keys).into()),
         Subject::Watch(keys) => Permission::Read(common_prefix(keys).into()),
-        Subject::Renewal => any_write(identity),
+        Subject::Renewal(_) => any_write(identity),
         Subject::Lease(..) | Subject::Leases => any_read(identity),
         // An announced gateway gets the calls of other users, so its sender must be trusted with all of their keys.
         Subject::Announce(_) => Permission::Write(ALL_KEYS.into()),
-        Subject::Status => Permission::Observe,
+        Subject::Users(UserQuery::Users | UserQuery::Roles) => Permission::Admin,
+        Subject::Status | Subject::Users(_) => Permission::Observe,
         Subject::Admin => Permission::Admin,
     };
     require(identity, &needed)
@@ -69,6 +74,7 @@ fn check_write(identity: &Identity, write: &Write) -> Result<(), RequestError> {
             any_write(identity)
         }
         Operation::CloseSession { .. }
+        | Operation::ChangeUsers(_)
         | Operation::SetHistoryLimit { .. }
         | Operation::SetHistoryAge { .. }
         | Operation::Follow { .. }

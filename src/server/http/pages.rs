@@ -219,6 +219,7 @@ mod tests {
             versions: kvstore_core::wire::cluster_version::VersionRange::SUPPORTED,
             upgrade_after: Duration::ZERO,
             slow_call: Duration::from_millis(300),
+            users: Default::default(),
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
             max_data_bytes: u64::MAX,

@@ -38,9 +38,9 @@ impl RequestCounts {
             Subject::Key(_) => 1,
             Subject::Range(range) if range.keys.end == RangeEnd::Single => 1,
             Subject::Range(_) | Subject::Page(_) => 2,
-            Subject::Lease(..) | Subject::Leases | Subject::Renewal => 4,
+            Subject::Lease(..) | Subject::Leases | Subject::Renewal(_) => 4,
             Subject::Watch(_) => 5,
-            Subject::Announce(_) | Subject::Status | Subject::Admin => 6,
+            Subject::Announce(_) | Subject::Status | Subject::Users(_) | Subject::Admin => 6,
         };
         self.requests[kind] += 1;
     }

@@ -110,6 +110,7 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
         versions: VersionRange::SUPPORTED,
         upgrade_after: config.upgrade_after,
         slow_call: config.slow_call,
+        users: config.users.clone(),
         max_watches: config.max_watches,
         memory_bytes: config.memory_bytes,
         max_data_bytes: config.max_data_bytes,

@@ -14,7 +14,9 @@ use kvstore_support::process::memory_limit_bytes;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use thiserror::Error;
 
+pub use super::user_flags::{UserFlags, UserFlagsError};
 use crate::replica::Budget;
+use crate::replica::UserOptions;
 use crate::server::embedding::Embedding;
 use crate::server::peers::PeerEntry;
 
@@ -96,6 +98,9 @@ pub struct Flags {
     /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none.
     #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
     pub slow_call_ms: u32,
+    /// The options for passwords and tokens
+    #[command(flatten)]
+    pub users: UserFlags,
     /// The maximum number of watches on this node. Their keys may take 512 bytes per watch on average
     /// [default: 7 per MiB of memory, up to 65536].
     #[arg(long, value_name = "N")]
@@ -164,6 +169,8 @@ pub struct ServerConfig {
     pub upgrade_after: Duration,
     /// The duration from which a call is logged as slow, or zero to log none.
     pub slow_call: Duration,
+    /// The settings for passwords and tokens.
+    pub users: UserOptions,
     /// The maximum number of watches.
     pub max_watches: usize,
     /// The memory that the process may use, in bytes.
@@ -204,6 +211,9 @@ impl Default for Timing {
 /// An invalid flag or combination of flags.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ConfigError {
+    /// An option for passwords or tokens is unusable.
+    #[error(transparent)]
+    Users(#[from] UserFlagsError),
     /// `--id` is 0.
     #[error("invalid --id 0: node ids start at 1")]
     Id,
@@ -346,6 +356,7 @@ impl ServerConfig {
             http,
             upgrade_after: Duration::from_secs(flags.upgrade_after_secs.into()),
             slow_call: Duration::from_millis(flags.slow_call_ms.into()),
+            users: flags.users.options(None)?,
             max_watches: flags
                 .max_watches
                 .map_or(Budget::for_memory(flags.max_memory_bytes).watches, |count| count as usize),
@@ -524,6 +535,7 @@ mod tests {
             http: None,
             upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
             slow_call_ms: DEFAULT_SLOW_CALL_MS,
+            users: UserFlags::default(),
             max_watches: None,
             max_memory_bytes: 8 << 30,
             max_data_bytes: None,

@@ -11,6 +11,7 @@ mod listen_address;
 mod loading;
 mod process;
 mod restored;
+mod user_flags;
 
 pub(super) use self::assembly::create_node;
 pub use self::error::{RunError, StartError};

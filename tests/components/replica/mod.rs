@@ -146,6 +146,7 @@ fn open_with(
         versions: VersionRange::SUPPORTED,
         upgrade_after: Duration::ZERO,
         slow_call: Duration::from_millis(100),
+        users: Default::default(),
         max_watches: 1 << 16,
         memory_bytes,
         max_data_bytes,

@@ -300,7 +300,7 @@ impl Error {
                 StoreError::OutOfStep => "out_of_step",
                 StoreError::TooDeep => "too_deep",
                 StoreError::TtlOutOfRange => "ttl_out_of_range",
-                StoreError::LeaseForbidden(_) => "forbidden",
+                StoreError::LeaseForbidden(_) | StoreError::Auth(_) => "forbidden",
             },
             Self::ResultsLost { .. } => "results_lost",
             Self::LockLost => "lock_lost",

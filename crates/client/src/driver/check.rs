@@ -2,11 +2,12 @@
 //! effect.
 
 use kvstore_core::wire::address::parse_reachable;
+use kvstore_core::wire::client::users::UserQuery;
 use kvstore_core::wire::client::{
     DeleteRange, KeyRange, MAX_ANNOUNCEMENT_BYTES, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range,
     RangeEnd, RequestBody, StoreError, Txn,
 };
-use kvstore_core::wire::{MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+use kvstore_core::wire::{MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 
 use crate::core::{Error, Rejection};
 
@@ -36,6 +37,7 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
             check_value(new)
         }
         Operation::Txn(txn) => check_txn(txn),
+        Operation::ChangeUsers(_) => check_length("change", operation.payload_bytes(), MAX_REQUEST_BYTES),
         Operation::Follow { .. }
         | Operation::CloseSession { .. }
         | Operation::GrantLease { .. }
@@ -63,7 +65,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         RequestBody::Announce { payload, .. } => check_size("announcement", payload, MAX_ANNOUNCEMENT_BYTES),
         RequestBody::ChangeMembers { change, .. } => check_change(change),
         RequestBody::Write(_) => Err(Rejection::Invalid.error("a write must be started with Driver::write")),
-        RequestBody::Forwarded { .. } => {
+        RequestBody::AsUser { .. } | RequestBody::Forwarded { .. } => {
             Err(Rejection::Invalid.error("a forwarded request must be started with Driver::on_behalf_of"))
         }
         RequestBody::Watch { .. }
@@ -72,7 +74,13 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         | RequestBody::WatchProgress => {
             Err(Rejection::Invalid.error("a watch must be started with Driver::watch"))
         }
-        RequestBody::Status
+        RequestBody::LogIn { name, .. }
+        | RequestBody::HashPassword { name, .. }
+        | RequestBody::Users(UserQuery::RolesOf(name) | UserQuery::GrantsOf(name)) => {
+            check_length("name", name.len(), MAX_ADDRESS_BYTES)
+        }
+        RequestBody::Users(_)
+        | RequestBody::Status
         | RequestBody::Warnings
         | RequestBody::LeaderWarnings
         | RequestBody::Roster { .. }

@@ -1,9 +1,7 @@
 //! Calls and watches that a proxy starts on behalf of its own clients.
 
-use std::sync::Arc;
-
 use kvstore_core::time::Instant;
-use kvstore_core::types::identity::Identity;
+use kvstore_core::wire::client::users::Requester;
 use kvstore_core::wire::client::{KeyRange, Operation, RequestBody};
 
 use super::Driver;
@@ -15,18 +13,18 @@ use crate::core::{Error, WatchOptions, WriteId};
 #[must_use]
 pub struct Forwarder<'a> {
     driver: &'a mut Driver,
-    caller: Option<Arc<Identity>>,
+    caller: Requester,
 }
 
 impl Driver {
     /// Returns a handle that starts a call or watch with only those permissions that both `caller` and this
-    /// driver's certificate have. With `None`, only the certificate applies.
+    /// driver's certificate have. If `caller` has a user, the roles of that user apply too.
     ///
     /// The nodes enforce this, for every retry and every resumed watch, and also on a plain-text connection. A
     /// missing permission is reported as [`Forbidden`](crate::Rejection::Forbidden), or as
     /// [`StoreError::LeaseForbidden`](crate::StoreError::LeaseForbidden) for the keys of a lease.
     /// Authenticating the caller is the task of the driver's owner.
-    pub fn on_behalf_of(&mut self, caller: Option<Arc<Identity>>) -> Forwarder<'_> {
+    pub fn on_behalf_of(&mut self, caller: Requester) -> Forwarder<'_> {
         Forwarder { driver: self, caller }
     }
 }

@@ -108,7 +108,10 @@ impl Driver {
 
     /// Creates a driver for `dispatcher`. It uses plain TCP if `tls` is `None`.
     #[must_use]
-    pub fn new(dispatcher: Dispatcher, tls: Option<Credential>, registration: Registration) -> Self {
+    pub fn new(mut dispatcher: Dispatcher, tls: Option<Credential>, registration: Registration) -> Self {
+        if let Some(credential) = &tls {
+            dispatcher.set_certified_name(user_of(credential));
+        }
         let dialler = Dialler::new(registration, tls);
         Self {
             dispatcher,
@@ -139,6 +142,7 @@ impl Driver {
     /// Uses `credential` from now on. Connections with another certificate are replaced once their calls have
     /// finished, and those to nodes that `credential` does not trust are closed.
     pub fn set_tls(&mut self, credential: Credential) {
+        self.dispatcher.set_certified_name(user_of(&credential));
         self.dialler.tls = Some(credential);
         self.next_certificate_check = Instant::ZERO;
     }
@@ -257,4 +261,9 @@ impl Driver {
         }
         is_sent
     }
+}
+
+/// Returns the user that the holder of `credential` is without a password.
+fn user_of(credential: &Credential) -> String {
+    credential.certificate().identity.user().to_owned()
 }

@@ -30,6 +30,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, LeaseId};
+use kvstore_core::wire::client::users::Secret;
 use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody};
 use kvstore_net::tls::Credential;
 
@@ -56,6 +57,8 @@ pub struct Options {
     pub timeout: Duration,
     /// The client's TLS key and certificate. `None` means plain TCP.
     pub tls: Option<Credential>,
+    /// The name and the password of the client's user. See [`with_user`](Self::with_user).
+    pub user: Option<(String, Secret)>,
 }
 
 impl Options {
@@ -63,13 +66,23 @@ impl Options {
     /// for a write to disks whose syncs take 5 seconds.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        Self { endpoints, timeout: DEFAULT_TIMEOUT, tls: None }
+        Self { endpoints, timeout: DEFAULT_TIMEOUT, tls: None, user: None }
     }
 
     /// Sets the time limit for each call, including retries and failover.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    /// Sets the user for a cluster that has authentication on. Without one, the client is the user that its certificate
+    /// names.
+    ///
+    /// The client logs in when a node first asks for it, and again whenever its token has ended. If the password is
+    /// wrong, calls fail with [`AuthError::WrongPassword`](crate::AuthError::WrongPassword).
+    #[must_use]
+    pub fn with_user(self, name: impl Into<String>, password: impl AsRef<[u8]>) -> Self {
+        Self { user: Some((name.into(), Secret::new(password))), ..self }
     }
 
     /// Enables TLS, and authenticates the client with `credential`. `None` means plain TCP.
@@ -171,6 +184,10 @@ impl AsyncClient {
 
     pub(super) fn new(options: Options, mode: Mode) -> Result<Self, Error> {
         let handle = Arc::new(Handle::new(&options.endpoints, options.tls, mode)?);
+        if let Some((name, password)) = options.user {
+            #[expect(clippy::disallowed_methods, reason = "tokens must be unpredictable")]
+            handle.shared().lock().driver.dispatcher_mut().set_user(name, password, rand::random());
+        }
         let consistency = Consistency::default();
         Ok(Self { handle, timeout: options.timeout, consistency, write_id: None, error_callback: None })
     }

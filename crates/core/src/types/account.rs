@@ -9,7 +9,7 @@
 //! Shares nest: a proxy's share is divided among its [`Caller`]s by the same rule.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::identity::{Identity, Principal};
 
@@ -49,6 +49,17 @@ impl Account {
         const PRIME: u64 = 0x0100_0000_01B3;
         let hash = name.bytes().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME));
         Self(hash.max(1))
+    }
+
+    /// Returns the account of the machine at `address`. One machine can use any loopback address, and usually any address
+    /// in its IPv6 /64.
+    #[must_use]
+    pub fn of_machine(address: SocketAddr) -> Self {
+        Self::named(&match address.ip().to_canonical() {
+            address if address.is_loopback() => "loopback".to_owned(),
+            IpAddr::V4(address) => format!("host/{address}"),
+            IpAddr::V6(address) => format!("network/{:x}", address.to_bits() >> 64),
+        })
     }
 
     /// Returns how many more units of a limited resource this account may take, if it holds `held` units and
@@ -110,6 +121,12 @@ impl Caller {
         // A lease outlives its connection. Ports are reused, and every proxy process uses the same numbers, so
         // with only one of the two a new connection could be charged for an old one's leases.
         Self { client, connection: Account::named(&format!("connection/{}/{address}/{number}", client.0)) }
+    }
+
+    /// Returns this caller's connection as one of another `client`.
+    #[must_use]
+    pub fn with_client(self, client: Account) -> Self {
+        Self { client, connection: Account::named(&format!("connection/{}/{}", client.0, self.connection.0)) }
     }
 }
 

@@ -141,6 +141,15 @@ impl Identity {
         &self.who
     }
 
+    /// Returns the user that this identity is while authentication is on. A node counts as `root`.
+    #[must_use]
+    pub fn user(&self) -> &str {
+        match &self.who {
+            Principal::Node(_) => "root",
+            Principal::User { name, .. } => name,
+        }
+    }
+
     /// Returns whether this identity has a permission that includes `needed`.
     #[must_use]
     pub fn may(&self, needed: &Permission<'_>) -> bool {

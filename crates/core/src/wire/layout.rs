@@ -182,6 +182,7 @@ macro_rules! fields {
 fields! {
     u32: |value, out| out.u32(*value), |bytes, _name| bytes.u32();
     u64: |value, out| out.u64(*value), |bytes, _name| bytes.u64();
+    u128: |value, out| out.u128(*value), |bytes, _name| bytes.u128();
     bool: |value, out| out.bool(*value), |bytes, name| bytes.bool(name);
     NodeId: |id, out| out.u64(id.0), |bytes, _name| bytes.u64().map(Self);
     Term: |term, out| out.u64(term.0), |bytes, _name| bytes.u64().map(Self);

@@ -31,9 +31,40 @@ pub enum DecodeError {
     Json(#[from] serde_json::Error),
 }
 
-/// Declares [`Method`], [`Request`] and [`Response`], with one variant for each method.
+/// Declares [`Method`] and [`Request`] with one variant for each method, and [`Response`] with one for each type.
 macro_rules! methods {
-    ($($name:ident($request:ident) -> $response:ident, $grpc:literal, [$($json:literal),*];)*) => {
+    ($($name:ident $request:tt -> $response:ident, $grpc:literal, $json:tt;)* --- $($others:tt)*) => {
+        methods!(@all $($name $request -> $response, $grpc, $json;)* $($others)*);
+
+        /// A response from any method. Each variant is named after the first method that has its type.
+        #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+        #[serde(untagged)]
+        pub enum Response {$(
+            #[doc = concat!("A response from `", $grpc, "`.")]
+            $name($response),
+        )*}
+
+        impl Response {
+            /// Returns the length of the protobuf form, in bytes.
+            pub fn protobuf_len(&self) -> usize {
+                match self { $(Self::$name(message) => message.encoded_len(),)* }
+            }
+
+            /// Appends the protobuf form to `buffer`.
+            pub fn encode_protobuf(&self, buffer: &mut impl BufMut) {
+                match self { $(Self::$name(message) => message.encode_raw(buffer),)* }
+            }
+        }
+
+        $(
+            impl From<$response> for Response {
+                fn from(message: $response) -> Self {
+                    Self::$name(message)
+                }
+            }
+        )*
+    };
+    (@all $($name:ident($request:ident) -> $response:ident, $grpc:literal, [$($json:literal),*];)*) => {
         /// A method that the gateway serves.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Method {$(
@@ -46,14 +77,6 @@ macro_rules! methods {
         pub enum Request {$(
             #[doc = concat!("A request to `", $grpc, "`.")]
             $name($request),
-        )*}
-
-        /// A response from any method.
-        #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
-        #[serde(untagged)]
-        pub enum Response {$(
-            #[doc = concat!("A response from `", $grpc, "`.")]
-            $name($response),
         )*}
 
         impl Method {
@@ -96,18 +119,6 @@ macro_rules! methods {
             }
         }
 
-        impl Response {
-            /// Returns the length of the protobuf form, in bytes.
-            pub fn protobuf_len(&self) -> usize {
-                match self { $(Self::$name(message) => message.encoded_len(),)* }
-            }
-
-            /// Appends the protobuf form to `buffer`.
-            pub fn encode_protobuf(&self, buffer: &mut impl BufMut) {
-                match self { $(Self::$name(message) => message.encode_raw(buffer),)* }
-            }
-        }
-
         $(
             impl Rpc for $request {
                 const METHOD: Method = Method::$name;
@@ -116,12 +127,6 @@ macro_rules! methods {
 
             impl From<$request> for Request {
                 fn from(message: $request) -> Self {
-                    Self::$name(message)
-                }
-            }
-
-            impl From<$response> for Response {
-                fn from(message: $response) -> Self {
                     Self::$name(message)
                 }
             }
@@ -150,7 +155,8 @@ methods! {
         ["lease/leases", "kv/lease/leases"];
     Authenticate(AuthenticateRequest) -> AuthenticateResponse, "etcdserverpb.Auth/Authenticate", ["auth/authenticate"];
     AuthStatus(AuthStatusRequest) -> AuthStatusResponse, "etcdserverpb.Auth/AuthStatus", ["auth/status"];
-    AuthDisable(AuthDisableRequest) -> AuthDisableResponse, "etcdserverpb.Auth/AuthDisable", ["auth/disable"];
+    AuthEnable(AuthEnableRequest) -> AuthChangeResponse, "etcdserverpb.Auth/AuthEnable", ["auth/enable"];
+    RoleGet(AuthRoleGetRequest) -> AuthRoleGetResponse, "etcdserverpb.Auth/RoleGet", ["auth/role/get"];
     UserList(AuthUserListRequest) -> AuthUserListResponse, "etcdserverpb.Auth/UserList", ["auth/user/list"];
     RoleList(AuthRoleListRequest) -> AuthRoleListResponse, "etcdserverpb.Auth/RoleList", ["auth/role/list"];
     Lock(LockRequest) -> LockResponse, "v3lockpb.Lock/Lock", ["lock/lock"];
@@ -177,6 +183,24 @@ methods! {
     Snapshot(SnapshotRequest) -> SnapshotResponse, "etcdserverpb.Maintenance/Snapshot", ["maintenance/snapshot"];
     Hash(HashRequest) -> HashResponse, "etcdserverpb.Maintenance/Hash", ["maintenance/hash"];
     HashKv(HashKvRequest) -> HashKvResponse, "etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"];
+    // The remaining methods reuse a response type from above.
+    ---
+    AuthDisable(AuthDisableRequest) -> AuthChangeResponse, "etcdserverpb.Auth/AuthDisable", ["auth/disable"];
+    UserAdd(AuthUserAddRequest) -> AuthChangeResponse, "etcdserverpb.Auth/UserAdd", ["auth/user/add"];
+    UserGet(AuthUserGetRequest) -> AuthRoleListResponse, "etcdserverpb.Auth/UserGet", ["auth/user/get"];
+    UserDelete(AuthUserDeleteRequest) -> AuthChangeResponse, "etcdserverpb.Auth/UserDelete", ["auth/user/delete"];
+    UserChangePassword(AuthUserChangePasswordRequest) -> AuthChangeResponse, "etcdserverpb.Auth/UserChangePassword",
+        ["auth/user/changepw"];
+    UserGrantRole(AuthUserGrantRoleRequest) -> AuthChangeResponse, "etcdserverpb.Auth/UserGrantRole",
+        ["auth/user/grant"];
+    UserRevokeRole(AuthUserRevokeRoleRequest) -> AuthChangeResponse, "etcdserverpb.Auth/UserRevokeRole",
+        ["auth/user/revoke"];
+    RoleAdd(AuthRoleAddRequest) -> AuthChangeResponse, "etcdserverpb.Auth/RoleAdd", ["auth/role/add"];
+    RoleDelete(AuthRoleDeleteRequest) -> AuthChangeResponse, "etcdserverpb.Auth/RoleDelete", ["auth/role/delete"];
+    RoleGrantPermission(AuthRoleGrantPermissionRequest) -> AuthChangeResponse, "etcdserverpb.Auth/RoleGrantPermission",
+        ["auth/role/grant"];
+    RoleRevokePermission(AuthRoleRevokePermissionRequest) -> AuthChangeResponse, "etcdserverpb.Auth/RoleRevokePermission",
+        ["auth/role/revoke"];
 }
 
 impl Method {
@@ -190,6 +214,25 @@ impl Method {
     #[must_use]
     pub fn changes_members(self) -> bool {
         matches!(self, Self::MemberAdd | Self::MemberPromote | Self::MemberUpdate | Self::MemberRemove)
+    }
+
+    /// Returns whether only a user with the role `root` may call this method, although some of its requests to the nodes
+    /// need less.
+    #[must_use]
+    pub fn needs_root(self) -> bool {
+        self.changes_members() || matches!(self, Self::Defragment | Self::MoveLeader)
+    }
+
+    /// Returns whether this method belongs to the Auth service.
+    #[must_use]
+    pub fn is_auth(self) -> bool {
+        self.grpc_path().starts_with("/etcdserverpb.Auth/")
+    }
+
+    /// Returns whether this method is a login or a health check, which a caller without a user can make.
+    #[must_use]
+    pub fn is_public(self) -> bool {
+        self == Self::Authenticate || self.is_probe()
     }
 
     /// Returns whether this method is a health check, which needs no certificate or token.

@@ -78,6 +78,15 @@ impl Status {
         LEASE_TTL_TOO_LARGE = OUT_OF_RANGE, "too large lease TTL";
         LEASE_NOT_FOUND = NOT_FOUND, "requested lease not found";
         LEASE_EXISTS = FAILED_PRECONDITION, "lease already exists";
+        USER_EXISTS = FAILED_PRECONDITION, "user name already exists";
+        ROLE_EXISTS = FAILED_PRECONDITION, "role name already exists";
+        ROLE_EMPTY = INVALID_ARGUMENT, "role name is empty";
+        ROLE_NOT_GRANTED = FAILED_PRECONDITION, "role is not granted to the user";
+        PERMISSION_NOT_GIVEN = INVALID_ARGUMENT, "permission not given";
+        PERMISSION_NOT_GRANTED = FAILED_PRECONDITION, "permission is not granted to the role";
+        NO_ROOT_USER = FAILED_PRECONDITION, "root user does not exist";
+        NO_ROOT_ROLE = FAILED_PRECONDITION, "root user does not have root role";
+        INVALID_AUTH_MANAGEMENT = INVALID_ARGUMENT, "invalid auth management";
         AUTH_NOT_ENABLED = FAILED_PRECONDITION, "authentication is not enabled";
         USER_NOT_FOUND = FAILED_PRECONDITION, "user name not found";
         ROLE_NOT_FOUND = FAILED_PRECONDITION, "role name not found";

@@ -37,6 +37,7 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
         http: None,
         upgrade_after: Duration::from_secs(DEFAULT_UPGRADE_AFTER_SECS.into()),
         slow_call: settings.tuning.slow_call,
+        users: settings.users.clone(),
         max_watches: Budget::for_memory(settings.memory_bytes).watches,
         memory_bytes: settings.memory_bytes,
         max_data_bytes: settings.max_data_bytes,
@@ -53,7 +54,6 @@ pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
     Ok(Config {
         listen_tls: listener_tls(settings)?,
         listen: endpoints(settings)?,
-        access: settings.access.clone(),
         hosts: settings.hosts.clone(),
         no_unrequested_progress: false,
         max_streams: settings.max_streams,

@@ -523,10 +523,6 @@ pub(super) struct TurnOutput<'a> {
 }
 
 impl TurnOutput<'_> {
-    pub(super) fn is_open(&mut self, call: CallKey) -> bool {
-        self.connections.method(call).is_some()
-    }
-
     /// Returns the connection of a call, unless it is closed.
     pub(super) fn connection(&self, call: CallKey) -> Option<&Connection> {
         Some(&self.connections.entries.get(&call.connection)?.connection)
@@ -537,11 +533,6 @@ impl TurnOutput<'_> {
         if self.connections.is_far_over_budget() {
             self.connections.evict_largest(self.now);
         }
-    }
-
-    /// Logs why a call was rejected, with its caller's address and under the rate limit.
-    pub(super) fn log_rejection(&mut self, call: CallKey, reason: &str) {
-        self.connections.log_rejection(self.now, call.connection, reason);
     }
 }
 
@@ -574,6 +565,17 @@ impl Output for TurnOutput<'_> {
     }
 
     fn finish(&mut self, call: CallKey, result: Result<(), Status>) {
+        if let Err(status) = &result
+            && [
+                Status::AUTH_FAILED,
+                Status::INVALID_AUTH_TOKEN,
+                Status::USER_EMPTY,
+                Status::PERMISSION_DENIED,
+            ]
+            .contains(status)
+        {
+            self.connections.log_rejection(self.now, call.connection, &status.message);
+        }
         self.connections.with_protocol(call.connection, |protocol| protocol.finish(call.number, result));
     }
 

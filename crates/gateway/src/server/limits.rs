@@ -27,8 +27,6 @@ pub const MAX_RESETS_PER_SECOND: u32 = 10_000;
 pub const MAX_HEAD_BYTES: usize = kvstore_support::http1::MAX_HEAD_BYTES;
 /// The largest size of the HTTP/2 frames that carry one header section, in bytes. Above it, the connection is closed.
 pub const MAX_HEADER_BLOCK_BYTES: usize = 4 * MAX_HEAD_BYTES;
-/// The longest token that is kept, in bytes. Those that the gateway issues are shorter.
-pub const MAX_TOKEN_BYTES: usize = 512;
 /// The largest protobuf request of a unary call, in bytes. It equals etcd's default.
 pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
 /// The largest JSON request of a unary call, in bytes. It can hold [`MAX_MESSAGE_BYTES`] in base64.

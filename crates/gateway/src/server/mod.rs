@@ -4,7 +4,6 @@
 //! to the [`Service`], lets the service exchange messages with the cluster, and then writes to each connection
 //! that has output. Requests and responses that are ready in the same turn therefore share their system calls.
 
-mod access;
 mod connection;
 mod connections;
 mod grpc;
@@ -37,8 +36,6 @@ use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook_mio::v1_0::Signals;
 
-pub use self::access::AccessConfig;
-use self::access::Gate;
 use self::connections::{Connections, TurnOutput};
 use self::limits::{REMOVAL_TIMEOUT, SHUTDOWN_TIMEOUT};
 use self::listener::Listener;
@@ -50,7 +47,7 @@ use self::protocol::{Event, Shared};
 pub use self::tls::{
     Authentication, Certified, ClusterTls, EtcdTls, EtcdTlsFlags, Expiries, ListenerTls, TrustChange,
 };
-use crate::call::CallKey;
+use crate::call::{CallKey, Input, Output};
 use crate::config::Config;
 use crate::service::Service;
 use crate::shares::Limit;
@@ -101,7 +98,6 @@ pub struct Server {
     probes: Probes,
     /// The `/metrics` page of this turn. Callers need no login for it, so their requests share the work.
     metrics_page: OnceCell<Bytes>,
-    gate: Gate,
     service: Service,
     /// The time at which a shutdown stops waiting for calls.
     exit_at: Instant,
@@ -111,7 +107,7 @@ impl Server {
     /// Starts to listen and to connect to the cluster. The cluster need not be running.
     ///
     /// # Errors
-    /// Fails if an address cannot be bound, or if the endpoints or the access file are not valid.
+    /// Fails if an address cannot be bound, or if the endpoints are not valid.
     pub fn start(config: Config) -> anyhow::Result<Self> {
         let descriptors = net::raise_descriptor_limit();
         let reserved = RESERVED_DESCRIPTORS + config.node.as_ref().map_or(0, |_| NODE_DESCRIPTORS);
@@ -120,8 +116,6 @@ impl Server {
         let waker = Waker::new(poll.registry(), WAKER)?;
         // If the wake-up fails, the next turn collects the result.
         let wake: Wake = Arc::new(move || _ = waker.wake());
-        let access_file = config.access.as_ref().map(|access| access.path.clone());
-        let gate = Gate::start(config.access.clone(), config.service.tls.as_ref(), &wake)?;
 
         let open = |endpoint: &Endpoint| Listener::open(poll.registry(), *endpoint);
         let listeners = config.listen.iter().map(open).collect::<anyhow::Result<_>>()?;
@@ -131,7 +125,6 @@ impl Server {
 
         let shared = Rc::new(Shared {
             hosts: config.hosts,
-            access_file,
             no_unrequested_progress: config.no_unrequested_progress,
             max_streams: config.max_streams,
             is_starting: config.node.is_some().into(),
@@ -149,7 +142,6 @@ impl Server {
             credential: config.service.tls.clone(),
             service: Service::new(config.service, registration, rand::random(), clock.now())?,
             connections: Connections::new(clock.now(), Rc::clone(&shared), max_connections, budget_bytes),
-            gate,
             poll,
             clock,
             signals,
@@ -252,22 +244,20 @@ impl Server {
         }
         let out = &mut TurnOutput { connections: &mut self.connections, now };
         while let Some((call, input)) = out.connections.next_input() {
-            self.gate.on_input(call, input, &mut self.service, out);
+            pass_input(call, input, &mut self.service, out);
         }
-        let gate_due = self.gate.turn(&mut self.service, out);
         let service_due = self.service.turn(now, out);
+        for (connection, caller) in self.service.take_authenticated() {
+            // A connection beyond its user's share stays unprotected, and its next call is rejected.
+            _ = self.connections.mark_busy(connection, caller);
+        }
         self.connections.end_turn(now);
         if self.shared.is_starting.get() && self.service.has_started(now) {
             self.shared.is_starting.set(false);
             self.connections.schedule_all();
         }
         let probes_due = self.serve_probes(now);
-        service_due
-            .min(self.connections.next_turn())
-            .min(gate_due)
-            .min(probes_due)
-            .min(accept_due)
-            .min(self.exit_at)
+        service_due.min(self.connections.next_turn()).min(probes_due).min(accept_due).min(self.exit_at)
     }
 
     /// Applies changes to the listener's certificates, and continues handshakes.
@@ -309,7 +299,7 @@ impl Server {
             match event {
                 Event::Call(number, input) => {
                     let out = &mut TurnOutput { connections: &mut self.connections, now };
-                    self.gate.on_input(CallKey { connection, number }, input, &mut self.service, out);
+                    pass_input(CallKey { connection, number }, input, &mut self.service, out);
                 }
                 Event::Page(page) => {
                     let reply = self.render(page, now);
@@ -378,7 +368,20 @@ impl Server {
         // GOAWAY goes first, so that a client does not reopen its streams on the same connection.
         self.connections.shut_down(now);
         let out = &mut TurnOutput { connections: &mut self.connections, now };
-        self.gate.shut_down(out);
         self.service.shut_down(now, out);
     }
+}
+
+/// Passes one input of a call to the service. Only the call of an authenticated caller protects its connection from
+/// being closed for a new one.
+fn pass_input(call: CallKey, mut input: Input, service: &mut Service, out: &mut TurnOutput) {
+    if let Input::Opened(head) = &mut input {
+        head.address = out.connection(call).and_then(|connection| connection.peer);
+        if !service.identify(out.now, call, head) {
+            out.connections.with_protocol(call.connection, |protocol| protocol.exempt(call.number));
+        } else if let Err(status) = out.connections.mark_busy(call.connection, head.caller) {
+            return out.finish(call, Err(status));
+        }
+    }
+    service.on_input(out.now, call, input, out);
 }

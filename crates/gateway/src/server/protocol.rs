@@ -2,7 +2,6 @@
 //! the fuzzer can run it on plain bytes.
 
 use std::cell::Cell;
-use std::path::PathBuf;
 use std::rc::Rc;
 
 use bytes::BytesMut;
@@ -26,8 +25,6 @@ pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub struct Shared {
     /// The names that the `Host` header may hold besides loopback names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
-    /// The file of `--access`, for error messages.
-    pub access_file: Option<PathBuf>,
     /// Whether only the watches that ask for progress notifications get them.
     pub no_unrequested_progress: bool,
     /// See [`Config::max_streams`](crate::config::Config::max_streams).

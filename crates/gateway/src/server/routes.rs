@@ -1,13 +1,13 @@
 //! Finds the method for a request's path, and holds the errors that both protocols share.
 
-use std::path::Path;
+use kvstore_core::wire::client::users::Secret;
 
 use crate::api::{Code, Method, Status};
 
 const JSON_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
 /// Returns the method at a gRPC path, or the error for a call to that path.
-pub(super) fn grpc_method(path: &str, access_file: Option<&Path>) -> Result<Method, Status> {
+pub(super) fn grpc_method(path: &str) -> Result<Method, Status> {
     if let Some(method) = Method::ALL.iter().find(|method| method.grpc_path() == path) {
         return Ok(*method);
     }
@@ -17,23 +17,20 @@ pub(super) fn grpc_method(path: &str, access_file: Option<&Path>) -> Result<Meth
     let name = shorten(path.trim_start_matches('/'));
     let (service, method) = name.rsplit_once('/').unwrap_or((name, ""));
     let is_known = |known: &Method| known.grpc_path().split('/').nth(1) == Some(service);
-    Err(match service {
-        "etcdserverpb.Auth" => unserved_auth(path, access_file),
-        _ if Method::ALL.iter().any(is_known) => {
-            Status::new(Code::UNIMPLEMENTED, format!("unknown method {method} for service {service}"))
-        }
-        _ => Status::new(Code::UNIMPLEMENTED, format!("unknown service {service}")),
-    })
+    let message = match Method::ALL.iter().any(is_known) {
+        true => format!("unknown method {method} for service {service}"),
+        false => format!("unknown service {service}"),
+    };
+    Err(Status::new(Code::UNIMPLEMENTED, message))
 }
 
 /// Returns the method at a JSON path or the error for a call to it, or `None` if etcd has no such path either.
-pub(super) fn json_method(path: &str, access_file: Option<&Path>) -> Option<Result<Method, Status>> {
+pub(super) fn json_method(path: &str) -> Option<Result<Method, Status>> {
     let path = JSON_PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))?;
     if let Some(method) = Method::ALL.iter().find(|method| method.json_paths().contains(&path)) {
         return Some(Ok(*method));
     }
-    let auth = || path.starts_with("auth/").then(|| unserved_auth(path, access_file));
-    unserved_downgrade(path).or_else(auth).map(Err)
+    unserved_downgrade(path).map(Err)
 }
 
 /// Returns the error for a gRPC or JSON call of `Downgrade`, or `None` for any other path.
@@ -43,17 +40,13 @@ fn unserved_downgrade(path: &str) -> Option<Status> {
         .then(|| Status::new(Code::UNIMPLEMENTED, format!("kv_gateway does not serve {path}: {hint}")))
 }
 
-/// Returns the error for a call that reads one user or role, or changes any. Only the access file defines users.
-pub(super) fn unserved_auth(path: &str, access_file: Option<&Path>) -> Status {
-    let hint = match (access_file, path) {
-        (None, "/etcdserverpb.Auth/UserGet" | "auth/user/get") => return Status::USER_NOT_FOUND,
-        (None, "/etcdserverpb.Auth/RoleGet" | "auth/role/get") => return Status::ROLE_NOT_FOUND,
-        (None, _) => "list users in a file, and start the gateway with --access FILE".to_owned(),
-        (Some(file), _) => {
-            format!("the users and their permissions are in the file --access {}", file.display())
-        }
-    };
-    Status::new(Code::UNIMPLEMENTED, format!("kv_gateway does not serve {}: {hint}", shorten(path)))
+/// Returns the token in the value of a header, which may begin with `Bearer `.
+pub(super) fn token(header: &[u8]) -> Secret {
+    const SCHEME: &[u8] = b"Bearer ";
+    match header.split_at_checked(SCHEME.len()) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case(SCHEME) => Secret::new(token),
+        _ => Secret::new(header),
+    }
 }
 
 /// Returns at most the first 200 bytes of a caller's text, for use in an error message.

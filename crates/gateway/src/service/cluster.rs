@@ -1,14 +1,14 @@
 //! The gateway's client of the cluster, and what it has learned about the cluster.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
-    CallId, Completion, Driver, Identity, Instant, Operation, RequestBody, ResponseBody,
+    CallId, Completion, Driver, Instant, Operation, Proof, RequestBody, Requester, ResponseBody,
 };
 use kvstore_client::{Error, NodeId, Rejection, Revision, Term};
 use kvstore_core::types::ClusterId;
+use kvstore_core::wire::client::users::ROOT;
 use kvstore_core::wire::client::{MemberList, QuotaStatus, Warning, WarningKind};
 use kvstore_core::wire::entry::MemberRole;
 use kvstore_core::wire::hello::MemberAddress;
@@ -279,7 +279,7 @@ impl Cluster {
         &mut self,
         now: Instant,
         deadline: Instant,
-        caller: Option<Arc<Identity>>,
+        caller: Requester,
         request: NodeRequest,
     ) -> Result<Started, Error> {
         let is_for_leader = request.is_for_leader();
@@ -384,7 +384,8 @@ impl Cluster {
             if let Probe::Due(at, body) = &self.probes[index]
                 && *at <= now
             {
-                let started = self.start(now, now + PROBE_TIMEOUT, None, NodeRequest::Other(body.clone()));
+                let caller = if index == ANNOUNCEMENT { as_root() } else { Requester::default() };
+                let started = self.start(now, now + PROBE_TIMEOUT, caller, NodeRequest::Other(body.clone()));
                 self.probes[index] = Probe::Running(started.expect("a probe is within the limits"));
             }
         }
@@ -513,6 +514,12 @@ impl Cluster {
             self.failing_since = Some(now);
         }
     }
+}
+
+/// Returns the requester for the gateway's own changes. While authentication is on, the nodes accept it only from their
+/// own process, or with a certificate for `root`.
+pub(super) fn as_root() -> Requester {
+    Requester::user(Proof::Certificate(ROOT.to_owned()))
 }
 
 /// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that there is none.

@@ -1,7 +1,7 @@
 //! Conversions of keys, pairs and errors between etcd's API and the client's.
 
 use bytes::Bytes;
-use kvstore_client::{self as client, Error, KeyRange, RangeEnd, Rejection, StoreError, UnknownReason};
+use kvstore_client::{self as client, AuthError, Error, Rejection, StoreError, UnknownReason};
 use kvstore_support::terminal::with_hint;
 
 use crate::api::{Code, KeyValue, Status};
@@ -20,17 +20,6 @@ pub(crate) fn signed(number: u64) -> i64 {
 /// Converts a revision or limit for which etcd treats every negative number like 0.
 pub(crate) fn unsigned(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
-}
-
-/// Returns the keys that `key` and `range_end` select. An empty end selects one key, and a single zero byte
-/// selects every key from `key` on.
-pub(crate) fn key_range(key: Bytes, range_end: Bytes) -> KeyRange {
-    let end = match range_end[..] {
-        [] => RangeEnd::Single,
-        [0] => RangeEnd::Unbounded,
-        _ => RangeEnd::Before(detached(&range_end)),
-    };
-    KeyRange { start: detached(&key), end }
 }
 
 /// Converts a pair to etcd's form.
@@ -99,6 +88,12 @@ pub(super) const CLUSTER_REPLACED: Status = Status {
     message: std::borrow::Cow::Borrowed("kvstore: the cluster was replaced, for example by a restore"),
 };
 
+/// The status that ends a stream whose token has ended. After its code, clients log in again and resume the stream.
+pub(super) const LOG_IN_AGAIN: Status = Status {
+    code: Code::UNAVAILABLE,
+    message: std::borrow::Cow::Borrowed("kvstore: invalid auth token; log in again"),
+};
+
 fn with_text(code: Code, error: &Error) -> Status {
     Status::new(code, format!("kvstore: {}", with_hint(error)))
 }
@@ -114,6 +109,7 @@ fn store_status(error: StoreError) -> Status {
         StoreError::DuplicateKey => Status::DUPLICATE_KEY,
         StoreError::TooManyOperations | StoreError::TooDeep => Status::TOO_MANY_OPERATIONS,
         StoreError::TtlOutOfRange => Status::LEASE_TTL_TOO_LARGE,
+        StoreError::Auth(error) => auth_status(error),
         StoreError::LeaseForbidden(_) => Status::PERMISSION_DENIED,
         StoreError::QuotaExceeded { .. } => Status::NO_SPACE,
         StoreError::TooExpensive
@@ -122,5 +118,28 @@ fn store_status(error: StoreError) -> Status {
         | StoreError::ResultTooLarge => with_text(Code::RESOURCE_EXHAUSTED, &Error::Store(error)),
         // Any other rejection, such as `Following`, has no equivalent in etcd, and changed nothing.
         _ => with_text(Code::FAILED_PRECONDITION, &Error::Store(error)),
+    }
+}
+
+/// Returns etcd's status for `error`. Clients compare its text, for example to know when to log in again.
+fn auth_status(error: AuthError) -> Status {
+    match error {
+        AuthError::NoUser | AuthError::InvalidUserName => Status::USER_EMPTY,
+        AuthError::InvalidToken => Status::INVALID_AUTH_TOKEN,
+        AuthError::Denied => Status::PERMISSION_DENIED,
+        AuthError::WrongPassword => Status::AUTH_FAILED,
+        AuthError::NotEnabled => Status::AUTH_NOT_ENABLED,
+        AuthError::UserExists => Status::USER_EXISTS,
+        AuthError::UserNotFound => Status::USER_NOT_FOUND,
+        AuthError::RoleExists => Status::ROLE_EXISTS,
+        AuthError::RoleNotFound => Status::ROLE_NOT_FOUND,
+        AuthError::RoleNotGranted => Status::ROLE_NOT_GRANTED,
+        AuthError::RangeNotGranted => Status::PERMISSION_NOT_GRANTED,
+        AuthError::NoRootUser => Status::NO_ROOT_USER,
+        AuthError::NoRootRole => Status::NO_ROOT_ROLE,
+        AuthError::RootRequired | AuthError::EmptyRange => Status::INVALID_AUTH_MANAGEMENT,
+        AuthError::InvalidRoleName => Status::ROLE_EMPTY,
+        AuthError::PasswordTooLong => Status::new(Code::INVALID_ARGUMENT, format!("kvstore: {error}")),
+        AuthError::TableFull => Status::new(Code::RESOURCE_EXHAUSTED, format!("kvstore: {error}")),
     }
 }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{Completion, Instant, RequestBody, ResponseBody};
-use kvstore_client::{Error, Rejection};
+use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_core::wire::client::{ANNOUNCEMENT_TTL, Announcement};
 
 use super::ServiceConfig;
@@ -44,7 +44,10 @@ impl Discovery {
     pub(super) fn on_result(&mut self, now: Instant, result: &Result<Completion, Error>) {
         match result {
             Ok(Completion { value: ResponseBody::Announcements(list), .. }) => self.merge(now, list),
-            Err(error @ Error::Rejected { reason: Rejection::Forbidden, .. }) if !self.has_warned => {
+            Err(
+                error @ (Error::Rejected { reason: Rejection::Forbidden, .. }
+                | Error::Store(StoreError::Auth(_))),
+            ) if !self.has_warned => {
                 log::warn!("cannot announce this gateway, so it lists only its --advertise URLs: {error}");
                 self.has_warned = true;
             }

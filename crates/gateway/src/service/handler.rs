@@ -5,9 +5,10 @@ use std::ops::ControlFlow;
 use kvstore_client::nonblocking::{
     Completion, Instant, Operation, Outcome, Pager, RequestBody, ResponseBody,
 };
-use kvstore_client::{Error, LeaseId, NodeId, Op, OpResult, Range, Revision, Txn, TxnResult};
+use kvstore_client::{Error, LeaseId, NodeId, Op, OpResult, Range, Rejection, Revision, Txn, TxnResult};
 use kvstore_core::types::account::Caller;
 
+use super::auth::AuthCall;
 use super::cluster::{Cluster, NodeRequest};
 use super::local_member::{self, Change, LocalMember};
 use super::{convert, kv, lease, members};
@@ -64,6 +65,7 @@ pub(super) enum Handler {
     Transfer(NodeId),
     /// A change of the members, which only a gateway with a [`LocalMember`] serves.
     ChangeMember(Box<Change>),
+    Auth(Box<AuthCall>),
 }
 
 /// A method that is served by one write.
@@ -139,6 +141,7 @@ impl Handler {
             },
             Request::Defragment(_) => Self::Defragment,
             Request::MoveLeader(request) => Self::CheckTransferee(NodeId(request.target_id)),
+            request if request.method().is_auth() => Self::Auth(Box::new(AuthCall::new(request, caller)?)),
             other => unreachable!("another part of the service handles {:?}", other.method()),
         })
     }
@@ -152,6 +155,7 @@ impl Handler {
             Self::Read { pager, .. } | Self::Applied { pager, .. } | Self::LeaseTimeToLive { pager, .. } => {
                 pager.request(stale)
             }
+            Self::Auth(call) => return call.request(),
             Self::LeaseLeases => RequestBody::ListLeases,
             Self::ChangeMember(change) => change.request(),
             Self::MemberList { .. } if is_member => RequestBody::Roster { stale },
@@ -192,6 +196,11 @@ impl Handler {
     /// Returns whether the next request changes the cluster, and so must not be repeated.
     pub(super) fn has_effect(&self) -> bool {
         matches!(self, Self::Write { .. } | Self::Transfer(_) | Self::ChangeMember(_))
+            || matches!(self, Self::Auth(call) if !matches!(**call, AuthCall::Query(_)))
+    }
+
+    pub(super) fn is_login(&self) -> bool {
+        matches!(self, Self::Auth(call) if matches!(**call, AuthCall::LogIn { .. }))
     }
 
     /// Returns whether this is a write that has been applied.
@@ -249,6 +258,10 @@ impl Handler {
         if let (Self::ChangeMember(change), Some(local)) = (&mut *self, local) {
             let is_complete = change.on_result(now, result.map(|reply| reply.value), local)?;
             return Ok(is_complete.then(|| change.response(cluster.header(cluster.revision()))));
+        }
+        // A cluster of release 0.1 does not know logins. Clients that have a password continue only after this error.
+        if self.is_login() && matches!(result, Err(Error::Rejected { reason: Rejection::Malformed, .. })) {
+            return Err(Status::AUTH_NOT_ENABLED);
         }
         let whole = self.assemble(result).map_err(|error| convert::status(&error))?;
         let Some(whole) = whole else {
@@ -331,6 +344,7 @@ impl Handler {
                 *self = Self::Transfer(to);
                 return local_member::check_transfer(&roster, node, to).map(|()| None);
             }
+            (Self::Auth(call), result) => return call.on_result(header, result),
             (Self::Transfer(_), ResponseBody::Transferred) => MoveLeaderResponse {}.into(),
             _ => return Err(convert::unexpected_response()),
         }))

@@ -12,7 +12,7 @@ use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, Turn, convert, lease, timeout_status};
 use crate::api::{LeaseKeepAliveResponse, Request, Status};
-use crate::call::{CallHead, CallKey, Input, Output};
+use crate::call::{CallHead, CallKey, Encoding, Input, Output};
 use crate::shares::{Limit, Limits, Permit, Quota};
 
 /// The maximum number of renewals at the nodes.
@@ -135,7 +135,7 @@ impl KeepAlives {
             let caller = stream.head.caller;
             stream.ticket = None;
             let request = NodeRequest::Other(RequestBody::RenewLease { id });
-            let started = cluster.start(now, now + DEFAULT_TIMEOUT, stream.head.identity.clone(), request);
+            let started = cluster.start(now, now + DEFAULT_TIMEOUT, stream.head.requester(), request);
             let started = started.expect("the driver accepts a renewal of any lease");
             stream.started.push_back(Renewal::Running(id, started));
             self.running.insert(started.id, key);
@@ -165,6 +165,13 @@ impl KeepAlives {
             }
             // An unknown lease is not an error, which would end the renewals of the stream's other leases.
             Err(Error::Store(StoreError::LeaseNotFound(_))) => (turn.cluster.revision(), 0),
+            // Patroni does not log in again for a renewal: it demotes its primary. It retries only if the code is
+            // `Unavailable` and the text is not etcd's. Its watch gets a new token meanwhile.
+            Err(Error::Store(StoreError::Auth(error)))
+                if error.needs_login() && stream.head.encoding == Encoding::Json =>
+            {
+                return self.end(key, convert::LOG_IN_AGAIN, turn);
+            }
             Ok(_) => return self.end(key, convert::unexpected_response(), turn),
             Err(error) => return self.end(key, convert::status(&error), turn),
         };

@@ -9,7 +9,7 @@ use kvstore_client::{
     Revision, RevisionBounds, SortTarget, Txn, TxnResult,
 };
 
-use super::convert::{self, detached, key_value, signed, unsigned};
+use super::convert::{detached, key_value, signed, unsigned};
 use crate::api::{
     self, Code, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
     RangeResponse, RequestOp, ResponseHeader, ResponseOp, SortOrder, Status, TxnRequest, TxnResponse,
@@ -102,7 +102,7 @@ pub(super) fn returns_pairs(txn: &Txn) -> bool {
 }
 
 fn keys(key: bytes::Bytes, range_end: bytes::Bytes) -> Result<KeyRange, Status> {
-    if key.is_empty() { Err(Status::EMPTY_KEY) } else { Ok(convert::key_range(key, range_end)) }
+    if key.is_empty() { Err(Status::EMPTY_KEY) } else { Ok(KeyRange::from_etcd(&key, &range_end)) }
 }
 
 fn bounds(min: i64, max: i64) -> RevisionBounds {

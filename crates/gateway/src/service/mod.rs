@@ -2,11 +2,12 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `handler`, with `kv`, `lease`, `members` and `convert` | translates unary calls, without I/O |
+//! | `handler`, with `auth`, `kv`, `lease`, `members` and `convert` | translates unary calls, without I/O |
 //! | `unary`, with `lane` | decides when a unary call runs, and limits what the calls hold |
 //! | `keep_alive`, `watch` | the two kinds of stream |
 //! | `locks` | the Lock and Election services, which are built on unary calls and watch streams |
 //! | `snapshot` | relays a snapshot in etcd's format from a node |
+//! | `callers` | finds out which user a caller is, for the shares of the limits |
 //! | `health` | gRPC's standard health checks |
 //! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
 //! | `local_member` | names and changes the members, if the gateway runs in the same process as a node |
@@ -16,6 +17,8 @@
 //! Nothing here deals with a failover. The driver retries every request until its deadline, and applies a write
 //! at most once.
 
+mod auth;
+mod callers;
 pub(crate) mod cluster;
 mod convert;
 mod cost;
@@ -39,6 +42,7 @@ use std::time::Duration;
 
 use kvstore_client::nonblocking::{DEFAULT_TIMEOUT, Driver, Instant, Registration, TOKENS_PER_DRIVER};
 use kvstore_client::{Credential, Error, NodeId};
+use kvstore_core::types::account::Caller;
 use kvstore_core::wire::client::WarningKind;
 use kvstore_net::Readiness;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
@@ -46,6 +50,7 @@ use mio::Token;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use self::callers::Callers;
 use self::cluster::Cluster;
 use self::discovery::Discovery;
 use self::health::Health;
@@ -57,8 +62,8 @@ use self::snapshot::Snapshots;
 use self::succession::Successor;
 use self::unary::UnaryCalls;
 use self::watch::Watches;
-use crate::api::{Code, Method, ResponseHeader, Status};
-use crate::call::{CallKey, Input, Output};
+use crate::api::{Code, Method, Status};
+use crate::call::{CallHead, CallKey, Input, Output};
 use crate::shares::Limits;
 
 /// How often the open calls are checked for a deadline that has passed while they were waiting in the gateway.
@@ -143,6 +148,7 @@ pub struct Service {
     /// The source of the drivers' seeds.
     rng: StdRng,
     cluster: Cluster,
+    callers: Callers,
     health: Health,
     unary: UnaryCalls,
     keep_alives: KeepAlives,
@@ -180,6 +186,7 @@ impl Service {
             watches: Watches::new(now, &config),
             locks: Locks::new(&config.limits),
             snapshots: Snapshots::new(&config.limits),
+            callers: Callers::default(),
             health: Health::default(),
             publication: config.member.clone().map(Publication::new).transpose()?,
             config,
@@ -194,6 +201,17 @@ impl Service {
     /// Records a poll event with one of the service's tokens, for the next turn.
     pub fn on_event(&mut self, token: Token, readiness: Readiness) {
         self.cluster.on_event(token, readiness);
+    }
+
+    /// Charges a call that is about to be opened to its user, if that is known. Returns whether its caller counts as
+    /// authenticated, which all do while authentication is off.
+    pub fn identify(&mut self, now: Instant, call: CallKey, head: &mut CallHead) -> bool {
+        self.callers.identify(now, call.connection, head, &mut self.cluster)
+    }
+
+    /// Takes the connections whose callers have turned out to be authenticated since [`identify`](Self::identify).
+    pub fn take_authenticated(&mut self) -> Vec<(u64, Caller)> {
+        std::mem::take(&mut self.callers.accepted)
     }
 
     /// Handles one input of a call. Ignores the inputs of a call that has ended.
@@ -298,6 +316,9 @@ impl Service {
     /// Passes each of the drivers' results to the owner of its request.
     fn dispatch_results(&mut self, now: Instant, out: &mut dyn Output) {
         while let Some((id, result)) = self.cluster.next_finished() {
+            if self.callers.on_finished(now, id, &result) {
+                continue;
+            }
             if self.unary.has_started(id) {
                 let out = &mut self.locks.intercept(now, out);
                 self.unary.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });
@@ -335,6 +356,7 @@ impl Service {
             now,
         );
         self.watches = Watches::new(now, &self.config);
+        self.callers = Callers::default();
     }
 
     fn end_streams(&mut self, now: Instant, status: Status, out: &mut dyn Output) {
@@ -393,11 +415,6 @@ impl Service {
     pub fn is_corrupt(&self, now: Instant) -> bool {
         let corrupt = self.cluster.members_with(WarningKind::Corrupt);
         corrupt.contains(&self.cluster.member()) || !corrupt.is_empty() && !self.cluster.is_ready(now)
-    }
-
-    /// Returns the header for a response that needs no request to the nodes.
-    pub fn header(&self) -> Option<ResponseHeader> {
-        self.cluster.header(self.cluster.revision())
     }
 
     /// Returns the current values for the metrics page.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{Completion, ExportId, ExportStep, Instant, RequestBody, ResponseBody};
-use kvstore_client::{Error, Rejection};
+use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_core::wire::client::ETCD_CHECKSUM_BYTES;
 use kvstore_support::terminal::with_hint;
 
@@ -288,15 +288,18 @@ impl Download {
         body: RequestBody,
         cluster: &mut Cluster,
     ) -> RequestId {
-        let started = cluster.start(now, now + timeout, self.head.identity.clone(), NodeRequest::Other(body));
+        let started = cluster.start(now, now + timeout, self.head.requester(), NodeRequest::Other(body));
         started.expect("the driver accepts any request of a download").id
     }
 
     /// Returns the status for a failed request. No other node can continue an export, so the caller must start again.
     fn failure(&self, error: &Error) -> Status {
-        let Some(ExportId { node, .. }) =
-            self.export.filter(|_| !matches!(error, Error::Rejected { reason: Rejection::Forbidden, .. }))
-        else {
+        let Some(ExportId { node, .. }) = self.export.filter(|_| {
+            !matches!(
+                error,
+                Error::Rejected { reason: Rejection::Forbidden, .. } | Error::Store(StoreError::Auth(_))
+            )
+        }) else {
             return convert::status(error);
         };
         let message = format!(

@@ -73,11 +73,12 @@ enum Class {
     ReadWithManyScans,
     WriteWithFewScans,
     WriteWithManyScans,
+    Login,
 }
 
 impl Class {
     /// All classes, in the order of their declaration.
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 9] = [
         Self::Read,
         Self::LargeRead,
         Self::Write,
@@ -86,10 +87,12 @@ impl Class {
         Self::ReadWithManyScans,
         Self::WriteWithFewScans,
         Self::WriteWithManyScans,
+        Self::Login,
     ];
 
     fn of(handler: &Handler, cost: Cost) -> Self {
         match (handler.has_effect(), cost) {
+            _ if handler.is_login() => Self::Login,
             (false, Cost::Small) => Self::Read,
             (false, Cost::FewScans) => Self::ReadWithFewScans,
             (false, Cost::ManyScans) => Self::ReadWithManyScans,
@@ -121,6 +124,8 @@ impl Class {
             Self::WriteWithFewScans => Lane::new(64, 32),
             // A node runs these one at a time if they are expensive, so more would only wait there.
             Self::ReadWithManyScans | Self::WriteWithManyScans => Lane::new(16, 8),
+            // The leader accepts one waiting login from each connection.
+            Self::Login => Lane::new(64, 1),
         }
     }
 }
@@ -341,7 +346,9 @@ impl UnaryCalls {
                 true => call.deadline.min(now + SERIALIZABLE_ATTEMPT),
                 false => call.deadline,
             };
-            match cluster.start(now, deadline, call.head.identity.clone(), call.request(cluster)) {
+            let mut requester = call.head.requester();
+            requester.needs_root |= matches!(call.handler, Handler::Disarm);
+            match cluster.start(now, deadline, requester, call.request(cluster)) {
                 Ok(started) => {
                     call.stage = Stage::Started(started);
                     call.started_at = now;

@@ -26,6 +26,7 @@ pub(super) struct Workers {
     files: Worker<Job<File>, FinishedJob<File>>,
     reads: Worker<Job<File>, FinishedJob<File>>,
     compute: Worker<Job<File>, FinishedJob<File>>,
+    passwords: Worker<Job<File>, FinishedJob<File>>,
     drops: Worker<Job<File>, FinishedJob<File>>,
 }
 
@@ -42,6 +43,7 @@ impl Workers {
             files: worker("files")?,
             reads: worker("reads")?,
             compute: worker("compute")?,
+            passwords: worker("passwords")?,
             drops: worker("drops")?,
         })
     }
@@ -54,6 +56,7 @@ impl Workers {
             JobKind::Files => &self.files,
             JobKind::Reads => &self.reads,
             JobKind::Compute => &self.compute,
+            JobKind::Passwords => &self.passwords,
             // If the queue is full, the caller frees the value. That limits the memory that waits to be freed.
             JobKind::Drops => {
                 _ = self.drops.submit(job);
@@ -66,7 +69,7 @@ impl Workers {
 
     /// Returns the result of a completed job from any worker, if there is one.
     pub(super) fn next_done(&self) -> Option<FinishedJob<File>> {
-        [&self.log, &self.snapshots, &self.files, &self.reads, &self.compute, &self.drops]
+        [&self.log, &self.snapshots, &self.files, &self.reads, &self.compute, &self.passwords, &self.drops]
             .into_iter()
             .find_map(Worker::next_done)
     }

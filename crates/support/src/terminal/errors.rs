@@ -35,6 +35,7 @@ fn hint(error: &Error) -> &'static str {
         Error::Store(StoreError::QuotaExceeded { .. }) => {
             ", or raise the option --max-data-bytes on every voter"
         }
+        Error::Store(StoreError::Auth(kvstore_client::AuthError::NoUser)) => " with --user NAME",
         _ => "",
     }
 }

@@ -4,6 +4,7 @@
 
 pub(crate) mod coordination;
 mod txn;
+mod user;
 
 use std::env;
 use std::ffi::OsString;
@@ -19,6 +20,7 @@ use kvstore::client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore::client::{Error, Options, Rejection, WriteId};
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, Sequence};
 use kvstore_core::wire::client::Txn;
+use kvstore_core::wire::client::users::Secret;
 use kvstore_net::tls::{Credential, Expiry, NOTICE_SECONDS, day, unix_now};
 use kvstore_support::terminal::{
     ENDPOINTS_VARIABLE, GenerateFlags, Part, TLS_VARIABLE, find_nodes, part_of_list, print_error,
@@ -48,7 +50,7 @@ ten minutes after its last write. Any other id names a session that is kept unti
 
 Arguments after `--` are taken literally: kv_client --port 9001 put -- -k - stores a dash.
 KVSTORE_ENDPOINTS=9001,9002 replaces --port in every command; it has the format of --endpoints.
-KVSTORE_TLS=FILE replaces --tls.";
+KVSTORE_TLS=FILE replaces --tls, and KVSTORE_USER=NAME:PASSWORD replaces --user.";
 
 const USAGE: &str = "kv_client --port P[,P...] [OPTIONS] COMMAND";
 /// The help heading that separates the global options from those of a subcommand.
@@ -72,6 +74,9 @@ pub(crate) struct Arguments {
     /// Your key and certificate, for a cluster that uses TLS [default: $KVSTORE_TLS]
     #[arg(long, value_name = "FILE|DIR", global = true, help_heading = COMMON)]
     tls: Option<PathBuf>,
+    /// Your user, for a cluster that has authentication on. Without a password, asks for it [default: $KVSTORE_USER]
+    #[arg(long, value_name = "NAME[:PASSWORD]", global = true, help_heading = COMMON)]
+    user: Option<String>,
     /// Timeout in milliseconds for the whole command, including retries and failover. It applies to each
     /// request of a command that sends several, and does not limit a watch or the wait for a lock [default:
     /// 20000; 60000 for `snapshot` and `backup`]
@@ -100,6 +105,9 @@ pub(crate) struct Arguments {
     /// The credential loaded from `--tls` or the environment
     #[arg(skip)]
     credential: Option<Credential>,
+    /// The name and the password from `--user`, the environment or the terminal
+    #[arg(skip)]
+    login: Option<(String, Secret)>,
     /// Whether the last argument follows `--`, so that `-` is a literal dash and not a standard stream
     #[arg(skip)]
     last_is_literal: bool,
@@ -388,7 +396,11 @@ impl Arguments {
     /// Parses the command line and the environment. Returns an error for invalid usage, and also for `--help`
     /// and `--version`.
     pub(crate) fn from_command_line() -> Result<Self, clap::Error> {
-        let arguments = Self::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
+        let mut arguments = Self::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
+        arguments.login = user::read(arguments.user.take()).map_err(|error| {
+            let message = format!("cannot ask for the password ({error}): pass --user NAME:PASSWORD");
+            Self::command().error(ErrorKind::InvalidValue, message)
+        })?;
         arguments.with_credential(env::var_os(TLS_VARIABLE))
     }
 
@@ -423,7 +435,9 @@ impl Arguments {
     /// Returns the client options: endpoints, timeout and credential.
     pub(crate) fn options(&self) -> Options {
         let timeout = self.limit().unwrap_or(self.command.default_timeout());
-        Options::new(&self.nodes).with_timeout(timeout).with_tls(self.credential.clone())
+        let mut options = Options::new(&self.nodes).with_timeout(timeout).with_tls(self.credential.clone());
+        options.user.clone_from(&self.login);
+        options
     }
 
     /// Returns the value of `--timeout-ms`, or `None` if it was not given.

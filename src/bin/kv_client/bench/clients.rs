@@ -119,8 +119,11 @@ impl Clients {
         let index = self.clients.len();
         let first_token = Token(index * TOKENS_PER_DRIVER);
         let registration = Registration { registry: self.registry.clone(), first_token };
-        let driver =
-            Driver::new(Dispatcher::new(endpoints, rand::random()), self.options.tls.clone(), registration);
+        let mut dispatcher = Dispatcher::new(endpoints, rand::random());
+        if let Some((name, password)) = self.options.user.clone() {
+            dispatcher.set_user(name, password, rand::random());
+        }
+        let driver = Driver::new(dispatcher, self.options.tls.clone(), registration);
         let client = BenchClient { driver, requests: BTreeMap::new(), due: Instant::MAX, is_ready: false };
         self.clients.push(client);
         index

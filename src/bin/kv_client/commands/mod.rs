@@ -298,8 +298,8 @@ impl Runner<'_> {
         let options = self.arguments.options();
         let _progress = ProgressReporter::begin("kv_client", || "waiting for a snapshot".to_owned());
         let take = |endpoint: &String| {
-            let options =
-                Options::new([endpoint]).with_timeout(options.timeout).with_tls(options.tls.clone());
+            let mut options = options.clone();
+            options.endpoints = vec![endpoint.clone()];
             Client::connect(options)?.take_snapshot()
         };
         thread::scope(|scope| {

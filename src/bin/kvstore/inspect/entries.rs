@@ -62,11 +62,13 @@ pub(super) fn describe(entry: &Entry) -> Value {
             Ok(
                 Command::Write(write)
                 | Command::AuthenticatedWrite(_, write)
-                | Command::RestrictedWrite(_, _, write),
+                | Command::RestrictedWrite(_, _, write)
+                | Command::UserWrite(.., write),
             ) => {
                 (client, sequence) = (Some(write.client.to_string()), Some(write.sequence.0));
                 operation(&write)
             }
+            Ok(Command::Users(command)) => ("users", format!("{command:?}")),
             Ok(Command::ExpireSessions) => ("expire sessions", String::new()),
             Ok(Command::RenewLeases(ids)) => ("renew leases", in_words(&ids)),
             Ok(Command::ExpireLeases | Command::ExpireLeasesBefore(_)) => ("expire leases", String::new()),
@@ -102,6 +104,7 @@ fn operation(write: &Write) -> (&'static str, String) {
         Operation::RevokeLease { id } => ("revoke lease", id.to_string()),
         Operation::Compact { revision } => ("compact", format!("below revision {revision}")),
         Operation::SetLeaseLimit { max_leases } => ("lease limit", max_leases.to_string()),
+        Operation::ChangeUsers(change) => ("users", format!("{change:?}")),
         Operation::Follow { .. } => ("follow", "a step of a live move from etcd".to_owned()),
         Operation::SetHistoryAge { max_age_ms } => ("history age", format!("{max_age_ms} ms")),
         Operation::SetHistoryLimit { max_bytes } => ("history limit", format!("{max_bytes} bytes")),

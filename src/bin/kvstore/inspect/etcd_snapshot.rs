@@ -16,6 +16,7 @@ pub(super) fn json(EtcdSnapshot { state, file_bytes, warnings, .. }: &EtcdSnapsh
         "size_bytes": file_bytes,
         "keys": state.key_count(),
         "leases": state.leases().len(),
+        "authentication": state.users().is_enabled(),
         "warnings": warnings,
     })
 }
@@ -29,6 +30,7 @@ pub(super) fn print(snapshot: &EtcdSnapshot, path: &Path, out: &mut impl Write) 
         ("bytes", file_bytes.to_string()),
         ("keys", state.key_count().to_string()),
         ("leases", state.leases().len().to_string()),
+        ("users", state.users().to_string()),
     ];
     write_table(out, &[], facts.map(|(name, value)| vec![name.to_owned(), value]))?;
     let warnings = warning_lines(snapshot);

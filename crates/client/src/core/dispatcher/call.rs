@@ -1,11 +1,10 @@
 //! The state of one call, and the rules that depend on the type of its request.
 
-use std::sync::Arc;
-
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::identity::Identity;
+use kvstore_core::types::account::Caller;
 use kvstore_core::types::{NodeId, Revision};
 use kvstore_core::wire::client::properties::Flag;
+use kvstore_core::wire::client::users::Requester;
 use kvstore_core::wire::client::{ExportStep, Operation, RequestBody, ResponseBody};
 
 use super::{
@@ -76,8 +75,8 @@ pub(super) struct Pending {
     pub(super) asked: Call,
     /// The size of the request's keys and values, in bytes.
     pub(super) payload_bytes: u64,
-    /// The identity on whose behalf every attempt is sent, if any.
-    pub(super) caller: Option<Arc<Identity>>,
+    /// The party for which every attempt is sent.
+    pub(super) requester: Requester,
     /// The node that has the download which this call continues. No other node can serve the call.
     pub(super) only_node: Option<NodeId>,
     pub(super) named_by: NamedBy,
@@ -131,7 +130,7 @@ impl Pending {
             payload_bytes: asked.payload_bytes() as u64,
             only_node: None,
             asked,
-            caller: None,
+            requester: Requester::default(),
             named_by,
             identity,
             slot: None,
@@ -276,6 +275,13 @@ impl Pending {
                     | RequestBody::Export(_),
                 ),
             ) => self.deadline.since(self.began),
+            // A login may wait behind many others. That must not make a proxy doubt the leader, which its probes watch.
+            (_, Call::Other(RequestBody::LogIn { caller, .. })) if *caller != Caller::NONE => {
+                self.deadline.since(self.began)
+            }
+            (_, Call::Other(RequestBody::LogIn { .. } | RequestBody::HashPassword { .. })) => {
+                LEADER_HEDGE_DELAY_MAX
+            }
             (_, Call::Other(RequestBody::Backup { .. })) => BACKUP_HEDGE_DELAY,
             (Route::Any | Route::Given, _) => READ_HEDGE_DELAY,
             (Route::Leader, Call::Other(RequestBody::Transfer { .. })) if leads => TRANSFER_HEDGE_DELAY,

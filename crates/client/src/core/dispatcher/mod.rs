@@ -94,20 +94,21 @@ mod call;
 mod calls;
 mod flow;
 mod locks;
+mod login;
 mod proxy;
 mod requests;
 mod responses;
 mod watching;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::identity::Identity;
 use kvstore_core::types::{NodeId, Revision};
+use kvstore_core::wire::client::users::Requester;
 use kvstore_core::wire::client::{
     Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
 };
+use kvstore_core::wire::cluster_version::USERS;
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_core::wire::hello::{MemberAddress, ServerHello};
 use rand::SeedableRng;
@@ -118,6 +119,7 @@ pub use self::call::CallId;
 use self::call::{Call, Pending};
 use self::calls::{Calls, Wake};
 pub use self::locks::{Contender, LockRequest, Standing};
+use self::login::Login;
 use super::cluster_clock::ClusterClock;
 use super::ephemeral_sessions::{EphemeralSessions, SessionKey};
 use super::error::{Error, WriteId};
@@ -255,6 +257,7 @@ pub struct Dispatcher {
     pausing: BTreeMap<CallId, Instant>,
     watches: Watches,
     leases: Leases,
+    login: Login,
     member_refresh: MemberRefresh,
     /// The call that looks for a new leader while other calls wait for a large transfer.
     leader_probe: Option<CallId>,
@@ -294,6 +297,7 @@ impl Dispatcher {
             pausing: BTreeMap::new(),
             watches: Watches::default(),
             leases: Leases::default(),
+            login: Login::default(),
             member_refresh: MemberRefresh::NEVER,
             leader_probe: None,
             in_flight: BTreeMap::new(),
@@ -336,11 +340,11 @@ impl Dispatcher {
     }
 
     /// Sends every attempt of a call that has just begun on behalf of `caller`.
-    pub(crate) fn forward(&mut self, call: CallId, caller: Option<Arc<Identity>>) {
-        if caller.is_some() {
+    pub(crate) fn forward(&mut self, call: CallId, caller: Requester) {
+        if caller != Requester::default() {
             self.calls.wake(call, |pending| {
                 assert!(pending.attempts.sent() == 0, "an attempt was sent without its caller");
-                pending.caller = caller;
+                pending.requester = caller;
             });
         }
     }
@@ -426,6 +430,7 @@ impl Dispatcher {
         if self.next_spare.0 == Instant::MAX {
             self.schedule_spare(now);
         }
+        self.login.is_supported |= server_hello.cluster_version >= USERS;
         self.cluster_clock.on_hello(now, server_hello);
         self.revision = self.revision.max(server_hello.revision);
     }

@@ -257,10 +257,8 @@ impl Dispatcher {
     /// Builds the next attempt of a call for node `index`, and records it as in flight.
     fn next_attempt(&mut self, pending: &mut Pending, index: usize, link: LinkId, now: Instant) -> Request {
         let id = self.take_request_id();
-        let mut body = self.next_body(pending, now);
-        if let Some(caller) = pending.caller.clone() {
-            body = RequestBody::Forwarded { caller, body: Box::new(body) };
-        }
+        let body = self.next_body(pending, now);
+        let body = self.login.wrap(pending.requester.clone(), body);
         let leads = self.known.is_leader(index);
         let is_overdue_at = |node: &KnownNode| {
             let mut attempts = pending.attempts.in_flight().iter();

@@ -2,7 +2,7 @@
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::client::{RequestBody, RequestError, Response, ResponseBody};
+use kvstore_core::wire::client::{RequestBody, RequestError, Response, ResponseBody, StoreError};
 
 use super::call::{Call, Pending};
 use super::calls::Wake;
@@ -24,6 +24,11 @@ impl Dispatcher {
         response: Response,
     ) {
         match response.body {
+            ResponseBody::Error(RequestError::Store(StoreError::Auth(error)))
+                if error.needs_login() && self.retry_with_user(&mut pending, now, attempt.request) =>
+            {
+                self.calls.put(pending, Wake::NOW);
+            }
             ResponseBody::Error(error) => {
                 self.note_living_leader(&mut pending, now, &attempt, &error);
                 match self.on_error_response(&mut pending, now, index, &error) {
@@ -284,6 +289,7 @@ impl Dispatcher {
             (_, result) if matches!(pending.asked, Call::MemberRefresh) => {
                 self.on_member_refresh(pending.began, result.ok().map(|reply| reply.value));
             }
+            (_, result) if self.login.is_running(pending.id) => self.on_login_finished(result.err()),
             _ if self.leader_probe == Some(pending.id) => self.leader_probe = None,
             (_, result) => self.finished.push_back(Action::Finished { call: pending.id, result }),
         }

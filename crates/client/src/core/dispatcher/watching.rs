@@ -1,10 +1,8 @@
 //! Connects the dispatcher's watches to its calls and connections.
 
-use std::sync::Arc;
-
 use kvstore_core::time::Instant;
 use kvstore_core::types::Revision;
-use kvstore_core::types::identity::Identity;
+use kvstore_core::wire::client::users::Requester;
 use kvstore_core::wire::client::{KeyRange, RequestBody, RequestError, Response, ResponseBody};
 
 use super::call::CallId;
@@ -31,7 +29,7 @@ impl Dispatcher {
     }
 
     /// Requests every stream of a watch that has just been opened on behalf of `caller`.
-    pub(crate) fn forward_watch(&mut self, watch: WatchId, caller: Option<Arc<Identity>>) {
+    pub(crate) fn forward_watch(&mut self, watch: WatchId, caller: Requester) {
         self.watches.set_caller(watch, caller);
     }
 

@@ -18,12 +18,11 @@ mod cursor;
 mod notices;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
-use kvstore_core::types::identity::Identity;
-use kvstore_core::wire::client::{KeyRange, RequestBody, RequestError, ResponseBody};
+use kvstore_core::wire::client::users::Requester;
+use kvstore_core::wire::client::{KeyRange, RequestBody, RequestError, ResponseBody, StoreError};
 
 pub use self::cursor::{Changes, WatchOptions};
 use self::cursor::{Cursor, EventsError};
@@ -55,7 +54,7 @@ struct Watch {
     cursor: Cursor,
     source: Source,
     /// The identity on whose behalf every stream is requested, if any.
-    caller: Option<Arc<Identity>>,
+    caller: Requester,
     /// The time by which the first stream must be created. `None` once it has been, or if there is no limit.
     create_by: Option<Instant>,
     /// The oldest revision in the history when the first stream was created, or `None` until then.
@@ -122,7 +121,7 @@ impl Watches {
         let watch = Watch {
             cursor,
             source,
-            caller: None,
+            caller: Requester::default(),
             create_by,
             oldest: None,
             is_reopened: false,
@@ -134,7 +133,7 @@ impl Watches {
         self.due.insert((next_call, id));
     }
 
-    pub(super) fn set_caller(&mut self, id: WatchId, caller: Option<Arc<Identity>>) {
+    pub(super) fn set_caller(&mut self, id: WatchId, caller: Requester) {
         self.get_mut(id).caller = caller;
     }
 
@@ -244,7 +243,7 @@ impl Watches {
         self.outbox.pop_front()
     }
 
-    pub(super) fn caller(&self, id: WatchId) -> Option<Arc<Identity>> {
+    pub(super) fn caller(&self, id: WatchId) -> Requester {
         self.all[&id].caller.clone()
     }
 
@@ -354,6 +353,12 @@ impl Watches {
                 ))),
                 Err(EventsError::OutOfOrder) => None,
             },
+            // The call that resumes the watch logs in again, or fails.
+            ResponseBody::Error(RequestError::Store(StoreError::Auth(error))) if error.needs_login() => {
+                self.cancel_stream(id);
+                self.resume(id);
+                return false;
+            }
             ResponseBody::Error(RequestError::Store(error)) => Some(Error::Store(error)),
             _ => None,
         };

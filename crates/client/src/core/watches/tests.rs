@@ -287,7 +287,7 @@ fn status_follows_the_buffer_the_credit_and_a_partial_revision() {
 #[test]
 fn stream_is_known_and_its_silence_counts_from_its_creation() {
     let mut script = Script::streaming(0);
-    let caller = Some(Arc::new("kvstore://prod/user/alice".parse().unwrap()));
+    let caller = Requester { needs_root: true, ..Requester::default() };
     script.watches.set_caller(WATCH, caller.clone());
     let watches = &script.watches;
     assert!(

@@ -10,12 +10,13 @@ use super::properties::Effect;
 use super::range::detach;
 use super::store_error::StoreError;
 use super::txn::{Txn, TxnResult};
+use super::users::{Author, Grant, UserChange, UserCommand};
 use crate::time::Duration;
 use crate::types::account::{Account, Caller};
 use crate::types::identity::Identity;
 use crate::types::{ClientId, ClusterTime, LeaseId, Revision, Sequence};
 use crate::wire::codec::Writer;
-use crate::wire::layout::{Key, UpTo, Value, formats, layout};
+use crate::wire::layout::{Key, UpTo, Value, formats, layout, to_bytes};
 
 /// The maximum number of bytes of the current value that a failed compare-and-set returns.
 pub const MAX_MISMATCH_BYTES: usize = 1 << 10;
@@ -109,6 +110,8 @@ pub enum Operation {
         /// The new limit.
         max_leases: u64,
     },
+    /// Changes the users, the roles, or whether authentication is on.
+    ChangeUsers(Box<UserChange>),
     /// A step of a live move by release 0.1. Nodes apply it from old logs, and reject it in a request.
     Follow {
         /// The sender's random number. See [`Following::owner`](super::Following::owner).
@@ -164,7 +167,12 @@ pub enum Command {
     /// A write that attaches a key to a lease or revokes a lease, from a client that may write
     /// only keys with these prefixes. Every node checks the lease's keys against them when it applies the write.
     RestrictedWrite(Account, Vec<Bytes>, Write),
-    /// Removes the ephemeral sessions that have expired as of this entry's timestamp.
+    /// A write that names its user, whose permissions every node checks when it applies the write. The prefixes are
+    /// those of a `RestrictedWrite`.
+    UserWrite(Account, Author, Option<Vec<Bytes>>, Write),
+    /// Changes the tokens, or the root password.
+    Users(UserCommand),
+    /// Removes the ephemeral sessions and the tokens that have expired as of this entry's timestamp.
     ExpireSessions,
     /// Restarts the TTL of each of these leases at this entry's timestamp.
     RenewLeases(Vec<LeaseId>),
@@ -235,6 +243,7 @@ impl Operation {
                 key.len() + expected.as_ref().map_or(0, Bytes::len) + new.len()
             }
             Operation::Txn(txn) => txn.payload_bytes(),
+            Operation::ChangeUsers(change) => to_bytes(change).len(),
             Operation::Follow { .. }
             | Operation::CloseSession { .. }
             | Operation::GrantLease { .. }
@@ -254,6 +263,12 @@ impl Operation {
                 [key, new].into_iter().chain(expected).for_each(detach);
             }
             Operation::Txn(txn) => txn.detach(),
+            Operation::ChangeUsers(change) => {
+                if let UserChange::Grant(_, Grant { keys, .. }) | UserChange::Revoke(_, keys) = &mut **change
+                {
+                    keys.detach();
+                }
+            }
             Operation::Follow { .. }
             | Operation::CloseSession { .. }
             | Operation::GrantLease { .. }
@@ -280,6 +295,7 @@ layout! {
         10 => SetLeaseLimit { max_leases },
         11 => SetHistoryAge { max_age_ms },
         12 => Follow { owner, step },
+        13 => ChangeUsers(change),
     }
 }
 formats! { part Operation }
@@ -294,17 +310,19 @@ impl Command {
         }
     }
 
-    /// Returns the command for a write that is limited to the permissions of each of `identities`. It carries
+    /// Returns the command for a write by `author` that is limited to the permissions of each of `identities`. It carries
     /// those permissions only if applying the write depends on them.
     #[must_use]
     pub fn write_from<'a>(
         account: Account,
+        author: Author,
         identities: impl IntoIterator<Item = &'a Identity>,
         write: Write,
     ) -> Self {
         match Identity::prefixes_writable_by_all(
             identities.into_iter().filter(|_| write.operation.has(Effect::UsesLease)),
         ) {
+            prefixes if author != Author::Anonymous => Self::UserWrite(account, author, prefixes, write),
             Some(prefixes) => Self::RestrictedWrite(account, prefixes, write),
             None => Self::write(account, write),
         }
@@ -314,10 +332,12 @@ impl Command {
     #[must_use]
     pub fn as_write(&self) -> Option<&Write> {
         match self {
-            Self::Write(write) | Self::AuthenticatedWrite(_, write) | Self::RestrictedWrite(_, _, write) => {
-                Some(write)
-            }
+            Self::Write(write)
+            | Self::AuthenticatedWrite(_, write)
+            | Self::RestrictedWrite(_, _, write)
+            | Self::UserWrite(.., write) => Some(write),
             Self::ExpireSessions
+            | Self::Users(_)
             | Self::RenewLeases(_)
             | Self::ExpireLeases
             | Self::ExpireLeasesBefore(_)
@@ -345,6 +365,8 @@ layout! {
         8 => RestrictedWrite(account, prefixes: Vec<UpTo<{ Identity::MAX_BYTES }>>, write),
         9 => SetStorageLimits(limits),
         10 => ExpireLeasesBefore(time),
+        11 => UserWrite(account, author, prefixes: Option<Vec<UpTo<{ Identity::MAX_BYTES }>>>, write),
+        12 => Users(command),
     }
 }
 formats! { whole Command }

@@ -23,6 +23,7 @@ mod response;
 mod status;
 mod store_error;
 mod txn;
+pub mod users;
 
 pub use announcement::{ANNOUNCEMENT_TTL, Announcement, MAX_ANNOUNCEMENT_BYTES, MAX_ANNOUNCEMENTS};
 pub use command::{

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 
+use super::users::UserQuery;
 use super::{ExportStep, KeyRange, Operation, Range, RequestBody, ResponseBody, Txn, Write};
 use crate::types::LeaseId;
 
@@ -47,6 +48,8 @@ pub enum Flag {
     OneWay,
     /// A follower never relays it, because a leader of version 0.1.0 could not decode it and would close their link.
     Direct,
+    /// It needs a cluster version that has users.
+    NeedsUsers,
 }
 
 /// What a request is about. This decides its permission, its size, its cost and its label in the metrics.
@@ -68,8 +71,10 @@ pub enum Subject<'a> {
     Lease(&'a LeaseId, &'a Option<Bytes>),
     /// The list of all leases.
     Leases,
-    /// The renewal of leases.
-    Renewal,
+    /// The renewal of a lease.
+    Renewal(&'a LeaseId),
+    /// A read of the users and roles.
+    Users(&'a UserQuery),
     /// An announcement with this payload.
     Announce(&'a Bytes),
     /// The state of the cluster, or the watches that the connection was already permitted to create.
@@ -89,7 +94,12 @@ impl Subject<'_> {
             }
             Self::Txn(txn) => txn.payload_bytes(),
             Self::Announce(payload) => payload.len(),
-            Self::Lease(_, None) | Self::Leases | Self::Renewal | Self::Status | Self::Admin => 0,
+            Self::Lease(_, None)
+            | Self::Leases
+            | Self::Renewal(_)
+            | Self::Users(_)
+            | Self::Status
+            | Self::Admin => 0,
         }
     }
 }
@@ -110,9 +120,10 @@ impl RequestBody {
     /// Returns the properties of this request, or of the request that it wraps.
     #[rustfmt::skip]
     pub fn properties(&self) -> Properties<'_> {
-        use {Effect::StartsTtl, Flag::*, RequestBody as R, Route::*, Subject::*, Timing::*};
+        use {Effect::{OnUsers, StartsTtl}, Flag::*, RequestBody as R, Route::*, Subject::*, Timing::*};
         let (route, timing, flags, subject): (_, _, &[Flag], _) = match self {
             R::Write(w) if w.operation.has(StartsTtl) => (Leader, Clock, &[Changes],          Write(w)),
+            R::Write(w) if w.operation.has(OnUsers)   => (Leader, Now,   &[Changes, NeedsUsers], Write(w)),
             R::Write(w)                               => (Leader, Now,   &[Changes],          Write(w)),
             R::Get { key, stale: false }              => (Any,    Read,  &[Keys, Limitable],  Key(key)),
             R::Get { key, stale: true }               => (Given,  Stale, &[Keys, Limitable],  Key(key)),
@@ -127,7 +138,7 @@ impl RequestBody {
             R::CancelWatch { .. }                     => (Any,    Now,   &[Unjoined, OneWay], Status),
             R::WatchProgress                          => (Any,    Now,   &[Unjoined],         Status),
             // A renewal is harmless to repeat, so its outcome does not matter to a caller that has given up.
-            R::RenewLease { .. }                      => (Leader, Clock, &[],                 Renewal),
+            R::RenewLease { id }                      => (Leader, Clock, &[],                 Renewal(id)),
             // Only the leader's cluster clock is running, so only the leader knows a lease's remaining time.
             R::LeaseInfo { id, keys_from: key }       => (Leader, Read,  &[Keys, Limitable],  Lease(id, key)),
             R::ListLeases                             => (Any,    Read,  &[Keys, Limitable],  Leases),
@@ -149,7 +160,10 @@ impl RequestBody {
             R::Export(ExportStep::Begin)              => (Any,    Read,  &[Keys, Slow],       Admin),
             R::Backup { .. } | R::Export(_)           => (Any,    Now,   &[Slow],             Admin),
             R::RecordBackup                           => (Any,    Now,   &[],                 Admin),
-            R::Forwarded { body, .. } | R::Limited { body, .. } => return body.properties(),
+            R::LogIn { .. }                           => (Leader, Read,  &[NeedsUsers],       Status),
+            R::HashPassword { .. }                    => (Leader, Read,  &[NeedsUsers],       Admin),
+            R::Users(query)                           => (Any,    Read,  &[NeedsUsers],       Users(query)),
+            R::AsUser { body, .. } | R::Forwarded { body, .. } | R::Limited { body, .. } => return body.properties(),
         };
         Properties { route, timing, flags, subject }
     }
@@ -163,7 +177,8 @@ impl RequestBody {
     pub fn is_answered_by(&self, response: &ResponseBody) -> bool {
         use ResponseBody::*;
         match self {
-            Self::Write(_) => matches!(response, Written { .. }),
+            Self::HashPassword { .. } | Self::Users(_) => matches!(response, Users(_)),
+            Self::Write(_) | Self::LogIn { .. } => matches!(response, Written { .. }),
             Self::Get { .. } => matches!(response, Value(_)),
             Self::Range { .. } | Self::ResultPage { .. } => matches!(response, Range(_)),
             Self::Read { .. } => matches!(response, Txn(_) | Outline(_)),
@@ -188,7 +203,9 @@ impl RequestBody {
             Self::Export(ExportStep::End { .. }) => matches!(response, ExportEnded),
             Self::Export(_) => matches!(response, ExportChunk { .. }),
             Self::RecordBackup => matches!(response, BackupRecorded),
-            Self::Forwarded { body, .. } | Self::Limited { body, .. } => body.is_answered_by(response),
+            Self::AsUser { body, .. } | Self::Forwarded { body, .. } | Self::Limited { body, .. } => {
+                body.is_answered_by(response)
+            }
         }
     }
 }
@@ -208,6 +225,8 @@ pub enum Effect {
     UsesLease,
     /// It starts the TTL of a lease.
     StartsTtl,
+    /// It acts on the users and roles.
+    OnUsers,
 }
 
 impl Operation {
@@ -221,13 +240,14 @@ impl Operation {
             Self::RevokeLease { .. } => &[ChangesData, OnlyRemoves, ManagesLease, UsesLease],
             Self::CloseSession { .. } | Self::SetLeaseLimit { .. } | Self::Follow { .. } => &[],
             Self::SetHistoryLimit { .. } | Self::SetHistoryAge { .. } => &[],
+            Self::ChangeUsers(_) => &[OnUsers],
             // A transaction can be long, so examine it only for the effect in question.
             Self::Txn(txn) => match effect {
                 ChangesData => return true,
                 AddsData => return txn.has_put(),
                 OnlyRemoves => return !txn.has_put() && !txn.is_read_only(),
                 UsesLease => return txn.attaches_lease(),
-                ManagesLease | StartsTtl => return false,
+                ManagesLease | StartsTtl | OnUsers => return false,
             },
         };
         effects.contains(&effect)

@@ -134,7 +134,30 @@ impl KeyRange {
         self.start.len() + if let RangeEnd::Before(end) = &self.end { end.len() } else { 0 }
     }
 
-    pub(super) fn detach(&mut self) {
+    /// Returns a copy of the keys that etcd's fields `key` and `range_end` select. An empty end selects one key, and a
+    /// single zero byte selects every key from `key` on.
+    #[must_use]
+    pub fn from_etcd(key: &[u8], range_end: &[u8]) -> Self {
+        let end = match range_end {
+            [] => RangeEnd::Single,
+            [0] => RangeEnd::Unbounded,
+            _ => RangeEnd::Before(Bytes::copy_from_slice(range_end)),
+        };
+        Self { start: Bytes::copy_from_slice(key), end }
+    }
+
+    /// Returns the `range_end` for [`from_etcd`](Self::from_etcd). The range must not be empty.
+    #[must_use]
+    pub fn etcd_end(&self) -> Bytes {
+        match &self.end {
+            RangeEnd::Single => Bytes::new(),
+            RangeEnd::Unbounded => Bytes::from_static(&[0]),
+            RangeEnd::Before(end) => end.clone(),
+        }
+    }
+
+    /// Copies the start and the end into separate allocations, so that they keep no larger buffer in memory.
+    pub fn detach(&mut self) {
         detach(&mut self.start);
         if let RangeEnd::Before(end) = &mut self.end {
             detach(end);

@@ -8,7 +8,9 @@ use super::command::{Operation, Write};
 use super::properties::{Flag, Route, Subject};
 use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
 use super::txn::{Op, Txn};
+use super::users::{Proof, Secret, UserQuery};
 use super::{ExportStep, MAX_ANNOUNCEMENT_BYTES, MemberChange, SeenMembers};
+use crate::types::account::Caller;
 use crate::types::identity::Identity;
 use crate::types::{LeaseId, NodeId, Revision, Term};
 use crate::wire::codec::{DecodeError, Reader, Writer};
@@ -181,13 +183,44 @@ pub enum RequestBody {
     },
     /// Requests the revision up to which all watches of this connection have been sent their events.
     WatchProgress,
+    /// Makes `token` valid for a user, if the password is right. The response is that of a write.
+    LogIn {
+        /// The user's name.
+        name: String,
+        /// The user's password.
+        password: Secret,
+        /// At least 128 random bits. The client chooses them, so that every attempt creates the same token.
+        token: Secret,
+        /// The caller of a proxy whose turn the login uses, or [`Caller::NONE`].
+        caller: Caller,
+    },
+    /// Requests the hash for a user's new password. If that is the current password, the response has the current hash.
+    HashPassword {
+        /// The user's name. The user need not exist.
+        name: String,
+        /// The new password, of at most 72 bytes.
+        password: Secret,
+        /// A random number.
+        salt: u128,
+    },
+    /// Reads the users and roles.
+    Users(UserQuery),
+    /// A request of a user. It gets the responses of `body`. See [`Requester`](super::users::Requester).
+    AsUser {
+        /// Shows who the user is.
+        proof: Proof,
+        /// Whether the user needs the role `root` even if `body` does not.
+        needs_root: bool,
+        /// The user's request, which must not be another `AsUser`.
+        body: Box<RequestBody>,
+    },
     /// A request that a proxy sends on behalf of its own client. The node allows it only if the connection and
     /// `caller` both have the permissions for it, so forwarding never grants anything. It counts towards the
     /// connection's limits, and gets the responses of `body`.
     Forwarded {
         /// The client on whose behalf a proxy, such as `kv_gateway`, sends this request.
         caller: Arc<Identity>,
-        /// The caller's request, which must not be another `Forwarded`.
+        /// The caller's request, which must be neither an `AsUser` nor another `Forwarded`.
         body: Box<RequestBody>,
     },
     /// A read that fails with [`ResultTooLarge`](super::StoreError::ResultTooLarge) instead of returning a large
@@ -230,7 +263,8 @@ impl RequestBody {
     /// Returns whether this is a read of keys or leases, which a [`Limited`](Self::Limited) may contain.
     #[must_use]
     pub fn can_be_limited(&self) -> bool {
-        self.has(Flag::Limitable) && !matches!(self, Self::Forwarded { .. } | Self::Limited { .. })
+        self.has(Flag::Limitable)
+            && !matches!(self, Self::AsUser { .. } | Self::Forwarded { .. } | Self::Limited { .. })
     }
 
     /// Returns whether only the leader can serve this request.
@@ -252,8 +286,13 @@ impl RequestBody {
             | RequestBody::Watch { keys, .. } => keys.detach(),
             RequestBody::Read { txn, .. } => txn.detach(),
             RequestBody::LeaseInfo { keys_from, .. } => keys_from.iter_mut().for_each(detach),
-            RequestBody::Forwarded { body, .. } | RequestBody::Limited { body, .. } => body.detach(),
+            RequestBody::AsUser { body, .. }
+            | RequestBody::Forwarded { body, .. }
+            | RequestBody::Limited { body, .. } => body.detach(),
             RequestBody::Status
+            | RequestBody::LogIn { .. }
+            | RequestBody::HashPassword { .. }
+            | RequestBody::Users(_)
             | RequestBody::Warnings
             | RequestBody::LeaderWarnings
             | RequestBody::Transfer { .. }
@@ -307,7 +346,7 @@ layout! {
         19 => WatchCredit { watch, bytes },
         20 => CancelWatch { watch },
         21 => WatchProgress,
-        22 => Forwarded { caller, body: NotForwarded },
+        22 => Forwarded { caller, body: Inside<FORWARDED_TAG> },
         24 => ResultPage { range, stale },
         25 => Limited { max_bytes, body: LimitedRead },
         26 => Export(step),
@@ -317,26 +356,34 @@ layout! {
         30 => LeaderWarnings,
         31 => Announce { id, payload: UpTo<MAX_ANNOUNCEMENT_BYTES> },
         33 => Roster { stale },
+        34 => AsUser { proof, needs_root, body: Inside<AS_USER_TAG> },
+        35 => LogIn { name, password, token, caller },
+        36 => HashPassword { name, password, salt },
+        37 => Users(query),
     }
 }
 
+/// The type of [`RequestBody::AsUser`] in the layout above.
+const AS_USER_TAG: u8 = 34;
 /// The type of [`RequestBody::Forwarded`] in the layout above.
 const FORWARDED_TAG: u8 = 22;
 /// The type of [`RequestBody::Limited`] in the layout above.
 const LIMITED_TAG: u8 = 25;
 
-/// The codec for the request inside a forwarded one. It rejects nesting before it recurses, so that no input can
+/// The codec for the request inside one of type `OUTER`. It rejects nesting before it recurses, so that no input can
 /// overflow the stack.
-struct NotForwarded;
+struct Inside<const OUTER: u8>;
 
-impl Field<Box<RequestBody>> for NotForwarded {
+impl<const OUTER: u8> Field<Box<RequestBody>> for Inside<OUTER> {
     fn put(body: &Box<RequestBody>, out: &mut Writer) {
         put(body, out);
     }
 
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Box<RequestBody>, DecodeError> {
         match bytes.clone().u8()? {
-            FORWARDED_TAG => Err(DecodeError::Invalid("forwarded request: it must not contain another one")),
+            tag if tag == OUTER || tag == AS_USER_TAG => {
+                Err(DecodeError::Invalid("forwarded request: it must not contain another one"))
+            }
             _ => take(bytes, name),
         }
     }
@@ -352,7 +399,7 @@ impl Field<Box<RequestBody>> for LimitedRead {
 
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Box<RequestBody>, DecodeError> {
         let body: Option<Box<RequestBody>> = match bytes.clone().u8()? {
-            FORWARDED_TAG | LIMITED_TAG => None,
+            AS_USER_TAG | FORWARDED_TAG | LIMITED_TAG => None,
             _ => Some(take(bytes, name)?),
         };
         body.filter(|body| body.can_be_limited())

@@ -11,11 +11,12 @@ use super::range::{Event, ITEM_BYTES, RangeResult};
 use super::status::{NodeStatus, QuotaStatus, SessionInfo, Warning};
 use super::store_error::StoreError;
 use super::txn::TxnResult;
+use super::users::UserReport;
 use crate::types::{ClusterTime, LeaseId, LogIndex, Revision, Term, setters};
 use crate::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use crate::wire::entry::SnapshotId;
 use crate::wire::hello::MemberAddress;
-use crate::wire::layout::{Key, Line, UpTo, Value, formats, layout};
+use crate::wire::layout::{Key, Line, UpTo, Value, formats, layout, to_bytes};
 
 /// The maximum number of key-value pairs in one scan response.
 pub const MAX_SCAN_PAIRS: u32 = 10_000;
@@ -118,6 +119,8 @@ pub enum ResponseBody {
     Lease(Option<LeaseInfo>),
     /// The ids of all leases.
     Leases(Vec<LeaseId>),
+    /// The result of a read of the users, or the hash of a password.
+    Users(UserReport),
     /// The first response of a watch.
     WatchCreated {
         /// The oldest revision in the history.
@@ -286,6 +289,7 @@ impl ResponseBody {
             ResponseBody::Roster(roster) => {
                 roster.configuration.records().iter().map(|record| ITEM_BYTES + record.metadata.len()).sum()
             }
+            ResponseBody::Users(report) => ITEM_BYTES + to_bytes(report).len(),
             ResponseBody::Leases(ids) => ITEM_BYTES + size_of_val(ids.as_slice()),
             ResponseBody::Events { events, .. } => {
                 ITEM_BYTES + events.iter().map(Event::payload_bytes).sum::<usize>()
@@ -324,6 +328,7 @@ layout! {
         27 => Hash { hash, compacted },
         28 => Announcements(list: UpTo<MAX_ANNOUNCEMENTS>),
         29 => Roster(roster),
+        30 => Users(report),
     }
 }
 

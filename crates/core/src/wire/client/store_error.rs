@@ -3,6 +3,7 @@
 use thiserror::Error;
 
 use super::limits::{MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS};
+use super::users::AuthError;
 use crate::types::{LeaseId, Revision};
 use crate::wire::layout::layout;
 
@@ -88,6 +89,9 @@ pub enum StoreError {
     /// A [`FollowStep`](super::FollowStep) was sent in a request, or is in an old log but did not fit the store.
     #[error("the step of a live move was rejected, because kv_etcd has replaced `kv_gateway move`")]
     OutOfStep,
+    /// The user may not make the request, or a change of the users is invalid.
+    #[error("{0}")]
+    Auth(AuthError),
 }
 
 layout! {
@@ -110,5 +114,6 @@ layout! {
         16 => QuotaExceeded { quota_bytes },
         17 => Following,
         18 => OutOfStep,
+        19 => Auth(error),
     }
 }

@@ -8,6 +8,7 @@
 //! | PeerStatus | every member | every other member | - |
 //! | DigestReport | every member | every other member | - |
 //! | Introduction | every member with pinned addresses | every other member | - |
+//! | Users | follower | leader | - |
 //! | RelayRequest | follower | leader | RelayResponse, when a client would get its response |
 
 mod digests;
@@ -20,6 +21,7 @@ pub use join::{JoinAccept, JoinRequest};
 pub use relay::{RelayRequest, RelayResponse};
 pub use status::{Capacity, DiskSpace, PeerStatus, SpaceLevel};
 
+use super::client::users::UserCommand;
 use super::entry::Configuration;
 use super::layout::{formats, layout};
 use super::raft::Message;
@@ -45,6 +47,8 @@ pub enum PeerMessage {
     /// The sender's latest configuration, committed or not, from which a lagging member learns the addresses of
     /// the others. Only embedded nodes send it, and version 0.1.0 has none.
     Introduction(Configuration),
+    /// Asks the leader to propose a command. It is sent from cluster version 0.2 on.
+    Users(UserCommand),
 }
 
 layout! {
@@ -56,6 +60,7 @@ layout! {
         18 => RelayResponse(fields),
         19 => DigestReport(fields),
         20 => Introduction(fields),
+        21 => Users(fields),
     } else Raft
 }
 formats! { whole PeerMessage }

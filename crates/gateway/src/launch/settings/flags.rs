@@ -66,7 +66,8 @@ const TABLE: &[(&str, Treatment, &str)] = &[
          peer-cert-allowed-hostname=LIST peer-auto-tls",
     ),
     ("All TLS", Security, "tls-min-version=TLS1.2|TLS1.3 tls-max-version=TLS1.2|TLS1.3 cipher-suites=LIST"),
-    ("Users, from a TOML file", Security, "access=FILE auth-token=simple auth-token-ttl=SECONDS"),
+    ("Users", Security, "root-password=TEXT root-password-file=FILE reset-root-password"),
+    ("Logins", Used, "auth-token=simple auth-token-ttl=SECONDS bcrypt-cost=N"),
     ("Unsafe: these can lose acknowledged writes", Used, "force-new-cluster unsafe-no-fsync"),
     (
         "Storage",
@@ -91,11 +92,11 @@ const TABLE: &[(&str, Treatment, &str)] = &[
          socket-reuse-port socket-reuse-address raft-read-timeout= raft-write-timeout=
          experimental-set-member-localaddr",
     ),
-    // The gateway rejects every request from a web page, hashes no passwords, and does not dial itself.
+    // The gateway rejects every request from a web page, and does not dial itself.
     (
         "Security features that need no setting",
         Ignored,
-        "cors= bcrypt-cost= client-cert-file= client-key-file= self-signed-cert-validity=
+        "cors= client-cert-file= client-key-file= self-signed-cert-validity=
          ?peer-skip-client-san-verification",
     ),
     (
@@ -120,8 +121,14 @@ const TABLE: &[(&str, Treatment, &str)] = &[
         Rejected("list the members in --initial-cluster"),
         "discovery= discovery-srv= discovery-token= discovery-endpoints=",
     ),
-    // That image turns authentication on if one of these variables is set.
-    ("Bitnami's image", Rejected("list the users in --access"), "root-password= root-password-file="),
+    (
+        "The former access file",
+        Rejected(
+            "the cluster now keeps its users. Set ETCD_ROOT_PASSWORD instead on all members, and then create the \
+             users with `etcdctl user add`. See docs/reference/users.md",
+        ),
+        "access=",
+    ),
     ("Proxies", Rejected("give the clients the members' URLs"), "proxy="),
     (
         "Removed from etcd",

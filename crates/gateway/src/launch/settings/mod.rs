@@ -16,13 +16,14 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::replica::UserOptions;
 use kvstore::server::config::Timing;
 use kvstore_support::terminal::log_writer::Format;
 use log::LevelFilter;
 use rustls::SupportedCipherSuite;
 
 use self::values::{Values, items};
-use crate::server::{AccessConfig, EtcdTlsFlags};
+use crate::server::EtcdTlsFlags;
 use crate::service::Tuning;
 use crate::url::Url;
 
@@ -79,8 +80,8 @@ pub struct Settings {
     pub peer_tls: PeerTlsSettings,
     /// The allowed cipher suites of the allowed TLS versions. It is never empty.
     pub cipher_suites: Vec<SupportedCipherSuite>,
-    /// The users, or `None` if callers need not be users.
-    pub access: Option<AccessConfig>,
+    /// The settings for passwords and tokens.
+    pub users: UserOptions,
     /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
     /// The heartbeat interval and election timeouts.
@@ -207,7 +208,7 @@ impl Settings {
             client_allowed_hostnames: values.list("client-cert-allowed-hostname"),
             peer_tls: security::peer_tls(&values),
             cipher_suites: security::cipher_suites(&values)?,
-            access: security::access(&values)?,
+            users: security::users(&mut values)?,
             hosts: (!allows_any_host).then_some(hosts),
             timing: tuning::timing(&values)?,
             memory_bytes,

@@ -1,16 +1,13 @@
 //! The settings for TLS and users. A setting that would not be enforced is an error, where etcd only warns.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
+use kvstore::replica::UserOptions;
+use kvstore::server::config::UserFlags;
 use rustls::SupportedCipherSuite;
 
 use super::PeerTlsSettings;
 use super::values::Values;
-use crate::server::{AccessConfig, EtcdTlsFlags};
-
-/// etcd's default for `--auth-token-ttl`.
-const TOKEN_TTL_SECONDS: u32 = 300;
+use crate::server::EtcdTlsFlags;
 
 /// Returns the files for client TLS. The flags say whether any listener for clients, or for metrics, uses them.
 pub(super) fn client_tls(values: &Values, has_https: bool, has_https_metrics: bool) -> Result<EtcdTlsFlags> {
@@ -85,11 +82,16 @@ fn has_name(suite: SupportedCipherSuite, name: &str) -> bool {
     name == standard || name == standard.replace("POLY1305_SHA256", "POLY1305")
 }
 
-/// Returns the users. Without users there are no tokens, so `--auth-token` can then be anything.
-pub(super) fn access(values: &Values) -> Result<Option<AccessConfig>> {
-    let Some(path) = values.path("access") else { return Ok(None) };
-    values.choice("auth-token", &[("simple", ())])?;
-    let seconds =
-        values.number("auth-token-ttl")?.filter(|seconds| *seconds > 0).unwrap_or(TOKEN_TTL_SECONDS);
-    Ok(Some(AccessConfig { path, token_ttl: Duration::from_secs(seconds.into()) }))
+/// Returns the settings for passwords and tokens.
+pub(super) fn users(values: &mut Values) -> Result<UserOptions> {
+    if values.text("auth-token").is_some_and(|kind| kind != "simple") {
+        values.warn("--auth-token: kvstore issues its own tokens, and rejects every JWT".to_owned());
+    }
+    let flags = UserFlags {
+        root_password_file: values.path("root-password-file"),
+        reset_root_password: values.is_on("reset-root-password"),
+        auth_token_ttl: values.number("auth-token-ttl")?,
+        bcrypt_cost: values.number("bcrypt-cost")?,
+    };
+    Ok(flags.options(values.text("root-password"))?)
 }

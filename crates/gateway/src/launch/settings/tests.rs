@@ -133,7 +133,7 @@ fn security_that_would_not_be_enforced_stops_the_start() {
         assert_fails(parse_file("name: a", line), "would not be enforced");
     }
     assert_fails(parse_file("client-transport-security: {allowed-cn: [a]}", ""), "unknown key");
-    assert!(parse_file("access: users", "--access users").unwrap().access.is_some());
+    assert!(parse_file("root-password: secret", "--root-password secret").unwrap().users.root_hash.is_some());
 }
 
 #[test]

@@ -118,7 +118,7 @@ impl Values {
         for Value { flag, text, source } in replaced.into_values() {
             if self.text(flag.name).unwrap_or_default() != text {
                 ensure!(
-                    flag.treatment != Treatment::Security,
+                    flag.treatment != Treatment::Security && flag.name != "access",
                     "{source} would not be enforced, because --config-file replaces it: move it into {path}"
                 );
                 self.ignored.insert(format!("{source} (replaced by --config-file)"));

@@ -69,11 +69,10 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reads the certificates and the access file, as a start does.
+/// Reads the certificates, as a start does.
 fn check_files(settings: &Settings) -> Result<String> {
     config::node(settings, NodeHandle::default())?;
     config::gateway(settings, NodeHandle::default())?;
-    settings.access.iter().try_for_each(|access| access.check())?;
     Ok("the flags, and the files that they name, are valid".to_owned())
 }
 

@@ -147,7 +147,7 @@ impl Start<'_> {
             log: positions,
             revision: state.revision(),
             key_digests: BTreeMap::new(),
-            lease_digest: state.leases().digest(),
+            table_digest: state.leases().digest().wrapping_add(state.users().digest()),
             digest: etcd_hash(&to_bytes(&(state.digest(), members.clone()))),
             needed_bytes,
             quota_bytes: self.settings.max_data_bytes,

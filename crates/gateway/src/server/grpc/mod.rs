@@ -132,21 +132,20 @@ impl GrpcProtocol {
         mut responder: SendResponse<CountedBuffer>,
     ) {
         let (request, body) = request.into_parts();
-        let method = || routes::grpc_method(request.uri.path(), None).ok();
+        let method = || routes::grpc_method(request.uri.path()).ok();
         let certified = match &self.authentication {
             Err(_) if method().is_some_and(Method::is_probe) => Ok(Certified::default()),
             authentication => authentication.clone(),
         };
-        let error = match certified
-            .and_then(|certified| wire::read_head(now, &request, &self.shared, self.caller, certified))
-        {
-            Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => Status::STOPPED,
-            Ok(mut head) => {
-                head.accepts_progress &= !self.shared.no_unrequested_progress;
-                return self.calls.add(head, body, responder);
-            }
-            Err(error) => error,
-        };
+        let error =
+            match certified.and_then(|certified| wire::read_head(now, &request, self.caller, certified)) {
+                Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => Status::STOPPED,
+                Ok(mut head) => {
+                    head.accepts_progress &= !self.shared.no_unrequested_progress;
+                    return self.calls.add(head, body, responder);
+                }
+                Err(error) => error,
+            };
         let status =
             if wire::is_grpc(&request) { StatusCode::OK } else { StatusCode::UNSUPPORTED_MEDIA_TYPE };
         _ = responder.send_response(wire::response_head(status, wire::trailers(Some(&error))), true);

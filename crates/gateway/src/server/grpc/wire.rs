@@ -17,8 +17,7 @@ use crate::api::{Code, Method, Request, Response, Status};
 use crate::call::{CallHead, Encoding, SharedResponse};
 use crate::server::limits::{MAX_MESSAGE_BYTES, MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS};
 use crate::server::pieces::Pieces;
-use crate::server::protocol::Shared;
-use crate::server::{Certified, access, routes};
+use crate::server::{Certified, routes};
 
 /// The length of a message's prefix: one byte that says whether it is compressed, and four for its length.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -50,7 +49,7 @@ pub(super) fn is_grpc(request: &Parts) -> bool {
 pub(super) fn read_head(
     now: Instant,
     request: &Parts,
-    shared: &Shared,
+
     caller: Caller,
     Certified { identity, common_name, .. }: Certified,
 ) -> Result<CallHead, Status> {
@@ -61,7 +60,7 @@ pub(super) fn read_head(
     if !is_grpc(request) {
         return Err(Status::new(Code::INVALID_ARGUMENT, "HTTP/2 serves only gRPC: use HTTP/1.1 for JSON"));
     }
-    let method = routes::grpc_method(request.uri.path(), shared.access_file.as_deref())?;
+    let method = routes::grpc_method(request.uri.path())?;
     if let Some(encoding) = headers.get(&GRPC_ENCODING).filter(|encoding| *encoding != "identity") {
         let encoding = routes::shorten(encoding.to_str().unwrap_or_default());
         let message = format!("grpc: Decompressor is not installed for grpc-encoding {encoding:?}");
@@ -77,7 +76,7 @@ pub(super) fn read_head(
         identity,
         common_name,
         address: None,
-        token: token.map(|token| access::read_token(token.as_bytes())),
+        token: token.map(|token| routes::token(token.as_bytes())),
         caller,
         deadline: timeout.transpose()?.map(|timeout| now + timeout),
         requires_leader: headers.get(&HAS_LEADER).is_some_and(|value| value == "true"),
@@ -214,7 +213,7 @@ pub(super) fn message_length(method: Method, bytes: &[u8]) -> Result<Option<usiz
     let Some(&[flag, ref length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     let length = u32::from_be_bytes(*length);
     // A caller without credentials must not be able to fill the memory budget.
-    let limit = if method.is_streaming() || access::is_public(method) {
+    let limit = if method.is_streaming() || method.is_auth() || method.is_probe() {
         MAX_STREAM_MESSAGE_BYTES
     } else {
         MAX_MESSAGE_BYTES

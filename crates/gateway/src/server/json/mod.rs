@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
+use kvstore_core::wire::client::users::Secret;
 use kvstore_support::http1::{self, Body, Head, Responder};
 
 use self::splitter::Splitter;
@@ -19,8 +20,8 @@ use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
 use super::pieces::Pieces;
 use super::protocol::{Event, Protocol, Shared};
+use super::routes;
 use super::tls::Authentication;
-use super::{access, routes};
 use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallHead, Encoding, Input, SharedResponse};
 
@@ -114,9 +115,7 @@ impl JsonProtocol {
             return self.await_rest(now).map(|()| None).map_err(|_| http1::Response::plain(408));
         };
         let target = self.route(&head).unwrap_or_else(|error| {
-            self.shared
-                .metrics
-                .reject(routes::json_method(&head.path, None).and_then(Result::ok), error.code);
+            self.shared.metrics.reject(routes::json_method(&head.path).and_then(Result::ok), error.code);
             self.rejection = Some(error.message.to_string());
             Target::Rejected(response::failure(&error))
         });
@@ -178,7 +177,7 @@ impl JsonProtocol {
             return Err(error.clone());
         }
         let rejected = |status| Ok(Target::Rejected(http1::Response::plain(status)));
-        let method = routes::json_method(&head.path, self.shared.access_file.as_deref());
+        let method = routes::json_method(&head.path);
         match (head.method.as_str(), page, method) {
             ("GET" | "HEAD", Some(page), _) => Ok(Target::Page(page)),
             ("POST", _, Some(Ok(method))) if method.is_streaming() && self.shared.is_stopping.get() => {
@@ -200,7 +199,7 @@ impl JsonProtocol {
         // Public methods are exempt, so that a caller without credentials cannot occupy the slots.
         if let (Some(max), None, &Target::Call(method)) =
             (self.shared.max_streams, &exchange.slot, &exchange.target)
-            && !access::is_public(method)
+            && !method.is_public()
         {
             if Rc::strong_count(&self.shared.json_slots) > max as usize {
                 self.deadline = now + SLOT_RETRY_INTERVAL;
@@ -307,7 +306,7 @@ impl Exchange {
         let length = announced.saturating_add(self.splitter.content.len() as u64);
         // A caller without credentials must not be able to fill the memory budget.
         let limit = match self.target {
-            Target::Call(method) if !access::is_public(method) => MAX_JSON_BYTES,
+            Target::Call(method) if !method.is_auth() => MAX_JSON_BYTES,
             _ => MAX_HEAD_BYTES,
         };
         if length > limit as u64 {
@@ -343,10 +342,10 @@ impl Exchange {
 }
 
 /// Returns the token in the first header that can carry one.
-fn token(head: &Head) -> Option<String> {
+fn token(head: &Head) -> Option<Secret> {
     let (_, value) =
         head.headers.iter().find(|(name, _)| name == "authorization" || name == "grpc-metadata-token")?;
-    Some(access::read_token(value.as_bytes()))
+    Some(routes::token(value.as_bytes()))
 }
 
 fn truncated() -> Status {

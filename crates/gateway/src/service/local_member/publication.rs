@@ -10,7 +10,7 @@ use kvstore_core::wire::entry::MAX_METADATA_BYTES;
 use prost::Message;
 
 use super::{Change, LocalMember, MAX_PEER_URL_BYTES};
-use crate::service::cluster::{Cluster, NodeRequest, RequestId};
+use crate::service::cluster::{Cluster, NodeRequest, RequestId, as_root};
 
 /// The pause after a conflict. It is short because the members of a new cluster all publish at the same time.
 const CONFLICT_PAUSE: Duration = Duration::from_millis(5);
@@ -51,7 +51,7 @@ impl Publication {
             let change = self.change.get_or_insert_with(|| Change::publish(cluster.member()));
             let request =
                 self.history_request.clone().unwrap_or_else(|| NodeRequest::Other(change.request()));
-            let started = cluster.start(now, now + DEFAULT_TIMEOUT, None, request);
+            let started = cluster.start(now, now + DEFAULT_TIMEOUT, as_root(), request);
             self.started = Some(started.expect("the attributes are within the limits").id);
             self.due = Instant::MAX;
         }

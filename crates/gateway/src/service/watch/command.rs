@@ -1,13 +1,12 @@
 //! The requests of a watch stream, validated and reduced to what must be kept while they wait.
 
 use bytes::Bytes;
-use kvstore_client::Revision;
+use kvstore_client::{KeyRange, Revision};
 use kvstore_core::wire::MAX_KEY_BYTES;
 use kvstore_core::wire::client::MAX_BOUND_BYTES;
 
 use crate::api::{FilterType, Status, WatchCreateRequest, WatchRequest};
 use crate::call::EventFilter;
-use crate::service::convert;
 
 /// A valid request, or the reason why a create request is not.
 pub(super) enum Command {
@@ -49,7 +48,7 @@ impl Selection {
             return Err(format!("the watched key has {longest} bytes, but the limit is {limit}"));
         }
         let key = if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
-        let keys = convert::key_range(key, request.range_end.clone());
+        let keys = KeyRange::from_etcd(&key, &request.range_end);
         if keys.is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());
         }

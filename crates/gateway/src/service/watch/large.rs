@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{Driver, Instant, WatchId};
+use kvstore_client::nonblocking::{Driver, Instant, Proof, WatchId};
 use kvstore_client::{Error, KeyRange, RangeEnd, Revision, WatchOptions};
 use kvstore_core::types::account::Caller;
 
@@ -42,6 +42,8 @@ struct Fetched {
     bytes: usize,
     /// The caller that caused the fetch.
     caller: Caller,
+    /// That caller's user.
+    proof: Proof,
     /// Since when no response has referred to `events`.
     unused_since: Option<Instant>,
 }
@@ -57,7 +59,7 @@ pub(super) struct LargeRevisions {
     max_bytes: usize,
     fetched: Vec<Fetched>,
     holdings: Holdings,
-    fetch: Option<(WatchId, Scope, Caller)>,
+    fetch: Option<(WatchId, Scope, Caller, Proof)>,
     /// The streams that may be able to take their revision.
     ready: VecDeque<CallKey>,
     /// The streams that wait until the fetch ends or a copy is dropped.
@@ -91,9 +93,10 @@ impl LargeRevisions {
         driver: &mut Driver,
     ) -> Option<Result<Rc<Vec<Event>>, Error>> {
         let scope = Scope { revision, keys: filter.keys.clone(), with_previous: filter.with_previous };
-        // A wider fetch may have failed only because it was too large.
+        // A wider fetch may have failed only because it was too large, and another user's only because it was denied.
         let has_scope = |fetched: &&mut Fetched| {
-            fetched.scope == scope || fetched.events.is_ok() && fetched.scope.covers(&scope)
+            fetched.scope == scope && fetched.proof == head.proof()
+                || fetched.events.is_ok() && fetched.scope.covers(&scope)
         };
         if let Some(fetched) = self.fetched.iter_mut().find(has_scope) {
             fetched.unused_since.take_if(|_| fetched.events.is_ok());
@@ -101,11 +104,11 @@ impl LargeRevisions {
         }
         if self.fetch.is_none() && self.holdings.allowance(head.caller, self.max_bytes) > 0 {
             let options = WatchOptions::default().with_from(revision).with_previous(scope.with_previous);
-            let source = driver.on_behalf_of(head.identity.clone()).watch(scope.keys.clone(), options, None);
+            let source = driver.on_behalf_of(head.requester()).watch(scope.keys.clone(), options, None);
             let source = source.expect("`Selection` limits the keys");
             // The history may have dropped the revision, which the nodes then retain only for resumed watches.
             driver.mark_watch_reopened(source);
-            self.fetch = Some((source, scope, head.caller));
+            self.fetch = Some((source, scope, head.caller, head.proof()));
         }
         None
     }
@@ -118,10 +121,10 @@ impl LargeRevisions {
         let bytes =
             changes.as_ref().map_or(0, |changes| bytes_of(changes) + size_of_val(&changes.events[..]));
         let events = changes.map(|changes| Rc::new(changes.events.into_iter().map(to_api).collect()));
-        let (_, scope, caller) = self.fetch.take().expect("there is a fetch");
+        let (_, scope, caller, proof) = self.fetch.take().expect("there is a fetch");
         driver.cancel_watch(source);
         self.holdings.add(caller, bytes);
-        self.fetched.push(Fetched { scope, events, bytes, caller, unused_since: None });
+        self.fetched.push(Fetched { scope, events, bytes, caller, proof, unused_since: None });
         self.ready.extend(self.blocked.drain(..));
     }
 
@@ -210,7 +213,14 @@ mod tests {
     fn fetched(events: Result<Rc<Vec<Event>>, Error>) -> LargeRevisions {
         let (mut large, scope) = (LargeRevisions::new(100), scope(KeyRange::between("b", "d"), false));
         large.holdings.add(Caller::NONE, 100);
-        large.fetched.push(Fetched { scope, events, bytes: 100, caller: Caller::NONE, unused_since: None });
+        large.fetched.push(Fetched {
+            proof: Proof::Missing,
+            scope,
+            events,
+            bytes: 100,
+            caller: Caller::NONE,
+            unused_since: None,
+        });
         large
     }
 

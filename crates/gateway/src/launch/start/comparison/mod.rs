@@ -16,7 +16,7 @@ use kvstore_core::types::{NodeId, Revision};
 
 use super::etcd_files::{RERUN_ETCD, check_quota};
 
-/// Indexes in one member's etcd log. A *change* is an entry that may affect the keys, the leases or the members.
+/// Indexes in one member's etcd log. A *change* is an entry that may affect the keys, the leases, the users or the members.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LogPositions {
     /// The database includes all entries up to this one.
@@ -26,12 +26,13 @@ pub(super) struct LogPositions {
     pub(super) last_change: u64,
     /// The last change that this member knows to be committed.
     pub(super) last_committed_change: u64,
-    pub(super) last_lease_change: u64,
+    /// The last committed change of the leases or the users.
+    pub(super) last_table_change: u64,
     /// Whether etcd may have committed entries without recording that.
     pub(super) was_killed: bool,
 }
 
-layout! { struct LogPositions { applied, last_entry, last_change, last_committed_change, last_lease_change, was_killed } }
+layout! { struct LogPositions { applied, last_entry, last_change, last_committed_change, last_table_change, was_killed } }
 
 /// Describes one member's copy of etcd's data.
 #[derive(Clone, Default)]
@@ -44,7 +45,8 @@ pub(super) struct Summary {
     pub(super) revision: Revision,
     /// The digest of the pairs at the revision of each member, or `None` if the local history lacks that revision.
     pub(super) key_digests: BTreeMap<Revision, Option<u64>>,
-    pub(super) lease_digest: u64,
+    /// The digest of the leases and the users.
+    pub(super) table_digest: u64,
     /// The digest of all that this member would import, including the member list.
     pub(super) digest: u64,
     /// The quota that this copy needs, in bytes.
@@ -54,7 +56,7 @@ pub(super) struct Summary {
 }
 
 layout! {
-    struct Summary { id, address, is_voter, has_corrupt_alarm, log, revision, key_digests, lease_digest, digest, needed_bytes, quota_bytes }
+    struct Summary { id, address, is_voter, has_corrupt_alarm, log, revision, key_digests, table_digest, digest, needed_bytes, quota_bytes }
 }
 
 /// The result of a successful comparison.
@@ -126,15 +128,15 @@ impl Summary {
 
     /// Returns whether the two copies are equal, as far as they can be compared.
     ///
-    /// Members stop at different entries, so the pairs are compared at the lower revision. The leases have no history,
+    /// Members stop at different entries, so the pairs are compared at the lower revision. Leases and users have no history,
     /// and can be compared only if none has changed in between.
     fn agrees_with(&self, other: &Self) -> bool {
         let (ours, theirs) = (self.log, other.log);
         let (revision, index) = (self.revision.min(other.revision), ours.applied.min(theirs.applied));
         let key_digests = self.key_digests[&revision].zip(other.key_digests[&revision]);
         key_digests.is_none_or(|(ours, theirs)| ours == theirs)
-            && (self.lease_digest == other.lease_digest
-                || ours.last_lease_change.max(theirs.last_lease_change) > index)
+            && (self.table_digest == other.table_digest
+                || ours.last_table_change.max(theirs.last_table_change) > index)
             && (self.revision == other.revision
                 || ours.last_committed_change.max(theirs.last_committed_change) > index)
     }

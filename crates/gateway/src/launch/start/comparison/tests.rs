@@ -59,7 +59,7 @@ fn majority_overrules_wrong_pairs_and_leases() {
     check(&[9, 9, 9], |all| damage(&mut all[0], 3), "[1, 2]");
     check(&[9, 9, 5], |all| damage(&mut all[0], 3), "[1]");
     check(&[5, 7, 9], |all| damage(&mut all[0], 3), "[2]");
-    check(&[9, 9, 9], |all| (all[0].lease_digest, all[0].digest) = (1, 1), "[1, 2]");
+    check(&[9, 9, 9], |all| (all[0].table_digest, all[0].digest) = (1, 1), "[1, 2]");
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn dispute_without_a_majority_is_an_error() {
 
 #[test]
 fn leases_may_differ_only_by_an_entry_that_one_member_lacks() {
-    check(&[9, 5], |all| (all[0].lease_digest, all[0].log.last_lease_change) = (1, 6), "[0]");
-    check(&[9, 5], |all| (all[0].lease_digest, all[0].log.last_lease_change) = (1, 5), DIFFERENT);
+    check(&[9, 5], |all| (all[0].table_digest, all[0].log.last_table_change) = (1, 6), "[0]");
+    check(&[9, 5], |all| (all[0].table_digest, all[0].log.last_table_change) = (1, 5), DIFFERENT);
 }
 
 #[test]

@@ -178,19 +178,10 @@ pub(super) fn check_data(
     needed_bytes: u64,
 ) -> [(&'static str, Result<String>); 3] {
     [
-        ("users", check_users(settings, database)),
+        ("users", Ok(database.state.users().to_string())),
         ("memory", check_quota(needed_bytes, settings.max_data_bytes)),
         ("disk", check_disk(&settings.data_dir, database.state.snapshot_bytes())),
     ]
-}
-
-fn check_users(settings: &Settings, database: &EtcdSnapshot) -> Result<String> {
-    ensure!(
-        !database.has_authentication || settings.access.is_some(),
-        "etcd had authentication on, and its users are not imported, so any client could read the data. List the \
-         users in a file and pass it as --access"
-    );
-    Ok(if settings.access.is_some() { "taken from --access" } else { "authentication is off" }.to_owned())
 }
 
 /// Returns the smallest quota that holds `live_bytes`, and has an eighth left for new keys and the history.

@@ -7,9 +7,11 @@ use bytes::Bytes;
 use kvstore::kv::{EtcdSnapshot, StateMachine};
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{LeaseId, NodeId, Term};
+use kvstore_core::wire::client::users::Author;
 use kvstore_core::wire::client::{Operation, RequestError, StoreError, Txn};
 use kvstore_core::wire::entry::MemberRecord;
 use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use super::members::{self, MemberChange};
 use super::wal::{Ending, Entry, Wal};
@@ -20,6 +22,9 @@ use crate::service::{kv, lease};
 
 /// The highest term that can be imported. A member that starts empty rejects terms above 2^32 as implausible.
 const MAX_TERM: u64 = 1 << 31;
+
+/// The numbers of the fields of `InternalRaftRequest` that change the users, the roles or the switch.
+const USER_CHANGES: [u32; 11] = [1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204];
 
 /// What etcd's log says about the local member and its cluster.
 pub(in crate::launch::start) struct EtcdLog {
@@ -36,13 +41,14 @@ pub(in crate::launch::start) struct EtcdLog {
 
 /// What an entry may change. The operation is missing if it is not needed, or has no equivalent in kvstore.
 enum Change {
-    /// The keys, or whether clients must authenticate.
-    Data(Option<Operation>),
-    Leases(Option<Operation>),
+    /// The keys.
+    Data(Option<(Header, Operation)>),
+    /// The leases or the users.
+    Tables(Option<(Header, Operation)>),
     Members(MemberChange),
 }
 
-/// The kinds of etcd's message `InternalRaftRequest` that affect an import. Compactions and users do not.
+/// The kinds of etcd's message `InternalRaftRequest` that affect an import. See also [`USER_CHANGES`].
 #[derive(Message)]
 struct Request {
     #[prost(bytes = "bytes", optional, tag = 4)]
@@ -57,8 +63,18 @@ struct Request {
     revoke: Option<Bytes>,
     #[prost(message, optional, tag = 10)]
     alarm: Option<AlarmRequest>,
-    #[prost(bytes = "bytes", optional, tag = 1000)]
-    enable_authentication: Option<Bytes>,
+    #[prost(message, required, tag = 100)]
+    header: Header,
+}
+
+/// etcd's message `RequestHeader`.
+#[derive(Message)]
+struct Header {
+    #[prost(string, tag = 2)]
+    user: String,
+    /// The revision of the users when the request arrived. etcd rejects a write if they have changed since.
+    #[prost(uint64, tag = 3)]
+    users_revision: u64,
 }
 
 /// etcd's message `Request`, which is a call of the v2 API.
@@ -87,8 +103,8 @@ impl EtcdLog {
         let can_replay = ending != Ending::Running && (applied >= base || may_be_ahead);
         let mut changes = Vec::new();
         let mut last_entry = (0, base);
-        // etcd logs a write before it checks the alarms and the user's permissions.
-        let mut may_have_rejected = database.has_alarm || database.has_authentication;
+        // etcd logs a write before it checks the alarms.
+        let mut may_have_rejected = database.has_alarm;
         let Wal { ids, raft, .. } = Wal::read(wal_dir, base, ending, |entry| {
             let index = entry.index;
             changes.truncate(changes.partition_point(|(earlier, _)| *earlier < index));
@@ -115,14 +131,14 @@ impl EtcdLog {
             applied = missing.map_or(commit, |(index, _)| commit.min(index - 1));
         }
         // The entries up to `base` are unknown, so that index counts as a change of every kind.
-        let (mut last_change, mut last_committed_change, mut last_lease_change) = (base, base, base);
+        let (mut last_change, mut last_committed_change, mut last_table_change) = (base, base, base);
         for (index, change) in changes {
             last_change = index;
             if index <= commit {
                 last_committed_change = index;
             }
             match change {
-                Change::Leases(_) if index <= commit => last_lease_change = index,
+                Change::Tables(_) if index <= commit => last_table_change = index,
                 Change::Members(change) if index <= commit => {
                     change.apply(&mut members, &database.member_ids)?
                 }
@@ -138,7 +154,7 @@ impl EtcdLog {
             last_entry,
             last_change,
             last_committed_change,
-            last_lease_change,
+            last_table_change,
             was_killed,
         };
         Ok(Self {
@@ -167,13 +183,19 @@ fn replay(changes: &mut Vec<(u64, Change)>, database: &EtcdSnapshot) -> Option<S
     let mut state = database.state.clone();
     let mut is_certain = true;
     changes.retain_mut(|(index, change)| {
-        let (Change::Data(operation) | Change::Leases(operation)) = change else { return true };
+        let (Change::Data(operation) | Change::Tables(operation)) = change else { return true };
         if *index <= database.applied_index || !is_certain {
             return true;
         }
-        is_certain = match operation.take().map(|operation| state.apply_imported(operation)) {
+        let users = state.users();
+        let write = operation
+            .take()
+            .filter(|(header, _)| !users.is_enabled() || header.users_revision == users.revision());
+        is_certain = match write
+            .map(|(header, operation)| state.apply_imported(&Author::Name(header.user), operation))
+        {
             Some(Ok(())) => true,
-            // Any other error may come from one of our limits, or from the history that was not imported.
+            // Any other error may come from one of our limits or stricter permissions, or from the history that was not imported.
             Some(Err(RequestError::Store(error))) => {
                 matches!(
                     error,
@@ -182,9 +204,21 @@ fn replay(changes: &mut Vec<(u64, Change)>, database: &EtcdSnapshot) -> Option<S
             }
             _ => false,
         };
-        !is_certain || state.revision() > database.state.revision() || matches!(change, Change::Leases(_))
+        !is_certain || state.revision() > database.state.revision() || matches!(change, Change::Tables(_))
     });
     is_certain.then_some(state)
+}
+
+/// Returns whether an encoded request has one of the fields [`USER_CHANGES`].
+fn changes_users(mut request: Bytes) -> Result<bool> {
+    while !request.is_empty() {
+        let (field, kind) = decode_key(&mut request)?;
+        if USER_CHANGES.contains(&field) {
+            return Ok(true);
+        }
+        skip_field(kind, field, &mut request, DecodeContext::default())?;
+    }
+    Ok(false)
 }
 
 fn changes_alarm(entry: &Entry) -> bool {
@@ -198,12 +232,13 @@ fn change_of(entry: Entry, is_needed: bool) -> Result<Option<Change>> {
         return Ok(Some(Change::Members(MemberChange::decode(entry.data)?)));
     }
     // As in etcd, an entry that is no such request belongs to the v2 API.
-    let request = Request::decode(entry.data).unwrap_or_default();
+    let Ok(request) = Request::decode(entry.data.clone()) else { return Ok(None) };
     let operation = if is_needed { request.to_operation() } else { None };
-    if request.grant.is_some() || request.revoke.is_some() {
-        return Ok(Some(Change::Leases(operation)));
+    let operation = operation.map(|operation| (request.header, operation));
+    if request.grant.is_some() || request.revoke.is_some() || changes_users(entry.data)? {
+        return Ok(Some(Change::Tables(operation)));
     }
-    let kinds = [request.put, request.delete, request.txn, request.enable_authentication];
+    let kinds = [request.put, request.delete, request.txn];
     Ok(kinds.iter().any(Option::is_some).then_some(Change::Data(operation)))
 }
 

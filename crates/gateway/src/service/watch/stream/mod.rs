@@ -201,7 +201,7 @@ impl Stream {
         options: WatchOptions,
         context: &mut Context,
     ) -> WatchId {
-        let driver = context.cluster.driver.on_behalf_of(self.head.identity.clone());
+        let driver = context.cluster.driver.on_behalf_of(self.head.requester());
         let source = driver.watch(keys, options, None).expect("`Selection` limits the keys");
         context.shared.owners.insert(source, (self.call, id));
         context.shared.has_opened = true;

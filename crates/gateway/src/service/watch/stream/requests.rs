@@ -14,7 +14,7 @@ use kvstore_client::nonblocking::WatchId;
 use kvstore_client::{Error, Revision, StoreError};
 
 use super::{Command, Context, NO_WATCH, Permits, Progress, Selection, Source, Stream, Watch, close_source};
-use crate::api::{Code, WatchResponse};
+use crate::api::{Code, Status, WatchResponse};
 use crate::call::Encoding;
 use crate::service::convert;
 use crate::shares::Quota;
@@ -144,6 +144,9 @@ impl Stream {
                 close_source(source, context);
                 match convert::status(&error) {
                     status if status.code == Code::UNAVAILABLE => self.ending = Some(Err(status)),
+                    status if matches!(error, Error::Store(StoreError::Auth(_))) => {
+                        self.deny(status, context)
+                    }
                     status => self.reject(status.message.into_owned(), context),
                 }
                 return true;
@@ -174,6 +177,20 @@ impl Stream {
         true
     }
 
+    /// Rejects a create request because of its user. A gRPC stream stays open: Go's client logs in again only after a
+    /// response with exactly this text, and deadlocks if the stream ends with it. Patroni ignores that response.
+    fn deny(&mut self, status: Status, context: &mut Context) {
+        let code = match status.code {
+            Code::UNAUTHENTICATED => "Unauthenticated",
+            Code::INVALID_ARGUMENT => "InvalidArgument",
+            _ => "PermissionDenied",
+        };
+        self.reject(format!("rpc error: code = {code} desc = {}", status.message), context);
+        if self.head.encoding == Encoding::Json {
+            self.ending = Some(Err(status));
+        }
+    }
+
     /// Responds to a create request that has created no watch.
     fn reject(&mut self, cancel_reason: String, context: &mut Context) {
         let response = WatchResponse {
@@ -193,6 +210,10 @@ impl Stream {
         let response = match (error, convert::status(error)) {
             (Error::Store(StoreError::Compacted { oldest }), _) => {
                 WatchResponse { compact_revision: convert::signed(oldest.0), ..WatchResponse::default() }
+            }
+            (Error::Store(StoreError::Auth(error)), _) if error.needs_login() => {
+                self.ending = Some(Err(convert::LOG_IN_AGAIN));
+                return;
             }
             // Clients resume their watches if the stream ends with this code, but not after a `canceled` response.
             (_, status) if status.code == Code::UNAVAILABLE => {

@@ -1,0 +1,127 @@
+//! Logs the client in when a node asks for a user, and again whenever its token has ended.
+//!
+//! The calls that were rejected wait for that one login, and are then retried. A write keeps its id, so it is still
+//! applied at most once.
+
+use std::collections::BTreeSet;
+
+use kvstore_core::time::Instant;
+use kvstore_core::types::account::Caller;
+use kvstore_core::wire::client::properties::Subject;
+use kvstore_core::wire::client::users::{AuthError, Proof, Requester, Secret};
+use kvstore_core::wire::client::{RequestBody, StoreError};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::call::{CallId, Pending};
+use super::calls::Wake;
+use super::{DEFAULT_TIMEOUT, Dispatcher};
+use crate::core::error::Error;
+
+/// What the client presents as its user.
+///
+/// Invariant: `waiting` is empty unless a login is `running`.
+#[derive(Debug, Default)]
+pub(super) struct Login {
+    /// The user's name and password, and the source of its tokens.
+    user: Option<(String, Secret, StdRng)>,
+    /// The name in the client's certificate, which counts if there is no password.
+    certified: Option<String>,
+    proof: Option<Proof>,
+    /// The id of the first request that was sent with `proof`.
+    since: u64,
+    /// The call of the login in progress, and the token that it creates.
+    running: Option<(CallId, Secret)>,
+    waiting: BTreeSet<CallId>,
+    /// Whether the cluster is known to understand proofs. One of release 0.1 does not, and needs none.
+    pub(super) is_supported: bool,
+}
+
+impl Login {
+    /// Returns the request that makes `body` for `requester` or, if that names no user, for the client's user.
+    pub(super) fn wrap(&self, mut requester: Requester, body: RequestBody) -> RequestBody {
+        if !self.is_supported {
+            requester.proof = None;
+        } else if self.proof.is_some() && !matches!(body.properties().subject, Subject::Status) {
+            // The status needs no user, and must stay available while there is no leader to log in with.
+            requester.proof = requester.proof.or(self.proof.clone());
+        }
+        requester.wrap(body)
+    }
+
+    pub(super) fn is_running(&self, call: CallId) -> bool {
+        matches!(self.running, Some((running, _)) if running == call)
+    }
+}
+
+impl Dispatcher {
+    /// Makes the dispatcher log in as this user once the cluster asks for one. `seed` must be random and secret, because
+    /// the tokens follow from it.
+    pub fn set_user(&mut self, name: String, password: Secret, seed: [u8; 32]) {
+        self.login.user = Some((name, password, StdRng::from_seed(seed)));
+    }
+
+    /// Sets the name in the client's certificate.
+    pub(crate) fn set_certified_name(&mut self, name: String) {
+        self.login.certified = Some(name);
+        self.login.proof.take_if(|proof| matches!(proof, Proof::Certificate(_)));
+    }
+
+    /// Handles the rejection of the attempt `request` for lack of a valid user. Returns whether the call is retried.
+    pub(super) fn retry_with_user(&mut self, pending: &mut Pending, now: Instant, request: u64) -> bool {
+        let login = &mut self.login;
+        if !std::mem::replace(&mut login.is_supported, true) {
+            login.since = self.next_request;
+        }
+        if request < login.since {
+            // The attempt lacked what the client has by now.
+            pending.pause_until = Some(now);
+        } else if self.known.is_proxy || pending.requester != Requester::default() {
+            // A caller must never get the permissions of its proxy.
+            return false;
+        } else if let Some((name, password, rng)) = &mut login.user {
+            login.waiting.insert(pending.id);
+            pending.pause_until = Some(pending.deadline);
+            self.pausing.remove(&pending.id);
+            if login.running.is_none() {
+                let token = Secret::new(rng.random::<[u8; 16]>());
+                let body = RequestBody::LogIn {
+                    name: name.clone(),
+                    password: password.clone(),
+                    token: token.clone(),
+                    caller: Caller::NONE,
+                };
+                self.login.running = Some((self.begin(now, now + DEFAULT_TIMEOUT, body), token));
+            }
+        } else if let (Some(name), None) = (&login.certified, &login.proof) {
+            login.proof = Some(Proof::Certificate(name.clone()));
+            login.since = self.next_request;
+            pending.pause_until = Some(now);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Retries the calls that have waited for the login, or fails them if a new login would fail too.
+    pub(super) fn on_login_finished(&mut self, error: Option<Error>) {
+        let (_, token) = self.login.running.take().expect("a login was running");
+        if error.is_none() {
+            self.login.proof = Some(Proof::Token(token));
+            self.login.since = self.next_request;
+        }
+        let is_final = |error: &Error| {
+            !error.is_transient() && *error != Error::Store(StoreError::Auth(AuthError::NotEnabled))
+        };
+        let error = error.filter(is_final);
+        for call in std::mem::take(&mut self.login.waiting) {
+            let Some(mut pending) = self.calls.take(call) else { continue };
+            if let Some(error) = &error {
+                self.finish(&pending, Err(pending.early_error(error.clone())));
+            } else {
+                pending.pause_until = Some(Instant::ZERO);
+                self.calls.put(pending, Wake::NOW);
+            }
+        }
+    }
+}

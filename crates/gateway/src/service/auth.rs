@@ -1,0 +1,153 @@
+//! Translates the calls of the Auth service. The nodes keep the users, check the passwords, and decide who may call.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use kvstore_client::nonblocking::{Operation, Outcome, RequestBody, ResponseBody};
+use kvstore_client::{Error, KeyRange};
+use kvstore_core::types::account::Caller;
+use kvstore_core::wire::client::users::{
+    Access, Grant, Secret, UserChange, UserQuery, UserReport, is_valid_name,
+};
+
+use super::cluster::NodeRequest;
+use super::convert;
+use crate::api::{
+    AuthChangeResponse, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserListResponse,
+    AuthenticateResponse, Code, Permission, Request, Response, ResponseHeader, Status,
+};
+
+/// The next step of a call of the Auth service.
+pub(super) enum AuthCall {
+    LogIn {
+        name: String,
+        password: Secret,
+        token: String,
+        caller: Caller,
+    },
+    /// Gets the hash for the change that `then` creates. Hashing first keeps the password out of the log, and gives
+    /// every attempt of the write the same content.
+    Hash {
+        name: String,
+        password: Secret,
+        then: fn(String, Secret) -> UserChange,
+    },
+    Change(UserChange),
+    Query(UserQuery),
+}
+
+impl AuthCall {
+    /// Checks and translates a request of the Auth service.
+    pub(super) fn new(request: Request, caller: Caller) -> Result<Self, Status> {
+        let hash = |name, password, then| Self::Hash { name, password: Secret::new(password), then };
+        Ok(match request {
+            Request::Authenticate(request) => Self::LogIn {
+                // No user has the empty name, so the login fails like that of any unknown user.
+                name: if is_valid_name(&request.name) { request.name } else { String::new() },
+                password: Secret::new(request.password),
+                token: format!("{:032x}", rand::random::<u128>()),
+                caller,
+            },
+            Request::AuthStatus(_) => Self::Query(UserQuery::Switch),
+            Request::UserList(_) => Self::Query(UserQuery::Users),
+            Request::RoleList(_) => Self::Query(UserQuery::Roles),
+            Request::UserGet(request) => Self::Query(UserQuery::RolesOf(request.name)),
+            Request::RoleGet(request) => Self::Query(UserQuery::GrantsOf(request.role)),
+            Request::UserAdd(request)
+                if !request.options.as_ref().is_some_and(|options| options.no_password) =>
+            {
+                hash(request.name, request.password, |name, hash| UserChange::AddUser(name, Some(hash)))
+            }
+            Request::UserChangePassword(request) if !request.password.is_empty() => {
+                hash(request.name, request.password, UserChange::SetPassword)
+            }
+            request => Self::Change(change(request)?),
+        })
+    }
+
+    /// Returns the next request to the nodes.
+    pub(super) fn request(&self) -> NodeRequest {
+        NodeRequest::Other(match self {
+            Self::LogIn { name, password, token, caller } => RequestBody::LogIn {
+                name: name.clone(),
+                password: password.clone(),
+                token: Secret::new(token),
+                caller: *caller,
+            },
+            Self::Hash { name, password, .. } => RequestBody::HashPassword {
+                name: name.clone(),
+                password: password.clone(),
+                salt: rand::random(),
+            },
+            Self::Change(change) => {
+                return NodeRequest::Write(Operation::ChangeUsers(Box::new(change.clone())));
+            }
+            Self::Query(query) => RequestBody::Users(query.clone()),
+        })
+    }
+
+    /// Handles the result of [`request`](Self::request). Returns the response, or `None` if there is a further step.
+    pub(super) fn on_result(
+        &mut self,
+        header: Option<ResponseHeader>,
+        result: ResponseBody,
+    ) -> Result<Option<Response>, Status> {
+        Ok(Some(match (&*self, result) {
+            (_, ResponseBody::Written { outcome: Outcome::Failed(error), .. }) => {
+                return Err(convert::status(&Error::Store(error)));
+            }
+            (Self::LogIn { token, .. }, _) => AuthenticateResponse { header, token: token.clone() }.into(),
+            (Self::Change(_), _) => AuthChangeResponse { header }.into(),
+            (Self::Hash { name, then, .. }, ResponseBody::Users(UserReport::Hash(hash))) => {
+                *self = Self::Change(then(name.clone(), hash));
+                return Ok(None);
+            }
+            (Self::Query(query), ResponseBody::Users(report)) => match report {
+                UserReport::Switch { is_enabled, revision } => {
+                    AuthStatusResponse { header, enabled: is_enabled, auth_revision: revision }.into()
+                }
+                UserReport::Names(users) if *query == UserQuery::Users => {
+                    AuthUserListResponse { header, users }.into()
+                }
+                UserReport::Names(roles) => AuthRoleListResponse { header, roles }.into(),
+                UserReport::Grants(grants) => {
+                    AuthRoleGetResponse { header, perm: grants.into_iter().map(permission).collect() }.into()
+                }
+                UserReport::Hash(_) => return Err(convert::unexpected_response()),
+            },
+            _ => return Err(convert::unexpected_response()),
+        }))
+    }
+}
+
+/// Translates a change that has no password to hash.
+fn change(request: Request) -> Result<UserChange, Status> {
+    let invalid = |what| Status::new(Code::INVALID_ARGUMENT, format!("kvstore: invalid {what}"));
+    Ok(match request {
+        Request::AuthEnable(_) => UserChange::Enable,
+        Request::AuthDisable(_) => UserChange::Disable,
+        Request::UserAdd(request) => UserChange::AddUser(request.name, None),
+        Request::UserDelete(request) => UserChange::DeleteUser(request.name),
+        Request::UserChangePassword(request) => {
+            let hash =
+                BASE64_STANDARD.decode(request.hashed_password).map_err(|_| invalid("base64 in the hash"))?;
+            UserChange::SetPassword(request.name, Secret::new(hash))
+        }
+        Request::UserGrantRole(request) => UserChange::GrantRole { user: request.user, role: request.role },
+        Request::UserRevokeRole(request) => UserChange::RevokeRole { user: request.name, role: request.role },
+        Request::RoleAdd(request) => UserChange::AddRole(request.name),
+        Request::RoleDelete(request) => UserChange::DeleteRole(request.role),
+        Request::RoleGrantPermission(request) => {
+            let Permission { perm_type, key, range_end } =
+                request.perm.ok_or(Status::PERMISSION_NOT_GIVEN)?;
+            let access = *Access::ALL.get(perm_type as usize).ok_or_else(|| invalid("type of permission"))?;
+            UserChange::Grant(request.name, Grant { keys: KeyRange::from_etcd(&key, &range_end), access })
+        }
+        Request::RoleRevokePermission(request) => {
+            UserChange::Revoke(request.role, KeyRange::from_etcd(&request.key, &request.range_end))
+        }
+        other => unreachable!("{:?} does not change the users", other.method()),
+    })
+}
+
+fn permission(Grant { keys, access }: Grant) -> Permission {
+    Permission { perm_type: access as i32, range_end: keys.etcd_end(), key: keys.start }
+}

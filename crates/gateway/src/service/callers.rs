@@ -1,0 +1,123 @@
+//! Finds out which user a caller is, so that the gateway can share its limits among the users, and can close the
+//! connections of unauthenticated callers first.
+//!
+//! No permission depends on this, and no call waits for it. Until the nodes have responded, a call uses the share of its
+//! host or certificate.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvstore_client::nonblocking::{Completion, Instant, Proof, RequestBody, Requester, ResponseBody};
+use kvstore_client::{Error, Rejection, StoreError};
+use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::wire::client::users::{UserQuery, UserReport};
+
+use super::DEFAULT_TIMEOUT;
+use super::cluster::{Cluster, NodeRequest, RequestId};
+use crate::call::CallHead;
+
+/// The most proofs that are remembered. At the limit, all are forgotten.
+const MAX_KNOWN: usize = 16_384;
+/// The most questions at the nodes.
+const MAX_QUESTIONS: usize = 64;
+/// The age from which the next use of a proof asks the nodes again.
+const REFRESH_AFTER: Duration = Duration::from_secs(10);
+
+/// What the nodes have said about the callers' tokens and certificates.
+#[derive(Default)]
+pub(super) struct Callers {
+    /// Whether authentication was on at the last response.
+    is_enabled: bool,
+    /// When each proof was accepted, and the account of its user unless authentication was off.
+    known: BTreeMap<Proof, (Instant, Option<Account>)>,
+    /// The running request about each proof, and the connections that have presented it, by their ids.
+    questions: BTreeMap<Proof, (RequestId, BTreeMap<u64, Caller>)>,
+    /// The connections that have turned out to be authenticated.
+    pub(super) accepted: Vec<(u64, Caller)>,
+}
+
+impl Callers {
+    /// Charges a new call to its user, if that is known. Returns whether the caller counts as authenticated.
+    pub(super) fn identify(
+        &mut self,
+        now: Instant,
+        connection: u64,
+        head: &mut CallHead,
+        cluster: &mut Cluster,
+    ) -> bool {
+        // One machine must not get more turns at guessing passwords by using several of its addresses.
+        if let (true, None, None, Some(address)) =
+            (head.method.is_public(), &head.identity, &head.common_name, head.address)
+        {
+            head.caller = head.caller.with_client(Account::of_machine(address));
+        }
+        let proof = head.proof();
+        if head.is_public() || proof == Proof::Missing && !self.is_enabled {
+            return !self.is_enabled && !head.method.is_probe();
+        }
+        let known = self.known.get(&proof).copied();
+        if known.is_none_or(|(since, _)| now.since(since) >= REFRESH_AFTER) {
+            self.ask(now, &proof, cluster);
+            if let Some((_, connections)) = self.questions.get_mut(&proof) {
+                connections.insert(connection, head.caller);
+            }
+        }
+        if let Some((_, Some(user))) = known {
+            head.caller = head.caller.with_client(user);
+        }
+        known.is_some() || !self.is_enabled
+    }
+
+    fn ask(&mut self, now: Instant, proof: &Proof, cluster: &mut Cluster) {
+        if cluster.is_identified()
+            && self.questions.len() < MAX_QUESTIONS
+            && !self.questions.contains_key(proof)
+        {
+            let request = NodeRequest::Other(RequestBody::Users(UserQuery::Caller));
+            let started = cluster.start(now, now + DEFAULT_TIMEOUT, Requester::user(proof.clone()), request);
+            self.questions
+                .insert(proof.clone(), (started.expect("the query has no payload").id, BTreeMap::new()));
+        }
+    }
+
+    /// Takes note of the result of any request, and returns whether that was one of the questions.
+    pub(super) fn on_finished(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        result: &Result<Completion, Error>,
+    ) -> bool {
+        if matches!(result, Err(Error::Store(StoreError::Auth(error))) if error.needs_login()) {
+            self.set_enabled(true);
+        }
+        let found = self.questions.extract_if(.., |_, (asked, _)| *asked == id).next();
+        let Some((proof, (_, connections))) = found else { return false };
+        let user = match result {
+            Ok(Completion { value: ResponseBody::Users(UserReport::Names(names)), .. }) => {
+                names.first().map(|name| Account::named(&format!("user/{name}")))
+            }
+            // A cluster of release 0.1 has no users.
+            Err(Error::Rejected { reason: Rejection::Malformed, .. }) => None,
+            Err(error) if error.is_transient() => return true,
+            _ => {
+                self.known.remove(&proof);
+                return true;
+            }
+        };
+        self.set_enabled(user.is_some());
+        if self.known.len() == MAX_KNOWN {
+            self.known.clear();
+        }
+        self.known.insert(proof, (now, user));
+        for (connection, caller) in connections {
+            self.accepted.push((connection, user.map_or(caller, |user| caller.with_client(user))));
+        }
+        true
+    }
+
+    fn set_enabled(&mut self, is_enabled: bool) {
+        if std::mem::replace(&mut self.is_enabled, is_enabled) != is_enabled {
+            self.known.clear();
+        }
+    }
+}

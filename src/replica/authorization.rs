@@ -1,0 +1,178 @@
+//! Checks the user of each request, and completes logins.
+//!
+//! A node's table of users may lag behind the cluster's, so it matters *when* a request is checked:
+//!
+//! | request | the check that can allow it |
+//! |---|---|
+//! | a write | when its entry is applied, on every node |
+//! | a read or a new watch | when it is served, which is after its read index unless it is stale |
+//! | an open watch | after each change of the users, before any further event |
+//! | any other request for the leader | on arrival, once the leader has applied the changes that it has inherited |
+//! | an export without a leader | after the node has replayed its whole log |
+//!
+//! Writes are also checked on arrival, so that a client without permission cannot fill the log. A request that fails
+//! on arrival is checked again after a read index, because this node may not have applied its login or its grant yet.
+
+use kvstore_core::raft::ProposeError;
+use kvstore_core::time::Instant;
+use kvstore_core::types::account::Account;
+use kvstore_core::wire::client::properties::{Flag, Subject, Timing};
+use kvstore_core::wire::client::users::{Author, Secret, UserCommand, UserReport};
+use kvstore_core::wire::client::{Command, RequestBody, RequestError, ResponseBody};
+use kvstore_core::wire::cluster_version::USERS;
+use kvstore_core::wire::peer::PeerMessage;
+use kvstore_storage::Disk;
+
+use super::Replica;
+use super::requests::{PendingRequest, digest_of};
+use super::transport::{Transport, busy};
+
+impl<D: Disk> Replica<D> {
+    /// Returns whether all members understand the formats for users.
+    pub(super) fn supports_users(&self) -> bool {
+        self.configuration().is_none_or(|configuration| configuration.cluster_version >= USERS)
+    }
+
+    /// Notes that a new request has used its token. Unless its connection has a certificate, also charges it to its
+    /// user's share of each limit. All requests without a valid user share one account.
+    pub(super) fn identify(&mut self, pending: &mut PendingRequest) {
+        let name = match self.state.users().name_of(&pending.author) {
+            Ok(None) => return,
+            Ok(Some(name)) => {
+                if let Author::Token(token) = pending.author {
+                    self.user_upkeep.on_token_used(token);
+                }
+                name
+            }
+            Err(_) => "",
+        };
+        if pending.account == Account::ANONYMOUS {
+            pending.account = Account::named(name);
+        }
+    }
+
+    /// Checks a request against the users that this node has applied.
+    pub(super) fn authorize(&self, pending: &PendingRequest) -> Result<(), RequestError> {
+        let PendingRequest { requester, author, request, .. } = pending;
+        let awaits_root = self.user_upkeep.awaits_root(self.state.users());
+        if !self.state.users().is_enabled() && !awaits_root {
+            return Ok(());
+        }
+        let body = &request.body;
+        let is_status = is_status(body);
+        // Clients need the status to find the leader, before they can log in. A one-way request cannot be rejected.
+        if is_status && requester.proof.is_none() || body.has(Flag::OneWay) {
+            return Ok(());
+        }
+        // The applied users may be far older than the log. The export checks its author itself, and only that
+        // author can continue it.
+        if matches!(body, RequestBody::Export(_))
+            && body.properties().timing == Timing::Now
+            && !self.has_caught_up()
+        {
+            return Ok(());
+        }
+        if awaits_root && !(is_status && self.leader().is_none()) {
+            return Err(busy("this node serves no data until the cluster has stored its root password"));
+        }
+        if requester.needs_root {
+            self.state.require_root(author)?;
+        }
+        Ok(self.state.authorize(author, body)?)
+    }
+
+    /// Checks a request that needs no read index for its result. Returns whether it needs one for this check.
+    pub(super) fn authorize_on_arrival(&mut self, pending: &PendingRequest) -> Result<bool, RequestError> {
+        let body = &pending.request.body;
+        match self.authorize(pending) {
+            Err(_) if self.leader().is_some() && !self.raft.is_quarantined() => Ok(true),
+            Err(error) => Err(error),
+            Ok(()) if matches!(body, RequestBody::Write(_)) || is_status(body) || !body.is_for_leader() => {
+                Ok(false)
+            }
+            Ok(()) => Ok(!self.user_upkeep.is_leader_current(self.raft.term(), self.raft.log())),
+        }
+    }
+
+    /// Completes the requests whose password has been checked, and sends the commands about users that are due.
+    pub(super) fn work_on_users(&mut self, now: Instant, transport: &mut impl Transport) {
+        while let Some((pending, verdict)) =
+            self.passwords.next_finished(now, self.state.users(), &mut self.storage)
+        {
+            let waiter = pending.waiter();
+            if let Err(error) = verdict.and_then(|hash| self.on_password_matched(now, pending, hash)) {
+                self.reject(waiter, error);
+            }
+        }
+        if self.has_caught_up() {
+            self.user_upkeep.observe(self.state.users());
+        }
+        if self.upkeep_deadline().is_none_or(|deadline| now < deadline) {
+            return;
+        }
+        let leader = match self.leader() {
+            Some(leader) if self.has_caught_up() && self.supports_users() => leader,
+            _ => return self.user_upkeep.postpone(now),
+        };
+        // A watch needs its token to resume on another node, however long it has been idle.
+        for token in self.watches.tokens() {
+            self.user_upkeep.on_token_used(token);
+        }
+        for command in self.user_upkeep.take_commands(now, self.state.users()) {
+            if self.raft.is_leader() {
+                self.propose_user_command(now, command);
+            } else {
+                transport.send(leader, &PeerMessage::Users(command));
+                transport.flush();
+            }
+        }
+    }
+
+    pub(super) fn upkeep_deadline(&self) -> Option<Instant> {
+        self.user_upkeep.deadline(self.state.users().is_enabled() && !self.watches.is_empty())
+    }
+
+    /// Proposes a command that no client waits for. If that fails, its sender repeats it for as long as it matters.
+    pub(super) fn propose_user_command(&mut self, now: Instant, command: UserCommand) {
+        if self.supports_users() && self.space.check_renewal(&self.raft, &self.state).is_ok() {
+            let timestamp = self.clock.read(now, self.state.cluster_time());
+            _ = self.raft.propose(timestamp, Command::Users(command).to_bytes());
+        }
+    }
+
+    /// Proposes the token of a login, or responds with the hash of a new password.
+    fn on_password_matched(
+        &mut self,
+        now: Instant,
+        pending: PendingRequest,
+        hash: Secret,
+    ) -> Result<(), RequestError> {
+        let waiter = pending.waiter();
+        let RequestBody::LogIn { name, token, .. } = pending.request.body else {
+            self.respond(waiter, ResponseBody::Users(UserReport::Hash(hash)));
+            return Ok(());
+        };
+        // A login may use the disk's reserve, because the operator needs one to delete keys.
+        self.space.check_renewal(&self.raft, &self.state)?;
+        self.requests.check_write_limit(waiter.account)?;
+        let login = UserCommand::LogIn {
+            name,
+            hash,
+            token: digest_of(token.expose()),
+            ttl_ms: self.user_upkeep.ttl_ms(),
+        };
+        let timestamp = self.clock.read(now, self.state.cluster_time());
+        match self.requests.propose(waiter, &Command::Users(login), timestamp, &mut self.raft) {
+            Ok(_) => Ok(()),
+            Err(ProposeError::NotLeader) => Err(self.not_leader()),
+            Err(ProposeError::Transferring | ProposeError::Full) => {
+                Err(busy("the leader cannot store the login now"))
+            }
+        }
+    }
+}
+
+/// Returns whether a request only asks for the state of the cluster.
+fn is_status(body: &RequestBody) -> bool {
+    matches!(body.properties().subject, Subject::Status) && !body.has(Flag::NeedsUsers)
+}

@@ -1,0 +1,156 @@
+//! The work on users that is not part of applying the log: checking passwords, renewing the tokens that are in use, and
+//! setting the root password that the operator has configured.
+
+mod passwords;
+
+use std::collections::BTreeSet;
+
+use kvstore_core::raft::Log;
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{LogIndex, Term};
+use kvstore_core::wire::client::users::{MAX_TOKENS_PER_ENTRY, ROOT, Secret, TokenId, UserCommand};
+use kvstore_core::wire::client::{Command, Operation};
+use kvstore_core::wire::entry::{Entry, Payload};
+
+pub(super) use self::passwords::Passwords;
+pub use self::passwords::hash_password;
+use crate::kv::{MAX_TOKENS, Users};
+
+/// A node reports the tokens that were used at most this many times per TTL.
+const REPORTS_PER_TTL: u32 = 16;
+/// The pause before a node tries again to reach a leader, or to set the root password.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The most unapplied entries in which a new leader looks for changes of the users.
+const MAX_EXAMINED_ENTRIES: u64 = 1_024;
+
+/// A node's settings for passwords and tokens.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UserOptions {
+    /// How long a token stays valid without being used. It must be at least a second.
+    pub token_ttl: Duration,
+    /// The cost of new bcrypt hashes, from 4 to 31. Each step doubles the time of a check.
+    pub bcrypt_cost: u32,
+    /// The hash of the root password for a cluster that has never had users. The node serves no data until it is set.
+    pub root_hash: Option<Secret>,
+    /// Whether to set that password, and to turn authentication on, even if the cluster has users.
+    pub resets_root: bool,
+}
+
+impl Default for UserOptions {
+    fn default() -> Self {
+        Self { token_ttl: Duration::from_secs(300), bcrypt_cost: 10, root_hash: None, resets_root: false }
+    }
+}
+
+/// Decides which [`UserCommand`]s this node sends to the leader. None of them is acknowledged.
+///
+/// Invariants: `options.root_hash` is cleared once it has served its purpose. `used` has at most [`MAX_TOKENS`] tokens.
+pub(super) struct UserUpkeep {
+    options: UserOptions,
+    /// The tokens that were used since the last report.
+    used: BTreeSet<TokenId>,
+    next_report: Instant,
+    /// A term of this node as the leader, and the last entry that it inherited and that may change the users.
+    inherited_change: (Term, LogIndex),
+}
+
+impl UserUpkeep {
+    pub(super) fn new(options: UserOptions) -> Self {
+        Self {
+            options,
+            used: BTreeSet::new(),
+            next_report: Instant::ZERO,
+            inherited_change: Default::default(),
+        }
+    }
+
+    /// Returns the TTL for log entries, in milliseconds. It allows for a use that is reported two periods late.
+    pub(super) fn ttl_ms(&self) -> u64 {
+        (self.options.token_ttl + 2 * self.report_period()).as_millis() as u64
+    }
+
+    fn report_period(&self) -> Duration {
+        self.options.token_ttl / REPORTS_PER_TTL
+    }
+
+    /// Returns whether the store is open, although the operator has configured a root password to close it.
+    pub(super) fn awaits_root(&self, users: &Users) -> bool {
+        self.options.root_hash.is_some() && !users.is_enabled()
+    }
+
+    pub(super) fn on_token_used(&mut self, token: TokenId) {
+        if self.used.len() < MAX_TOKENS {
+            self.used.insert(token);
+        }
+    }
+
+    /// Returns when [`take_commands`](Self::take_commands) is due. `has_watches` says whether open watches may have tokens.
+    pub(super) fn deadline(&self, has_watches: bool) -> Option<Instant> {
+        (has_watches || !self.used.is_empty() || self.options.root_hash.is_some()).then_some(self.next_report)
+    }
+
+    /// Postpones the commands that are due, because they cannot be sent now.
+    pub(super) fn postpone(&mut self, now: Instant) {
+        self.next_report = now + RETRY_PAUSE;
+    }
+
+    /// Returns the commands to send. `users` must include all that was committed before this node started.
+    pub(super) fn take_commands(&mut self, now: Instant, users: &Users) -> Vec<UserCommand> {
+        let set_root = self.root_command(users);
+        self.next_report = now + if set_root.is_some() { RETRY_PAUSE } else { self.report_period() };
+        let used = Vec::from_iter(std::mem::take(&mut self.used));
+        let renew =
+            |tokens: &[TokenId]| UserCommand::RenewTokens { tokens: tokens.to_vec(), ttl_ms: self.ttl_ms() };
+        used.chunks(MAX_TOKENS_PER_ENTRY).map(renew).chain(set_root).collect()
+    }
+
+    /// Stops setting the root password once `users` show that it is set, or that it must not be.
+    pub(super) fn observe(&mut self, users: &Users) {
+        let Some(hash) = &self.options.root_hash else { return };
+        let is_set = users.hash_of(ROOT) == Some(hash);
+        if is_set && self.options.resets_root {
+            log::warn!(
+                "the root password has been reset. Remove --reset-root-password, or every start resets it"
+            );
+        } else if is_set {
+            log::info!("the root password is set, and authentication is on");
+        } else if self.options.resets_root || users.revision() <= 1 {
+            return;
+        } else if !users.is_enabled() {
+            log::warn!(
+                "authentication is off, and the root password applies only to a cluster that has never had users. To \
+                 turn it on, start once with --reset-root-password"
+            );
+        }
+        self.options.root_hash = None;
+    }
+
+    fn root_command(&self, users: &Users) -> Option<UserCommand> {
+        Some(UserCommand::SetRoot { hash: self.options.root_hash.clone()?, revision: users.revision() })
+    }
+
+    /// Returns whether the leader of `term` has applied every change of the users that an earlier leader may have
+    /// acknowledged. Waiting for all inherited entries instead would delay lease renewals after every election.
+    pub(super) fn is_leader_current(&mut self, term: Term, log: &Log) -> bool {
+        if log.term_at(log.applied()) == Some(term) {
+            return true;
+        }
+        if self.inherited_change.0 != term {
+            let last = log.last_index().0;
+            let is_suspect = |index: &u64| {
+                last - index >= MAX_EXAMINED_ENTRIES
+                    || log.entry(LogIndex(*index)).is_none_or(may_change_users)
+            };
+            self.inherited_change =
+                (term, LogIndex((log.applied().0 + 1..=last).rfind(is_suspect).unwrap_or(0)));
+        }
+        self.inherited_change.1 <= log.applied()
+    }
+}
+
+fn may_change_users(entry: &Entry) -> bool {
+    let Payload::Command(command) = &entry.payload else { return false };
+    let Ok(command) = Command::decode(command.clone()) else { return false };
+    matches!(command, Command::Users(UserCommand::SetRoot { .. }))
+        || command.as_write().is_some_and(|write| matches!(write.operation, Operation::ChangeUsers(_)))
+}

@@ -1,0 +1,206 @@
+//! Checks and hashes passwords, one at a time, on a thread of their own.
+//!
+//! bcrypt is slow on purpose, so hosts take turns, and each connection may have one login waiting. After a wrong
+//! password, that host's next login waits for [`FAILURE_PAUSE`]. Nothing is counted against a user, because anyone could
+//! then lock that user out.
+//!
+//! A password that has matched once is recognised without bcrypt, so that many clients can log in together. That does
+//! not speed up guessing, because it happens only in the host's turn, and every wrong guess still runs bcrypt.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hint::black_box;
+use std::sync::mpsc::Receiver;
+
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::wire::client::users::{AuthError, MAX_PASSWORD_BYTES, MAX_USERS_AND_ROLES, Secret};
+use kvstore_core::wire::client::{RequestBody, RequestError};
+use kvstore_core::wire::layout::to_bytes;
+use kvstore_storage::{Disk, JobKind, Storage};
+
+use crate::kv::Users;
+use crate::replica::requests::{PendingRequest, digest_of};
+use crate::replica::transport::{ClientConnection, busy};
+
+/// How long a host's logins wait after one of them has failed.
+const FAILURE_PAUSE: Duration = Duration::from_millis(250);
+/// The most waiting requests, and the most hosts.
+const MAX_WAITING: usize = 4_096;
+/// The most waiting requests of one host.
+const MAX_PER_HOST: usize = 256;
+
+/// Returns the bcrypt hash of `password`. `salt` must be random. This takes about 60 ms at a `cost` of 10.
+///
+/// # Errors
+/// Fails if the password exceeds 72 bytes.
+///
+/// # Panics
+/// If `cost` is not between 4 and 31.
+pub fn hash_password(password: &[u8], cost: u32, salt: u128) -> Result<Secret, AuthError> {
+    if password.len() > MAX_PASSWORD_BYTES {
+        return Err(AuthError::PasswordTooLong);
+    }
+    let parts = bcrypt::hash_with_salt(password, cost, salt.to_le_bytes()).expect("the cost is valid");
+    Ok(Secret::new(parts.format_for_version(bcrypt::Version::TwoA)))
+}
+
+/// The hash that belongs to a request's password, or the reason why there is none.
+type Verdict = Result<Secret, RequestError>;
+
+/// The work for one request.
+struct Check {
+    password: Secret,
+    /// The user's current hash, if there is one.
+    hash: Option<Secret>,
+    /// The salt for a new hash, or `None` for a login.
+    salt: Option<u128>,
+}
+
+impl Check {
+    fn new(pending: &PendingRequest, users: &Users) -> Self {
+        let (name, password, salt) = match &pending.request.body {
+            RequestBody::LogIn { name, password, .. } => (name, password, None),
+            RequestBody::HashPassword { name, password, salt } => (name, password, Some(*salt)),
+            _ => unreachable!("only requests with a password are queued"),
+        };
+        Self { password: password.clone(), hash: users.hash_of(name).cloned(), salt }
+    }
+
+    fn run(self, cost: u32) -> Verdict {
+        let password = self.password.expose();
+        let hash = self.hash.unwrap_or_default();
+        match (bcrypt::verify(password, &String::from_utf8_lossy(hash.expose())), self.salt) {
+            // Setting the same password again keeps the hash, and with it the user's tokens.
+            (Ok(true), _) => return Ok(hash),
+            (_, Some(salt)) => return Ok(hash_password(password, cost, salt)?),
+            (Ok(false), None) => {}
+            // The duration of a failure must not reveal whether the user exists.
+            (Err(_), None) => _ = black_box(hash_password(b"", cost, 0)),
+        }
+        Err(AuthError::WrongPassword.into())
+    }
+}
+
+/// The requests that wait for a password to be checked or hashed.
+///
+/// Invariants: each host in `waiting` is also in exactly one of `ready`, `running` and `paused`. `count` is the number of
+/// requests in `waiting`.
+#[derive(Default)]
+pub(in crate::replica) struct Passwords {
+    cost: u32,
+    waiting: BTreeMap<Account, VecDeque<PendingRequest>>,
+    count: usize,
+    ready: VecDeque<Account>,
+    running: Option<(PendingRequest, Secret, Receiver<Verdict>)>,
+    /// The hosts whose last login has failed, with the end of their pause, earliest first.
+    paused: VecDeque<(Instant, Account)>,
+    /// The [`fingerprint`] of each password that has matched its hash.
+    known: BTreeSet<u128>,
+}
+
+impl Passwords {
+    pub(in crate::replica) fn new(cost: u32) -> Self {
+        Self { cost, ..Self::default() }
+    }
+
+    /// Queues a `LogIn` or a `HashPassword`, unless that would exceed a limit.
+    pub(in crate::replica) fn push(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
+        let caller = caller_of(&pending);
+        let is_full = |queue: &VecDeque<PendingRequest>| {
+            queue.len() == MAX_PER_HOST
+                || caller != Caller::NONE && queue.iter().any(|other| caller_of(other) == caller)
+        };
+        if self.count.max(self.waiting.len()) == MAX_WAITING
+            || self.waiting.get(&caller.client).is_some_and(is_full)
+        {
+            return Err(busy("too many logins are waiting"));
+        }
+        if !self.waiting.contains_key(&caller.client) {
+            self.ready.push_back(caller.client);
+        }
+        self.waiting.entry(caller.client).or_default().push_back(pending);
+        self.count += 1;
+        Ok(())
+    }
+
+    pub(in crate::replica) fn on_client_gone(&mut self, client: ClientConnection) {
+        for queue in self.waiting.values_mut() {
+            queue.retain(|pending| pending.client != client);
+        }
+        self.count = self.waiting.values().map(VecDeque::len).sum();
+    }
+
+    /// Returns when the next pause ends. The worker wakes the event loop by itself.
+    pub(in crate::replica) fn deadline(&self) -> Option<Instant> {
+        self.paused.front().map(|(until, _)| *until)
+    }
+
+    /// Returns the next request that is finished, with its verdict. If there is none, starts the next check.
+    pub(in crate::replica) fn next_finished(
+        &mut self,
+        now: Instant,
+        users: &Users,
+        storage: &mut Storage<impl Disk>,
+    ) -> Option<(PendingRequest, Verdict)> {
+        while let Some((_, host)) = self.paused.pop_front_if(|(until, _)| *until <= now) {
+            self.ready.push_back(host);
+        }
+        while self.running.is_none() {
+            let host = self.ready.pop_front()?;
+            let Some(pending) = self.waiting.get_mut(&host).and_then(VecDeque::pop_front) else {
+                self.waiting.remove(&host);
+                continue;
+            };
+            self.count -= 1;
+            let check = Check::new(&pending, users);
+            let verdict = match &check.hash {
+                _ if pending.is_overdue(now) => {
+                    Err(busy("the deadline passed while other passwords were checked"))
+                }
+                Some(hash) if self.known.contains(&fingerprint(hash, &check.password)) => Ok(hash.clone()),
+                _ => {
+                    let cost = self.cost;
+                    let password = check.password.clone();
+                    self.running = Some((
+                        pending,
+                        password,
+                        storage.run_as(JobKind::Passwords, move || check.run(cost)),
+                    ));
+                    break;
+                }
+            };
+            self.ready.push_back(host);
+            return Some((pending, verdict));
+        }
+        self.take_result(now)
+    }
+
+    fn take_result(&mut self, now: Instant) -> Option<(PendingRequest, Verdict)> {
+        let verdict = self.running.as_ref()?.2.try_recv().ok()?;
+        let (pending, password, _) = self.running.take()?;
+        let host = caller_of(&pending).client;
+        if let Ok(hash) = &verdict {
+            if self.known.len() == MAX_USERS_AND_ROLES {
+                self.known.pop_first();
+            }
+            self.known.insert(fingerprint(hash, &password));
+            self.ready.push_back(host);
+        } else {
+            self.paused.push_back((now + FAILURE_PAUSE, host));
+        }
+        Some((pending, verdict))
+    }
+}
+
+/// Returns the caller whose turn a request uses. All new passwords share one host, so that no login can crowd them out.
+fn caller_of(pending: &PendingRequest) -> Caller {
+    match pending.request.body {
+        RequestBody::LogIn { caller, .. } => caller,
+        _ => Caller::NONE,
+    }
+}
+
+/// Returns a digest of a password with its hash. A caller cannot predict it, so the time of a lookup reveals nothing.
+fn fingerprint(hash: &Secret, password: &Secret) -> u128 {
+    digest_of(&to_bytes(&(hash.clone(), password.clone())))
+}

@@ -1,0 +1,77 @@
+//! The options for passwords and tokens, which `kvstore` and `kv_etcd` share.
+
+use std::fs;
+use std::path::PathBuf;
+
+use kvstore_core::time::Duration;
+use thiserror::Error;
+
+use crate::replica::{UserOptions, hash_password};
+
+/// The options for passwords and tokens, as the operator has given them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+pub struct UserFlags {
+    /// Turn authentication on in a cluster that has never had users, with the root password in this file
+    #[arg(long, value_name = "FILE")]
+    pub root_password_file: Option<PathBuf>,
+    /// Set that password even if the cluster has users. Use it for one start of one node
+    #[arg(long)]
+    pub reset_root_password: bool,
+    /// Seconds for which the token of a login stays valid without being used [default: 300]
+    #[arg(long, value_name = "S")]
+    pub auth_token_ttl: Option<u32>,
+    /// The cost of new password hashes, from 4 to 31. Each step doubles the time of a check [default: 10]
+    #[arg(long, value_name = "N")]
+    pub bcrypt_cost: Option<u32>,
+}
+
+/// The reason why [`UserFlags`] are unusable. No message contains a password.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum UserFlagsError {
+    /// The file at this path cannot be read, for this reason.
+    #[error("cannot read --root-password-file {0}: {1}")]
+    File(PathBuf, String),
+    /// The root password is empty or too long.
+    #[error("the root password must have 1 to 72 bytes")]
+    Password,
+    /// A reset has no new password.
+    #[error("--reset-root-password needs the new password: add --root-password-file")]
+    NoPassword,
+    /// The cost has this value, which is out of range.
+    #[error("invalid --bcrypt-cost {0}: use 4 to 31")]
+    Cost(u32),
+}
+
+impl UserFlags {
+    /// Reads and hashes the root password, and fills in the defaults, for which 0 also stands. `password` is used if
+    /// there is no file.
+    ///
+    /// # Errors
+    /// See [`UserFlagsError`].
+    pub fn options(&self, password: Option<&str>) -> Result<UserOptions, UserFlagsError> {
+        let mut options = UserOptions { resets_root: self.reset_root_password, ..UserOptions::default() };
+        if let Some(seconds @ 1..) = self.auth_token_ttl {
+            options.token_ttl = Duration::from_secs(seconds.into());
+        }
+        match self.bcrypt_cost {
+            None | Some(0) => {}
+            Some(cost @ 4..=31) => options.bcrypt_cost = cost,
+            Some(cost) => return Err(UserFlagsError::Cost(cost)),
+        }
+        let read = |path: &PathBuf| {
+            fs::read_to_string(path).map_err(|error| UserFlagsError::File(path.clone(), error.to_string()))
+        };
+        let text = self.root_password_file.as_ref().map(read).transpose()?;
+        match text.as_deref().map(|text| text.trim_end_matches(['\r', '\n'])).or(password) {
+            None if options.resets_root => return Err(UserFlagsError::NoPassword),
+            None => {}
+            Some("") => return Err(UserFlagsError::Password),
+            Some(password) => {
+                #[expect(clippy::disallowed_methods, reason = "a salt must be unpredictable")]
+                let hash = hash_password(password.as_bytes(), options.bcrypt_cost, rand::random());
+                options.root_hash = Some(hash.map_err(|_| UserFlagsError::Password)?);
+            }
+        }
+        Ok(options)
+    }
+}
