@@ -108,10 +108,11 @@ impl GoClient {
         ports: &[u16],
         operation: Operation,
         callers: usize,
+        logs_in: bool,
         time: Duration,
     ) -> Result<Measured> {
         let (name, shared) = (operation.name(), self.shares_connections);
-        let words = format!("-op={name} -count={callers} -shared={shared}");
+        let words = format!("-op={name} -count={callers} -shared={shared} -log-in={logs_in}");
         let calls = self.run(ports, &words, &mut || {
             // The load runs until this closure returns, so this is the length of the measurement.
             thread::sleep(time);

@@ -30,6 +30,7 @@ var (
 	op         = flag.String("op", "put", "put, get, txn or watch")
 	count      = flag.Int("count", 1, "the number of callers or watches")
 	shared     = flag.Bool("shared", true, "if false, each caller has a connection of its own to the first endpoint")
+	logsIn     = flag.Bool("log-in", false, "whether client N logs in as the user userN")
 	keys       = flag.Int("keys", 1, "the number of keys from which puts and gets choose")
 	valueBytes = flag.Int("value-bytes", 0, "the size of each value")
 	pause      = flag.Duration("pause", 0, "how long a caller waits between its calls")
@@ -46,17 +47,21 @@ func main() {
 	flag.Parse()
 	value := strings.Repeat("v", *valueBytes)
 	if *op == "watch" {
-		holdWatches(connect(flag.Args()), value)
+		holdWatches(connect(flag.Args(), 0), value)
 	} else {
 		sendCalls(value)
 	}
 }
 
-func connect(endpoints []string) *clientv3.Client {
+func connect(endpoints []string, number int) *clientv3.Client {
 	// By default, the client logs every failed attempt.
 	logging := zap.NewProductionConfig()
 	logging.Level.SetLevel(zap.ErrorLevel)
-	client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, LogConfig: &logging})
+	config := clientv3.Config{Endpoints: endpoints, LogConfig: &logging}
+	if *logsIn {
+		config.Username, config.Password = fmt.Sprintf("user%d", number), "secret"
+	}
+	client, err := clientv3.New(config)
 	check(err)
 	// Give the client time to connect to every endpoint, so that handshakes are not measured. One call is enough
 	// for a single endpoint.
@@ -73,9 +78,9 @@ func sendCalls(value string) {
 	clients := make([]*clientv3.Client, *count)
 	for caller := range clients {
 		if !*shared {
-			clients[caller] = connect(flag.Args()[:1])
+			clients[caller] = connect(flag.Args()[:1], caller)
 		} else if caller == 0 {
-			clients[caller] = connect(flag.Args())
+			clients[caller] = connect(flag.Args(), caller)
 		} else {
 			clients[caller] = clients[0]
 		}

@@ -19,6 +19,7 @@ mod restarts;
 pub(crate) mod servers;
 mod throughput;
 mod timeline;
+mod users;
 mod watches;
 
 use anyhow::{Result, ensure};
@@ -35,6 +36,8 @@ use crate::table::{self, Row};
 enum Part {
     /// Throughput, latency and CPU time of puts, linearizable gets and Kubernetes-style transactions
     Throughput,
+    /// The throughput of callers with tokens in a cluster with 1,000 users, and without authentication
+    Users,
     /// Failed calls and the longest call when the leader is killed
     LeaderKill,
     /// The same when the leader is frozen
@@ -57,7 +60,7 @@ impl Part {
         match self {
             Part::GatewayKill | Part::Timeline => !kv_etcd,
             Part::RollingRestart | Part::Start => kv_etcd,
-            Part::Throughput | Part::LeaderKill | Part::LeaderFreeze | Part::Watches => true,
+            Part::Throughput | Part::Users | Part::LeaderKill | Part::LeaderFreeze | Part::Watches => true,
         }
     }
 }
@@ -75,7 +78,7 @@ struct Options {
     /// Kubernetes [default: each has a connection to etcd's leader, or to the gateway]
     #[arg(long)]
     shared_connections: bool,
-    /// The number of rounds of each load in the part `throughput`
+    /// The number of rounds of each load in the part `throughput`. The part `users` has four times as many
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
     /// How often etcd's leader is killed. Each kill takes seconds, so the default is less than kvstore's 100
@@ -118,14 +121,18 @@ impl Plan {
         if self.etcd_version.is_some() { &[Program::KvEtcd, Program::Etcd] } else { &[Program::KvEtcd] }
     }
 
-    /// Starts `kv_etcd` or kvstore with one gateway, and then etcd unless it is skipped.
-    fn start_sides(&self) -> Result<Vec<Box<dyn Servers>>> {
-        let ours: Box<dyn Servers> = if self.options.kv_etcd {
+    /// Starts `kv_etcd`, or kvstore with one gateway.
+    fn start_ours(&self) -> Result<Box<dyn Servers>> {
+        Ok(if self.options.kv_etcd {
             Box::new(Etcd::start(Program::KvEtcd)?)
         } else {
             Box::new(Kvstore::start(1)?)
-        };
-        let mut sides = vec![ours];
+        })
+    }
+
+    /// Starts our servers, and then etcd unless it is skipped.
+    fn start_sides(&self) -> Result<Vec<Box<dyn Servers>>> {
+        let mut sides = vec![self.start_ours()?];
         if self.etcd_version.is_some() {
             sides.push(Box::new(Etcd::start(Program::Etcd)?));
         }
@@ -136,6 +143,7 @@ impl Plan {
         let inject = |fault| faults::measure(self, fault);
         match part {
             Part::Throughput => throughput::measure(self),
+            Part::Users => users::measure(self),
             Part::LeaderKill => inject(Fault::LeaderKill),
             Part::LeaderFreeze => inject(Fault::LeaderFreeze),
             Part::GatewayKill => inject(Fault::GatewayKill),

@@ -77,7 +77,7 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
 }
 
 /// Writes every key that `load.go` reads.
-fn fill(port: u16) -> Result<()> {
+pub(super) fn fill(port: u16) -> Result<()> {
     let mut client = GrpcClient::connect(&format!("http://127.0.0.1:{port}"), None)?;
     let put = |number: usize| {
         let (key, value) = (format!("bench/{number:010}").into(), vec![b'v'; VALUE_BYTES].into());
@@ -102,8 +102,13 @@ fn run_rounds(
     let mut run_round = |side: usize| {
         let (servers, total) = (&sides[side], &mut totals[side]);
         let cpu_before = servers.cpu_seconds()?;
-        let round =
-            plan.client.saturate(&servers.endpoints(), operation, callers, Duration::from_millis(time))?;
+        let round = plan.client.saturate(
+            &servers.endpoints(),
+            operation,
+            callers,
+            false,
+            Duration::from_millis(time),
+        )?;
         total.cpu_seconds += servers.cpu_seconds()? - cpu_before;
         total.seconds += round.duration.as_secs_f64();
         total.latencies.add(&round.latencies)?;
