@@ -76,12 +76,18 @@ impl StateMachine {
                 Caller { account, author: Author::Anonymous, writable: Some(&prefixes) },
                 write,
             ),
-            Command::UserWrite(account, author, prefixes, write) => self.apply_write(
-                index,
-                timestamp,
-                Caller { account, author, writable: prefixes.as_deref() },
-                write,
-            ),
+            Command::UserWrite(mut account, author, prefixes, write) => {
+                // A named session belongs to its account, and several users can share a certificate.
+                if let (ClientId::Named(_), Ok(Some(user))) = (&write.client, self.users.name_of(&author)) {
+                    account = Account::of_user(user);
+                }
+                self.apply_write(
+                    index,
+                    timestamp,
+                    Caller { account, author, writable: prefixes.as_deref() },
+                    write,
+                )
+            }
             Command::Users(command) => self.apply_user_command(index, timestamp, command),
             Command::ExpireSessions => self.execute(index, timestamp, Plan::default(), |state| {
                 Arc::make_mut(&mut state.users.tokens).expire(timestamp);

@@ -17,7 +17,7 @@ use kvstore_core::raft::ProposeError;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
 use kvstore_core::wire::client::properties::{Flag, Subject, Timing};
-use kvstore_core::wire::client::users::{Author, Secret, UserCommand, UserReport};
+use kvstore_core::wire::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
 use kvstore_core::wire::client::{Command, RequestBody, RequestError, ResponseBody};
 use kvstore_core::wire::cluster_version::USERS;
 use kvstore_core::wire::peer::PeerMessage;
@@ -29,12 +29,13 @@ use super::transport::{Transport, busy};
 
 impl<D: Disk> Replica<D> {
     /// Returns whether all members understand the formats for users.
-    pub(super) fn supports_users(&self) -> bool {
+    pub(crate) fn supports_users(&self) -> bool {
         self.configuration().is_none_or(|configuration| configuration.cluster_version >= USERS)
     }
 
-    /// Notes that a new request has used its token. Unless its connection has a certificate, also charges it to its
-    /// user's share of each limit. All requests without a valid user share one account.
+    /// Notes that a request has used its token. Unless its connection has a certificate, also charges it to its
+    /// user's share of each limit. A login is charged to its host, and all other requests
+    /// without a valid user share one account.
     pub(super) fn identify(&mut self, pending: &mut PendingRequest) {
         let name = match self.state.users().name_of(&pending.author) {
             Ok(None) => return,
@@ -46,15 +47,22 @@ impl<D: Disk> Replica<D> {
             }
             Err(_) => "",
         };
-        if pending.account == Account::ANONYMOUS {
-            pending.account = Account::named(name);
-        }
+        pending.account = match (pending.connection_account(), &pending.request.body) {
+            (Account::ANONYMOUS, RequestBody::LogIn { caller, .. }) => caller.client,
+            (Account::ANONYMOUS, _) => Account::of_user(name),
+            (account, _) => account,
+        };
+    }
+
+    /// Returns whether the store is open, although the operator has configured a root password to close it.
+    pub(super) fn awaits_root(&self) -> bool {
+        self.user_upkeep.has_root_password() && !self.state.users().is_enabled()
     }
 
     /// Checks a request against the users that this node has applied.
     pub(super) fn authorize(&self, pending: &PendingRequest) -> Result<(), RequestError> {
         let PendingRequest { requester, author, request, .. } = pending;
-        let awaits_root = self.user_upkeep.awaits_root(self.state.users());
+        let awaits_root = self.awaits_root();
         if !self.state.users().is_enabled() && !awaits_root {
             return Ok(());
         }
@@ -86,6 +94,8 @@ impl<D: Disk> Replica<D> {
         let body = &pending.request.body;
         match self.authorize(pending) {
             Err(_) if self.leader().is_some() && !self.raft.is_quarantined() => Ok(true),
+            // The token may be from a login that this node has not applied, and a new login would need a leader.
+            Err(error) if error == AuthError::InvalidToken.into() => Err(RequestError::NoLeader),
             Err(error) => Err(error),
             Ok(()) if matches!(body, RequestBody::Write(_)) || is_status(body) || !body.is_for_leader() => {
                 Ok(false)
@@ -136,7 +146,9 @@ impl<D: Disk> Replica<D> {
     pub(super) fn propose_user_command(&mut self, now: Instant, command: UserCommand) {
         if self.supports_users() && self.space.check_renewal(&self.raft, &self.state).is_ok() {
             let timestamp = self.clock.read(now, self.state.cluster_time());
-            _ = self.raft.propose(timestamp, Command::Users(command).to_bytes());
+            let command = Command::Users(command).to_bytes();
+            self.space.on_lease_entries(command.len());
+            _ = self.raft.propose(timestamp, command);
         }
     }
 
@@ -162,7 +174,9 @@ impl<D: Disk> Replica<D> {
             ttl_ms: self.user_upkeep.ttl_ms(),
         };
         let timestamp = self.clock.read(now, self.state.cluster_time());
-        match self.requests.propose(waiter, &Command::Users(login), timestamp, &mut self.raft) {
+        let command = Command::Users(login);
+        self.space.on_lease_entries(command.to_bytes().len());
+        match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
             Ok(_) => Ok(()),
             Err(ProposeError::NotLeader) => Err(self.not_leader()),
             Err(ProposeError::Transferring | ProposeError::Full) => {

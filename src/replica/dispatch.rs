@@ -27,7 +27,7 @@ use super::snapshots::FileId;
 use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, busy};
 use super::watches::NewWatch;
 use super::{Replica, leases};
-use crate::kv::{self, Recorded};
+use crate::kv::{self, Recorded, StateMachine};
 
 /// The maximum number of reads that one call to `respond_to_reads` serves. The rest wait for the next call,
 /// which keeps each turn of the event loop short.
@@ -69,6 +69,10 @@ impl<D: Disk> Replica<D> {
             pending.author = Author::Anonymous;
         }
         if let Some(leader) = self.relay_target(&pending) {
+            // The leader checks the user, but it may have been started without the root password.
+            if self.awaits_root() {
+                self.authorize(&pending)?;
+            }
             pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
         }
@@ -128,14 +132,10 @@ impl<D: Disk> Replica<D> {
                 self.page_response(now, &range, page)
             }
             R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
-            R::Watch { ref keys, from, previous, credit, resumed } => {
-                // All watches of a connection count towards one account.
-                let waiter = Waiter { account: pending.connection_account(), ..waiter };
-                self.start_watch(
-                    waiter,
-                    NewWatch { keys: keys.clone(), author: pending.author, from, previous, credit, resumed },
-                )
-            }
+            R::Watch { keys, from, previous, credit, resumed } => self.start_watch(
+                waiter,
+                NewWatch { keys, author: pending.author, from, previous, credit, resumed },
+            ),
             R::WatchCredit { watch, bytes } => {
                 self.watches.add_credit(waiter.client, watch, bytes);
                 return Ok(());
@@ -499,6 +499,13 @@ impl<D: Disk> Replica<D> {
             author => Account(digest_of(&to_bytes(author)) as u64),
         };
         let waiter = Waiter { account, ..pending.waiter() };
+        let awaits_root = self.awaits_root();
+        let authorize = move |state: &StateMachine| {
+            if awaits_root && !state.users().is_enabled() {
+                return Err(AuthError::Denied);
+            }
+            state.require_root(&pending.author)
+        };
         match step {
             // This node may only be lagging, and its log would then lack writes that `Begin` waits for.
             ExportStep::BeginLocal if self.raft.is_sticky(now) => {
@@ -508,7 +515,7 @@ impl<D: Disk> Replica<D> {
             ExportStep::Begin | ExportStep::BeginLocal => self.snapshots.downloads.begin_export(
                 now,
                 waiter,
-                (self.raft.member().id, (step == ExportStep::BeginLocal).then_some(pending.author)),
+                (self.raft.member().id, (step == ExportStep::BeginLocal).then_some(authorize)),
                 self.snapshots.verification.clone(),
                 &self.state,
                 &mut self.storage,
@@ -543,7 +550,9 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.
-    fn respond_to_read(&mut self, now: Instant, pending: PendingRequest) -> u64 {
+    fn respond_to_read(&mut self, now: Instant, mut pending: PendingRequest) -> u64 {
+        // The login may have been applied only while the read waited.
+        self.identify(&mut pending);
         let (waiter, mut work_bytes) = (pending.waiter(), 0);
         let estimate = if pending.is_overdue(now) { 0 } else { pending.work_bytes };
         let error = if pending.is_abandoned_scan(now) {

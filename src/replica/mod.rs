@@ -435,6 +435,13 @@ impl<D: Disk> Replica<D> {
             match timer {
                 ReplicaTimer::Raft => self.raft.tick(now),
                 ReplicaTimer::Parked { slot } => self.on_parking_timeout(now, slot, key),
+                // Tokens must not expire while a full disk prevents both their renewal and a new login.
+                ReplicaTimer::Expiry
+                    if self.state.users().is_enabled()
+                        && self.space.check_renewal(&self.raft, &self.state).is_err() =>
+                {
+                    self.session_expiry.postpone(now, &self.raft)
+                }
                 ReplicaTimer::Expiry => {
                     self.session_expiry.propose(now, &self.clock, &mut self.raft, &self.state)
                 }

@@ -157,6 +157,11 @@ fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(Resto
          nodes survive, use the one with the latest term, then the highest index."
     );
     let notes = match (loss, first_damage) {
+        (Some(loss), _) if up_to_damage && !state.users().is_enabled() => format!(
+            "\nWARNING: {}.\nAuthentication is off in the remaining data. If a lost entry turned it on, start once with \
+             --root-password-file and --reset-root-password.",
+            describe_loss(&loss)
+        ),
         (Some(loss), _) if up_to_damage => format!("\nWARNING: {}.", describe_loss(&loss)),
         (Some(loss), _) => return Err(DamageError::NeedsConsent(loss).into()),
         (None, Some(Damage { path, offset })) => {

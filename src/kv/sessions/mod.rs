@@ -418,6 +418,11 @@ impl Sessions {
         }
     }
 
+    /// Returns the account of the last write of `client`, if it has an open session.
+    pub(super) fn account_of(&self, client: &ClientId) -> Option<Account> {
+        Some(self.table(client).sessions.get(client)?.holder.account)
+    }
+
     /// Returns whether `client` has an open session.
     pub(super) fn is_open(&self, client: &ClientId) -> bool {
         self.table(client).sessions.get(client).is_some()

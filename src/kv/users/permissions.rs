@@ -1,12 +1,14 @@
 //! Decides whether a user may make a request. `docs/reference/users.md` has the same rules as a table.
 
 use bytes::Bytes;
+use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_core::wire::client::properties::Subject;
 use kvstore_core::wire::client::users::{AuthError, Author, ROOT, UserQuery};
 use kvstore_core::wire::client::{KeyRange, Op, Operation, RangeEnd, RequestBody, Txn, Write};
 use smallvec::SmallVec;
 
+use crate::kv::sessions::Sessions;
 use crate::kv::store::Spans;
 use crate::kv::{Leases, StateMachine};
 
@@ -61,6 +63,7 @@ pub(crate) struct Permissions<'a> {
     readable: KeySet<'a>,
     writable: KeySet<'a>,
     leases: &'a Leases,
+    sessions: &'a Sessions,
 }
 
 impl StateMachine {
@@ -115,6 +118,7 @@ impl StateMachine {
             readable: KeySet::default(),
             writable: KeySet::default(),
             leases: &self.leases,
+            sessions: &self.sessions,
         };
         for role in roles.iter().filter_map(|role| table.roles.get(role)) {
             permissions.readable.0.push(&role.readable);
@@ -148,8 +152,7 @@ impl Permissions<'_> {
     }
 
     fn may_write(&self, write: &Write) -> bool {
-        // The user of a session's name can use up its sequence numbers, so the name is protected like a key.
-        if matches!(&write.client, ClientId::Named(name) if !self.writable.contains(name.as_bytes())) {
+        if !self.may_use_session(&write.client) {
             return false;
         }
         match &write.operation {
@@ -168,6 +171,15 @@ impl Permissions<'_> {
             | Operation::SetLeaseLimit { .. }
             | Operation::Follow { .. } => false,
         }
+    }
+
+    /// Returns whether the user may write in a session. A name is protected like a key, and an open session also belongs to
+    /// the user of its last write. Another user could otherwise forge a retry, and get the recorded result.
+    fn may_use_session(&self, client: &ClientId) -> bool {
+        let ClientId::Named(name) = client else { return true };
+        let owner = self.sessions.account_of(client).unwrap_or(Account::ANONYMOUS);
+        self.writable.contains(name.as_bytes())
+            && [Account::ANONYMOUS, Account::of_user(self.name)].contains(&owner)
     }
 
     /// Checks both branches at every depth, so that the verdict reveals nothing about the compared keys.

@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::client::users::Author;
+use kvstore_core::wire::client::users::AuthError;
 use kvstore_core::wire::client::{ExportId, RequestError, StoreError};
 use kvstore_core::wire::entry::Snapshot;
 use kvstore_storage::{Disk, Storage};
@@ -152,13 +152,17 @@ impl Downloads {
         })
     }
 
-    /// Starts an export of `state` on `node`, which is this node. With a `local_author`, the export is local: it
-    /// includes the rest of the log in `storage`, and that author must be root at the end of the log. `waiter` gets the first chunk.
+    /// Starts an export of `state` on `node`, which is this node. With `authorize`, the export is local: it
+    /// includes the rest of the log in `storage`, and fails unless `authorize` accepts the resulting state.
+    /// `waiter` gets the first chunk.
     pub(crate) fn begin_export(
         &mut self,
         now: Instant,
         waiter: Waiter,
-        (node, local_author): (NodeId, Option<Author>),
+        (node, authorize): (
+            NodeId,
+            Option<impl FnOnce(&StateMachine) -> Result<(), AuthError> + Send + 'static>,
+        ),
         verification: Verification,
         state: &StateMachine,
         storage: &mut Storage<impl Disk>,
@@ -167,15 +171,15 @@ impl Downloads {
         let encode = move |state: StateMachine| {
             Encoder::export(ExportId { node, index: state.index(), number }, state, &verification)
         };
-        let index = if local_author.is_some() { LogIndex::ZERO } else { state.index() };
-        self.begin(now, waiter, Kind::Export, state, index, |mut clone| match local_author {
-            Some(author) => storage.replay_entries(clone.index().next(), move |batches| {
+        let index = if authorize.is_some() { LogIndex::ZERO } else { state.index() };
+        self.begin(now, waiter, Kind::Export, state, index, |mut clone| match authorize {
+            Some(authorize) => storage.replay_entries(clone.index().next(), move |batches| {
                 for batch in batches {
                     batch?.iter().for_each(|entry| clone.replay(entry));
                 }
                 Ok(match clone.has_unfinished_move() {
                     true => Err(RequestError::Store(StoreError::Following)),
-                    false => clone.require_root(&author).map(|()| encode(clone)).map_err(RequestError::from),
+                    false => authorize(&clone).map(|()| encode(clone)).map_err(RequestError::from),
                 })
             }),
             None => storage.run_in_background(move || Ok(encode(clone))),

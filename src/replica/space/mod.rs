@@ -111,7 +111,7 @@ impl Space {
         self.taken_bytes[0] += bytes + ENTRY_OVERHEAD_BYTES;
     }
 
-    /// Records that this leader appended `bytes` of entries that renew or expire leases.
+    /// Records that this leader appended `bytes` of entries that renew or expire leases, or that add or renew tokens.
     pub(super) fn on_lease_entries(&mut self, bytes: usize) {
         self.lease_bytes[0] += bytes;
     }

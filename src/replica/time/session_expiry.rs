@@ -34,12 +34,17 @@ impl SessionExpiry {
         raft: &mut Raft,
         state: &StateMachine,
     ) {
-        self.not_before = now + raft.config().election_max;
+        self.postpone(now, raft);
         let time = clock.read(now, state.cluster_time());
         if raft.is_leader() && time >= state.next_expiry() {
             // If the proposal fails, the timer fires again and retries it.
             let _ = raft.propose(time, Command::ExpireSessions.to_bytes());
         }
+    }
+
+    /// Delays the next proposal by an election timeout.
+    pub(crate) fn postpone(&mut self, now: Instant, raft: &Raft) {
+        self.not_before = now + raft.config().election_max;
     }
 
     /// Allows the next `ExpireSessions` proposal immediately. One entry removes a limited number of sessions,

@@ -73,9 +73,9 @@ impl UserUpkeep {
         self.options.token_ttl / REPORTS_PER_TTL
     }
 
-    /// Returns whether the store is open, although the operator has configured a root password to close it.
-    pub(super) fn awaits_root(&self, users: &Users) -> bool {
-        self.options.root_hash.is_some() && !users.is_enabled()
+    /// Returns whether the configured root password has yet to be set.
+    pub(super) fn has_root_password(&self) -> bool {
+        self.options.root_hash.is_some()
     }
 
     pub(super) fn on_token_used(&mut self, token: TokenId) {

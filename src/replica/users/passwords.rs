@@ -24,10 +24,12 @@ use crate::replica::transport::{ClientConnection, busy};
 
 /// How long a host's logins wait after one of them has failed.
 const FAILURE_PAUSE: Duration = Duration::from_millis(250);
-/// The most waiting requests, and the most hosts.
+/// The number of waiting requests, or of hosts, at which further logins are rejected.
 const MAX_WAITING: usize = 4_096;
 /// The most waiting requests of one host.
 const MAX_PER_HOST: usize = 256;
+/// The most of those from one connection to the node, which can speak for any number of callers.
+const MAX_PER_PROXY: usize = 64;
 
 /// Returns the bcrypt hash of `password`. `salt` must be random. This takes about 60 ms at a `cost` of 10.
 ///
@@ -106,13 +108,7 @@ impl Passwords {
     /// Queues a `LogIn` or a `HashPassword`, unless that would exceed a limit.
     pub(in crate::replica) fn push(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
         let caller = caller_of(&pending);
-        let is_full = |queue: &VecDeque<PendingRequest>| {
-            queue.len() == MAX_PER_HOST
-                || caller != Caller::NONE && queue.iter().any(|other| caller_of(other) == caller)
-        };
-        if self.count.max(self.waiting.len()) == MAX_WAITING
-            || self.waiting.get(&caller.client).is_some_and(is_full)
-        {
+        if self.is_full_for(&pending) {
             return Err(busy("too many logins are waiting"));
         }
         if !self.waiting.contains_key(&caller.client) {
@@ -121,6 +117,16 @@ impl Passwords {
         self.waiting.entry(caller.client).or_default().push_back(pending);
         self.count += 1;
         Ok(())
+    }
+
+    fn is_full_for(&self, pending: &PendingRequest) -> bool {
+        let caller = caller_of(pending);
+        let of_host = self.waiting.get(&caller.client).into_iter().flatten();
+        let is_login = caller != Caller::NONE;
+        of_host.clone().count() == MAX_PER_HOST
+            || of_host.clone().filter(|other| other.client == pending.client).count() == MAX_PER_PROXY
+            || is_login && of_host.map(caller_of).any(|other| other == caller)
+            || is_login && self.count.max(self.waiting.len()) >= MAX_WAITING
     }
 
     pub(in crate::replica) fn on_client_gone(&mut self, client: ClientConnection) {

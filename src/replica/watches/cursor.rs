@@ -1,6 +1,7 @@
 //! One watch: its position in the history, and how it reads the next frame of events from there.
 
 use kvstore_core::types::Revision;
+use kvstore_core::types::account::Account;
 use kvstore_core::wire::client::users::Author;
 use kvstore_core::wire::client::{Event, ResponseBody};
 
@@ -56,6 +57,7 @@ impl Position {
 #[derive(Debug)]
 pub(super) struct Cursor {
     pub(super) keys: Interval,
+    pub(super) account: Account,
     pub(super) author: Author,
     /// All events before this position have been sent. It is not updated while the watch waits in the index.
     pub(super) next: Position,
@@ -87,6 +89,7 @@ pub(super) struct Read {
 impl Cursor {
     pub(super) fn new(
         keys: Interval,
+        account: Account,
         author: Author,
         from: Revision,
         with_previous: bool,
@@ -94,6 +97,7 @@ impl Cursor {
     ) -> Self {
         Self {
             keys,
+            account,
             author,
             next: Position::start_of(from),
             with_previous,

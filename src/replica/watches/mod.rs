@@ -189,8 +189,8 @@ impl Watches {
         }
         self.needed = self.needed.min(from);
         self.leader_check.on_read_served();
-        let subscriber = self.subscribers.entry(client).or_insert_with(|| Subscriber::new(client, account));
-        subscriber.insert(request, Cursor::new(keys, author, from, previous, credit));
+        let subscriber = self.subscribers.entry(client).or_insert_with(|| Subscriber::new(client));
+        subscriber.insert(request, Cursor::new(keys, account, author, from, previous, credit));
         self.ready.insert(client);
         Ok(())
     }
@@ -200,8 +200,8 @@ impl Watches {
         let Some(subscriber) = self.subscribers.get_mut(&client) else { return false };
         let Some(cursor) = subscriber.remove(id) else { return false };
         self.waiting.remove(&cursor.keys, &(client, id));
-        self.count.remove(subscriber.account(), 1);
-        self.key_bytes.remove(subscriber.account(), cursor.keys.bytes());
+        self.count.remove(cursor.account, 1);
+        self.key_bytes.remove(cursor.account, cursor.keys.bytes());
         self.ready.insert(client);
         true
     }

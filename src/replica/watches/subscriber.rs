@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::types::Revision;
-use kvstore_core::types::account::Account;
 use kvstore_core::wire::client::{RequestError, ResponseBody};
 
 use super::cursor::{Cursor, FrameSize, Position};
@@ -37,7 +36,6 @@ pub(super) enum Ending {
 #[derive(Debug, Default)]
 pub(super) struct Subscriber {
     client: ClientConnection,
-    account: Account,
     /// The cursors are boxed because the map allocates space for several even if there is only one.
     cursors: BTreeMap<u64, Box<Cursor>>,
     behind: BTreeSet<(Position, u64)>,
@@ -64,12 +62,8 @@ impl Subscriber {
         self.cursors.iter().map(|(id, cursor)| ((self.client, *id), &**cursor))
     }
 
-    pub(super) fn new(client: ClientConnection, account: Account) -> Self {
-        Self { client, account, ..Self::default() }
-    }
-
-    pub(super) fn account(&self) -> Account {
-        self.account
+    pub(super) fn new(client: ClientConnection) -> Self {
+        Self { client, ..Self::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -41,6 +41,9 @@ pub(in crate::server) fn create_node<D: Disk>(
         Replica::with_state(replica_options(config, random.random()), storage, recovered, state, || {
             clock.now()
         })?;
+    if config.users.root_hash.is_some() && !replica.supports_users() {
+        return Err(StartError::RootPasswordTooEarly);
+    }
     drop(ports.responder);
     let now = clock.now();
     peers::warn_of_list(&config.peers, replica.configuration());

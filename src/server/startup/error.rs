@@ -13,6 +13,12 @@ use crate::replica;
 /// An error that prevents a node from starting. Each message says what the operator can do about it.
 #[derive(Debug, Error)]
 pub enum StartError {
+    /// A root password is configured, but the cluster cannot store it yet. The node would serve nothing meanwhile.
+    #[error(
+        "a root password needs cluster version 0.2. Start without it, upgrade all nodes, and add it once \
+         `kv_client member list` shows that version"
+    )]
+    RootPasswordTooEarly,
     /// The host name to listen on cannot be resolved.
     #[error(
         "cannot resolve the listen address {address} yet: {cause}; if this persists, check --host, \

@@ -36,8 +36,14 @@ impl Account {
         match identity.map(Identity::who) {
             None => Self::ANONYMOUS,
             Some(Principal::Node(id)) => Self::named(&format!("node/{id}")),
-            Some(Principal::User { name, .. }) => Self::named(&format!("user/{name}")),
+            Some(Principal::User { name, .. }) => Self::of_user(name),
         }
+    }
+
+    /// Returns the account of the user `name`.
+    #[must_use]
+    pub fn of_user(name: &str) -> Self {
+        Self::named(&format!("user/{name}"))
     }
 
     /// Returns the account with this name, which is never [`Account::ANONYMOUS`].

@@ -123,3 +123,11 @@ impl Status {
         Self { code, message: message.into() }
     }
 }
+
+impl Status {
+    /// Returns whether the call was rejected because of who its caller is.
+    pub(crate) fn is_denial(&self) -> bool {
+        [Self::AUTH_FAILED, Self::INVALID_AUTH_TOKEN, Self::USER_EMPTY, Self::PERMISSION_DENIED]
+            .contains(self)
+    }
+}

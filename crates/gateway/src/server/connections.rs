@@ -566,13 +566,7 @@ impl Output for TurnOutput<'_> {
 
     fn finish(&mut self, call: CallKey, result: Result<(), Status>) {
         if let Err(status) = &result
-            && [
-                Status::AUTH_FAILED,
-                Status::INVALID_AUTH_TOKEN,
-                Status::USER_EMPTY,
-                Status::PERMISSION_DENIED,
-            ]
-            .contains(status)
+            && status.is_denial()
         {
             self.connections.log_rejection(self.now, call.connection, &status.message);
         }

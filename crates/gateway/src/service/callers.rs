@@ -94,7 +94,7 @@ impl Callers {
         let Some((proof, (_, connections))) = found else { return false };
         let user = match result {
             Ok(Completion { value: ResponseBody::Users(UserReport::Names(names)), .. }) => {
-                names.first().map(|name| Account::named(&format!("user/{name}")))
+                names.first().map(|name| Account::of_user(name))
             }
             // A cluster of release 0.1 has no users.
             Err(Error::Rejected { reason: Rejection::Malformed, .. }) => None,

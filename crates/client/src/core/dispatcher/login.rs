@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use kvstore_core::time::Instant;
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
 use kvstore_core::wire::client::properties::Subject;
 use kvstore_core::wire::client::users::{AuthError, Proof, Requester, Secret};
@@ -17,6 +17,12 @@ use super::call::{CallId, Pending};
 use super::calls::Wake;
 use super::{DEFAULT_TIMEOUT, Dispatcher};
 use crate::core::error::Error;
+
+/// After each wrong password in a row, the next login starts this much later. Lease renewals would otherwise keep
+/// guessing, and delay all logins from the client's host.
+const FAILURE_PAUSE: Duration = Duration::from_millis(500);
+/// The number of failures from which the pause no longer grows.
+const MAX_FAILURES: u32 = 20;
 
 /// What the client presents as its user.
 ///
@@ -33,6 +39,8 @@ pub(super) struct Login {
     /// The call of the login in progress, and the token that it creates.
     running: Option<(CallId, Secret)>,
     waiting: BTreeSet<CallId>,
+    /// The number of logins that have failed since the last success, and when the last one began.
+    failures: (u32, Instant),
     /// Whether the cluster is known to understand proofs. One of release 0.1 does not, and needs none.
     pub(super) is_supported: bool,
 }
@@ -91,7 +99,12 @@ impl Dispatcher {
                     token: token.clone(),
                     caller: Caller::NONE,
                 };
-                self.login.running = Some((self.begin(now, now + DEFAULT_TIMEOUT, body), token));
+                let (count, last) = &mut login.failures;
+                let start = now.max(*last + FAILURE_PAUSE * *count);
+                *last = start;
+                let call = self.begin(now, start + DEFAULT_TIMEOUT, body);
+                self.calls.wake(call, |login| login.pause_until = Some(start));
+                self.login.running = Some((call, token));
             }
         } else if let (Some(name), None) = (&login.certified, &login.proof) {
             login.proof = Some(Proof::Certificate(name.clone()));
@@ -114,6 +127,7 @@ impl Dispatcher {
             !error.is_transient() && *error != Error::Store(StoreError::Auth(AuthError::NotEnabled))
         };
         let error = error.filter(is_final);
+        self.login.failures.0 = if error.is_some() { MAX_FAILURES.min(self.login.failures.0 + 1) } else { 0 };
         for call in std::mem::take(&mut self.login.waiting) {
             let Some(mut pending) = self.calls.take(call) else { continue };
             if let Some(error) = &error {

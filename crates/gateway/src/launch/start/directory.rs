@@ -204,7 +204,10 @@ impl Directory {
                 let member = report.configuration.as_ref().and_then(|configuration| configuration.member(id));
                 report.note.sender = member.unwrap_or(Member { id, ..Member::default() });
                 let lost = loss.map_or("no write is lost".to_owned(), |loss| {
-                    format!("this member has lost all writes after log index {}", loss.last_kept)
+                    format!(
+                        "this member has lost all writes after log index {}, even an \"auth enable\"",
+                        loss.last_kept
+                    )
                 });
                 let defect = format!("{path} is damaged at offset {offset} ({what}), and {lost}");
                 return Ok(Contents { store: None, report, defect: Some(defect) });

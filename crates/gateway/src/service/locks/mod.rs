@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvstore_client::nonblocking::Instant;
+use kvstore_core::wire::client::users::ROOT;
 
 use self::recipe::{Next, Recipe};
 use super::Turn;
@@ -152,6 +153,10 @@ impl Locks {
                 continue;
             }
             let mut head = CallHead { method, ..call.head.clone() };
+            if call.recipe.leaves_as_root {
+                head.token = None;
+                head.common_name = Some(ROOT.into());
+            }
             if call.permit.is_some() {
                 // `expire` applies these to the whole call. A write must not end with an unknown outcome for them.
                 (head.deadline, head.requires_leader) = (Some(Instant::MAX), false);

@@ -93,6 +93,8 @@ pub(super) struct Recipe {
     written: i64,
     /// Whether the call ended while it was joining, so that it must leave once it has joined.
     is_abandoned: bool,
+    /// Whether the gateway deletes the waiter's key itself, because the caller has lost its token or its permission.
+    pub(super) leaves_as_root: bool,
 }
 
 impl Recipe {
@@ -124,6 +126,7 @@ impl Recipe {
             token: rev,
             written: 0,
             is_abandoned: false,
+            leaves_as_root: false,
         };
         if needs_lease {
             recipe.step = Step::GrantLease;
@@ -368,6 +371,11 @@ impl Recipe {
             Code::UNAVAILABLE if self.step == Step::Join && !self.is_abandoned => return self.retry(),
             _ if matches!(self.step, Step::ReadPastPosition { .. }) => return fail(self.expired()),
             Code::UNAVAILABLE if self.method == Method::Observe => return self.retry(),
+            // The key would otherwise acquire the lock for a caller that knows nothing of it.
+            _ if self.step == Step::Leave && status.is_denial() && !self.leaves_as_root => {
+                self.leaves_as_root = true;
+                return self.retry();
+            }
             _ if matches!(self.step, Step::Join | Step::Leave) => self.step = Step::Done,
             _ => {}
         }

@@ -24,7 +24,9 @@ use crate::service::{kv, lease};
 const MAX_TERM: u64 = 1 << 31;
 
 /// The numbers of the fields of `InternalRaftRequest` that change the users, the roles or the switch.
-const USER_CHANGES: [u32; 11] = [1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204];
+const USER_CHANGES: [u32; 11] =
+    [ENABLE_AUTHENTICATION, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204];
+const ENABLE_AUTHENTICATION: u32 = 1000;
 
 /// What etcd's log says about the local member and its cluster.
 pub(in crate::launch::start) struct EtcdLog {
@@ -113,8 +115,9 @@ impl EtcdLog {
                 has_v2_keys |=
                     V2Request::decode(entry.data.clone()).is_ok_and(|call| call.path.starts_with("/1/"));
                 may_have_rejected |= index > applied && changes_alarm(&entry);
-                changes
-                    .extend(change_of(entry, can_replay && index > applied)?.map(|change| (index, change)));
+                changes.extend(
+                    change_of(entry, database, can_replay && index > applied)?.map(|change| (index, change)),
+                );
             }
             Ok(())
         })?;
@@ -209,11 +212,11 @@ fn replay(changes: &mut Vec<(u64, Change)>, database: &EtcdSnapshot) -> Option<S
     is_certain.then_some(state)
 }
 
-/// Returns whether an encoded request has one of the fields [`USER_CHANGES`].
-fn changes_users(mut request: Bytes) -> Result<bool> {
+/// Returns whether an encoded request has one of `fields`.
+fn has_field(mut request: Bytes, fields: &[u32]) -> Result<bool> {
     while !request.is_empty() {
         let (field, kind) = decode_key(&mut request)?;
-        if USER_CHANGES.contains(&field) {
+        if fields.contains(&field) {
             return Ok(true);
         }
         skip_field(kind, field, &mut request, DecodeContext::default())?;
@@ -227,7 +230,7 @@ fn changes_alarm(entry: &Entry) -> bool {
 }
 
 /// Returns what `entry` may change, with its operation if that `is_needed`.
-fn change_of(entry: Entry, is_needed: bool) -> Result<Option<Change>> {
+fn change_of(entry: Entry, database: &EtcdSnapshot, is_needed: bool) -> Result<Option<Change>> {
     if entry.changes_members {
         return Ok(Some(Change::Members(MemberChange::decode(entry.data)?)));
     }
@@ -235,7 +238,11 @@ fn change_of(entry: Entry, is_needed: bool) -> Result<Option<Change>> {
     let Ok(request) = Request::decode(entry.data.clone()) else { return Ok(None) };
     let operation = if is_needed { request.to_operation() } else { None };
     let operation = operation.map(|operation| (request.header, operation));
-    if request.grant.is_some() || request.revoke.is_some() || changes_users(entry.data)? {
+    // The database of an old etcd is assumed to include the last changes of the tables. That must never open a store.
+    if has_field(entry.data.clone(), &[ENABLE_AUTHENTICATION])? && !database.state.users().is_enabled() {
+        return Ok(Some(Change::Data(None)));
+    }
+    if request.grant.is_some() || request.revoke.is_some() || has_field(entry.data, &USER_CHANGES)? {
         return Ok(Some(Change::Tables(operation)));
     }
     let kinds = [request.put, request.delete, request.txn];
