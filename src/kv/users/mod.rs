@@ -48,6 +48,13 @@ impl Users {
         self.table.digest.wrapping_add(self.tokens.digest())
     }
 
+    /// Returns a hash of who may do what. It ignores the passwords, the tokens and the table's revision.
+    pub fn permissions_digest(&self) -> u64 {
+        let mut content = Content { revision: 1, ..self.table.content.clone() };
+        content.users.values_mut().for_each(|user| user.hash = None);
+        Table::new(content).digest
+    }
+
     /// Returns the bcrypt hash of a user, or `None` if the user does not exist or has no password.
     pub(crate) fn hash_of(&self, name: &str) -> Option<&Secret> {
         self.table.content.users.get(name)?.hash.as_ref()

@@ -147,7 +147,8 @@ impl Start<'_> {
             log: positions,
             revision: state.revision(),
             key_digests: BTreeMap::new(),
-            table_digest: state.leases().digest().wrapping_add(state.users().digest()),
+            // Each member of etcd 3.4 hashes a password with its own salt, so the hashes cannot be compared.
+            table_digest: state.leases().digest().wrapping_add(state.users().permissions_digest()),
             digest: etcd_hash(&to_bytes(&(state.digest(), members.clone()))),
             needed_bytes,
             quota_bytes: self.settings.max_data_bytes,

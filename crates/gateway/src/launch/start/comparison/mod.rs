@@ -45,7 +45,7 @@ pub(super) struct Summary {
     pub(super) revision: Revision,
     /// The digest of the pairs at the revision of each member, or `None` if the local history lacks that revision.
     pub(super) key_digests: BTreeMap<Revision, Option<u64>>,
-    /// The digest of the leases and the users.
+    /// The digest of the leases and of the users' permissions.
     pub(super) table_digest: u64,
     /// The digest of all that this member would import, including the member list.
     pub(super) digest: u64,
