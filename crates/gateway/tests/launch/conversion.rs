@@ -12,12 +12,12 @@ use crate::harness::{KV_ETCD, Member, initial_cluster, leader, new_cluster, outp
 use crate::start::{all_have, conflict, fails_with, file, running_etcd, save, start_etcd, stop_etcd};
 
 const VALUE: &str = "the value that was acknowledged";
-const INCOMPLETE: &str = "may lack acknowledged writes";
+pub(crate) const INCOMPLETE: &str = "may lack acknowledged writes";
 /// Makes etcd write its database only when it stops, deletes something or saves a snapshot.
-const RARE_FLUSHES: &str = "--backend-batch-interval=1h";
+pub(crate) const RARE_FLUSHES: &str = "--backend-batch-interval=1h";
 
 /// Starts a cluster of etcd with `options` and short timeouts, and writes `key`.
-fn etcd_with(size: usize, options: &[&str]) -> Result<Vec<Member>> {
+pub(crate) fn etcd_with(size: usize, options: &[&str]) -> Result<Vec<Member>> {
     let mut members = new_cluster(size, |member| {
         member.add_options(&["--heartbeat-interval=50", "--election-timeout=500"]).add_options(options);
         Ok(())
@@ -27,7 +27,7 @@ fn etcd_with(size: usize, options: &[&str]) -> Result<Vec<Member>> {
 }
 
 /// Kills those of `members` that have a process, and selects `kv_etcd` for their next start.
-fn kill_all(members: &mut [Member]) -> Result<()> {
+pub(crate) fn kill_all(members: &mut [Member]) -> Result<()> {
     members.iter_mut().for_each(|member| member.program = KV_ETCD.into());
     members.iter_mut().filter(|member| member.pid().is_ok()).try_for_each(Member::kill)
 }
@@ -327,9 +327,12 @@ fn check_finds_the_obstacles_while_etcd_serves_and_changes_nothing() -> Result<(
     for (option, expected) in [
         ("--quota-backend-bytes=10", "MiB of memory"),
         ("--initial-advertise-peer-urls=http://192.0.2.1:2380", "if the member has moved"),
-        ("--access=missing.toml", "missing.toml"),
+        (
+            "--listen-client-urls=https://127.0.0.1:1 --cert-file=missing.pem --key-file=missing.pem",
+            "missing.pem",
+        ),
     ] {
-        let (is_passed, table) = check(member, &snapshot, &[option])?;
+        let (is_passed, table) = check(member, &snapshot, &Vec::from_iter(option.split(' ')))?;
         let obstacle = table.lines().find(|line| line.contains("OBSTACLE")).context(option)?;
         assert!(!is_passed && obstacle.contains(expected), "{table}");
     }

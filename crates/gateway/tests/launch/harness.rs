@@ -39,6 +39,8 @@ pub(crate) struct Member {
     pub(crate) options: Vec<String>,
     /// How to connect. With `Some`, the client URL is `https`.
     pub(crate) tls: Option<TlsFiles>,
+    /// The `NAME:PASSWORD` with which etcdctl logs in.
+    pub(crate) user: Option<String>,
     /// The scheme of the peer URL.
     pub(crate) peer_scheme: &'static str,
     pub(crate) client_port: Port,
@@ -61,6 +63,7 @@ impl Member {
             program: KV_ETCD.into(),
             options: Vec::new(),
             tls: None,
+            user: None,
             peer_scheme: "http",
             client_port: ports.remove(0),
             peer_port: ports.remove(0).into(),
@@ -203,6 +206,7 @@ impl Member {
         testkit::require_etcd();
         let mut command = Command::new("etcdctl");
         command.args(["--endpoints", &self.client_url(), "--dial-timeout=30s", "--command-timeout=30s"]);
+        command.args(self.user.iter().flat_map(|user| ["--user", user]));
         if let Some(TlsFiles { ca, certificate, key }) = self.tls.clone() {
             let files = [("ETCDCTL_CACERT", Some(ca)), ("ETCDCTL_CERT", certificate), ("ETCDCTL_KEY", key)];
             command.envs(files.into_iter().filter_map(|(name, file)| Some((name, file?))));

@@ -135,8 +135,8 @@ fn tls_options_that_cannot_take_effect_stop_the_start() -> Result<()> {
 #[test]
 fn watches_without_credentials_do_not_use_up_the_limit_on_json_calls() -> Result<()> {
     let mut member = Member::new("m0")?;
-    std::fs::write(member.directory.path().join("users.toml"), "[[user]]\nname = 'root'\nadmin = true\n")?;
-    member.add_options(&["--access=users.toml", "--max-concurrent-streams=1"]).start()?;
+    crate::users::set_root_password(&mut member)?;
+    member.add_options(&["--max-concurrent-streams=1"]).start()?;
     let mut watches = Vec::new();
     for _ in 0..2 {
         let mut watch = TcpStream::connect(("127.0.0.1", member.client_port.number()))?;

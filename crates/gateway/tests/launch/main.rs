@@ -12,3 +12,4 @@ mod relay;
 mod settings;
 mod snapshots;
 mod start;
+mod users;

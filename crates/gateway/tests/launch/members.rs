@@ -14,6 +14,7 @@ use rustix::process::Signal;
 use testkit::setup::eventually;
 
 use crate::harness::{Ca, Member, initial_cluster, leader, new_cluster, running, start_all};
+use crate::users::{add_user, set_root_password};
 
 /// A peer URL at which nothing listens.
 const UNUSED_URL: &str = "http://127.0.0.1:1";
@@ -289,17 +290,16 @@ fn updated_url_of_a_dead_member_serves_only_its_own_directory() -> Result<()> {
 fn only_administrators_change_the_members() -> Result<()> {
     let ca = Ca::new()?;
     let mut members = new_cluster(1, |member| ca.secure_clients(member))?;
-    let users = "[[user]]\nname = 'root'\nadmin = true\n[[user]]\nname = 'app'\nwrite = ['']\n";
-    fs::write(members[0].directory.path().join("users.toml"), users)?;
-    members[0].add_options(&["--access", "users.toml"]);
+    set_root_password(&mut members[0])?;
     start_all(&mut members)?;
     let member = &mut members[0];
+    add_user(member, "app")?;
     let id = add(member, UNUSED_URL, true)?;
 
     member.tls = Some(ca.client("app", &[])?);
-    member.put("key", "value")?;
+    member.put("app", "value")?;
     for result in [
-        add(member, "", true).map(drop),
+        add(member, "http://127.0.0.1:2", true).map(drop),
         promote(member, id),
         update(member, id, UNUSED_URL),
         remove(member, id),

@@ -1,13 +1,12 @@
 //! Tests calls on a follower, and that a member's gateway is the only way to its node.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{
-    AuthenticateRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
-    LeaseTimeToLiveRequest, PutRequest, RangeRequest, Status,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest,
+    RangeRequest, Status,
 };
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, FrameKind};
@@ -15,6 +14,7 @@ use kvstore_support::local_cluster::{TIMEOUT, free_ports};
 use rustix::process::Signal;
 
 use crate::harness::{Member, leader, new_cluster, running, start_all};
+use crate::users::{add_user, log_in, set_root_password};
 
 const KEY: &str = "key";
 
@@ -83,17 +83,11 @@ fn follower_reads_its_writes_and_serves_them_without_a_leader() -> Result<()> {
 
 #[test]
 fn tokens_leases_and_permissions_apply_on_every_member() -> Result<()> {
-    let hash = bcrypt::hash_with_salt("secret", 4, [1; 16])?;
-    let user = |name| format!("[[user]]\nname = '{name}'\npassword_hash = '{hash}'\nwrite = ['{name}']\n");
-    let mut members = new_cluster(3, |member| {
-        member.add_options(&["--access", "access.toml"]);
-        Ok(fs::write(member.directory.path().join("access.toml"), user(KEY) + &user("other"))?)
-    })?;
+    let mut members = new_cluster(3, set_root_password)?;
     start_all(&mut members)?;
+    [KEY, "other"].iter().try_for_each(|name| add_user(&members[0], name))?;
     let mut first = members[0].client()?;
-    let mut log_in =
-        |name: &str| first.call(&AuthenticateRequest { name: name.into(), password: "secret".into() });
-    let (owner, other) = (log_in(KEY)?.token, log_in("other")?.token);
+    let (owner, other) = (log_in(&members[0], KEY)?, log_in(&members[0], "other")?);
     let (owner, other) = (&[("token", owner.as_str())], &[("token", other.as_str())]);
     let id = first.call_with(&LeaseGrantRequest { ttl: 600, id: 0 }, owner)?.id;
     for member in &members {

@@ -48,7 +48,7 @@ fn yields(member: &mut Member) -> Result<()> {
 }
 
 /// Runs the commands with which the member at `failed` has exited, against the one at `serving`, and sets the flags.
-fn follow_advice(members: &mut [Member], failed: usize, serving: usize) -> Result<()> {
+pub(crate) fn follow_advice(members: &mut [Member], failed: usize, serving: usize) -> Result<()> {
     let message = members[failed].wait_for_log("kv_etcd: ")?;
     for command in message.split("Alternatively").next().unwrap_or_default().split('`').skip(1).step_by(2) {
         match &Vec::from_iter(command.split(' '))[..] {
@@ -136,7 +136,7 @@ pub(crate) fn restore(member: &Member, all: &[Member], snapshot: &str, options: 
 }
 
 /// Adds the last of `members` through the first, and starts it with an empty directory.
-fn add_last(members: &mut [Member]) -> Result<()> {
+pub(crate) fn add_last(members: &mut [Member]) -> Result<()> {
     let list = initial_cluster(&*members);
     let (new, old) = members.split_last_mut().context("no members")?;
     old[0].etcdctl(&["member", "add", &new.name, "--peer-urls", &new.peer_url()])?;
@@ -387,15 +387,6 @@ fn live_etcd_peers_are_detected_with_and_without_tls() -> Result<()> {
         fails_with(&mut members[0], "one member at a time")?;
     }
     Ok(())
-}
-
-#[test]
-fn data_that_needed_a_password_is_not_served_without_access_file() -> Result<()> {
-    let mut members = running_etcd(1)?;
-    members[0].etcdctl(&["user", "add", "root:secret"])?;
-    members[0].etcdctl(&["auth", "enable"])?;
-    stop_etcd(&mut members)?;
-    fails_with(&mut members[0], "pass it as --access")
 }
 
 #[test]

@@ -125,7 +125,7 @@ const TABLE: &[(&str, Treatment, &str)] = &[
         "The former access file",
         Rejected(
             "the cluster now keeps its users. Set ETCD_ROOT_PASSWORD instead on all members, and then create the \
-             users with `etcdctl user add`. See docs/reference/users.md",
+             users with etcdctl. See docs/reference/users.md",
         ),
         "access=",
     ),

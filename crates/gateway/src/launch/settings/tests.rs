@@ -118,10 +118,12 @@ fn security_that_would_not_be_enforced_stops_the_start() {
         ("--client-cert-auth", "requires --trusted-ca-file"),
         ("--client-cert-allowed-hostname a", "requires --trusted-ca-file"),
         ("--auto-tls --listen-metrics-urls https://a:1 --trusted-ca-file ca", "requires --cert-file"),
-        ("ETCD_ROOT_PASSWORD=secret", "ETCD_ROOT_PASSWORD is not supported: list the users in --access"),
+        ("ETCD_ACCESS=users", "ETCD_ACCESS is not supported: the cluster now keeps its users"),
+        ("--root-password-file /missing", "cannot read --root-password-file /missing"),
+        ("--root-password-file /dev/null", "must have 1 to 72 bytes"),
         ("--listen-client-http-urls https://a:1", "an https URL requires --cert-file"),
         ("ETCD_PEER_CA_FILE=ca", "not supported"),
-        ("--access users --auth-token jwt", "expected simple"),
+        ("--reset-root-password", "needs the new password"),
         ("--tls-min-version TLS1.3 --tls-max-version TLS1.2", "is above"),
         ("--tls-min-version TLS1.3 --cipher-suites TLS_AES_128_GCM_SHA256", "does not apply"),
         ("--cipher-suites AES", "unknown suite"),
@@ -129,7 +131,12 @@ fn security_that_would_not_be_enforced_stops_the_start() {
     ] {
         assert_fails(parse(line), expected);
     }
-    for line in ["--access users", "ETCD_PEER_CERT_ALLOWED_CN=a", "--enable-grpc-gateway=false"] {
+    for line in [
+        "--access users",
+        "ETCD_ROOT_PASSWORD=secret",
+        "ETCD_PEER_CERT_ALLOWED_CN=a",
+        "--enable-grpc-gateway=false",
+    ] {
         assert_fails(parse_file("name: a", line), "would not be enforced");
     }
     assert_fails(parse_file("client-transport-security: {allowed-cn: [a]}", ""), "unknown key");
