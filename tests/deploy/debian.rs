@@ -404,6 +404,33 @@ fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Re
 }
 
 #[test]
+fn gateway_that_had_an_access_file_stays_closed_through_an_upgrade() -> Result<()> {
+    let machines = installed()?;
+    machines.run(
+        1,
+        "cd certs; kvstore-setup node node-1.pem 10.0.0.1 --gateway gateway.pem --passwords \
+             --cert-file $PWD/gateway.pem --key-file $PWD/gateway.pem",
+    )?;
+    // dpkg leaves this file if the operator accepts the settings of the new package.
+    machines
+        .run(1, "echo KVSTORE_GATEWAY_ACCESS=/etc/kvstore/access.toml >/etc/kvstore/gateway.env.dpkg-old")?;
+    machines.check(1, "/var/lib/dpkg/info/kvstore.postinst configure 0.1.0", "will not start again")?;
+    machines.check_start_fails(1, "kv-gateway", "KVSTORE_GATEWAY_ACCESS were removed", "failed")?;
+
+    machines.run(
+        1,
+        "cd /etc/kvstore; install -g kvstore -m 640 <(echo secret) root-password
+         sed -i '/ROOT_PASSWORD_FILE/s/#//' node.env; sed -i /_ACCESS/d gateway-setup.env
+         systemctl start kvstore kv-gateway",
+    )?;
+    let put = "etcdctl --endpoints https://10.0.0.1:2379 --cacert certs/ca.crt put key value";
+    machines.wait_until(1, &format!("{put} --user root:secret"))?;
+    machines.check(1, &format!("! {put} --command-timeout 60s 2>&1"), "user name is empty")?;
+    // The node's certificate counts as root, so backups need no password.
+    machines.run(1, "systemctl start kvstore-backup").map(drop)
+}
+
+#[test]
 fn setting_that_systemd_would_drop_or_that_would_lose_data_prevents_the_start() -> Result<()> {
     let machines = installed()?;
     machines.run(1, "kvstore-setup node certs/node-1.pem 10.0.0.1")?;
