@@ -67,6 +67,15 @@ impl Case {
         let may_embed = !has_deadlines && !plan.has(Fault::Clone);
         // This stream selects none of the seeds that were kept before the simulator had embedded nodes.
         plan.clients.embeds_node = may_embed && Rng::new(self.seed, 1_388).chance(100_000);
+        // In byte mode, the operators have no certificate for `root`, which they would need to change the members.
+        let has_operators = self.mode == Mode::Bytes && plan.spares > 0;
+        // The model of the quota does not know that each user has only a share of the leases.
+        let may_have_users =
+            plan.clients.coordinates && !has_deadlines && !has_operators && plan.quota_bytes.is_none();
+        // This stream selects none of the seeds that were kept before the simulator had users.
+        let rng = &mut Rng::new(self.seed, 3_591);
+        plan.clients.has_users = may_have_users && rng.chance(200_000);
+        plan.token_ttl = Duration::from_secs(rng.pick(&[2, 300]));
         if !self.is_whole() {
             let kept = faults.iter().filter(|due| !skipped.contains(due.number));
             plan.faults.fixed = Some(kept.cloned().collect());

@@ -9,6 +9,7 @@ use kvstore::client::unstable::dispatcher::{Dispatcher, LinkId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_core::wire::client::Operation;
+use kvstore_core::wire::client::users::Secret;
 use kvstore_core::wire::entry::SnapshotId;
 
 use super::coordination::Coordinator;
@@ -16,6 +17,7 @@ use super::node::{Connection, address, id_of};
 use super::operations::Asked;
 use super::plan::ClientPlan;
 use super::rng::Rng;
+use super::users;
 
 /// The number of operations on a key before a new key replaces it. This keeps the linearizability search
 /// short.
@@ -51,6 +53,8 @@ pub(crate) struct SimClient {
     pub(crate) knew_core: bool,
     pub(crate) backup: Option<Backup>,
     pub(crate) coordinator: Coordinator,
+    /// The token that the client has sent last, until it logs in again.
+    pub(crate) token: Option<Secret>,
     name: Option<ClientName>,
     next_sequence: u64,
     /// The last value seen for each key, used as the expected value of a compare-and-set.
@@ -74,13 +78,14 @@ impl SimClient {
         let name = is_named.then(|| format!("client {index}"));
         Self {
             life: 0,
-            dispatcher: workload.dispatcher(),
+            dispatcher: workload.dispatcher(index),
             links: BTreeMap::new(),
             operation: None,
             doubtful: None,
             wake_at: None,
             knew_core: false,
             backup: None,
+            token: None,
             coordinator: Coordinator::default(),
             name: name.map(|name| ClientName::new(name.as_bytes()).expect("a short name")),
             next_sequence: 1,
@@ -94,6 +99,7 @@ impl SimClient {
         self.dispatcher = dispatcher;
         self.links.clear();
         self.backup = None;
+        self.token = None;
         self.coordinator = Coordinator::default();
         self.operation = None;
         self.wake_at = None;
@@ -118,8 +124,17 @@ impl Workload {
         Self { plan, nodes, known: (0..nodes).map(address).collect(), rng, uses, values: 0 }
     }
 
+    /// Returns a new dispatcher for a client.
+    pub(crate) fn dispatcher(&mut self, client: usize) -> Dispatcher {
+        let mut dispatcher = self.anonymous_dispatcher();
+        if self.plan.has_users {
+            users::set_user(client, &mut dispatcher, &mut self.rng);
+        }
+        dispatcher
+    }
+
     /// Returns a new dispatcher that knows a random, non-empty subset of the nodes.
-    pub(crate) fn dispatcher(&mut self) -> Dispatcher {
+    fn anonymous_dispatcher(&mut self) -> Dispatcher {
         let known = self.rng.between(1, self.known.len() as u64) as usize;
         let endpoints = self.rng.shuffled(&self.known);
         if self.plan.embeds_node {

@@ -31,11 +31,13 @@ mod stats;
 mod trace;
 mod transfers;
 mod trimmed;
+mod users;
 mod world;
 
 use std::time::Duration;
 
 use case::Case;
+use coordination::Counter;
 use kvstore_support::terminal::allocator::Allocator;
 use pipe_plan::Mode;
 use plan::{Fault, Plan};
@@ -155,6 +157,22 @@ fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
         let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.embeds_node);
         let (_, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
         assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
+    }
+}
+
+/// Runs seeds in which the users change during faults. `SIM_USERS=n` runs n of them in each mode.
+#[test]
+fn a_few_seeds_with_users_violate_no_rule() {
+    let (from, count) = (number("SIM_FROM").unwrap_or(1), number("SIM_USERS").unwrap_or(2));
+    for mode in modes().into_iter().filter(|mode| *mode != Mode::Gateway) {
+        let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.has_users);
+        let (stats, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
+        assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
+        for counter in
+            [Counter::UserChanges, Counter::DeniedCalls, Counter::DeniedWatches, Counter::RepeatedLogins]
+        {
+            assert!(stats.coordination.get(counter) > 0, "the runs had no {counter:?}");
+        }
     }
 }
 

@@ -158,6 +158,8 @@ impl Operations {
         {
             violated!("responses are correct", "operation {number}: {record:?} failed with {error:?}");
         }
+        let record = &self.records[number];
+        reference.users().check_verdict(record, record.floor, result);
     }
 
     /// Returns the highest applied index that any client has seen.
@@ -249,6 +251,7 @@ impl Operations {
             if !is_asked {
                 violated!("no phantoms", "operation {number}: {record:?} took effect as {effect:?}");
             }
+            reference.users().check_allowed(record, effect.index);
             *counts.entry(*number).or_insert(0) += 1;
         }
         for (number, record) in self.records.iter().enumerate() {

@@ -206,6 +206,8 @@ pub(crate) struct ClientPlan {
     pub(crate) coordinates: bool,
     /// Whether each client uses only one node, which relays its requests as an embedded node does.
     pub(crate) embeds_node: bool,
+    /// Whether the clients log in, and change each other's [permissions](super::users).
+    pub(crate) has_users: bool,
 }
 
 /// The schedule of faults.
@@ -267,6 +269,8 @@ pub(crate) struct Plan {
     pub(crate) limits: NodeLimits,
     /// The smallest `--max-data-bytes` with which a process starts, or `None` if the run has no quota.
     pub(crate) quota_bytes: Option<u64>,
+    /// How long a token stays valid without being used.
+    pub(crate) token_ttl: Duration,
     /// Whether bits flip in the memory of one node.
     pub(crate) flips_bits: bool,
     /// How the run uses slow machines, if it does.
@@ -302,6 +306,7 @@ impl Plan {
             clients: draw_clients(rng),
             limits: draw_node_limits(rng),
             quota_bytes: None,
+            token_ttl: Duration::from_secs(300),
             flips_bits: false,
             slowness: None,
             snapshots: draw_snapshots(rng),
@@ -495,6 +500,7 @@ fn draw_clients(rng: &mut Rng) -> ClientPlan {
         named_per_million: rng.pick(&[0, 300_000, 600_000]),
         coordinates: false,
         embeds_node: false,
+        has_users: false,
     }
 }
 

@@ -14,6 +14,7 @@ use kvstore_core::wire::entry::{Entry, Payload};
 
 use super::checker::violated;
 use super::coordination::Model;
+use super::users::UserModel;
 
 /// A write that was applied. This includes a compare-and-set that did not match.
 #[derive(Clone, Debug)]
@@ -32,6 +33,7 @@ pub(crate) struct Reference {
     versions: BTreeMap<Bytes, Vec<(u64, Option<Bytes>)>>,
     effects: BTreeMap<(ClientId, Sequence), Effect>,
     model: Model,
+    users: UserModel,
     /// The number of writes that the quota has rejected.
     pub(crate) quota_rejections: u64,
 }
@@ -47,6 +49,7 @@ impl Reference {
             versions: BTreeMap::new(),
             effects: BTreeMap::new(),
             model: Model::default(),
+            users: UserModel::new(),
             quota_rejections: 0,
         }
     }
@@ -81,6 +84,10 @@ impl Reference {
         &self.model
     }
 
+    pub(crate) fn users(&self) -> &UserModel {
+        &self.users
+    }
+
     /// Returns all applied writes by id.
     pub(crate) fn effects(&self) -> &BTreeMap<(ClientId, Sequence), Effect> {
         &self.effects
@@ -96,6 +103,7 @@ impl Reference {
             violated!("data never grows beyond the quota", "it has {} bytes", self.state.live_bytes());
         }
         self.model.follow(&self.state, entry);
+        self.users.follow(entry);
         let revision = self.model.revision();
         if self.state.revision() != revision {
             violated!("each change adds one revision", "expected revision {revision}: {:?}", self.state);
@@ -122,6 +130,7 @@ impl Reference {
             Operation::CompareAndSet { .. } => (mismatch(current), None),
             // Clients of this workload close their own sessions only.
             Operation::CloseSession { .. } => (Outcome::Done, None),
+            Operation::ChangeUsers(change) => (self.users.change(change), None),
             other => (self.model.write(index, other, &outcome), None),
         };
         if outcome != expected {

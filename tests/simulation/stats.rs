@@ -11,7 +11,7 @@ use super::plan::Fault;
 use super::transfers::SnapshotCounts;
 use super::world::gateway::GatewayCounts;
 
-/// The number of peer message types.
+/// The number of peer message types that runs must exercise. The later types need pinned addresses or users.
 const MESSAGE_TYPES: usize = 19;
 /// The type of `JoinRequest`, which occurs only in runs with member changes. The next two types, for relaying, also
 /// need a long run.
@@ -95,7 +95,9 @@ impl Stats {
 
     /// Counts a message by its type, which is its first byte.
     pub(crate) fn on_message(&mut self, bytes: &[u8]) {
-        self.messages[bytes[0] as usize] += 1;
+        if let Some(count) = self.messages.get_mut(bytes[0] as usize) {
+            *count += 1;
+        }
     }
 
     pub(crate) fn add(&mut self, run: &Stats) {

@@ -62,6 +62,9 @@ impl Coordinator {
                         Counter::ElseBranches
                     });
                 }
+                Outcome::Done if matches!(operation, Operation::ChangeUsers(_)) => {
+                    counts.count(Counter::UserChanges)
+                }
                 Outcome::Done if matches!(operation, Operation::RevokeLease { .. }) => {
                     counts.count(Counter::RevokedLeases);
                 }

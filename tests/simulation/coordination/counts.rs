@@ -23,6 +23,11 @@ pub(crate) enum Counter {
     SlowWatches,
     /// Occurs only in message mode, so no minimum applies.
     SplitFrames,
+    // The rest occur only in runs with users, whose own test requires them.
+    UserChanges,
+    DeniedCalls,
+    DeniedWatches,
+    RepeatedLogins,
 }
 
 const COUNTERS: [Counter; 16] = [
@@ -59,8 +64,12 @@ impl Counts {
         }
     }
 
+    pub(crate) fn get(&self, counter: Counter) -> u64 {
+        self.0.get(&counter).copied().unwrap_or(0)
+    }
+
     /// Returns the counters that are below `minimum`.
     pub(crate) fn below(&self, minimum: u64) -> Vec<Counter> {
-        COUNTERS.into_iter().filter(|counter| self.0.get(counter).copied().unwrap_or(0) < minimum).collect()
+        COUNTERS.into_iter().filter(|counter| self.get(*counter) < minimum).collect()
     }
 }

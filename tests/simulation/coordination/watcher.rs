@@ -1,7 +1,7 @@
 //! Compares what a watch delivers with the model's list of changes.
 
 use kvstore::client::unstable::dispatcher::{Dispatcher, WatchId};
-use kvstore::client::{Changes, Error, WatchOptions};
+use kvstore::client::{AuthError, Changes, Error, WatchOptions};
 use kvstore_core::types::Revision;
 use kvstore_core::wire::client::{Event, KeyRange, RequestBody, StoreError};
 
@@ -24,6 +24,7 @@ pub(crate) struct Watcher {
     known: Revision,
     delivered: Revision,
     is_created: bool,
+    is_denied: bool,
 }
 
 impl Watcher {
@@ -35,12 +36,17 @@ impl Watcher {
     ) -> Self {
         let (id, next) = (dispatcher.watch(keys.clone(), options, None), Some(options.from));
         let (previous, next) = (options.previous, next.filter(|from| from.0 > 0));
-        Self { id, keys, previous, next, known, delivered: Revision(0), is_created: false }
+        Self { id, keys, previous, next, known, delivered: Revision(0), is_created: false, is_denied: false }
     }
 
     /// Returns the revision of the last delivery, or 0 if there was none.
     pub(crate) fn delivered(&self) -> Revision {
         self.delivered
+    }
+
+    /// Returns the newest revision that was known when the watch was opened, if it has ended for lack of permission.
+    pub(crate) fn denied_since(&self) -> Option<Revision> {
+        self.is_denied.then_some(self.known)
     }
 
     pub(crate) fn cancel(self, dispatcher: &mut Dispatcher) {
@@ -121,13 +127,14 @@ impl Watcher {
         }
     }
 
-    fn check_end(&self, error: &Error, model: &Model, counts: &mut Counts) {
+    fn check_end(&mut self, error: &Error, model: &Model, counts: &mut Counts) {
         match *error {
             Error::Store(StoreError::Compacted { oldest })
                 if self.next < Some(oldest) && oldest <= model.oldest() =>
             {
                 counts.count(Counter::CompactedWatches);
             }
+            Error::Store(StoreError::Auth(AuthError::Denied)) => self.is_denied = true,
             // Nodes with empty directories may bootstrap a second cluster.
             Error::DifferentClusters { .. } | Error::ClusterReplaced { .. } => {}
             _ => violated!("only compaction ends a watch", "{self:?} ended with {error:?}"),

@@ -1,13 +1,15 @@
 //! Drives the clients' dispatchers over simulated connections.
 
 use kvstore::client::unstable::dispatcher::{Action, Completion, LinkId};
-use kvstore::client::{Error, Rejection, WriteId};
+use kvstore::client::{Error, Rejection, StoreError, WriteId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClientId;
+use kvstore_core::wire::client::users::{Proof, ROOT, Requester};
 use kvstore_core::wire::client::{Operation, Request, RequestBody, Response, ResponseBody};
 
 use super::{ClientEnd, Phase, SimEvent, ToClient, World};
 use crate::clients::ClientLink;
+use crate::coordination::Counter;
 use crate::message_node::Input;
 use crate::node::{Connection, encoded, node_at};
 use crate::operations::Asked;
@@ -121,10 +123,15 @@ impl World {
 
     pub(super) fn send_request(&mut self, client: usize, link: LinkId, request: &Request) {
         let site = self.site_of(client);
-        self.count_resumed_watch(client, &request.body);
+        let (proof, body) = match &request.body {
+            RequestBody::AsUser { proof, body, .. } => (Some(proof), body.as_ref()),
+            body => (None, body),
+        };
+        self.follow_token(client, proof, body);
+        self.count_resumed_watch(client, body);
         let this = &self.clients.all[client];
         // A request that closes a session belongs to no call, and `end_client` has recorded it.
-        if let RequestBody::Write(write) = &request.body
+        if let RequestBody::Write(write) = body
             && !matches!(write.operation, Operation::CloseSession { .. })
             && let Some(number) = self.call_that_writes(client, &write.operation).or(this.operation)
         {
@@ -152,12 +159,27 @@ impl World {
         }
     }
 
+    /// Records the token that a client sends, and checks that it logs in again only after that token has ended.
+    fn follow_token(&mut self, client: usize, proof: Option<&Proof>, body: &RequestBody) {
+        let last = &mut self.clients.all[client].token;
+        if let Some(Proof::Token(token)) = proof {
+            *last = Some(token.clone());
+        } else if let Some(token) = last.take_if(|_| matches!(body, RequestBody::LogIn { .. })) {
+            self.checker.reference.users().check_token_has_ended(client, &token);
+            self.stats.coordination.count(Counter::RepeatedLogins);
+        }
+    }
+
     /// Delivers an operator's request to a node, without waiting for the response.
     pub(super) fn on_operator(&mut self, node: usize, request: &Request) {
         if self.is_bytes() {
             return self.operate(node, request);
         }
         let Some(process) = self.process_number(node) else { return };
+        let mut request = request.clone();
+        if self.plan.clients.has_users {
+            request.body = Requester::user(Proof::Certificate(ROOT.into())).wrap(request.body);
+        }
         let (connection, bytes) = (Connection(0), encoded(|out| request.encode(out)));
         let input = Input::ClientRequest { connection, bytes };
         self.queue.add(self.now, SimEvent::Arrive { node, process, input, other: 0 });
@@ -266,6 +288,9 @@ impl World {
                 Ok(Completion { value: ResponseBody::Written { .. }, .. }),
                 Asked::Write(Operation::Put { key, value }),
             ) => this.see(key, Some(value)),
+            (Err(Error::Store(StoreError::Auth(_))), _) => {
+                self.stats.coordination.count(Counter::DeniedCalls)
+            }
             (Err(Error::Unknown { identity, .. }), Asked::Write(_)) => {
                 self.stats.unknown += 1;
                 let asks_again = identity.as_ref().is_some_and(is_named);
@@ -291,7 +316,7 @@ impl World {
         }
         let links: Vec<LinkId> = self.clients.all[client].links.keys().copied().collect();
         links.into_iter().for_each(|link| self.close_link(client, link));
-        let dispatcher = self.clients.workload.dispatcher();
+        let dispatcher = self.clients.workload.dispatcher(client);
         let this = &mut self.clients.all[client];
         if let Some(number) = this.operation {
             self.operations.abandon(number);

@@ -12,6 +12,7 @@ use crate::checker::violated;
 use crate::coordination::{Counter, Watcher};
 use crate::node::encoded;
 use crate::operations::Asked;
+use crate::users;
 
 /// The mean time between two bursts of a client's requests.
 const MEAN_PAUSE: Duration = Duration::from_millis(150);
@@ -31,7 +32,11 @@ impl World {
     /// Starts a few calls at once, and sometimes opens or cancels a watch.
     pub(super) fn on_burst(&mut self, client: usize) {
         self.grant_credit(client);
-        self.use_lock(client);
+        // A limited user only watches, because the other requests need keys that it never has access to.
+        let is_limited = self.plan.clients.has_users && users::is_limited(client);
+        if !is_limited {
+            self.use_lock(client);
+        }
         if self.phase == Phase::Calm {
             let coordinator = &self.clients.all[client].coordinator;
             if !coordinator.slow_streams.is_empty() || !coordinator.locker.is_idle() {
@@ -39,8 +44,11 @@ impl World {
             }
             return self.pull(client);
         }
-        for _ in 0..self.clients.requests.rng.between(1, 3) {
-            self.draw_call(client);
+        if !is_limited {
+            self.change_users(client);
+            for _ in 0..self.clients.requests.rng.between(1, 3) {
+                self.draw_call(client);
+            }
         }
         let (this, requests) = (&mut self.clients.all[client], &mut self.clients.requests);
         if requests.rng.chance(100_000) {
@@ -48,6 +56,7 @@ impl World {
                 this.coordinator.watchers.remove(0).cancel(&mut this.dispatcher);
             } else {
                 let (keys, options) = requests.watch(self.checker.reference.model());
+                let keys = if is_limited { users::granted_keys() } else { keys };
                 let known = self.checker.reference.revision_at(self.operations.highest_heard());
                 this.coordinator.watchers.push(Watcher::open(&mut this.dispatcher, keys, options, known));
             }
@@ -74,6 +83,14 @@ impl World {
         this.coordinator.locker.advance(&mut this.dispatcher, self.now, &mut self.guarantees, counts)
     }
 
+    fn change_users(&mut self, client: usize) {
+        if self.plan.clients.has_users
+            && let Some(change) = self.checker.reference.users().draw(&mut self.clients.requests.rng)
+        {
+            self.begin_distinct_call(client, Asked::Write(Operation::ChangeUsers(Box::new(change))));
+        }
+    }
+
     fn draw_call(&mut self, client: usize) {
         let coordinator = &mut self.clients.all[client].coordinator;
         if coordinator.calls.len() >= MAX_CALLS {
@@ -82,7 +99,11 @@ impl World {
         let Some(asked) = coordinator.draw(&mut self.clients.requests, self.checker.reference.model()) else {
             return;
         };
-        // An attempt is attributed to its call by its content, so writes in flight must differ.
+        self.begin_distinct_call(client, asked);
+    }
+
+    /// Starts a call, unless the same write is in flight. An attempt is attributed to its call by its content.
+    fn begin_distinct_call(&mut self, client: usize, asked: Asked) {
         if !matches!(&asked, Asked::Write(operation) if self.call_that_writes(client, operation).is_some()) {
             self.begin_call(client, asked);
         }
@@ -137,11 +158,20 @@ impl World {
 
     /// Checks what the client's watches have received, and closes those that have ended.
     pub(super) fn consume_watches(&mut self, client: usize) {
-        let (this, model) = (&mut self.clients.all[client], self.checker.reference.model());
+        let (this, reference) = (&mut self.clients.all[client], &self.checker.reference);
         for mut watcher in std::mem::take(&mut this.coordinator.watchers) {
-            match watcher.consume(&mut this.dispatcher, model, &mut self.stats.coordination) {
+            let is_open =
+                watcher.consume(&mut this.dispatcher, reference.model(), &mut self.stats.coordination);
+            if self.plan.clients.has_users {
+                reference.users().check_event(client, reference.index_of(watcher.delivered()));
+            }
+            if let Some(known) = watcher.denied_since() {
+                reference.users().check_denied_watch(client, reference.index_of(known));
+                self.stats.coordination.count(Counter::DeniedWatches);
+            }
+            match is_open {
                 true => {
-                    self.operations.on_revision_seen(watcher.delivered(), &self.checker.reference);
+                    self.operations.on_revision_seen(watcher.delivered(), reference);
                     this.coordinator.watchers.push(watcher);
                 }
                 false => watcher.cancel(&mut this.dispatcher),
@@ -155,7 +185,11 @@ impl World {
     pub(super) fn withhold_credit(&mut self, client: usize, link: LinkId, request: &mut Request) {
         let (streams, rng) =
             (&mut self.clients.all[client].coordinator.slow_streams, &mut self.clients.requests.rng);
-        match &mut request.body {
+        let body = match &mut request.body {
+            RequestBody::AsUser { body, .. } => body.as_mut(),
+            body => body,
+        };
+        match body {
             RequestBody::Watch { credit, .. } if self.phase == Phase::Faults && rng.chance(300_000) => {
                 *credit = rng.below(200) as u32;
                 streams.push((link, request.id));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvstore::client::unstable::dispatcher::Completion;
-use kvstore::client::{Error, Rejection};
+use kvstore::client::{Error, Rejection, StoreError};
 use kvstore::replica::{ClientConnection, Replica};
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
@@ -275,6 +275,7 @@ impl World {
             result,
             Ok(_)
                 | Err(Error::Rejected { reason: Rejection::Busy, .. }
+                    | Error::Store(StoreError::Auth(_))
                     | Error::SessionExpired
                     | Error::OutcomeForgotten)
         ) || matches!(

@@ -87,6 +87,7 @@ impl World {
             limits: self.plan.limits,
             max_data_bytes,
             always_relays: self.plan.clients.embeds_node,
+            token_ttl: self.plan.token_ttl,
             snapshots: self.plan.snapshots,
             segment_bytes: self.plan.disk.segment_bytes,
             seed: self.streams.starts.u64(),
