@@ -5,13 +5,16 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use kvstore_core::types::account::Caller;
 use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, Revision, Sequence, Term,
 };
+use kvstore_core::wire::client::users::*;
 use kvstore_core::wire::client::*;
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::hello::{MemberAddress, Reject, RejectReason, ServerHello};
+use kvstore_core::wire::layout::take_whole;
 use kvstore_core::wire::{
     MAX_ADDRESS_BYTES, MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_KEY_BYTES, MAX_MEMBERS,
     MAX_REQUEST_BYTES, MAX_VALUE_BYTES, Reader, Writer,
@@ -225,6 +228,19 @@ fn store_messages() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
+fn user_requests() -> Vec<(&'static str, Vec<u8>)> {
+    let token = Secret::new(0x5F1C_9A03_E7B2_486D_C035_8EF4_71AD_269B_u128.to_be_bytes());
+    let get = RequestBody::Get { key: bytes("colour"), stale: false };
+    let as_user = Requester::user(Proof::Token(token.clone())).wrap(get);
+    let login = RequestBody::LogIn {
+        name: "bob".into(),
+        password: Secret::new("secret"),
+        token,
+        caller: Caller::NONE,
+    };
+    vec![("log-in", request(20, 5000, login)), ("as-user", request(21, 5000, as_user))]
+}
+
 fn assert_document_has(row: &str) {
     assert!(DOCUMENT.contains(row), "docs/reference/protocol.md has no row that begins with {row:?}");
 }
@@ -239,8 +255,10 @@ fn grouped(number: usize) -> String {
 
 #[test]
 fn each_hex_listing_is_what_the_code_writes() {
-    let expected: Vec<_> =
-        [greetings(), requests(), responses(), store_messages()].into_iter().flatten().collect();
+    let expected: Vec<_> = [greetings(), requests(), responses(), store_messages(), user_requests()]
+        .into_iter()
+        .flatten()
+        .collect();
     for (name, bytes) in listings() {
         let (_, expected) = expected
             .iter()
@@ -320,6 +338,15 @@ fn each_error_code_is_listed_as_definite_or_unknown() {
 }
 
 #[test]
+fn each_authentication_error_is_listed() {
+    for code in 0..=u8::MAX {
+        if let Ok(error) = take_whole::<AuthError>(vec![code].into()) {
+            assert_document_has(&format!("| {code} | `{error:?}` |"));
+        }
+    }
+}
+
+#[test]
 fn each_documented_limit_matches_the_code() {
     let sessions = kvstore::kv::SessionLimits::STANDARD;
     let cluster_time = |duration: kvstore_core::time::Duration| {
@@ -346,6 +373,10 @@ fn each_documented_limit_matches_the_code() {
         ("lifetime of an ephemeral session after its last write", cluster_time(sessions.lifetime)),
         ("ephemeral sessions", grouped(sessions.ephemeral.sessions)),
         ("how far a birth time may be in the future", cluster_time(sessions.lifetime)),
+        ("name of a user or role", format!("1 to {MAX_ADDRESS_BYTES} bytes")),
+        ("new password", format!("{MAX_PASSWORD_BYTES} bytes")),
+        ("users and roles", grouped(MAX_USERS_AND_ROLES)),
+        ("users, roles and grants, encoded", format!("{} bytes", grouped(MAX_USER_TABLE_BYTES))),
         ("members", grouped(MAX_MEMBERS)),
         ("member address", format!("{} bytes", grouped(MAX_ADDRESS_BYTES))),
         ("current value returned with a mismatch", format!("{} bytes", grouped(MAX_MISMATCH_BYTES))),

@@ -42,7 +42,7 @@ fn member(id: u64, incarnation: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(incarnation) }
 }
 
-fn assert_bytes<F: Format>(value: &F, listing: &str) {
+pub(super) fn assert_bytes<F: Format>(value: &F, listing: &str) {
     assert_eq!(value.encoded(), listed(listing), "{value:?} is encoded differently");
     assert_eq!(F::read(listed(listing)).as_ref(), Ok(value));
 }
@@ -565,7 +565,7 @@ fn command_that_closes_an_ephemeral_session() {
 }
 
 /// Returns a write of the client `me`, and its listing up to the operation.
-fn named_write(operation: Operation) -> (Write, &'static str) {
+pub(super) fn named_write(operation: Operation) -> (Write, &'static str) {
     let client = ClientId::Named(ClientName::new(b"me").expect("two bytes"));
     let listing = "01 02 00 00 00 6D 65  client: named, me
                    05 00 00 00 00 00 00 00  sequence: 5

@@ -6,6 +6,7 @@ mod limits;
 mod store_values;
 mod stream;
 mod transactions;
+mod users;
 mod values;
 
 use bytes::Bytes;

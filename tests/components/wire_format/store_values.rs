@@ -8,6 +8,7 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 
+use super::users;
 use super::values::{bytes, key, text, value};
 
 pub(super) fn lease() -> impl Strategy<Value = LeaseId> {
@@ -116,7 +117,7 @@ fn txn_result(levels: usize) -> BoxedStrategy<TxnResult> {
 }
 
 pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
-    (revision(), lease()).prop_flat_map(|(revision, lease)| {
+    (revision(), lease(), select(&users::ERRORS[..])).prop_flat_map(|(revision, lease, auth)| {
         select(vec![
             StoreError::Compacted { oldest: revision },
             StoreError::FutureRevision { current: revision },
@@ -136,6 +137,7 @@ pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
             StoreError::QuotaExceeded { quota_bytes: revision.0 },
             StoreError::Following,
             StoreError::OutOfStep,
+            StoreError::Auth(auth),
         ])
     })
 }

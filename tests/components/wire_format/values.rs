@@ -27,6 +27,7 @@ use proptest::prelude::*;
 use super::store_values::{
     following, lease, store_error, store_operation, store_outcome, store_request, store_response,
 };
+use super::users::{self, one_of};
 
 pub(super) fn bytes(length: std::ops::Range<usize>) -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), length).prop_map(Bytes::from)
@@ -82,6 +83,7 @@ fn operation() -> impl Strategy<Value = Operation> {
         }),
         client_id().prop_map(|client| Operation::CloseSession { client }),
         store_operation(),
+        one_of(users::changes()).prop_map(|change| Operation::ChangeUsers(Box::new(change))),
     ]
 }
 
@@ -100,6 +102,9 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         3 => write().prop_map(Command::Write),
         3 => (any::<u64>(), write()).prop_map(|(account, write)| Command::write(Account(account), write)),
+        3 => (any::<u64>(), one_of(users::authors()), option::of(vec(value(), 0..3)), write())
+            .prop_map(|(account, author, prefixes, write)| Command::UserWrite(Account(account), author, prefixes, write)),
+        2 => one_of(users::commands()).prop_map(Command::Users),
         1 => Just(Command::ExpireSessions),
         1 => vec(lease(), 0..4).prop_map(Command::RenewLeases),
         1 => Just(Command::ExpireLeases),
@@ -255,6 +260,7 @@ pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
         1 => (any::<u64>(), configuration())
             .prop_map(|(index, configuration)| PeerMessage::JoinAccept(JoinAccept { index: LogIndex(index), configuration })),
         1 => configuration().prop_map(PeerMessage::Introduction),
+        2 => one_of(users::commands()).prop_map(PeerMessage::Users),
         2 => relay_request().prop_map(|request| PeerMessage::RelayRequest(Box::new(request))),
         2 => (any::<u64>(), response()).prop_map(|(boot, response)| {
             PeerMessage::RelayResponse(Box::new(RelayResponse { boot: BootNumber(boot), response }))
@@ -284,6 +290,9 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         3 => write().prop_map(RequestBody::Write),
         1 => (key(), any::<bool>()).prop_map(|(key, stale)| RequestBody::Get { key, stale }),
         5 => store_request(),
+        3 => one_of(users::requests()),
+        2 => (one_of(users::proofs()), any::<bool>(), prop_oneof![store_request(), write().prop_map(RequestBody::Write)])
+            .prop_map(|(proof, needs_root, body)| RequestBody::AsUser { proof, needs_root, body: Box::new(body) }),
         1 => Just(RequestBody::Status),
         1 => any::<u64>().prop_map(|to| RequestBody::Transfer { to: NodeId(to) }),
         1 => Just(RequestBody::ListSessions),
@@ -422,6 +431,7 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
             ResponseBody::ExportChunk { export, remaining_bytes, chunk }
         }),
         Just(ResponseBody::ExportEnded),
+        one_of(users::reports()).prop_map(ResponseBody::Users),
         (snapshot_id(), 0..u64::MAX / 2, bytes(0..30))
             .prop_map(|(snapshot, offset, chunk)| { ResponseBody::BackupChunk { snapshot, offset, chunk } }),
     ];

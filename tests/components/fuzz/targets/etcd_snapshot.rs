@@ -8,6 +8,7 @@ use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::client::ETCD_CHECKSUM_BYTES;
 use kvstore_core::wire::client::KeyValue;
 
+use super::snapshot_reader::with_users;
 use super::source::Source;
 
 const PAGE_BYTES: usize = 4096;
@@ -29,13 +30,14 @@ pub fn etcd_snapshot(data: &[u8]) {
     if let Ok(EtcdSnapshot { state, .. }) = EtcdSnapshot::read(Cursor::new(file)) {
         let again =
             EtcdSnapshot::read(Cursor::new(write(state.clone()))).expect("a written snapshot is valid");
-        let summary = |state: &StateMachine| (state.data_bytes(), state.leases().len());
+        let summary =
+            |state: &StateMachine| (state.data_bytes(), state.leases().len(), state.users().digest());
         assert_eq!(summary(&again.state), summary(&state));
         assert_eq!(again.state.revision().0, state.revision().next().0.min(i64::MAX.cast_unsigned()));
     }
 }
 
-/// Returns a database with a branch, a leaf that occupies two pages, and leases.
+/// Returns a database with a branch, a leaf that occupies two pages, leases and users.
 fn database() -> Vec<u8> {
     let mut builder = StateBuilder::new(Revision(20));
     for id in [-1, 1] {
@@ -49,7 +51,7 @@ fn database() -> Vec<u8> {
             .with_lease(LeaseId(i64::from(number % 3) - 1));
         builder.add_pair(&pair).expect("a valid pair");
     }
-    let mut file = write(builder.finish());
+    let mut file = write(with_users(builder.finish()));
     file.truncate(file.len() - ETCD_CHECKSUM_BYTES as usize);
     file
 }

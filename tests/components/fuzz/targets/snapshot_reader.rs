@@ -8,7 +8,8 @@ use kvstore::kv::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
 use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
-use kvstore_core::wire::client::{Command, Operation, Write};
+use kvstore_core::wire::client::users::{Access, Author, Grant, ROOT, Secret, UserChange, UserCommand};
+use kvstore_core::wire::client::{Command, KeyRange, Operation, Write};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot, SnapshotId};
 use kvstore_storage::{Batch, Storage, StorageEvent, StorageOptions};
@@ -54,8 +55,20 @@ fn write_state() -> Vec<u8> {
         let write = Write { client, sequence: Sequence(number), acknowledged: Sequence(0), operation };
         state.apply(LogIndex(number), ClusterTime(number), Command::Write(write));
     }
-    let mut writer = SnapshotWriter::new(state);
+    let mut writer = SnapshotWriter::new(with_users(state));
     std::iter::from_fn(|| writer.next_slice(1 << 20)).collect::<Vec<_>>().concat()
+}
+
+/// Turns authentication on, and adds a user, a role, a grant and a token.
+pub(super) fn with_users(mut state: StateMachine) -> StateMachine {
+    let hash = Secret::new("hash");
+    let login = UserCommand::LogIn { name: ROOT.into(), hash: hash.clone(), token: 1, ttl_ms: 1 };
+    for command in [UserCommand::SetRoot { hash, revision: 1 }, login] {
+        state.apply(state.index().next(), state.cluster_time(), Command::Users(command));
+    }
+    let grant = UserChange::Grant(ROOT.into(), Grant { keys: KeyRange::prefix("k"), access: Access::Write });
+    state.apply_imported(&Author::Token(1), Operation::ChangeUsers(Box::new(grant))).expect("a valid grant");
+    state
 }
 
 fn storage() -> Storage<Memory> {
