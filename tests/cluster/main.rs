@@ -45,3 +45,4 @@ mod tls;
 mod trust;
 mod unauthenticated;
 mod unusable;
+mod users;

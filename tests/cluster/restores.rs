@@ -17,7 +17,7 @@ use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
 
 /// Runs `kvstore restore` with the command-line options of `node`.
-fn restore(cluster: &Cluster, node: usize, file: &Path) -> Result<ProcessOutput> {
+pub(crate) fn restore(cluster: &Cluster, node: usize, file: &Path) -> Result<ProcessOutput> {
     restore_with_input(cluster, node, file, b"")
 }
 
@@ -61,7 +61,7 @@ fn check_all_is_there(cluster: &Cluster, before: &Written) -> Result<()> {
     Ok(())
 }
 
-fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
+pub(crate) fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     cluster.signal(node, Signal::KILL)?;
     cluster.wait_for_exit(node)?;
     Ok(())

@@ -271,3 +271,29 @@ fn data_above_the_limit_is_rejected_with_a_size_that_suffices() {
     // Not even the keys fit, so the reader cannot tell which puts replace others.
     assert!(needed(100) > Some(exact));
 }
+
+#[test]
+fn damaged_switch_or_user_is_rejected_instead_of_opening_the_store() {
+    let with = |bucket, key: &str, value: &[u8]| {
+        database_of([(KEY_BUCKET, vec![]), (META_BUCKET, vec![]), (bucket, vec![(key.into(), value.into())])])
+    };
+    for flag in [0, 1] {
+        let state = read(&with(users::SWITCH_BUCKET, "authEnabled", &[flag])).unwrap().state;
+        assert_eq!(state.users().is_enabled(), flag == 1);
+    }
+    for (key, value) in
+        [("authEnabled", &[3][..]), ("authEnabled", &[]), ("authEnablee", &[1]), ("authRevision", &[1])]
+    {
+        assert_rejected(
+            &with(users::SWITCH_BUCKET, key, value),
+            "the state of authentication cannot be decoded",
+        );
+    }
+    // This record has only a name, of 257 bytes.
+    let long_name = [&[0x0A, 0x81, 0x02][..], &[b'x'; 257]].concat();
+    for bucket in [users::USERS_BUCKET, users::ROLES_BUCKET] {
+        assert_rejected(&with(bucket, "x", &[0xFF]), "a user or a role cannot be decoded");
+        assert_rejected(&with(bucket, "x", &long_name), "its users and roles cannot be stored");
+        assert_rejected(&with(bucket, "x", &vec![0; 3 << 20]), "they exceed 2097152 bytes");
+    }
+}

@@ -20,6 +20,7 @@ mod life;
 mod model;
 mod quota;
 mod scenarios;
+mod users;
 
 const LIFETIME_MS: u64 = 1000;
 const GRACE_MS: u64 = 250;

@@ -38,3 +38,68 @@ pub(super) fn restrict(body: &mut RequestBody, identity: Option<&Identity>, addr
         _ => {}
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kvstore_core::wire::client::users::{Requester, Secret};
+
+    use super::*;
+
+    fn identity(holder: &str) -> Identity {
+        format!("kvstore://prod/{holder}").parse().unwrap()
+    }
+
+    /// Returns the caller that remains of the one `claimed` in a login. The login is wrapped, with a forwarded
+    /// identity that must not count.
+    fn caller_of_login(claimed: Caller, sender: Option<&str>, address: &str) -> Caller {
+        let (password, token) = (Secret::default(), Secret::default());
+        let login = RequestBody::LogIn { name: ROOT.into(), password, token, caller: claimed };
+        let forwarded = Some(identity("user/root").into());
+        let mut body = Requester { identity: forwarded, ..Requester::user(Proof::Missing) }.wrap(login);
+        restrict(&mut body, sender.map(identity).as_ref(), Some(address.parse().unwrap()));
+        let (_, RequestBody::LogIn { caller, .. }) = Requester::split(body) else { panic!("not a login") };
+        caller
+    }
+
+    #[test]
+    fn certified_name_is_accepted_only_from_its_holder_from_root_and_from_nodes() {
+        let as_user = |name: &str| Requester::user(Proof::Certificate(name.into())).wrap(RequestBody::Status);
+        for (sender, remaining) in [
+            (None, ""),
+            (Some("user/bob?can=admin"), ""),
+            (Some("user/alice"), "alice"),
+            (Some("user/root"), "alice"),
+            (Some("node/1"), "alice"),
+        ] {
+            let mut body = as_user("alice");
+            restrict(&mut body, sender.map(identity).as_ref(), None);
+            assert_eq!(body, as_user(remaining), "{sender:?}");
+        }
+    }
+
+    #[test]
+    fn only_root_chooses_the_host_of_a_login() {
+        let invented = Caller { client: Account(1), connection: Account(2) };
+        assert_eq!(caller_of_login(invented, Some("user/root"), "10.0.0.1:1"), invented);
+        for sender in [None, Some("user/alice")] {
+            let client = caller_of_login(Caller::NONE, sender, "10.0.0.1:1").client;
+            assert_eq!(caller_of_login(invented, sender, "10.0.0.1:1"), Caller { client, ..invented });
+        }
+    }
+
+    #[test]
+    fn addresses_of_one_machine_or_one_certificate_are_one_host() {
+        for (sender, addresses, is_one_host) in [
+            (None, ["10.0.0.1:1", "[::ffff:10.0.0.1]:2"], true),
+            (None, ["127.0.0.9:1", "[::1]:1"], true),
+            (None, ["[2001:db8::1]:1", "[2001:db8::2]:1"], true),
+            (None, ["[2001:db8::1]:1", "[2001:db8:0:1::1]:1"], false),
+            (None, ["10.0.0.1:1", "10.0.0.2:1"], false),
+            (Some("user/alice"), ["10.0.0.1:1", "10.0.0.2:1"], true),
+        ] {
+            let [first, second] = addresses.map(|address| caller_of_login(Caller::NONE, sender, address));
+            assert_eq!(first.client == second.client, is_one_host, "{addresses:?}");
+            assert_ne!(first.connection, second.connection);
+        }
+    }
+}

@@ -1,12 +1,13 @@
 //! A real directory whose free space the test controls.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
+use kvstore::replica::UserOptions;
 use kvstore_storage::{Disk, FileDisk, FinishedJob, Job, JobKind};
 
 /// A shared handle to a disk's free space, which is initially 1 TiB.
@@ -34,6 +35,8 @@ pub(crate) struct FreeBytes {
     pub(crate) memory_bytes: Cell<u64>,
     /// Whether that node relays as an embedded one does.
     pub(crate) always_relays: Cell<bool>,
+    /// That node's settings for passwords and tokens.
+    pub(crate) users: RefCell<UserOptions>,
 }
 
 impl Default for FreeBytes {
@@ -46,6 +49,7 @@ impl Default for FreeBytes {
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
             always_relays: Cell::new(false),
+            users: RefCell::default(),
             sync_ms: Cell::new(0),
             sync_left_ms: Cell::new(0),
             max_data_bytes: Cell::new(u64::MAX),

@@ -48,6 +48,7 @@ mod slow_calls;
 mod slow_disks;
 mod space;
 mod taking_snapshots;
+mod users;
 mod waiting;
 mod watches;
 
@@ -132,6 +133,7 @@ fn open_with(
     let path: PathBuf = directory.join(node.to_string());
     let (max_data_bytes, memory_bytes) = (free.max_data_bytes.get(), free.memory_bytes.get());
     let always_relays = free.always_relays.get();
+    let users = free.users.borrow().clone();
     let disk = LimitedDisk::open(&path, free);
     let id = NodeId(node as u64 + 1);
     let small = storage::StorageOptions { segment_bytes, ..storage::StorageOptions::default() };
@@ -146,7 +148,7 @@ fn open_with(
         versions: VersionRange::SUPPORTED,
         upgrade_after: Duration::ZERO,
         slow_call: Duration::from_millis(100),
-        users: Default::default(),
+        users,
         max_watches: 1 << 16,
         memory_bytes,
         max_data_bytes,

@@ -1,0 +1,264 @@
+//! Tests users with `kvstore`, `kv_client` and the Rust client. The gateway's tests cover etcd's clients.
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use kvstore::client::{Client, Error, KeyRange, Options, StoreError, WatchOptions};
+use kvstore::replica::hash_password;
+use kvstore_core::types::account::Caller;
+use kvstore_core::types::{ClientId, Sequence};
+use kvstore_core::wire::client::users::*;
+use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody, Write};
+use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use testkit::binary;
+use testkit::setup::{CALM, ProcessOutput, eventually, kv, prepared, prepared_with, run};
+
+use crate::certs::made;
+use crate::permissions::{kv_as, secured};
+use crate::raw::{self, Raw};
+use crate::restores::{kill, restore};
+
+const ROOT_PASSWORD: &str = "first:root-secret";
+const ROOT_TOKEN: &str = "token-secret";
+/// The name of a user that may read and write the prefix `app/`, and of its role.
+const APP: &str = "app";
+const APP_PASSWORD: &str = "app-secret";
+
+/// Returns the command that starts a node with a root password.
+fn with_root_password(cluster: &Cluster, node: usize, password: &str) -> Result<Command> {
+    let file = cluster.directory().join(format!("password-{node}"));
+    fs::write(&file, format!("{password}\n"))?;
+    let mut command = cluster.command(node);
+    command.args(["--bcrypt-cost", "4", "--root-password-file"]).arg(file);
+    Ok(command)
+}
+
+/// Restarts a node so that it resets the root password, and waits until it has.
+fn reset_root_password(cluster: &mut Cluster, node: usize, password: &str) -> Result<()> {
+    kill(cluster, node)?;
+    let (since, mut command) = (Instant::now(), with_root_password(cluster, node, password)?);
+    command.arg("--reset-root-password");
+    cluster.start_as(node, command)?;
+    cluster.wait_for_line(node, since, |line| line.contains("the root password has been reset")).map(drop)
+}
+
+/// Starts a cluster with a root password, and adds the user [`APP`]. The node at index 0 leads.
+fn closed(nodes: usize) -> Result<Cluster> {
+    let mut cluster = prepared_with(nodes, &CALM)?;
+    for node in 0..nodes {
+        cluster.start_as(node, with_root_password(&cluster, node, ROOT_PASSWORD)?)?;
+    }
+    assert_eq!(cluster.client()?.put("first", "call").err(), Some(failure(AuthError::NoUser)));
+    let grant = Grant { keys: KeyRange::prefix("app/"), access: Access::ReadWrite };
+    for change in [
+        UserChange::AddUser(APP.into(), Some(hash_password(APP_PASSWORD.as_bytes(), 4, 0)?)),
+        UserChange::AddRole(APP.into()),
+        UserChange::Grant(APP.into(), grant),
+        UserChange::GrantRole { user: APP.into(), role: APP.into() },
+    ] {
+        change_users(&cluster, 0, change)?;
+    }
+    cluster.wait_until_whole()?;
+    Ok(cluster)
+}
+
+fn call(cluster: &Cluster, node: usize, body: RequestBody) -> Result<ResponseBody> {
+    let (mut connection, _) = Raw::client(cluster.port(node))?;
+    connection.send(&raw::request(1, body))?;
+    Ok(connection.response()?.body)
+}
+
+/// Logs in as root, and makes a change. Only the gateway has an API for that, so this uses the protocol directly.
+fn change_users(cluster: &Cluster, leader: usize, change: UserChange) -> Result<()> {
+    let (password, token) = (Secret::new(ROOT_PASSWORD), Secret::new(ROOT_TOKEN));
+    let login =
+        RequestBody::LogIn { name: ROOT.into(), password, token: token.clone(), caller: Caller::NONE };
+    let (_, hello) = Raw::client(cluster.port(leader))?;
+    let client = ClientId::Ephemeral { born: hello.cluster_time, nonce: hello.index.0 };
+    let operation = Operation::ChangeUsers(Box::new(change));
+    let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
+    for body in [login, Requester::user(Proof::Token(token)).wrap(RequestBody::Write(write))] {
+        assert_eq!(
+            call(cluster, leader, body)?,
+            ResponseBody::Written { outcome: Outcome::Done, cached: false }
+        );
+    }
+    Ok(())
+}
+
+fn client_as(cluster: &Cluster, name: &str, password: &str) -> Result<Client> {
+    Ok(Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT).with_user(name, password))?)
+}
+
+fn failure(error: AuthError) -> Error {
+    Error::Store(StoreError::Auth(error))
+}
+
+/// Runs `kv_client` with `user` in its environment.
+fn kv_with_variable(cluster: &Cluster, user: &str, words: &str) -> Result<ProcessOutput> {
+    let mut command = Command::new(binary("kv_client"));
+    command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000"]);
+    command.env("KVSTORE_USER", user).args(words.split(' '));
+    run(command, b"")
+}
+
+#[track_caller]
+fn assert_verdict(output: &ProcessOutput, error: Option<AuthError>) {
+    assert_eq!(output.status == 0, error.is_none(), "{output:?}");
+    assert!(error.is_none_or(|error| output.stderr.contains(&error.to_string())), "{output:?}");
+}
+
+#[test]
+fn each_command_runs_as_its_user_and_no_secret_is_logged_or_stored() -> Result<()> {
+    let since = Instant::now();
+    let mut cluster = closed(1)?;
+    let (app, root) = (format!("{APP}:{APP_PASSWORD}"), format!("{ROOT}:{ROOT_PASSWORD}"));
+    for words in ["status", "member list"] {
+        assert_verdict(&kv(&cluster, 0, words)?, None);
+    }
+    for words in ["put app/a 1", "get app/a", "get app/a --stale", "scan app/", "lock app/job -- true"] {
+        assert_verdict(&kv_with_variable(&cluster, "", words)?, Some(AuthError::NoUser));
+        assert_verdict(&kv_with_variable(&cluster, &app, words)?, None);
+    }
+    let backup = format!("backup {}", cluster.directory().join("backup").display());
+    for words in ["put a 1", "scan", "lock job -- true", "snapshot", &backup, "bench --clients 2 --seconds 1"]
+    {
+        assert_verdict(&kv_with_variable(&cluster, &app, words)?, Some(AuthError::Denied));
+        // The flag overrides the variable.
+        assert_verdict(&kv_with_variable(&cluster, &app, &format!("--user {root} {words}"))?, None);
+    }
+    assert_verdict(&kv(&cluster, 0, "--user app:wrong-secret get app/a")?, Some(AuthError::WrongPassword));
+
+    kill(&mut cluster, 0)?;
+    ensure!(cluster.lines_since(since, |line| line.contains("-secret")).is_empty(), "the log shows a secret");
+    let mut search = Command::new("grep");
+    search.args(["-r", "-e", "-secret"]).arg(cluster.data(0));
+    let found = run(search, b"")?;
+    ensure!(found.status == 1, "{found:?}");
+    Ok(())
+}
+
+#[test]
+fn watch_and_lease_outlast_a_failover_and_a_new_login_but_not_a_revocation() -> Result<()> {
+    let mut cluster = closed(3)?;
+    let (app, root) = (client_as(&cluster, APP, APP_PASSWORD)?, client_as(&cluster, ROOT, ROOT_PASSWORD)?);
+    let lease = app.lease(Duration::from_secs(4))?;
+    app.put_with_lease("app/leased", "", lease.id())?;
+    let mut watcher = app.watch(KeyRange::prefix("app/"), WatchOptions::default())?;
+    let mut check_event = |key: &str| -> Result<()> {
+        root.put(key, "")?;
+        assert_eq!(watcher.next_timeout(TIMEOUT)?.context("no event")?.events[0].pair.key, key);
+        Ok(())
+    };
+    check_event("app/first")?;
+    kill(&mut cluster, 0)?;
+    check_event("app/after the failover")?;
+
+    // Another salt gives the same password another hash, which ends the token.
+    let leader = cluster.status(1)?.leader.context("no leader")?.0 as usize - 1;
+    let hash = hash_password(APP_PASSWORD.as_bytes(), 4, 1)?;
+    change_users(&cluster, leader, UserChange::SetPassword(APP.into(), hash))?;
+    check_event("app/after the new login")?;
+    let deadline = lease.deadline();
+    eventually("a renewal with the new token", || {
+        (lease.deadline() > deadline + Duration::from_millis(100)).then_some(())
+    })?;
+
+    change_users(&cluster, leader, UserChange::DeleteRole(APP.into()))?;
+    root.put("app/after the revocation", "")?;
+    assert_eq!(watcher.next_timeout(TIMEOUT).err(), Some(failure(AuthError::Denied)));
+    assert_eq!(app.renew_lease(lease.id()).err(), Some(failure(AuthError::Denied)));
+    Ok(())
+}
+
+#[test]
+fn idle_client_logs_in_again_after_its_token_has_expired() -> Result<()> {
+    let mut cluster = prepared_with(1, &["--auth-token-ttl", "1"])?;
+    cluster.start_as(0, with_root_password(&cluster, 0, ROOT_PASSWORD)?)?;
+    let client = client_as(&cluster, ROOT, ROOT_PASSWORD)?;
+    let before = cluster.status(0)?.cluster_time;
+    let first = client.put("a", "1")?;
+    // Using the token would renew it. The only entry that an idle cluster logs so late is the one that expires it.
+    let expiry = before.plus(Duration::from_secs(1));
+    eventually("the expiry", || (cluster.status(0).ok()?.cluster_time > expiry).then_some(()))?;
+    assert_eq!(client.put("a", "2")?.revision, first.revision.next());
+    Ok(())
+}
+
+#[test]
+fn certificate_names_its_user_and_its_permissions_apply_too() -> Result<()> {
+    let (mut cluster, files) = secured(1)?;
+    made(files.path(), "user root --can write:app/")?;
+    reset_root_password(&mut cluster, 0, "secret")?;
+    let kv = |holder, words| kv_as(&cluster, files.path(), holder, words);
+    assert_verdict(&kv("root", "put app/a 1")?, None);
+    assert_verdict(&kv("boss", "get app/a")?, Some(AuthError::Denied));
+    assert_verdict(&kv("boss", "--user root:secret get app/a")?, None);
+    assert_verdict(&kv("root", "--user root:wrong get app/a")?, Some(AuthError::WrongPassword));
+    let outside = kv("root", "put other 1")?;
+    ensure!(outside.status != 0 && outside.stderr.contains("write:other"), "{outside:?}");
+    Ok(())
+}
+
+#[test]
+fn connection_without_a_certificate_cannot_claim_a_name() -> Result<()> {
+    let claim = Requester::user(Proof::Certificate(ROOT.into())).wrap(RequestBody::ListLeases);
+    assert_eq!(call(&closed(1)?, 0, claim)?, ResponseBody::Error(AuthError::Denied.into()));
+    Ok(())
+}
+
+#[test]
+fn follower_resets_the_root_password_and_keeps_the_other_users() -> Result<()> {
+    let mut cluster = closed(3)?;
+    let old = client_as(&cluster, ROOT, ROOT_PASSWORD)?;
+    old.put("a", "1")?;
+    reset_root_password(&mut cluster, 2, "new")?;
+    assert_eq!(old.get("a").err(), Some(failure(AuthError::WrongPassword)));
+    client_as(&cluster, ROOT, "new")?.get("a")?;
+    client_as(&cluster, APP, APP_PASSWORD)?.get("app/a")?;
+    Ok(())
+}
+
+#[test]
+fn unusable_root_password_stops_the_start() -> Result<()> {
+    let cluster = prepared(1)?;
+    let with_flags = |flags: &str| {
+        let mut command = cluster.command(0);
+        command.args(flags.split(' '));
+        command
+    };
+    for (command, message) in [
+        (with_root_password(&cluster, 0, "")?, "1 to 72 bytes"),
+        (with_flags("--root-password-file missing"), "cannot read --root-password-file missing"),
+        (with_flags("--reset-root-password"), "add --root-password-file"),
+        (with_flags("--bcrypt-cost 3"), "use 4 to 31"),
+    ] {
+        let output = run(command, b"")?;
+        ensure!(output.status != 0 && output.stderr.contains(message), "{output:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn cluster_that_is_restored_from_a_backup_or_a_directory_stays_closed() -> Result<()> {
+    let mut old = closed(1)?;
+    client_as(&old, APP, APP_PASSWORD)?.put("app/a", "1")?;
+    let backup = old.directory().join("backup");
+    assert_verdict(&kv(&old, 0, &format!("--user root:{ROOT_PASSWORD} backup {}", backup.display()))?, None);
+    kill(&mut old, 0)?;
+    for source in [backup, old.data(0)] {
+        let mut cluster = prepared(1)?;
+        assert_verdict(&restore(&cluster, 0, &source)?, None);
+        cluster.start(0)?;
+        assert_eq!(cluster.client()?.get("app/a").err(), Some(failure(AuthError::NoUser)));
+        let app = client_as(&cluster, APP, APP_PASSWORD)?;
+        assert_eq!(app.get("app/a")?.value, Some("1".into()));
+        assert_eq!(app.get("a").err(), Some(failure(AuthError::Denied)));
+        let with_old_token =
+            Requester::user(Proof::Token(Secret::new(ROOT_TOKEN))).wrap(RequestBody::ListLeases);
+        assert_eq!(call(&cluster, 0, with_old_token)?, ResponseBody::Error(AuthError::InvalidToken.into()));
+    }
+    Ok(())
+}

@@ -1,0 +1,436 @@
+//! Tests when a node checks the user of a request, how it paces logins, and how it keeps tokens alive.
+
+use kvstore::replica::{UserOptions, hash_password};
+use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::client::users::AuthError::{Denied, InvalidToken, NoUser, WrongPassword};
+use kvstore_core::wire::client::users::*;
+use kvstore_core::wire::client::{Command, ExportStep};
+use kvstore_core::wire::entry::Payload;
+
+use super::taking_snapshots::IMPATIENT;
+use super::*;
+
+/// The name of a user that may read and write the prefix `app/`. It is also its role, its password and its first token.
+const APP: &str = "app";
+const TTL: Duration = Duration::from_secs(2);
+/// The request id of a call whose response is taken immediately.
+const CALL: u64 = 1 << 40;
+const ABSENT: ResponseBody = ResponseBody::Value(None);
+
+fn hash(password: &str) -> Secret {
+    hash_password(password.as_bytes(), 4, 0).unwrap()
+}
+
+fn options(root_password: Option<&str>) -> UserOptions {
+    UserOptions { token_ttl: TTL, bcrypt_cost: 4, root_hash: root_password.map(hash), resets_root: false }
+}
+
+fn failed(error: AuthError) -> ResponseBody {
+    ResponseBody::Error(error.into())
+}
+
+fn is_busy(body: &ResponseBody) -> bool {
+    matches!(body, ResponseBody::Error(RequestError::Busy(_)))
+}
+
+fn with_token(token: &str, body: RequestBody) -> RequestBody {
+    Requester::user(Proof::Token(Secret::new(token))).wrap(body)
+}
+
+fn as_root(body: RequestBody) -> RequestBody {
+    Requester::user(Proof::Certificate(ROOT.into())).wrap(body)
+}
+
+fn login(name: &str, password: &str, token: &str) -> RequestBody {
+    let (password, token) = (Secret::new(password), Secret::new(token));
+    RequestBody::LogIn { name: name.into(), password, token, caller: Caller::NONE }
+}
+
+fn login_from(host: u64, connection: u64, password: &str) -> RequestBody {
+    let caller = Caller { client: Account(host), connection: Account(connection) };
+    RequestBody::LogIn {
+        name: APP.into(),
+        password: Secret::new(password),
+        token: Secret::new("new"),
+        caller,
+    }
+}
+
+fn watch() -> RequestBody {
+    let keys = KeyRange::prefix("app/");
+    RequestBody::Watch { keys, from: Revision(0), previous: false, credit: u32::MAX, resumed: false }
+}
+
+fn stale_get() -> RequestBody {
+    RequestBody::Get { key: "app/k".into(), stale: true }
+}
+
+fn changing(change: UserChange) -> Operation {
+    Operation::ChangeUsers(Box::new(change))
+}
+
+fn grant_role(role: &str) -> Operation {
+    changing(UserChange::GrantRole { user: APP.into(), role: role.into() })
+}
+
+fn revoke_role(role: &str) -> Operation {
+    changing(UserChange::RevokeRole { user: APP.into(), role: role.into() })
+}
+
+/// Sends a request, and returns its response, which must arrive without time passing.
+#[track_caller]
+fn call(world: &mut World, node: usize, body: RequestBody) -> ResponseBody {
+    world.ask(node, CALL, body);
+    world.settle();
+    body_of(world, CALL).expect("the request gets an immediate response")
+}
+
+fn body_of(world: &mut World, id: u64) -> Option<ResponseBody> {
+    world.response(id).map(|(_, response)| response.body)
+}
+
+/// Returns a write in a new session. Node 0 must be the leader.
+fn new_write(world: &mut World, operation: Operation) -> RequestBody {
+    let nonce = 100 + world.node(0).raft().log().last_index().0;
+    let client = ClientId::Ephemeral { born: ClusterTime(0), nonce };
+    RequestBody::Write(Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation })
+}
+
+#[track_caller]
+fn commit(world: &mut World, operation: Operation) {
+    let write = as_root(new_write(world, operation));
+    let body = call(world, 0, write);
+    let is_done =
+        matches!(&body, ResponseBody::Written { outcome, .. } if !matches!(outcome, Outcome::Failed(_)));
+    assert!(is_done, "{body:?}");
+}
+
+fn cluster_with(options: &UserOptions, snapshots: SnapshotOptions) -> World {
+    let disks = Vec::from_iter((0..3).map(|_| Free::default()));
+    disks.iter().for_each(|disk| drop(disk.users.replace(options.clone())));
+    World::bootstrapped_on(disks, snapshots)
+}
+
+/// Returns three nodes with authentication on, in which [`ROOT`] and [`APP`] have logged in with their names as tokens.
+fn closed_with(snapshots: SnapshotOptions) -> World {
+    let mut world = cluster_with(&options(None), snapshots);
+    for name in [ROOT, APP] {
+        commit(&mut world, changing(UserChange::AddUser(name.into(), Some(hash(name)))));
+        commit(&mut world, changing(UserChange::AddRole(name.into())));
+        commit(&mut world, changing(UserChange::GrantRole { user: name.into(), role: name.into() }));
+    }
+    let grant = Grant { keys: KeyRange::prefix("app/"), access: Access::ReadWrite };
+    commit(&mut world, changing(UserChange::Grant(APP.into(), grant)));
+    commit(&mut world, changing(UserChange::Enable));
+    for name in [ROOT, APP] {
+        assert_eq!(call(&mut world, 0, login(name, name, name)), written(false));
+    }
+    world.pass(50);
+    world
+}
+
+fn closed() -> World {
+    closed_with(SnapshotOptions::default())
+}
+
+#[test]
+fn lagging_follower_accepts_a_new_token_and_denies_a_revoked_read() {
+    let mut world = closed();
+    world.cut_off.insert(2);
+    assert_eq!(call(&mut world, 0, login(ROOT, ROOT, "new")), written(false));
+    commit(&mut world, revoke_role(APP));
+    let requests = [("new", get("app/k")), ("new", stale_get()), (APP, get("app/k")), (APP, watch())];
+    (1..).zip(requests).for_each(|(id, (token, body))| world.ask(2, id, with_token(token, body)));
+    world.cut_off.clear();
+    world.pass(500);
+    let expected = [ABSENT, ABSENT, failed(Denied), failed(Denied)].map(Some);
+    assert_eq!([1, 2, 3, 4].map(|id| body_of(&mut world, id)), expected);
+}
+
+#[test]
+fn node_without_a_leader_serves_the_tokens_that_it_knows_and_calls_no_other_invalid() {
+    let mut world = closed();
+    world.cut_off.insert(2);
+    assert_eq!(call(&mut world, 0, login(APP, APP, "new")), written(false));
+    world.pass(600);
+    assert_eq!(call(&mut world, 2, with_token(APP, stale_get())), ABSENT);
+    assert_eq!(call(&mut world, 2, stale_get()), failed(NoUser));
+    assert_eq!(
+        call(&mut world, 2, with_token("new", stale_get())),
+        ResponseBody::Error(RequestError::NoLeader)
+    );
+}
+
+#[test]
+fn write_behind_a_revocation_in_the_log_is_denied_and_later_ones_take_no_entry() {
+    let mut world = closed();
+    let (revocation, put) =
+        (new_write(&mut world, revoke_role(APP)), with_token(APP, ephemeral_put(1, "app/k", "v")));
+    world.ask(0, 1, as_root(revocation));
+    assert_eq!(call(&mut world, 0, put.clone()), failed(Denied));
+    let last = world.node(0).raft().log().last_index();
+    assert_eq!(call(&mut world, 0, put), failed(Denied));
+    assert_eq!(world.node(0).raft().log().last_index(), last);
+    assert!((0..3).all(|node| call(&mut world, node, as_root(get("app/k"))) == ABSENT));
+}
+
+#[test]
+fn new_leader_judges_by_the_change_that_it_has_inherited() {
+    let (id, ttl_ms) = (LeaseId(7), 5_000);
+    for (first, last, expected) in [
+        (grant_role(APP), revoke_role(APP), failed(Denied)),
+        (revoke_role(APP), grant_role(APP), ResponseBody::LeaseRenewed { ttl_ms }),
+    ] {
+        let mut world = closed();
+        commit(&mut world, Operation::grant_lease(id, ttl_ms));
+        commit(&mut world, Operation::Txn(Txn::default().then(Put::new("app/k", "").with_lease(id))));
+        commit(&mut world, first);
+        world.pass(50);
+        let last = as_root(new_write(&mut world, last));
+        world.ask(0, 9, last);
+        // The leader acknowledges the change, and dies before the followers learn that it is committed.
+        for node in [0, 1, 2, 0] {
+            world.deliver_all();
+            world.turn(node);
+        }
+        assert_eq!(body_of(&mut world, 9), Some(written(false)));
+        world.network.queue.clear();
+        world.kill(0);
+        (1..3).for_each(|node| world.ask(node, node as u64, with_token(APP, RequestBody::RenewLease { id })));
+        world.pass(100);
+        let leader = world.leader().unwrap();
+        assert_eq!(body_of(&mut world, leader as u64), Some(expected));
+    }
+}
+
+#[test]
+fn retried_change_of_the_callers_password_succeeds_although_it_has_ended_the_token() {
+    let mut world = closed();
+    let change =
+        with_token(ROOT, new_write(&mut world, changing(UserChange::SetPassword(ROOT.into(), hash("new")))));
+    assert_eq!(call(&mut world, 0, change.clone()), written(false));
+    let revision = world.node(0).state().users().revision();
+    world.kill(0);
+    world.pass(100);
+    let leader = world.leader().unwrap();
+    assert_eq!(call(&mut world, leader, change), written(true));
+    assert_eq!(world.node(leader).state().users().revision(), revision);
+    assert_eq!(call(&mut world, leader, with_token(ROOT, get("k"))), failed(InvalidToken));
+}
+
+#[test]
+fn same_password_keeps_its_hash_and_a_replaced_one_no_longer_matches() {
+    let mut world = closed();
+    let mut hashed = |password: &str| {
+        let body = RequestBody::HashPassword { name: APP.into(), password: Secret::new(password), salt: 1 };
+        call(&mut world, 0, as_root(body))
+    };
+    assert_eq!(hashed(APP), ResponseBody::Users(UserReport::Hash(hash(APP))));
+    let ResponseBody::Users(UserReport::Hash(new)) = hashed("new") else { panic!("no hash") };
+    assert_eq!(hashed(&"x".repeat(73)), failed(AuthError::PasswordTooLong));
+    commit(&mut world, changing(UserChange::SetPassword(APP.into(), new)));
+    assert_eq!(call(&mut world, 0, login_from(1, 1, "new")), written(false));
+    assert_eq!(call(&mut world, 0, login_from(1, 1, APP)), failed(WrongPassword));
+}
+
+#[test]
+fn watch_ends_before_any_event_that_follows_its_revocation() {
+    for (change, error) in
+        [(revoke_role(APP), Denied), (changing(UserChange::DeleteUser(APP.into())), InvalidToken)]
+    {
+        let mut world = closed();
+        world.ask(1, 1, with_token(APP, watch()));
+        world.ask(1, 2, with_token(ROOT, watch()));
+        world.settle();
+        world.network.responses.clear();
+        // The follower applies both entries in one turn.
+        let change = as_root(new_write(&mut world, change));
+        world.ask(0, 3, change);
+        world.ask(0, 4, as_root(put(1, "app/k", "secret")));
+        world.pass(50);
+        assert_eq!([1, 1].map(|id| body_of(&mut world, id)), [Some(failed(error)), None]);
+        assert!(matches!(body_of(&mut world, 2), Some(ResponseBody::Events { .. })));
+    }
+}
+
+#[test]
+fn turning_authentication_on_ends_anonymous_watches() {
+    let mut world = closed();
+    commit(&mut world, changing(UserChange::Disable));
+    world.ask(0, 1, watch());
+    world.settle();
+    assert!(matches!(body_of(&mut world, 1), Some(ResponseBody::WatchCreated { .. })));
+    commit(&mut world, changing(UserChange::Enable));
+    assert_eq!(body_of(&mut world, 1), Some(failed(NoUser)));
+}
+
+#[test]
+fn reads_and_idle_watches_on_followers_keep_their_tokens_while_an_unused_one_expires() {
+    let mut world = closed();
+    assert_eq!(call(&mut world, 0, login(APP, APP, "watcher")), written(false));
+    world.ask(2, 1, with_token("watcher", watch()));
+    for _ in 0..4 {
+        assert_eq!(call(&mut world, 1, with_token(APP, stale_get())), ABSENT);
+        (0..TTL.as_millis() / 20).for_each(|_| world.step(20));
+    }
+    let responses = [APP, "watcher", ROOT].map(|token| call(&mut world, 0, with_token(token, get("app/k"))));
+    assert_eq!(responses, [ABSENT, ABSENT, failed(InvalidToken)]);
+}
+
+#[test]
+fn token_outlasts_full_disks_on_which_it_cannot_be_renewed() {
+    let mut world = closed();
+    world.free.iter().for_each(|disk| disk.set(0));
+    for _ in 0..4 {
+        (0..TTL.as_millis() / 20).for_each(|_| world.step(20));
+        assert_eq!(call(&mut world, 0, with_token(ROOT, get("k"))), ABSENT);
+    }
+}
+
+#[test]
+fn token_reaches_a_follower_in_a_snapshot_and_survives_a_restart_of_all_nodes() {
+    let mut world = closed_with(IMPATIENT);
+    let behind = world.node(2).raft().log().last_index();
+    world.kill(2);
+    assert_eq!(call(&mut world, 0, login(APP, APP, "new")), written(false));
+    for _ in 0..30 {
+        commit(&mut world, Operation::Put { key: "k".into(), value: vec![0; 1_000].into() });
+        world.step(10);
+    }
+    assert!(world.node(0).status().first_index > behind.next(), "the login has left the log");
+    world.restart(2);
+    world.pass(300);
+    (0..3).for_each(|node| world.kill(node));
+    (0..3).for_each(|node| world.restart(node));
+    world.pass(600);
+    for node in 0..3 {
+        assert_eq!(call(&mut world, node, with_token("new", get("app/k"))), ABSENT);
+        assert_eq!(call(&mut world, node, get("app/k")), failed(NoUser));
+    }
+}
+
+#[test]
+fn wrong_password_delays_only_the_logins_of_its_host() {
+    let mut world = closed();
+    assert_eq!(call(&mut world, 0, login_from(1, 1, "guess")), failed(WrongPassword));
+    world.ask(0, 1, login_from(1, 2, APP));
+    assert_eq!(call(&mut world, 0, login_from(2, 1, APP)), written(false));
+    assert_eq!(call(&mut world, 0, login("unknown", "", "new")), failed(WrongPassword));
+    world.pass(249);
+    assert_eq!(body_of(&mut world, 1), None);
+    world.pass(1);
+    assert_eq!(body_of(&mut world, 1), Some(written(false)));
+}
+
+#[test]
+fn waiting_logins_are_limited_and_do_not_delay_callers_with_tokens() {
+    let mut world = closed();
+    // The check of this password does not finish, so all later logins wait.
+    world.free[0].set_stalled(true);
+    world.ask(0, 1, login_from(99, 1, "guess"));
+    // Each host has four proxies, and each proxy has 64 callers. The first proxy is `CLIENT`.
+    for (callers, (host, connection), limit) in [
+        (0..1, (1, 0), "caller"),
+        (1..64, (1, 64), "proxy"),
+        (256..512, (2, 0), "host"),
+        (512..4_288, (50, 0), "node"),
+    ] {
+        for number in callers {
+            let (now, body) = (world.now, login_from(1 + number / 256, number, "guess"));
+            let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body };
+            world.node(0).on_request(now, ClientConnection(1 + number / 64), request);
+        }
+        world.settle();
+        assert!(is_busy(&call(&mut world, 0, login_from(host, connection, APP))), "the limit of a {limit}");
+    }
+    assert_eq!(body_of(&mut world, 1), None);
+    assert_eq!(call(&mut world, 0, with_token(APP, ephemeral_put(1, "app/k", "v"))), written(false));
+
+    (1..=4_288 / 64).for_each(|proxy| world.node(0).on_client_gone(ClientConnection(proxy)));
+    world.free[0].set_stalled(false);
+    world.settle();
+    assert_eq!(call(&mut world, 0, login_from(1, 0, APP)), written(false));
+}
+
+#[test]
+fn node_that_restarts_without_a_leader_exports_only_to_root() {
+    let mut world = closed();
+    (0..3).for_each(|node| world.kill(node));
+    world.restart(2);
+    world.pass(10);
+    assert!(!world.node(2).state().users().is_enabled(), "the users are only in the log");
+    let begin = || RequestBody::Export(ExportStep::BeginLocal);
+    assert_eq!(call(&mut world, 2, begin()), failed(NoUser));
+    assert_eq!(call(&mut world, 2, with_token("forged", begin())), failed(InvalidToken));
+    assert_eq!(call(&mut world, 2, with_token(APP, begin())), failed(Denied));
+
+    let first = call(&mut world, 2, with_token(ROOT, begin()));
+    let ResponseBody::ExportChunk { export, .. } = first else { panic!("{first:?}") };
+    let read = || RequestBody::Export(ExportStep::Read { export, offset: 0 });
+    for body in [read(), with_token(APP, read())] {
+        assert!(matches!(call(&mut world, 2, body), ResponseBody::Error(_)));
+    }
+    assert_eq!(call(&mut world, 2, with_token(ROOT, read())), first);
+}
+
+#[test]
+fn cluster_with_a_root_password_is_never_open_and_only_a_reset_replaces_that_password() {
+    let mut world = cluster_with(&options(Some("first")), SnapshotOptions::default());
+    for _ in 0..15 {
+        for (node, body) in [(0, put(1, "k", "v")), (1, get("k")), (2, stale_get())] {
+            let response = call(&mut world, node, body);
+            assert!(is_busy(&response) || response == failed(NoUser), "{response:?}");
+        }
+        world.step(10);
+    }
+    for (resets_root, valid) in [(false, "first"), (true, "second")] {
+        world.kill(2);
+        world.free[2].users.replace(UserOptions { resets_root, ..options(Some("second")) });
+        world.restart(2);
+        world.pass(400);
+        assert_eq!(call(&mut world, 0, login(ROOT, valid, valid)), written(false));
+    }
+    commit(&mut world, changing(UserChange::SetPassword(ROOT.into(), hash("third"))));
+    world.pass(400);
+    assert_eq!(
+        call(&mut world, 0, login(ROOT, "third", "third")),
+        written(false),
+        "a start resets only once"
+    );
+}
+
+#[test]
+fn leader_ignores_a_root_password_from_a_non_member() {
+    let mut world = World::bootstrapped(3);
+    for (sender, is_member) in [(4, false), (2, true)] {
+        let (now, command) = (world.now, UserCommand::SetRoot { hash: hash(ROOT), revision: 1 });
+        world.node(0).on_message(now, member(sender), PeerMessage::Users(command));
+        world.settle();
+        assert_eq!(world.node(0).state().users().is_enabled(), is_member);
+    }
+}
+
+#[test]
+fn cluster_of_version_0_1_has_no_users_and_logs_only_the_old_formats() {
+    let disks = vec![Free::default(), Free::default()];
+    let mut world = World::linked(TempDir::new().unwrap(), disks, SnapshotOptions::default());
+    // The third member never connects, so the version cannot rise.
+    let voters = (1..=3).map(|id| (member(id), format!("127.0.0.1:{}", 9000 + id)));
+    let (now, configuration) = (world.now, Configuration::bootstrap(ClusterId(77), 1, voters).unwrap());
+    world.node(0).bootstrap(now, configuration.clone());
+    world.node(1).on_message(now, member(1), join_accept(configuration));
+    world.nodes.push(None);
+    world.settle();
+    let change = new_write(&mut world, changing(UserChange::AddRole(APP.into())));
+    for body in [change, login(APP, APP, APP), RequestBody::Users(UserQuery::Users)] {
+        let response = call(&mut world, 0, body);
+        assert!(format!("{response:?}").contains("upgrade all nodes"), "{response:?}");
+    }
+    world.ask(0, 1, with_token(APP, put(1, "k", "v")));
+    let log = world.node(0).raft().log();
+    let Payload::Command(command) = &log.entry(log.last_index()).unwrap().payload else {
+        panic!("no command")
+    };
+    assert!(matches!(Command::decode(command.clone()), Ok(Command::Write(_))));
+}
