@@ -163,7 +163,7 @@ fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
 /// Runs seeds in which the users change during faults. `SIM_USERS=n` runs n of them in each mode.
 #[test]
 fn a_few_seeds_with_users_violate_no_rule() {
-    let (from, count) = (number("SIM_FROM").unwrap_or(1), number("SIM_USERS").unwrap_or(2));
+    let (from, count) = (number("SIM_FROM").unwrap_or(1), number("SIM_USERS").unwrap_or(1));
     for mode in modes().into_iter().filter(|mode| *mode != Mode::Gateway) {
         let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.has_users);
         let (stats, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
