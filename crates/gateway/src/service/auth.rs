@@ -11,8 +11,9 @@ use kvstore_core::wire::client::users::{
 use super::cluster::NodeRequest;
 use super::convert;
 use crate::api::{
-    AuthChangeResponse, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse, AuthUserListResponse,
-    AuthenticateResponse, Code, Permission, Request, Response, ResponseHeader, Status,
+    AuthChangeResponse, AuthRoleAddRequest, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse,
+    AuthUserAddRequest, AuthUserListResponse, AuthenticateResponse, Code, Permission, Request, Response,
+    ResponseHeader, Status,
 };
 
 /// The next step of a call of the Auth service.
@@ -51,6 +52,14 @@ impl AuthCall {
             Request::RoleList(_) => Self::Query(UserQuery::Roles),
             Request::UserGet(request) => Self::Query(UserQuery::RolesOf(request.name)),
             Request::RoleGet(request) => Self::Query(UserQuery::GrantsOf(request.role)),
+            // etcd's only error for a name says that it is empty, and makes Go's client log in again.
+            Request::UserAdd(AuthUserAddRequest { name, .. })
+            | Request::RoleAdd(AuthRoleAddRequest { name })
+                if !name.is_empty() && !is_valid_name(&name) =>
+            {
+                let message = "kvstore: a name must have 1 to 256 bytes, and no control characters";
+                return Err(Status::new(Code::INVALID_ARGUMENT, message));
+            }
             Request::UserAdd(request)
                 if !request.options.as_ref().is_some_and(|options| options.no_password) =>
             {
