@@ -7,10 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{Completion, Instant, Proof, RequestBody, Requester, ResponseBody};
+use kvstore_client::nonblocking::{
+    Completion, Instant, Outcome, Proof, RequestBody, Requester, ResponseBody,
+};
 use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_core::wire::client::users::{UserQuery, UserReport};
+use kvstore_core::wire::client::users::{Secret, UserQuery, UserReport};
 
 use super::DEFAULT_TIMEOUT;
 use super::cluster::{Cluster, NodeRequest, RequestId};
@@ -104,15 +106,27 @@ impl Callers {
                 return true;
             }
         };
+        self.remember(now, proof, user);
+        for (connection, caller) in connections {
+            self.accepted.push((connection, user.map_or(caller, |user| caller.with_client(user))));
+        }
+        true
+    }
+
+    /// Takes note of the result of a login, so that even the first call with its token uses its user's share. That call
+    /// may be a stream, which keeps its share until it ends.
+    pub(super) fn on_login(&mut self, now: Instant, name: &str, token: &str, result: &ResponseBody) {
+        if !matches!(result, ResponseBody::Written { outcome: Outcome::Failed(_), .. }) {
+            self.remember(now, Proof::Token(Secret::new(token)), Some(Account::of_user(name)));
+        }
+    }
+
+    fn remember(&mut self, now: Instant, proof: Proof, user: Option<Account>) {
         self.set_enabled(user.is_some());
         if self.known.len() == MAX_KNOWN {
             self.known.clear();
         }
         self.known.insert(proof, (now, user));
-        for (connection, caller) in connections {
-            self.accepted.push((connection, user.map_or(caller, |user| caller.with_client(user))));
-        }
-        true
     }
 
     fn set_enabled(&mut self, is_enabled: bool) {

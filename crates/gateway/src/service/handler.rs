@@ -199,8 +199,12 @@ impl Handler {
             || matches!(self, Self::Auth(call) if !matches!(**call, AuthCall::Query(_)))
     }
 
-    pub(super) fn is_login(&self) -> bool {
-        matches!(self, Self::Auth(call) if matches!(**call, AuthCall::LogIn { .. }))
+    /// Returns the user and the new token, if this call is a login.
+    pub(super) fn login(&self) -> Option<(&str, &str)> {
+        match self {
+            Self::Auth(call) if let AuthCall::LogIn { name, token, .. } = &**call => Some((name, token)),
+            _ => None,
+        }
     }
 
     /// Returns whether this is a write that has been applied.
@@ -260,7 +264,9 @@ impl Handler {
             return Ok(is_complete.then(|| change.response(cluster.header(cluster.revision()))));
         }
         // A cluster of release 0.1 does not know logins. Clients that have a password continue only after this error.
-        if self.is_login() && matches!(result, Err(Error::Rejected { reason: Rejection::Malformed, .. })) {
+        if self.login().is_some()
+            && matches!(result, Err(Error::Rejected { reason: Rejection::Malformed, .. }))
+        {
             return Err(Status::AUTH_NOT_ENABLED);
         }
         let whole = self.assemble(result).map_err(|error| convert::status(&error))?;

@@ -319,6 +319,9 @@ impl Service {
             if self.callers.on_finished(now, id, &result) {
                 continue;
             }
+            if let (Ok(reply), Some((name, token))) = (&result, self.unary.login(id)) {
+                self.callers.on_login(now, name, token, &reply.value);
+            }
             if self.unary.has_started(id) {
                 let out = &mut self.locks.intercept(now, out);
                 self.unary.on_finished(id, result, &mut Turn { now, cluster: &mut self.cluster, out });

@@ -92,7 +92,7 @@ impl Class {
 
     fn of(handler: &Handler, cost: Cost) -> Self {
         match (handler.has_effect(), cost) {
-            _ if handler.is_login() => Self::Login,
+            _ if handler.login().is_some() => Self::Login,
             (false, Cost::Small) => Self::Read,
             (false, Cost::FewScans) => Self::ReadWithFewScans,
             (false, Cost::ManyScans) => Self::ReadWithManyScans,
@@ -362,6 +362,11 @@ impl UnaryCalls {
     /// Returns whether the request `id` belongs to a unary call.
     pub(super) fn has_started(&self, id: RequestId) -> bool {
         self.started.contains_key(&id)
+    }
+
+    /// Returns the user and the new token, if the request `id` is a login.
+    pub(super) fn login(&self, id: RequestId) -> Option<(&str, &str)> {
+        self.calls[self.started.get(&id)?].handler.login()
     }
 
     /// Handles the result of the request `id`, for which [`has_started`](Self::has_started) must hold.
