@@ -1,6 +1,5 @@
 //! Tests the `kv_gateway` binary in front of real nodes, with etcd's own clients as the judges.
 
-mod access;
 mod certificates;
 mod clients;
 mod differential;
@@ -10,5 +9,7 @@ mod harness;
 mod security;
 mod server;
 mod service;
+mod session;
 mod snapshots;
+mod users;
 mod watches;

@@ -25,8 +25,8 @@ use testkit::grpc_client::{GrpcClient, Stream, TlsFiles};
 use testkit::require_program;
 use testkit::setup::{self, ProcessOutput, eventually, run};
 
-use crate::access::{AccessFile, Session, user};
 use crate::harness::{GATEWAY, Gateway};
+use crate::session::Session;
 
 /// The certificates of the cluster `prod`. The permissions of the gateway and of `alice` overlap, and each has
 /// one that the other lacks.
@@ -62,8 +62,16 @@ impl Certificates {
 
     /// Starts the cluster's only node, and waits until it leads.
     pub(crate) fn start_node(&self) -> Result<Cluster> {
+        self.start_node_with(&[])
+    }
+
+    /// Like [`start_node`](Self::start_node), but with more options.
+    pub(crate) fn start_node_with(&self, options: &[&str]) -> Result<Cluster> {
         let mut cluster = Cluster::new(setup::program(), 1, |index, ports| {
-            setup::with_options(list_of_others(index, ports), &["--tls", &self.pem("node-1")])
+            setup::with_options(
+                list_of_others(index, ports),
+                &[&["--tls", &self.pem("node-1")], options].concat(),
+            )
         })?;
         let since = Instant::now();
         cluster.start(0)?;
@@ -91,18 +99,12 @@ struct Secured {
 
 impl Secured {
     fn start() -> Result<Self> {
-        Self::start_with(&[])
-    }
-
-    /// Like [`start`](Self::start), but with more options for the gateway.
-    fn start_with(options: &[&str]) -> Result<Self> {
         let certificates = Certificates::new()?;
         let (cluster, file) = (certificates.start_node()?, certificates.pem("gateway"));
         let own_files = TempDir::new()?;
         let own = own_files.path().join("gateway.pem").display().to_string();
         fs::copy(&file, &own)?;
-        let gateway =
-            Gateway::start_with(&cluster, &[&["--listen-tls", &file, "--tls", &own], options].concat())?;
+        let gateway = Gateway::start_with(&cluster, &["--listen-tls", &file, "--tls", &own])?;
         Ok(Self { gateway, cluster, certificates, own_files })
     }
 
@@ -248,27 +250,35 @@ fn keys_of_a_lease_need_the_permission_of_both_certificates() -> Result<()> {
 
 #[test]
 fn caller_needs_the_permission_of_its_user_and_of_both_certificates() -> Result<()> {
-    let users =
-        user("root", "admin = true") + &user("alice", "read = ['app/']\nwrite = ['app/alice/x', 'shared/']");
-    let file = AccessFile::new(&users)?;
-    let secured = Secured::start_with(&["--access", &file.path()])?;
+    let mut secured = Secured::start()?;
+    let (cluster, certificates) = (&secured.cluster, &secured.certificates);
+    let for_admin = Gateway::start_with(cluster, &["--tls", &certificates.pem("admin")])?;
+    Session::enable(for_admin.client()?)?
+        .add_user("alice", &["read app/ app0", "write app/alice/x", "write shared/a"])?;
+    // Only a gateway with the name `root` may state the names of all its callers.
+    assert_eq!(get(&mut secured.client("alice")?, "app/alice/x"), DENIED);
+    certificates.issue("user root --can write:app/,write:shared/")?;
+    let options = ["--listen-tls", &certificates.pem("gateway"), "--tls", &certificates.pem("root")];
+    secured.gateway = Gateway::start_with(cluster, &options)?;
+
     let mut alice = secured.client("alice")?;
     assert_eq!([put(&mut alice, "app/alice/x", 0), get(&mut alice, "app/alice/y")], [Ok(()), Ok(())]);
     assert_eq!(
         [put(&mut alice, "app/alice/y", 0), put(&mut alice, "shared/a", 0), get(&mut alice, "app/a")],
         [DENIED; 3]
     );
-    assert_eq!(get(&mut secured.client("admin")?, "app/a"), DENIED, "the file does not list it");
+    assert_eq!(get(&mut secured.client("admin")?, "app/a"), DENIED, "no user has that name");
     assert!(Session::log_in(secured.client_with(None)?, "root").is_err());
 
     let mut root = Session::log_in(alice, "root")?;
     assert_eq!(
-        [root.put("app/alice/y"), root.put("shared/a"), root.get("private/a")],
+        [root.run("put app/alice/y"), root.run("put shared/a"), root.run("get private/a")],
         [Ok(()), DENIED, DENIED]
     );
-    root.token.pop();
+    assert_eq!(root.run("user list"), DENIED, "the certificates lack `admin`");
+    root.token = Some("forged".to_owned());
     assert_eq!(
-        root.get("app/alice/x"),
+        root.run("get app/alice/x"),
         Err(Status::INVALID_AUTH_TOKEN),
         "it must not fall back to the certificate"
     );

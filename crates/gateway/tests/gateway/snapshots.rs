@@ -19,6 +19,7 @@ use testkit::require_etcd;
 use testkit::setup::{self, ProcessOutput, bootstrapped};
 
 use crate::harness::{Etcd, Gateway, kill_leader};
+use crate::session::Session;
 
 /// The number of keys in the round trip, unless `SNAPSHOT_KEYS` is set. It needs two levels of branches.
 const DEFAULT_KEYS: usize = 4000;
@@ -176,14 +177,14 @@ fn pairs_and_leases_are_equal_after_a_move_from_etcd_and_back() -> Result<()> {
 }
 
 #[test]
-fn empty_store_moves_to_etcd_and_its_data_directory_moves_back_with_warnings() -> Result<()> {
+fn empty_store_moves_to_etcd_and_its_data_directory_moves_back_with_its_users() -> Result<()> {
     require_etcd();
     let cluster = bootstrapped(1)?;
     let file = cluster.directory().join("empty.db");
     save(&Gateway::start(&cluster)?.url(), &file)?;
     let etcd = restore_etcd(&file)?;
     assert_eq!(revision(etcd.client()?.call(&put("key", "value", 0))?.header), 3);
-    for words in ["user add root:secret", "user grant-role root root", "auth enable"] {
+    for words in ["user add root:root-secret", "user grant-role root root", "auth enable"] {
         run("etcdctl", &format!("--endpoints {} {words}", etcd.url(0)))?;
     }
     drop(etcd);
@@ -192,10 +193,11 @@ fn empty_store_moves_to_etcd_and_its_data_directory_moves_back_with_warnings() -
     let rejection = restore_kvstore(&database, &[]).err().expect("the file has no checksum");
     assert!(rejection.to_string().contains("add --skip-hash-check"), "{rejection}");
     let (restored, report) = restore_kvstore(&database, &["--skip-hash-check"])?;
-    for warning in ["the file has no checksum", "(authentication: on, users: 1)", "--access"] {
-        assert!(report.contains(warning), "{report}");
-    }
-    assert_eq!(restored.client()?.get("key")?.value, Some("value".into()));
+    assert!(report.contains("the file has no checksum"), "{report}");
+    let gateway = Gateway::start(&restored)?;
+    assert_eq!(Session::anonymous(gateway.client()?).run("get key"), Err(Status::USER_EMPTY));
+    let read = RangeRequest { key: "key".into(), ..Default::default() };
+    assert_eq!(Session::log_in(gateway.client()?, "root")?.call(&read)?.kvs[0].value, "value");
 
     let whole = fs::read(&file)?;
     assert_eq!(inspect(Path::new("-"), &whole)?.json()["format"], "etcd");

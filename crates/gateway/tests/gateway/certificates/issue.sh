@@ -80,6 +80,7 @@ issue elsewhere ca subjectAltName=DNS:elsewhere.example
 issue chained intermediate $SERVER
 cat intermediate.crt >> chained.crt
 
+issue root ca $CLIENT
 issue alice ca $CLIENT
 issue bob second-ca $CLIENT
 issue v1 ca ""

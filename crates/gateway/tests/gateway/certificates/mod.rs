@@ -62,6 +62,17 @@ impl Files {
         GrpcClient::connect(&format!("https://127.0.0.1:{}", gateway.port()), Some(&self.of_client(name)))
     }
 
+    /// Makes a JSON call with the certificate `name` and an empty request, and returns the body of the response.
+    pub(crate) fn post(&self, port: u16, name: &str, path: &str) -> Result<String> {
+        require_program("curl");
+        let mut command = Command::new("curl");
+        command.args(
+            self.options(&format!("-s --noproxy * --cacert @ca.crt --cert @{name}.crt --key @{name}.key")),
+        );
+        command.args(["-d", "{}", &format!("https://127.0.0.1:{port}/v3/{path}")]);
+        Ok(run(command, b"")?.text().to_owned())
+    }
+
     /// Returns whether curl can read `/version` with these options.
     fn is_served(&self, port: u16, options: &str) -> Result<bool> {
         let mut command = Command::new("curl");
@@ -161,7 +172,7 @@ fn callers_without_certificates_are_served_and_not_evicted_if_there_is_no_ca() -
     // Half of the connections may be ones that the listener has not accepted.
     let options = files.options("--cert-file @sec1.crt --key-file @sec1.key --limit connections=8");
     let mut gateway = Gateway::start_with(&cluster, &words(&options))?;
-    gateway.wait_for_log("add --trusted-ca-file or --access")?;
+    gateway.wait_for_log("run `etcdctl auth enable`, or add --trusted-ca-file")?;
     let mut clients = Vec::new();
     for _ in 0..6 {
         clients.push(files.client(&gateway, None)?);

@@ -11,11 +11,11 @@ use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::require_program;
-use testkit::setup::{bootstrapped, eventually, kv_client, program, run, running};
+use testkit::setup::{bootstrapped, bootstrapped_with, eventually, kv_client, program, run, running};
 
 use super::Process;
-use crate::access::{AccessFile, user};
 use crate::harness::{Gateway, kill_leader};
+use crate::session::{CHEAP_HASHES, Session};
 
 /// Runs etcdctl against one gateway. Each method takes the arguments as one space-separated string.
 struct Etcdctl(Gateway);
@@ -69,26 +69,28 @@ impl Etcdctl {
 }
 
 #[test]
-fn etcdctl_watch_resumes_after_a_change_to_its_user_and_ends_after_a_removal() -> Result<()> {
+fn etcdctl_watch_resumes_after_the_end_of_its_token_and_ends_after_a_removal() -> Result<()> {
     require_program("etcdctl");
-    let writer = user("writer", "write = ['']");
-    let (cluster, file) = (bootstrapped(1)?, AccessFile::new(&(user("a", "read = ['']") + &writer))?);
-    let mut etcdctl = Etcdctl(Gateway::start_with(&cluster, &["--access", &file.path()])?);
+    let cluster = bootstrapped_with(1, &CHEAP_HASHES)?;
+    let etcdctl = Etcdctl::new(&cluster)?;
+    etcdctl.output("user add root:root-secret")?;
+    etcdctl.output("auth enable")?;
+    let mut root = Session::log_in(etcdctl.0.client()?, "root")?;
+    root.add_user("a", &["read key"])?;
     for command in ["get key", "watch key"] {
         etcdctl.expect_error(command, "etcdserver: user name is empty")?;
     }
     etcdctl.expect_error("--user=a:wrong get key", "authentication failed, invalid user ID or password")?;
     etcdctl.expect_error("--user=a:a-secret put key value", "etcdserver: permission denied")?;
     let mut watch = etcdctl.start("--user=a:a-secret watch --rev=1 key")?;
-    etcdctl.output("--user=writer:writer-secret put key before")?;
+    root.run("put key before")?;
     watch.wait_for("before")?;
 
-    file.write(&(user("a", "read = ['key']") + &writer + &user("new", "")))?;
-    etcdctl.0.wait_for_log("reloaded --access")?;
-    etcdctl.output("--user=writer:writer-secret put key after")?;
+    // This ends all tokens, but keeps the passwords.
+    root.run_all("auth disable; auth enable; login root root-secret; put key after")?;
     watch.wait_for("after")?;
 
-    file.write(&writer)?;
+    root.run("user delete a")?;
     watch.wait_for("authentication failed").map(drop)
 }
 
@@ -325,7 +327,6 @@ fn etcdctl_shows_the_replacement_for_an_unsupported_command() -> Result<()> {
     let etcdctl = Etcdctl::new(&cluster)?;
     etcdctl.expect_error("member remove 1", "Unimplemented")?;
     etcdctl.expect_error("member remove 1", "kv_client member")?;
-    etcdctl.expect_error("user add name:password", "--access FILE")?;
     assert_eq!(etcdctl.output("user list")? + &etcdctl.output("role list")?, "");
     assert_eq!(etcdctl.output("auth disable")?, "Authentication Disabled");
     // A client that is configured with a password continues without authentication.

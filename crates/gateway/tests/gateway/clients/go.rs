@@ -8,8 +8,8 @@ use testkit::require_program;
 use testkit::setup::running;
 
 use super::{Process, run_with_faults, skip_for_missing, source};
-use crate::access::{AccessFile, user};
 use crate::harness::Gateway;
+use crate::session::enable_with_admin;
 
 /// Where Debian installs Go libraries. Building from there needs no network.
 const GOPATH: &str = "/usr/share/gocode";
@@ -28,11 +28,11 @@ fn go_client_and_its_concurrency_recipes_work_through_leader_kills() -> Result<(
     Process::start(build)?.finish()?;
 
     let (mut cluster, _) = running(3)?;
+    // The client compacts, which needs the role `root`.
+    enable_with_admin(&cluster, "go")?;
     // The client spreads consecutive calls over its endpoints, which checks that gateways keep no state, and accept
     // each other's tokens.
-    let file = AccessFile::new(&user("go", "write = ['']"))?;
-    let start = || Gateway::start_with(&cluster, &["--access", &file.path()]);
-    let gateways = [start()?, start()?];
+    let gateways = [Gateway::start(&cluster)?, Gateway::start(&cluster)?];
     let mut command = Command::new(program);
     command.args(gateways.iter().map(Gateway::url));
     run_with_faults(command, &mut cluster)

@@ -16,9 +16,9 @@ use testkit::setup::{eventually, run, running};
 use testkit::{require_etcd, require_program};
 
 use super::{Process, skip_for_missing};
-use crate::access::{AccessFile, user};
 use crate::certificates::{Files, words};
 use crate::harness::{Etcd, Gateway, kill_leader};
+use crate::session::Session;
 
 /// The user and group that run PostgreSQL if the test runs as root, which PostgreSQL rejects.
 const UNPRIVILEGED: u32 = 65_534;
@@ -36,9 +36,10 @@ fn patroni_keeps_its_primary_through_leader_kills_and_replaces_a_dead_one() -> R
     let programs = require_patroni();
     let files = Files::new();
     let (mut cluster, _) = running(3)?;
-    let access = AccessFile::new(&user("patroni", "write = ['/service/']"))?;
-    let options = format!("--cert-file @sec1.crt --key-file @sec1.key --access {}", access.path());
-    let gateway = Gateway::start_with(&cluster, &words(&files.options(&options)))?;
+    let options = files.options("--cert-file @sec1.crt --key-file @sec1.key");
+    let gateway = Gateway::start_with(&cluster, &words(&options))?;
+    let mut root = Session::enable(files.client(&gateway, None)?)?;
+    root.add_user("patroni", &["readwrite /service/ /service0"])?;
     let store = json!({
         "hosts": [format!("127.0.0.1:{}", gateway.port())],
         "protocol": "https",
@@ -55,10 +56,14 @@ fn patroni_keeps_its_primary_through_leader_kills_and_replaces_a_dead_one() -> R
 
     // While a replica starts, PostgreSQL may log errors that have nothing to do with the store.
     let startup_lines = [first.process.output().len(), second.process.output().len()];
-    for _ in 0..3 {
+    for _ in 0..10 {
         kill_leader(&mut cluster)?;
-        first.wait_for_new_round(IS_PRIMARY)?;
+        // Pigsty sets the same password again at each of its runs.
+        root.run("user passwd patroni patroni-secret")?;
+        first.process.output();
+        first.process.wait_for(IS_PRIMARY)?;
     }
+    first.wait_for_new_round(IS_PRIMARY)?;
     second.wait_for_new_round(IS_REPLICA)?;
     for (patroni, start) in [&mut first, &mut second].into_iter().zip(startup_lines) {
         let is_bad = |line: &&String| ["ERROR", "demot", "promot"].iter().any(|word| line.contains(word));

@@ -6,26 +6,26 @@ use anyhow::Result;
 use testkit::setup::running;
 
 use super::{run_with_faults, skip_for_missing, source};
-use crate::access::{AccessFile, user};
 use crate::certificates::{Files, words};
 use crate::harness::Gateway;
+use crate::session::enable_with_admin;
 
 #[test]
 fn python_etcd3_works_through_a_leader_kill() -> Result<()> {
     // gRPC's Python library sends a token only over TLS.
     let files = Files::new();
-    let access = AccessFile::new(&user("python", "write = ['']"))?;
-    let options = format!("--cert-file @sec1.crt --key-file @sec1.key --access {}", access.path());
-    run_script("etcd3", &files.options(&options), &files.options("@ca.crt"))
+    let options = files.options("--cert-file @sec1.crt --key-file @sec1.key");
+    run_script("etcd3", Some("python"), &options, &files.options("@ca.crt"))
 }
 
 #[test]
 fn etcd3gw_works_through_a_leader_kill() -> Result<()> {
-    run_script("etcd3gw", &[], &[])
+    run_script("etcd3gw", None, &[], &[])
 }
 
-/// Starts a gateway with `options`, and passes its port and then `arguments` to the script for `module`.
-fn run_script(module: &str, options: &[String], arguments: &[String]) -> Result<()> {
+/// Starts a gateway with `options`, and passes its port and then `arguments` to the script for `module`. If the script
+/// has a `user`, authentication is on.
+fn run_script(module: &str, user: Option<&str>, options: &[String], arguments: &[String]) -> Result<()> {
     // Debian installs modules for its own interpreter, which need not be the first one in `PATH`.
     let has_module = |python: &&str| {
         let import = Command::new(python).args(["-c", &format!("import {module}")]).output();
@@ -35,6 +35,10 @@ fn run_script(module: &str, options: &[String], arguments: &[String]) -> Result<
         skip_for_missing(&format!("the Python module {module}"));
     };
     let (mut cluster, _) = running(3)?;
+    if let Some(user) = user {
+        // The script compacts, which needs the role `root`.
+        enable_with_admin(&cluster, user)?;
+    }
     let gateway = Gateway::start_with(&cluster, &words(options))?;
     let mut command = Command::new(python);
     command

@@ -42,7 +42,10 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
         ("--port 1", &[("KVSTORE_GATEWAY_CLIENT_CERT_AUTH", "true")], "requires --trusted-ca-file"),
         ("--port 1 --http 2381", &[], "--http \"2381\" is not ADDR:PORT"),
         ("--port 1 --http 0.0.0.0:2379", &[], "is the port of --listen"),
-        ("--port 1 --auth-token-ttl 0", &[], "--auth-token-ttl"),
+        ("--port 1 --auth-token-ttl 60", &[], "an option of the nodes"),
+        ("--port 1 --access users.toml", &[], "`etcdctl user add`"),
+        ("--port 1 --access=users.toml", &[], "`etcdctl user add`"),
+        ("--port 1", &[("KVSTORE_GATEWAY_ACCESS", "users.toml")], "`etcdctl user add`"),
         ("move check --from http://a:1", &[], "Convert etcd with kv_etcd"),
         ("--port 1 --standby", &[], "Convert etcd with kv_etcd"),
         ("--port 1", &[("KVSTORE_GATEWAY_STANDBY", "true")], "Convert etcd with kv_etcd"),
@@ -59,8 +62,6 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
 fn missing_certificate_is_not_a_usage_error() -> Result<()> {
     for (options, variables, expected) in [
         ("--port 1", &[("KVSTORE_TLS", "/missing")][..], "KVSTORE_TLS /missing: "),
-        ("--port 1 --access /missing", &[], "--access /missing: "),
-        ("--port 1 --access /dev/null", &[], "--access /dev/null: it has no [[user]]"),
         ("--port 1 --listen-tls /missing", &[], "--listen-tls /missing: "),
     ] {
         let (code, error) = fail(options, variables)?;

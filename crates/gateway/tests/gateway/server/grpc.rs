@@ -114,17 +114,11 @@ fn methods_that_are_not_served_name_their_equivalent() {
     for (path, expected) in [
         ("/etcdserverpb.KV/Nothing", "12 unknown method Nothing for service etcdserverpb.KV"),
         ("/nothing.Here/Put", "12 unknown service nothing.Here"),
-        ("/etcdserverpb.Auth/UserGet", "9 etcdserver: user name not found"),
     ] {
         assert_status(path, &[], prefixed(&[]), expected);
     }
-    for (path, equivalent) in [
-        ("/etcdserverpb.Maintenance/Downgrade", "operations.md"),
-        ("/etcdserverpb.Auth/UserAdd", "--access FILE"),
-    ] {
-        let (status, _) = call(path, &[], prefixed(&[]));
-        assert!(status.starts_with("12 ") && status.contains(equivalent), "{status}");
-    }
+    let (status, _) = call("/etcdserverpb.Maintenance/Downgrade", &[], prefixed(&[]));
+    assert!(status.starts_with("12 ") && status.contains("operations.md"), "{status}");
 }
 
 #[test]

@@ -158,7 +158,6 @@ fn bad_calls_get_an_error_and_keep_the_connection() {
         (post("/v3/watch", "{]"), 400, r#""code":3"#),
         (post("/v3/kv/txn", &empty_operations), 400, "etcdserver: too many operations in txn request"),
         (post("/v3/kv/range", &deep), 400, "etcdserver: request is too large"),
-        (post("/v3/auth/role/get", "{}"), 400, "etcdserver: role name not found"),
         (post("/v3/maintenance/downgrade", "{}"), 501, "operations.md"),
         (post("/v3/kv/nothing", "{}"), 404, "Not Found\n"),
         (b"GET /v3/kv/range HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(), 405, "Method Not Allowed\n"),
