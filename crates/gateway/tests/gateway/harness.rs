@@ -161,12 +161,22 @@ impl Etcd {
     /// Like [`start`](Self::start), but with more command-line options. If they enable TLS, `tls` must have a
     /// client's files.
     pub(crate) fn start_with(members: usize, options: &[&str], tls: Option<TlsFiles>) -> Result<Self> {
+        Self::start_program("etcd", members, options, tls)
+    }
+
+    /// Like [`start_with`](Self::start_with), but runs `program` instead of `etcd`.
+    pub(crate) fn start_program(
+        program: &str,
+        members: usize,
+        options: &[&str],
+        tls: Option<TlsFiles>,
+    ) -> Result<Self> {
         // A sync costs nothing in memory.
         let prefix = "kvstore-etcd-";
         let directory =
             TempDir::with_prefix_in(prefix, "/dev/shm").or_else(|_| TempDir::with_prefix(prefix))?;
         let ports = free_ports(2 * members)?;
-        let command = [&["etcd"], options].concat().into_iter().map(str::to_owned).collect();
+        let command = [&[program], options].concat().into_iter().map(str::to_owned).collect();
         let mut etcd = Self { members: Vec::new(), ports, command, tls, directory };
         etcd.members = (0..members).map(|member| etcd.spawn(member)).collect::<Result<_>>()?;
         (0..members).try_for_each(|member| etcd.wait_for(member))?;

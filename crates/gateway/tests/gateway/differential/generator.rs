@@ -37,7 +37,12 @@ impl Generator {
         self.random.random_ratio(percent, 100)
     }
 
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    /// Returns a number from 0 up to but excluding `end`.
+    pub(super) fn below(&mut self, end: u32) -> u32 {
+        self.random.random_range(0..end)
+    }
+
+    pub(super) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.random.random_range(0..choices.len())]
     }
 

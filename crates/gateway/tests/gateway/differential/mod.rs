@@ -9,6 +9,7 @@ mod large;
 mod locks;
 mod rules;
 mod server;
+mod users;
 mod watches;
 
 use std::collections::BTreeMap;
