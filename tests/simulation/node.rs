@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore::replica::{Replica, ReplicaOptions, SnapshotOptions, UserOptions};
+use kvstore::replica::{Replica, ReplicaOptions, SnapshotOptions};
 use kvstore::server::conn::Limits;
 use kvstore_core::raft;
 use kvstore_core::time::{Duration, Instant};
@@ -28,7 +28,7 @@ use super::message_node::MessageNode;
 use super::pipes::Pipes;
 use super::plan::{NodeLimits, Timing};
 use super::slowness::SyncDelay;
-use super::users::BCRYPT_COST;
+use super::users;
 
 /// How long a turn waits for a log write, as on a real disk. A slower write completes in the background.
 pub(crate) const LOG_WAIT: Duration = Duration::from_millis(5);
@@ -297,11 +297,7 @@ impl SimNode {
             versions,
             upgrade_after: election_max * 2,
             slow_call: Duration::from_millis(300),
-            users: UserOptions {
-                token_ttl: start.token_ttl,
-                bcrypt_cost: BCRYPT_COST,
-                ..UserOptions::default()
-            },
+            users: users::options(start.token_ttl),
             max_watches: 1 << 16,
             memory_bytes: 8 << 30,
             max_data_bytes: start.max_data_bytes,

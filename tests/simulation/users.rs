@@ -8,7 +8,8 @@ use std::sync::LazyLock;
 
 use kvstore::client::Error;
 use kvstore::client::unstable::dispatcher::{Completion, Dispatcher};
-use kvstore::replica::hash_password;
+use kvstore::replica::{UserOptions, hash_password};
+use kvstore_core::time::Duration;
 use kvstore_core::wire::client::users::{
     Access, AuthError, Grant, ROOT, Secret, TokenId, UserChange, UserCommand,
 };
@@ -21,7 +22,7 @@ use super::operations::{Asked, Record};
 use super::rng::Rng;
 
 /// The lowest cost that bcrypt allows.
-pub(crate) const BCRYPT_COST: u32 = 4;
+const BCRYPT_COST: u32 = 4;
 /// The name of the limited clients' user, and of its role.
 const APP: &str = "app";
 const PASSWORD: &[u8] = b"secret";
@@ -38,6 +39,11 @@ static SETUP: LazyLock<[(UserChange, Option<AuthError>); 5]> = LazyLock::new(|| 
         (UserChange::Grant(APP.into(), session_names), None),
     ]
 });
+
+/// Returns a node's settings for passwords and tokens.
+pub(crate) fn options(token_ttl: Duration) -> UserOptions {
+    UserOptions { token_ttl, bcrypt_cost: BCRYPT_COST, ..UserOptions::default() }
+}
 
 /// Returns whether a client is limited, if its run has users.
 pub(crate) fn is_limited(client: usize) -> bool {
