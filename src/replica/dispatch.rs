@@ -559,6 +559,13 @@ impl<D: Disk> Replica<D> {
         let error = if pending.is_abandoned_scan(now) {
             busy("the deadline passed while the read waited for other expensive reads")
         } else if let Err(error) = self.authorize(&pending) {
+            // The users have changed since this stale read arrived, and its login may still be unapplied. Routing it
+            // again gets it a read index.
+            let is_stale = pending.request.body.properties().timing == Timing::Stale && self.has_caught_up();
+            if is_stale && !pending.awaits_authorization {
+                self.serve(now, pending);
+                return estimate;
+            }
             error
         } else if pending.awaits_authorization {
             self.serve(now, pending);

@@ -149,6 +149,32 @@ fn lagging_follower_accepts_a_new_token_and_denies_a_revoked_read() {
 }
 
 #[test]
+fn follower_that_applies_the_switch_but_not_yet_the_login_accepts_the_token_of_a_stale_read() {
+    let mut world = closed();
+    commit(&mut world, changing(UserChange::Disable));
+    world.pass(50);
+    // Node 2 is paused while the others commit both entries.
+    let mut delayed = VecDeque::new();
+    for body in [new_write(&mut world, changing(UserChange::Enable)), login(APP, APP, "new")] {
+        world.ask(0, 1, body);
+        for _ in 0..10 {
+            (0..2).for_each(|node| world.turn(node));
+            delayed.extend(world.network.queue.iter().filter(|sent| sent.1 == NodeId(3)).cloned());
+            world.network.queue.retain(|sent| sent.1 != NodeId(3));
+            world.deliver_all();
+        }
+        assert_eq!(body_of(&mut world, 1), Some(written(false)));
+    }
+    // The message with the login reports only the entry before it as committed.
+    delayed.retain(|sent| matches!(&sent.2, PeerMessage::Raft(Message::AppendEntries(append)) if !append.entries.is_empty()));
+    world.network.queue = delayed;
+    world.deliver_all();
+    world.ask(2, 2, with_token("new", stale_get()));
+    world.pass(100);
+    assert_eq!(body_of(&mut world, 2), Some(ABSENT));
+}
+
+#[test]
 fn node_without_a_leader_serves_the_tokens_that_it_knows_and_calls_no_other_invalid() {
     let mut world = closed();
     world.cut_off.insert(2);
