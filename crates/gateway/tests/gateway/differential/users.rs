@@ -385,7 +385,12 @@ fn intended_difference(
         {
             "a request that is both invalid and forbidden can get either error"
         }
-        // This has nothing to do with users. See `rules::ADJUSTMENTS`.
+        // The remaining rules have nothing to do with users.
+        (Request::Compact(compact), Ok(_), Err(theirs))
+            if compact.revision == 0 && *theirs == Status::COMPACTED =>
+        {
+            "a compaction to revision 0, which removes nothing, can be repeated"
+        }
         (Request::Put(_), Err(ours), Err(theirs))
             if *ours == Status::KEY_NOT_FOUND && *theirs == Status::LEASE_NOT_FOUND =>
         {
