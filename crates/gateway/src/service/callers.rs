@@ -7,9 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{
-    Completion, Instant, Outcome, Proof, RequestBody, Requester, ResponseBody,
-};
+use kvstore_client::nonblocking::{Completion, Instant, Proof, RequestBody, Requester, ResponseBody};
 use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::wire::client::users::{Secret, UserQuery, UserReport};
@@ -113,12 +111,10 @@ impl Callers {
         true
     }
 
-    /// Takes note of the result of a login, so that even the first call with its token uses its user's share. That call
+    /// Takes note of a successful login, so that even the first call with its token uses its user's share. That call
     /// may be a stream, which keeps its share until it ends.
-    pub(super) fn on_login(&mut self, now: Instant, name: &str, token: &str, result: &ResponseBody) {
-        if !matches!(result, ResponseBody::Written { outcome: Outcome::Failed(_), .. }) {
-            self.remember(now, Proof::Token(Secret::new(token)), Some(Account::of_user(name)));
-        }
+    pub(super) fn on_login(&mut self, now: Instant, name: &str, token: &str) {
+        self.remember(now, Proof::Token(Secret::new(token)), Some(Account::of_user(name)));
     }
 
     fn remember(&mut self, now: Instant, proof: Proof, user: Option<Account>) {

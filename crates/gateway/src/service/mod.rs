@@ -319,8 +319,10 @@ impl Service {
             if self.callers.on_finished(now, id, &result) {
                 continue;
             }
-            if let (Ok(reply), Some((name, token))) = (&result, self.unary.login(id)) {
-                self.callers.on_login(now, name, token, &reply.value);
+            if result.is_ok()
+                && let Some((name, token)) = self.unary.login(id)
+            {
+                self.callers.on_login(now, name, token);
             }
             if self.unary.has_started(id) {
                 let out = &mut self.locks.intercept(now, out);

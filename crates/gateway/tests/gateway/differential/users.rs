@@ -18,9 +18,8 @@ use crate::certificates::{Files, words};
 use crate::harness::{Etcd, Gateway};
 use crate::session::{CHEAP_HASHES, Call, Session};
 
-/// The program that `.ci/fetch strict-etcd` downloads.
+/// The program that `.ci/fetch strict-etcd` downloads. It is etcd 3.5.30, or whatever has replaced that in Debian sid.
 const STRICT_ETCD: &str = "etcd-strict";
-const STRICT_ETCD_VERSION: &str = "3.5.30";
 
 const DEFAULT_REQUESTS: u64 = 1_000;
 const USERS: [&str; 4] = ["root", "alice", "bob", "carol"];
@@ -34,10 +33,9 @@ type Outcome = Result<Value, Status>;
 
 /// Skips the calling test unless [`STRICT_ETCD`] is in `PATH` and has the right version.
 fn require_strict_etcd() {
-    let output = Command::new(STRICT_ETCD).arg("--version").output().map(|output| output.stdout);
-    if !String::from_utf8_lossy(&output.unwrap_or_default()).contains(&format!(": {STRICT_ETCD_VERSION}\n")) {
+    if !Command::new(STRICT_ETCD).arg("--version").output().is_ok_and(|output| output.status.success()) {
         testkit::skip(&format!(
-            "{STRICT_ETCD} {STRICT_ETCD_VERSION} is not in PATH (run `PATH=$(.ci/fetch strict-etcd)/bin:$PATH`)"
+            "{STRICT_ETCD} is not in PATH (run `PATH=$(.ci/fetch strict-etcd)/bin:$PATH`)"
         ));
     }
 }
