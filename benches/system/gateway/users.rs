@@ -65,7 +65,12 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
 /// Adds a user, and a role of the same name that covers the keys of `load.go`.
 fn add_user(client: &mut GrpcClient, name: &str, has_password: bool) -> Result<()> {
     let options = Some(UserAddOptions { no_password: !has_password });
-    client.call(&AuthUserAddRequest { name: name.into(), password: PASSWORD.into(), options })?;
+    client.call(&AuthUserAddRequest {
+        name: name.into(),
+        password: PASSWORD.into(),
+        options,
+        ..Default::default()
+    })?;
     client.call(&AuthRoleAddRequest { name: name.into() })?;
     for (start, end) in [("bench/", "bench0"), ("update/", "update0"), ("warm-up", "")] {
         let grant = Permission {

@@ -163,6 +163,7 @@ impl Permissions<'_> {
             Operation::Txn(txn) => self.may_run(txn),
             Operation::GrantLease { .. } => true,
             Operation::RevokeLease { id } => self.may_use_lease(*id),
+            Operation::CloseSession { client: named @ ClientId::Named(_) } => self.may_use_session(named),
             Operation::CloseSession { client } => *client == write.client,
             Operation::ChangeUsers(_)
             | Operation::Compact { .. }

@@ -78,6 +78,10 @@ messages! {
         /// Further settings.
         #[prost(message, optional, tag = 3)]
         pub options: Option<UserAddOptions>,
+        /// The bcrypt hash in base64, which counts only if the password is empty.
+        #[prost(string, tag = 4)]
+        #[serde(rename = "hashedPassword")]
+        pub hashed_password: String,
     }
 
     /// The settings of a new user.

@@ -13,7 +13,7 @@ use super::convert;
 use crate::api::{
     AuthChangeResponse, AuthRoleAddRequest, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse,
     AuthUserAddRequest, AuthUserListResponse, AuthenticateResponse, Code, Permission, Request, Response,
-    ResponseHeader, Status,
+    ResponseHeader, Status, UserAddOptions,
 };
 
 /// The next step of a call of the Auth service.
@@ -60,8 +60,13 @@ impl AuthCall {
                 let message = "kvstore: a name must have 1 to 256 bytes, and no control characters";
                 return Err(Status::new(Code::INVALID_ARGUMENT, message));
             }
+            Request::UserAdd(AuthUserAddRequest {
+                name,
+                options: Some(UserAddOptions { no_password: true }),
+                ..
+            }) => Self::Change(UserChange::AddUser(name, None)),
             Request::UserAdd(request)
-                if !request.options.as_ref().is_some_and(|options| options.no_password) =>
+                if !request.password.is_empty() || request.hashed_password.is_empty() =>
             {
                 hash(request.name, request.password, |name, hash| UserChange::AddUser(name, Some(hash)))
             }
@@ -130,15 +135,17 @@ impl AuthCall {
 /// Translates a change that has no password to hash.
 fn change(request: Request) -> Result<UserChange, Status> {
     let invalid = |what| Status::new(Code::INVALID_ARGUMENT, format!("kvstore: invalid {what}"));
+    let decode =
+        |hash| BASE64_STANDARD.decode(hash).map(Secret::new).map_err(|_| invalid("base64 in the hash"));
     Ok(match request {
         Request::AuthEnable(_) => UserChange::Enable,
         Request::AuthDisable(_) => UserChange::Disable,
-        Request::UserAdd(request) => UserChange::AddUser(request.name, None),
+        Request::UserAdd(request) => {
+            UserChange::AddUser(request.name, Some(decode(request.hashed_password)?))
+        }
         Request::UserDelete(request) => UserChange::DeleteUser(request.name),
         Request::UserChangePassword(request) => {
-            let hash =
-                BASE64_STANDARD.decode(request.hashed_password).map_err(|_| invalid("base64 in the hash"))?;
-            UserChange::SetPassword(request.name, Secret::new(hash))
+            UserChange::SetPassword(request.name, decode(request.hashed_password)?)
         }
         Request::UserGrantRole(request) => UserChange::GrantRole { user: request.user, role: request.role },
         Request::UserRevokeRole(request) => UserChange::RevokeRole { user: request.name, role: request.role },

@@ -124,8 +124,9 @@ impl Class {
             Self::WriteWithFewScans => Lane::new(64, 32),
             // A node runs these one at a time if they are expensive, so more would only wait there.
             Self::ReadWithManyScans | Self::WriteWithManyScans => Lane::new(16, 8),
-            // The leader accepts one waiting login from each connection.
-            Self::Login => Lane::new(64, 1),
+            // The leader accepts one waiting login from each connection. It checks a login even if its caller has
+            // left, so most logins wait here instead.
+            Self::Login => Lane::new(8, 1),
         }
     }
 }

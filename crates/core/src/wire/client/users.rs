@@ -313,7 +313,9 @@ pub enum AuthError {
     #[error("the token is invalid or has expired; log in again")]
     InvalidToken,
     /// The user's roles do not allow the request.
-    #[error("permission denied; ask the cluster's operator for a role that allows this")]
+    #[error(
+        "permission denied; the user that the login or the certificate names has no role that allows this"
+    )]
     Denied,
     /// The user of a login does not exist, or has another password or none.
     #[error("the user name or the password is wrong")]

@@ -87,6 +87,11 @@ pub(super) fn users(values: &mut Values) -> Result<UserOptions> {
     if values.text("auth-token").is_some_and(|kind| kind != "simple") {
         values.warn("--auth-token: kvstore issues its own tokens, and rejects every JWT".to_owned());
     }
+    let given = ["root-password", "root-password-file"].map(|name| values.raw(name));
+    ensure!(
+        given == [None; 2] || given.iter().flatten().any(|text| !text.is_empty()),
+        "the root password or its file is set, but empty. Give it a value, or unset it to start without authentication"
+    );
     let flags = UserFlags {
         root_password_file: values.path("root-password-file"),
         reset_root_password: values.is_on("reset-root-password"),

@@ -81,8 +81,12 @@ impl Values {
         &mut self,
         variables: impl Iterator<Item = (OsString, OsString)>,
     ) -> Result<()> {
-        for (variable, text) in variables.filter(|(_, text)| !text.is_empty()) {
+        for (variable, text) in variables {
             let variable = variable.to_string_lossy().into_owned();
+            // A template that lacks the root password must not start an open cluster.
+            if text.is_empty() && !variable.starts_with("ETCD_ROOT_PASSWORD") {
+                continue;
+            }
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             let Some(flag) = flags::find(&name.to_ascii_lowercase().replace('_', "-")) else {
                 self.ignored.insert(format!("{variable} (unknown)"));
@@ -119,7 +123,8 @@ impl Values {
             if self.text(flag.name).unwrap_or_default() != text {
                 ensure!(
                     flag.treatment != Treatment::Security && flag.name != "access",
-                    "{source} would not be enforced, because --config-file replaces it: move it into {path}"
+                    "{source} would not be enforced, because --config-file replaces it: move it into {path}, as `{}`",
+                    flag.name
                 );
                 self.ignored.insert(format!("{source} (replaced by --config-file)"));
             }

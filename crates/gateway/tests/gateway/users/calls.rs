@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
-use kv_gateway::api::{Code, Method, Status};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use kv_gateway::api::{AuthUserAddRequest, AuthenticateRequest, Code, Method, Status};
 use rustix::process::{Signal, kill_process};
 use serde_json::json;
 
@@ -309,5 +310,17 @@ fn calls_of_kamaji_add_and_remove_tenants() -> Result<()> {
     root.run_all("role delete alice; del /alice/ /alice0; user delete alice; auth status")?;
     assert_eq!([alice.run("put /alice/pod"), bob.run("put /bob/pod")], [DENIED, ALLOWED]);
     assert_eq!(bob.next_events(&mut watch), Ok(1));
+    Ok(())
+}
+
+#[test]
+fn user_that_is_added_with_a_hash_has_that_password_and_not_the_empty_one() -> Result<()> {
+    let mut store = Protected::start()?;
+    let hashed_password = BASE64_STANDARD.encode(kvstore::replica::hash_password(b"kept", 4, 1)?.expose());
+    store.root.call(&AuthUserAddRequest { name: "old".into(), hashed_password, ..Default::default() })?;
+    for (password, expected) in [("kept", Ok(())), ("", Err(Status::AUTH_FAILED))] {
+        let login = AuthenticateRequest { name: "old".into(), password: password.into() };
+        assert_eq!(store.root.call(&login).map(drop), expected);
+    }
     Ok(())
 }
