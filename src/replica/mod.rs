@@ -440,7 +440,7 @@ impl<D: Disk> Replica<D> {
                     if self.state.users().is_enabled()
                         && self.space.check_renewal(&self.raft, &self.state).is_err() =>
                 {
-                    self.session_expiry.postpone(now, &self.raft)
+                    self.session_expiry.postpone(now + self.user_upkeep.max_report_delay())
                 }
                 ReplicaTimer::Expiry => {
                     self.session_expiry.propose(now, &self.clock, &mut self.raft, &self.state)

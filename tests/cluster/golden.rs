@@ -288,3 +288,16 @@ fn old_gateway_cannot_begin_a_live_move() -> Result<()> {
     client.put("key", "value")?;
     Ok(())
 }
+
+#[test]
+fn root_password_stops_the_start_while_the_cluster_has_version_0_1() -> Result<()> {
+    let mut cluster = started_on_a_copy(&live_move().with_file_name("0.1.0").join("DATADIR"))?;
+    cluster.kill(0)?;
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(&file, "secret")?;
+    let mut command = cluster.command(0);
+    command.arg("--root-password-file").arg(file.path());
+    let output = run(command, b"")?;
+    ensure!(output.stderr.contains("a root password needs cluster version 0.2"), "{output:?}");
+    Ok(())
+}

@@ -178,12 +178,15 @@ fn idle_client_logs_in_again_after_its_token_has_expired() -> Result<()> {
     let mut cluster = prepared_with(1, &["--auth-token-ttl", "1"])?;
     cluster.start_as(0, with_root_password(&cluster, 0, ROOT_PASSWORD)?)?;
     let client = client_as(&cluster, ROOT, ROOT_PASSWORD)?;
-    let before = cluster.status(0)?.cluster_time;
-    let first = client.put("a", "1")?;
-    // Using the token would renew it. The only entry that an idle cluster logs so late is the one that expires it.
-    let expiry = before.plus(Duration::from_secs(1));
-    eventually("the expiry", || (cluster.status(0).ok()?.cluster_time > expiry).then_some(()))?;
-    assert_eq!(client.put("a", "2")?.revision, first.revision.next());
+    let mut last = client.put("a", "1")?;
+    // Each use renews the token, so the client has to idle. A put that is rejected and retried has two attempts.
+    eventually("a put with an expired token", || {
+        std::thread::sleep(Duration::from_millis(2500));
+        let next = client.put("a", "2").unwrap();
+        assert_eq!(next.revision, last.revision.next());
+        last = next;
+        (last.attempts > 1).then_some(())
+    })?;
     Ok(())
 }
 

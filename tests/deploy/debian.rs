@@ -420,7 +420,7 @@ fn gateway_that_had_an_access_file_stays_closed_through_an_upgrade() -> Result<(
     machines.run(
         1,
         "cd /etc/kvstore; install -g kvstore -m 640 <(echo secret) root-password
-         sed -i '/ROOT_PASSWORD_FILE/s/#//' node.env; sed -i /_ACCESS/d gateway-setup.env
+         sed -i '/ROOT_PASSWORD_FILE/s/#//' node.env; sed -i /_ACCESS/d gateway.env
          systemctl start kvstore kv-gateway",
     )?;
     let put = "etcdctl --endpoints https://10.0.0.1:2379 --cacert certs/ca.crt put key value";

@@ -82,11 +82,11 @@ impl std::fmt::Debug for EtcdSnapshotWriter {
     }
 }
 
-/// Returns a bucket with the latest put of each key, in the order of their revisions, and an empty record at `end`.
+/// Returns a bucket with the latest put of each key, in the order of their revisions, and an empty record at `current`.
 ///
 /// `etcdutl snapshot restore --bump-revision` counts from the last record, and overwrites the compacted revision. Without
 /// the empty record, it would count from the latest put, which can be far older. etcdutl writes such a record itself.
-fn key_bucket(store: Store, end: Revision) -> Bucket {
+fn key_bucket(store: Store, current: Revision) -> Bucket {
     let revisions = store.starting_at(b"").map(|pair| pair.mod_revision);
     let mut order: Vec<(Revision, usize)> = Vec::with_capacity(store.len());
     order.extend(revisions.zip(0..));
@@ -95,7 +95,7 @@ fn key_bucket(store: Store, end: Revision) -> Bucket {
         let key = |revision| {
             revision_key(revision, (at - order.partition_point(|(other, _)| *other < revision)) as u64)
         };
-        let Some(&(revision, rank)) = order.get(at) else { return (key(end), Vec::new()) };
+        let Some(&(revision, rank)) = order.get(at) else { return (key(current), Vec::new()) };
         let pair = store.nth(rank).expect("the store has a pair of each rank").to_key_value();
         let record = KeyValueRecord {
             key: pair.key,

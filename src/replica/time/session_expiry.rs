@@ -34,7 +34,7 @@ impl SessionExpiry {
         raft: &mut Raft,
         state: &StateMachine,
     ) {
-        self.postpone(now, raft);
+        self.postpone(now + raft.config().election_max);
         let time = clock.read(now, state.cluster_time());
         if raft.is_leader() && time >= state.next_expiry() {
             // If the proposal fails, the timer fires again and retries it.
@@ -42,9 +42,9 @@ impl SessionExpiry {
         }
     }
 
-    /// Delays the next proposal by an election timeout.
-    pub(crate) fn postpone(&mut self, now: Instant, raft: &Raft) {
-        self.not_before = now + raft.config().election_max;
+    /// Delays the next proposal until `time`.
+    pub(crate) fn postpone(&mut self, time: Instant) {
+        self.not_before = time;
     }
 
     /// Allows the next `ExpireSessions` proposal immediately. One entry removes a limited number of sessions,

@@ -64,9 +64,14 @@ impl UserUpkeep {
         }
     }
 
-    /// Returns the TTL for log entries, in milliseconds. It allows for a use that is reported two periods late.
+    /// Returns the TTL for log entries, in milliseconds. It allows for a use that is reported late.
     pub(super) fn ttl_ms(&self) -> u64 {
-        (self.options.token_ttl + 2 * self.report_period()).as_millis() as u64
+        (self.options.token_ttl + self.max_report_delay()).as_millis() as u64
+    }
+
+    /// Returns how long the use of a token may take to reach the log.
+    pub(super) fn max_report_delay(&self) -> Duration {
+        2 * self.report_period()
     }
 
     fn report_period(&self) -> Duration {

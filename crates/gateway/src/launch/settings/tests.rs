@@ -143,6 +143,7 @@ fn security_that_would_not_be_enforced_stops_the_start() {
         assert_fails(parse_file("name: a", line), "would not be enforced");
     }
     assert_fails(parse_file("client-transport-security: {allowed-cn: [a]}", ""), "unknown key");
+    assert!(parse_file("name: default", "ETCD_ROOT_PASSWORD=").is_err());
     assert!(parse_file("root-password: secret", "--root-password secret").unwrap().users.root_hash.is_some());
 }
 

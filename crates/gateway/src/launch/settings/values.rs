@@ -120,7 +120,10 @@ impl Values {
             self.set(flag, text, format!("{key} in {path}"))?;
         }
         for Value { flag, text, source } in replaced.into_values() {
-            if self.text(flag.name).unwrap_or_default() != text {
+            if flag.name.starts_with("root-password") && text.is_empty() {
+                // This is rejected later, unless the file has a password.
+                self.given.entry(flag.name).or_insert(Value { flag, text, source });
+            } else if self.text(flag.name).unwrap_or_default() != text {
                 ensure!(
                     flag.treatment != Treatment::Security && flag.name != "access",
                     "{source} would not be enforced, because --config-file replaces it: move it into {path}, as `{}`",

@@ -205,7 +205,8 @@ impl Directory {
                 report.note.sender = member.unwrap_or(Member { id, ..Member::default() });
                 let lost = loss.map_or("no write is lost".to_owned(), |loss| {
                     format!(
-                        "this member has lost all writes after log index {}, even an \"auth enable\"",
+                        "this member has lost all writes after log index {} (if one of them turned \
+                         authentication on, it is now off)",
                         loss.last_kept
                     )
                 });

@@ -57,7 +57,7 @@ impl Lineage {
     }
 }
 
-/// The part of a report that comes from `kv_etcd` instead of its node. It does not change while the node runs.
+/// The part of a report that comes from `kv_etcd` instead of its node. Only its lineage changes while the node runs.
 #[derive(Clone, Default)]
 pub(super) struct Note {
     pub(super) sender: Member,

@@ -85,10 +85,12 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
     let unconfirmed = Vec::from_iter(unconfirmed.iter().map(|one| one.address.clone()));
     ensure!(
         all.iter().any(|one| one.is_complete(all)),
-        "etcd was not stopped cleanly, so its databases may lack acknowledged writes. {RERUN_ETCD}"
+        "etcd's databases may lack acknowledged writes, for example because it was not stopped cleanly. {RERUN_ETCD}"
     );
     let usable = confirmed.iter().filter(|one| one.is_complete(all));
-    let chosen = usable.max_by_key(|one| (one.log.applied, Reverse(one.id))).with_context(|| {
+    // The hashes of passwords were not compared, so prefer a copy that other members have in full.
+    let copies = |one: &Summary| all.iter().filter(|other| other.digest == one.digest).count();
+    let chosen = usable.max_by_key(|one| (copies(one), one.log.applied, Reverse(one.id))).with_context(|| {
         format!(
             "etcd's members differ or lag far behind, and no majority confirms the data at {}. {RERUN_ETCD}. Alternatively, if \
              that has not helped, start only the member whose data you trust, with `--force-new-cluster`",

@@ -58,6 +58,8 @@ fn voters_with_the_latest_data_import_it() {
 fn majority_overrules_wrong_pairs_and_leases() {
     check(&[9, 9, 9], |all| damage(&mut all[0], 3), "[1, 2]");
     check(&[9, 9, 5], |all| damage(&mut all[0], 3), "[1]");
+    // A damaged hash of a password shows only in the digest of the whole copy.
+    check(&[9, 9, 9], |all| all[0].digest = 1, "[1, 2]");
     check(&[5, 7, 9], |all| damage(&mut all[0], 3), "[2]");
     check(&[9, 9, 9], |all| (all[0].table_digest, all[0].digest) = (1, 1), "[1, 2]");
 }
