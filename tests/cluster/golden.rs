@@ -291,8 +291,9 @@ fn old_gateway_cannot_begin_a_live_move() -> Result<()> {
 
 #[test]
 fn root_password_stops_the_start_while_the_cluster_has_version_0_1() -> Result<()> {
-    let mut cluster = started_on_a_copy(&live_move().with_file_name("0.1.0").join("DATADIR"))?;
-    cluster.kill(0)?;
+    let mut cluster = started_on_a_copy(&live_move().with_file_name("0.1.0").join("directory"))?;
+    cluster.signal(0, rustix::process::Signal::KILL)?;
+    cluster.wait_for_exit(0)?;
     let file = tempfile::NamedTempFile::new()?;
     fs::write(&file, "secret")?;
     let mut command = cluster.command(0);

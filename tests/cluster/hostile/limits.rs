@@ -87,8 +87,8 @@ fn node_leaves_no_process_and_no_lock_behind() -> Result<()> {
     let pid = cluster.pid(0)?.as_raw_nonzero();
     let threads = fs::read_dir(format!("/proc/{pid}/task"))?.count();
     ensure!(
-        threads <= 9,
-        "a node has {threads} threads: the loop, the log's writer, the purger, six for jobs"
+        threads <= 10,
+        "a node has {threads} threads: the loop, the log's writer, the purger, seven for jobs"
     );
     cluster.signal(0, rustix::process::Signal::TERM)?;
     ensure!(cluster.wait_for_exit(0)?.success());

@@ -460,3 +460,12 @@ fn cluster_of_version_0_1_has_no_users_and_logs_only_the_old_formats() {
     };
     assert!(matches!(Command::decode(command.clone()), Ok(Command::Write(_))));
 }
+
+#[test]
+fn password_that_has_matched_needs_no_further_check_but_an_unknown_user_does() {
+    let mut world = closed();
+    world.free[0].set_stalled(true);
+    assert_eq!(call(&mut world, 0, login(APP, APP, "second")), written(false));
+    world.ask(0, 1, login("unknown", APP, "third"));
+    assert_eq!(body_of(&mut world, 1), None);
+}
