@@ -4,10 +4,11 @@ use bytes::Bytes;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_core::wire::client::properties::Subject;
-use kvstore_core::wire::client::users::{AuthError, Author, ROOT, UserQuery};
+use kvstore_core::wire::client::users::{AuthError, Author, UserQuery};
 use kvstore_core::wire::client::{KeyRange, Op, Operation, RangeEnd, RequestBody, Txn, Write};
 use smallvec::SmallVec;
 
+use super::Content;
 use crate::kv::sessions::Sessions;
 use crate::kv::store::Spans;
 use crate::kv::{Leases, StateMachine};
@@ -56,10 +57,10 @@ impl KeySet<'_> {
     }
 }
 
-/// What a user without the role [`ROOT`] may do.
+/// What a user without the role `root` may do.
 pub(crate) struct Permissions<'a> {
     name: &'a str,
-    roles: &'a [String],
+    table: &'a Content,
     readable: KeySet<'a>,
     writable: KeySet<'a>,
     leases: &'a Leases,
@@ -99,28 +100,28 @@ impl StateMachine {
         self.require(author, |_| false)
     }
 
-    /// Checks that authentication is off, or that `author` has the role [`ROOT`] or permissions that pass `test`.
+    /// Checks that authentication is off, or that `author` has the role `root` or permissions that pass `test`.
     pub(crate) fn require(
         &self,
         author: &Author,
         test: impl FnOnce(&Permissions) -> bool,
     ) -> Result<(), AuthError> {
         let Some(name) = self.users.name_of(author)? else { return Ok(()) };
-        let table = &self.users.table.content;
-        // A certificate can name a user that does not exist. That user has no roles.
-        let roles = table.users.get(name).map_or(&[][..], |user| &user.roles);
-        if roles.iter().any(|role| role == ROOT) {
-            return Ok(());
-        }
+        let roles = match self.users.table.roles_by_user.get(name) {
+            Some(Some(roles)) => &roles[..],
+            Some(None) => return Ok(()),
+            // A certificate can name a user that does not exist.
+            None => &[],
+        };
         let mut permissions = Permissions {
             name,
-            roles,
+            table: &self.users.table.content,
             readable: KeySet::default(),
             writable: KeySet::default(),
             leases: &self.leases,
             sessions: &self.sessions,
         };
-        for role in roles.iter().filter_map(|role| table.roles.get(role)) {
+        for role in roles {
             permissions.readable.0.push(&role.readable);
             permissions.writable.0.push(&role.writable);
         }
@@ -144,7 +145,9 @@ impl Permissions<'_> {
             Subject::Lease(id, Some(_)) => self.readable.covers_lease(self.leases, *id),
             Subject::Leases => self.leases.ids().all(|id| self.readable.covers_lease(self.leases, id)),
             Subject::Users(UserQuery::RolesOf(user)) => user == self.name,
-            Subject::Users(UserQuery::GrantsOf(role)) => self.roles.contains(role),
+            Subject::Users(UserQuery::GrantsOf(role)) => {
+                self.table.users.get(self.name).is_some_and(|user| user.has_role(role))
+            }
             Subject::Users(UserQuery::Caller) | Subject::Lease(_, None) | Subject::Status => true,
             // An announced gateway gets the passwords of other users.
             Subject::Users(_) | Subject::Announce(_) | Subject::Admin => false,

@@ -12,6 +12,7 @@ use kvstore_core::wire::client::users::{
 };
 use kvstore_core::wire::layout::{Field, layout, put, take, to_bytes};
 use kvstore_core::wire::{DecodeError, Reader, Writer};
+use smallvec::SmallVec;
 
 use crate::kv::store::{Hash64, Span, Spans};
 
@@ -30,6 +31,12 @@ pub(crate) struct User {
 }
 
 layout! { struct User { hash, roles } }
+
+impl User {
+    pub(super) fn has_role(&self, name: &str) -> bool {
+        self.roles.iter().any(|role| role == name)
+    }
+}
 
 /// A role's grants, and the keys that they cover.
 #[derive(Debug, Default)]
@@ -92,6 +99,11 @@ impl Default for Content {
     }
 }
 
+/// The roles of each user, or `None` for one that has the role [`ROOT`]. Every request needs this, and searching the two
+/// ordered maps of a [`Content`] would be most of the cost of its check.
+#[allow(clippy::disallowed_types, reason = "nothing iterates over this map, so its order has no effect")]
+type RolesByUser = std::collections::HashMap<String, Option<SmallVec<[Arc<Role>; 2]>>>;
+
 /// A [`Content`] that no longer changes, with its size and digest. Both are 0 for the default content, so the state of
 /// a cluster without users has the same digest and snapshot as in release 0.1.
 #[derive(Debug, Default)]
@@ -99,6 +111,7 @@ pub(crate) struct Table {
     pub(crate) content: Content,
     pub(crate) bytes: usize,
     pub(crate) digest: u64,
+    pub(super) roles_by_user: RolesByUser,
 }
 
 impl Table {
@@ -107,7 +120,11 @@ impl Table {
         if encoded == to_bytes(&Content::default()) {
             return Self::default();
         }
-        Self { content, bytes: encoded.len(), digest: Self::hash(&encoded) }
+        let roles_by_user = RolesByUser::from_iter(content.users.iter().map(|(name, user)| {
+            let roles = user.roles.iter().filter_map(|role| content.roles.get(role).cloned());
+            (name.clone(), (!user.has_role(ROOT)).then(|| roles.collect()))
+        }));
+        Self { content, bytes: encoded.len(), roles_by_user, digest: Self::hash(&encoded) }
     }
 
     /// Returns the digest of an encoded content.
@@ -145,7 +162,7 @@ impl Content {
         match change {
             UserChange::Enable => {
                 let root = self.users.get(ROOT).ok_or(AuthError::NoRootUser)?;
-                require(root.roles.iter().any(|role| role == ROOT), AuthError::NoRootRole)?;
+                require(root.has_role(ROOT), AuthError::NoRootRole)?;
                 self.is_enabled = true;
                 return Ok(false);
             }
