@@ -101,7 +101,10 @@ impl Default for Content {
 
 /// The roles of each user, or `None` for one that has the role [`ROOT`]. Every request needs this, and searching the two
 /// ordered maps of a [`Content`] would be most of the cost of its check.
-#[allow(clippy::disallowed_types, reason = "nothing iterates over this map, so its order has no effect")]
+#[cfg_attr(
+    not(test),
+    expect(clippy::disallowed_types, reason = "nothing iterates over this map, so its order has no effect")
+)]
 type RolesByUser = std::collections::HashMap<String, Option<SmallVec<[Arc<Role>; 2]>>>;
 
 /// A [`Content`] that no longer changes, with its size and digest. Both are 0 for the default content, so the state of
