@@ -426,7 +426,7 @@ fn removal_waits_for_another_voter_that_has_just_frozen() -> Result<()> {
 fn uncommitted_membership_change_is_never_reported_as_done() -> Result<()> {
     let cluster = bootstrapped_of(3, 3)?;
     ensure!(cluster.status(0)?.role == RoleName::Leader);
-    [1, 2].into_iter().try_for_each(|node| cluster.signal(node, Signal::STOP))?;
+    [1, 2].into_iter().try_for_each(|node| testkit::setup::stop(&cluster, node))?;
     for _ in 0..2 {
         let ended = kv(&cluster, 0, "--timeout-ms 300 member add 4")?;
         ensure!(ended.status != 0, "{ended:?}");

@@ -135,7 +135,7 @@ fn restarted_nodes_are_never_mistaken_for_clones() -> Result<()> {
 fn clone_of_a_running_node_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     let place = cluster.directory().join("copy");
-    cluster.signal(1, Signal::STOP)?;
+    testkit::setup::stop(&cluster, 1)?;
     copy(&cluster.data(1), &place)?;
     cluster.signal(1, Signal::CONT)?;
     let (since, port) = (Instant::now(), free_ports(1)?);

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore_client::{Client, Options};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-use rustix::process::{Signal, WaitId, WaitIdOptions, waitid};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use crate::binary;
 
@@ -85,10 +85,16 @@ pub fn client_of(cluster: &Cluster, nodes: &[usize], timeout: Duration) -> Resul
 
 /// Sends SIGSTOP to a node and waits until it has stopped, because it could otherwise still send a response.
 pub fn stop(cluster: &Cluster, node: usize) -> Result<()> {
-    cluster.signal(node, Signal::STOP)?;
-    let pid = cluster.pid(node)?;
-    let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-    eventually("a node that has stopped", || waitid(WaitId::Pid(pid), options).ok()?.map(drop))
+    freeze(cluster.pid(node)?)
+}
+
+/// Sends SIGSTOP to a child process, and waits until it has stopped or exited. The signal reaches one thread, and the
+/// others keep running until that one is scheduled.
+pub fn freeze(pid: Pid) -> Result<()> {
+    kill_process(pid, Signal::STOP)?;
+    let options =
+        WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    eventually("a process that has stopped", || waitid(WaitId::Pid(pid), options).ok()?.map(drop))
 }
 
 /// Calls `look` every 5 ms until it returns a value. Fails with the description `what` after `TIMEOUT`.

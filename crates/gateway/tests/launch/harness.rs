@@ -154,7 +154,11 @@ impl Member {
             .is_ok_and(|pid| has_ended(pid, std::time::Duration::ZERO).is_ok_and(|has_ended| !has_ended))
     }
 
+    /// Sends a signal. For SIGSTOP, also waits until the member has stopped.
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
+        if signal == Signal::STOP {
+            return testkit::setup::freeze(self.pid()?);
+        }
         Ok(kill_process(self.pid()?, signal)?)
     }
 

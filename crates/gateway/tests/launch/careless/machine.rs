@@ -8,7 +8,7 @@ use std::{fs, mem, thread};
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{PutRequest, RangeRequest};
 use kvstore_support::local_cluster::TIMEOUT;
-use rustix::process::{Signal, WaitId, WaitIdOptions, waitid};
+use rustix::process::Signal;
 use serde_json::Value;
 use testkit::grpc_client::{ClientLimits, GrpcClient};
 
@@ -130,8 +130,7 @@ impl Machine {
     /// Copies the data directory to `target`. A running member is paused meanwhile, so the copy is of one instant.
     pub(super) fn copy_to(&self, target: &Path) -> Result<()> {
         let Ok(pid) = self.member.pid() else { return replace(target, &self.member.data_dir()) };
-        self.member.signal(Signal::STOP)?;
-        waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
+        testkit::setup::freeze(pid)?;
         replace(target, &self.member.data_dir())?;
         self.member.signal(Signal::CONT)
     }
