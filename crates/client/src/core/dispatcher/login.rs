@@ -24,7 +24,7 @@ const FAILURE_PAUSE: Duration = Duration::from_millis(500);
 /// The number of failures from which the pause no longer grows.
 const MAX_FAILURES: u32 = 20;
 
-/// What the client presents as its user.
+/// The client's credentials, and the state of its login.
 ///
 /// Invariant: `waiting` is empty unless a login is `running`.
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ impl Login {
             requester.proof = None;
         } else if self.proof.is_some() && !matches!(body.properties().subject, Subject::Status) {
             // The status needs no user, and must stay available while there is no leader to log in with.
-            requester.proof = requester.proof.or(self.proof.clone());
+            requester.proof = requester.proof.or_else(|| self.proof.clone());
         }
         requester.wrap(body)
     }
@@ -102,7 +102,9 @@ impl Dispatcher {
                 let (count, last) = &mut login.failures;
                 let start = now.max(*last + FAILURE_PAUSE * *count);
                 *last = start;
-                let call = self.begin(now, start + DEFAULT_TIMEOUT, body);
+                // A login whose response is lost must not hold up the calls that follow this one.
+                let timeout = pending.deadline.since(now).min(DEFAULT_TIMEOUT);
+                let call = self.begin(now, start + timeout, body);
                 self.calls.wake(call, |login| login.pause_until = Some(start));
                 self.login.running = Some((call, token));
             }
