@@ -122,9 +122,7 @@ impl Status {
     pub fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Self {
         Self { code, message: message.into() }
     }
-}
 
-impl Status {
     /// Returns whether the call was rejected because of who its caller is.
     pub(crate) fn is_denial(&self) -> bool {
         [Self::AUTH_FAILED, Self::INVALID_AUTH_TOKEN, Self::USER_EMPTY, Self::PERMISSION_DENIED]

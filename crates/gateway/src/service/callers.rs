@@ -28,7 +28,7 @@ const REFRESH_AFTER: Duration = Duration::from_secs(10);
 pub(super) struct Callers {
     /// Whether authentication was on at the last response.
     is_enabled: bool,
-    /// When each proof was accepted, and the account of its user unless authentication was off.
+    /// For each accepted proof, the time of that verdict and the user's account. There is no account if authentication was off.
     known: BTreeMap<Proof, (Instant, Option<Account>)>,
     /// The running request about each proof, and the connections that have presented it, by their ids.
     questions: BTreeMap<Proof, (RequestId, BTreeMap<u64, Caller>)>,

@@ -69,7 +69,7 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reads the certificates, as a start does.
+/// Checks that the member could load its certificates and keys.
 fn check_files(settings: &Settings) -> Result<String> {
     config::node(settings, NodeHandle::default())?;
     config::gateway(settings, NodeHandle::default())?;

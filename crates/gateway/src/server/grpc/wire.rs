@@ -49,7 +49,6 @@ pub(super) fn is_grpc(request: &Parts) -> bool {
 pub(super) fn read_head(
     now: Instant,
     request: &Parts,
-
     caller: Caller,
     Certified { identity, common_name, .. }: Certified,
 ) -> Result<CallHead, Status> {
