@@ -78,8 +78,10 @@ impl StateMachine {
             ),
             Command::UserWrite(mut account, author, prefixes, write) => {
                 // A named session belongs to its account, and several users can share a certificate.
-                if let (ClientId::Named(_), Ok(Some(user))) = (&write.client, self.users.name_of(&author)) {
-                    account = Account::of_user(user);
+                if matches!(write.client, ClientId::Named(_))
+                    && let Ok(Some(user)) = self.users.name_of(&author)
+                {
+                    account = Account::of_owner(user);
                 }
                 self.apply_write(
                     index,

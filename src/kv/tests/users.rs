@@ -475,3 +475,16 @@ fn damaged_snapshot_never_yields_other_users() {
         }
     }
 }
+
+#[test]
+fn named_session_from_before_authentication_belongs_to_its_next_user() {
+    let mut driver = Driver::with_users();
+    driver.change(grant_role("bob", "alice")).unwrap();
+    driver.change(Disable).unwrap();
+    let numbered = |sequence| write(&named("w/job"), sequence, Operation::Delete { key: "w/k".into() });
+    let certificate = Account::of_user("gateway");
+    verdict(driver.command(Command::write_from(certificate, Author::Anonymous, [], numbered(1)))).unwrap();
+    driver.change(Enable).unwrap();
+    assert_eq!(verdict(driver.write_as(user("alice"), &numbered(2))), Ok(()));
+    assert_eq!(verdict(driver.write_as(user("bob"), &numbered(2))), Err(Denied));
+}

@@ -83,7 +83,7 @@ impl StateMachine {
         if result.is_ok() || matches!(write.client, ClientId::Named(_)) {
             return result;
         }
-        // Only its own client knows the random id of an ephemeral session.
+        // The id of an ephemeral session is random, so a write that has it comes from that session's client.
         let is_exempt = match &write.operation {
             // A proxy has no user with which it could close its sessions.
             Operation::CloseSession { client } => *client == write.client && self.sessions.is_open(client),
@@ -181,9 +181,10 @@ impl Permissions<'_> {
     /// the user of its last write. Another user could otherwise forge a retry, and get the recorded result.
     fn may_use_session(&self, client: &ClientId) -> bool {
         let ClientId::Named(name) = client else { return true };
-        let owner = self.sessions.account_of(client).unwrap_or(Account::ANONYMOUS);
+        // A session has no owner if its last write was made while authentication was off.
+        let owner = self.sessions.account_of(client).filter(|account| account.is_owner());
         self.writable.contains(name.as_bytes())
-            && [Account::ANONYMOUS, Account::of_user(self.name)].contains(&owner)
+            && owner.is_none_or(|owner| owner == Account::of_owner(self.name))
     }
 
     /// Checks both branches at every depth, so that the verdict reveals nothing about the compared keys.

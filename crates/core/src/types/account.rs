@@ -16,6 +16,8 @@ use super::identity::{Identity, Principal};
 /// An identity may hold at most this many units of a limited resource for each unit that remains free. Every
 /// node applies this rule to sessions when it applies the log, so changing the value changes the log format.
 const HELD_PER_FREE: u64 = 15;
+/// The accounts that own named sessions are below this number, which distinguishes them from those of certificates and hosts.
+const OWNERS_END: u64 = 1 << 44;
 
 /// The identity whose share of the resource limits a request counts against: a hash of the user name or node
 /// id in the client's certificate.
@@ -44,6 +46,18 @@ impl Account {
     #[must_use]
     pub fn of_user(name: &str) -> Self {
         Self::named(&format!("user/{name}"))
+    }
+
+    /// Returns the account of the named sessions that belong to the user `name`.
+    #[must_use]
+    pub fn of_owner(name: &str) -> Self {
+        Self((Self::of_user(name).0 % OWNERS_END).max(1))
+    }
+
+    /// Returns whether this account comes from [`Account::of_owner`]. One in 2^20 other accounts also passes this test.
+    #[must_use]
+    pub fn is_owner(self) -> bool {
+        (1..OWNERS_END).contains(&self.0)
     }
 
     /// Returns the account with this name, which is never [`Account::ANONYMOUS`].
