@@ -23,6 +23,8 @@ use crate::core::error::Error;
 const FAILURE_PAUSE: Duration = Duration::from_millis(500);
 /// The number of failures from which the pause no longer grows.
 const MAX_FAILURES: u32 = 20;
+/// The shortest timeout of a login. It needs bcrypt and a write, so the timeout of a read may never be enough for it.
+const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The client's credentials, and the state of its login.
 ///
@@ -103,7 +105,7 @@ impl Dispatcher {
                 let start = now.max(*last + FAILURE_PAUSE * *count);
                 *last = start;
                 // A login whose response is lost must not hold up the calls that follow this one.
-                let timeout = pending.deadline.since(now).min(DEFAULT_TIMEOUT);
+                let timeout = pending.deadline.since(now).clamp(MIN_TIMEOUT, DEFAULT_TIMEOUT);
                 let call = self.begin(now, start + timeout, body);
                 self.calls.wake(call, |login| login.pause_until = Some(start));
                 self.login.running = Some((call, token));
@@ -124,12 +126,15 @@ impl Dispatcher {
         if error.is_none() {
             self.login.proof = Some(Proof::Token(token));
             self.login.since = self.next_request;
+            self.login.failures.0 = 0;
         }
         let is_final = |error: &Error| {
             !error.is_transient() && *error != Error::Store(StoreError::Auth(AuthError::NotEnabled))
         };
         let error = error.filter(is_final);
-        self.login.failures.0 = if error.is_some() { MAX_FAILURES.min(self.login.failures.0 + 1) } else { 0 };
+        if error.is_some() {
+            self.login.failures.0 = MAX_FAILURES.min(self.login.failures.0 + 1);
+        }
         for call in std::mem::take(&mut self.login.waiting) {
             let Some(mut pending) = self.calls.take(call) else { continue };
             if let Some(error) = &error {

@@ -15,6 +15,7 @@ mod endpoint_check;
 mod idle;
 mod leader;
 mod locks;
+mod login;
 mod many_calls;
 mod nodes;
 mod outcomes;
