@@ -23,7 +23,8 @@ const CRATES: &[(&str, &str)] = &[
     ("support", "core net client"),
     // The testkit's gRPC client uses the gateway's messages. Only the gateway's tests use the testkit.
     ("testkit", "core net storage client support gateway"),
-    ("gateway", "core net storage client support testkit kvstore"),
+    ("gateway", "core net storage client support testkit"),
+    ("etcd", "core net storage client support testkit gateway kvstore"),
 ];
 
 /// The modules that are layers inside their crate, and the parts of kvstore that each may import.
@@ -285,18 +286,6 @@ fn imports_respect_the_layers() {
     );
     let found = forbidden(&imports);
     assert!(found.is_empty(), "move the code to a higher layer, or pass in what it needs: {found:#?}");
-}
-
-/// Even in `kv_etcd`, the gateway reaches the node's state only as a client.
-#[test]
-fn only_the_launch_module_of_the_gateway_uses_the_node() {
-    let mut imports = imports(&sources(Path::new("crates/gateway/src")));
-    imports
-        .retain(|Import { target, .. }| is_within(target, "kvstore") || is_within(target, "kvstore_storage"));
-    assert!(!imports.is_empty(), "the sources were not found");
-    for Import { file, target } in imports {
-        assert!(file.starts_with("crates/gateway/src/launch/"), "{file} uses {target}");
-    }
 }
 
 #[test]

@@ -254,7 +254,7 @@ fn http_endpoint(text: &str, listen: SocketAddr) -> anyhow::Result<Endpoint> {
 }
 
 /// Returns the address on which to listen for `name`, which is the `HOST:PORT` of `flag`.
-pub(crate) fn resolve(flag: &str, name: &str) -> anyhow::Result<SocketAddr> {
+pub fn resolve(flag: &str, name: &str) -> anyhow::Result<SocketAddr> {
     let addresses =
         net::resolve(name).with_context(|| Unavailable(format!("{flag}: cannot resolve {name}")))?;
     // `localhost` has both kinds of address, and clients try IPv4 first or only.

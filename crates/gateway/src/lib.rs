@@ -4,7 +4,7 @@
 //! through [`kvstore_client::nonblocking`]. That client can safely retry writes, so a failover of the
 //! cluster is only a short delay for the gateway's callers.
 //!
-//! This library exists for the `kv_gateway` and `kv_etcd` binaries and their tests. It is not a stable API.
+//! This library exists for the `kv_gateway` binary, the crate `kv_etcd` and their tests. It is not a stable API.
 
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
@@ -12,7 +12,6 @@
 pub mod api;
 pub mod call;
 pub mod config;
-pub mod launch;
 pub mod reload;
 pub mod server;
 pub mod service;

@@ -16,7 +16,7 @@ mod pieces;
 mod probes;
 pub mod protocol;
 mod routes;
-pub(crate) mod tls;
+pub mod tls;
 
 use std::cell::OnceCell;
 use std::io;

@@ -523,6 +523,6 @@ pub(super) fn as_root() -> Requester {
 }
 
 /// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that there is none.
-pub(crate) fn short_id(id: ClusterId) -> u64 {
+pub fn short_id(id: ClusterId) -> u64 {
     ((id.0 >> 64) as u64 ^ id.0 as u64).max(1)
 }

@@ -54,7 +54,7 @@ pub(super) fn streamed_range(request: RangeRequest) -> Result<Range, Status> {
 }
 
 /// Checks and translates a put.
-pub(crate) fn put(request: &PutRequest) -> Result<Put, Status> {
+pub fn put(request: &PutRequest) -> Result<Put, Status> {
     if request.key.is_empty() {
         return Err(Status::EMPTY_KEY);
     }
@@ -81,7 +81,7 @@ pub(super) fn put_operation(put: Put) -> Operation {
 }
 
 /// Checks and translates a delete.
-pub(crate) fn delete_range(request: DeleteRangeRequest) -> Result<DeleteRange, Status> {
+pub fn delete_range(request: DeleteRangeRequest) -> Result<DeleteRange, Status> {
     Ok(DeleteRange::new(keys(request.key, request.range_end)?).with_previous(request.prev_kv))
 }
 
@@ -113,7 +113,7 @@ fn bounds(min: i64, max: i64) -> RevisionBounds {
 
 /// Checks and translates a transaction whose lists may have `max_ops` items each. As in etcd, a nested transaction
 /// may use only what the longest list of its parent leaves.
-pub(crate) fn txn(request: TxnRequest, max_ops: usize) -> Result<Txn, Status> {
+pub fn txn(request: TxnRequest, max_ops: usize) -> Result<Txn, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let ops_left = max_ops.checked_sub(longest).ok_or(Status::TOO_MANY_OPERATIONS)?;
     let branch =

@@ -13,7 +13,7 @@ const MIN_TTL: i64 = 2;
 const MAX_TTL: i64 = 9_000_000_000;
 
 /// Checks and translates a grant. The nodes count the lease towards the share of `caller`.
-pub(crate) fn grant(request: &LeaseGrantRequest, caller: Caller) -> Result<Operation, Status> {
+pub fn grant(request: &LeaseGrantRequest, caller: Caller) -> Result<Operation, Status> {
     if request.ttl > MAX_TTL {
         return Err(Status::LEASE_TTL_TOO_LARGE);
     }

@@ -19,16 +19,16 @@
 
 mod auth;
 mod callers;
-pub(crate) mod cluster;
+pub mod cluster;
 mod convert;
 mod cost;
 mod discovery;
 mod handler;
 mod health;
 mod keep_alive;
-pub(crate) mod kv;
+pub mod kv;
 mod lane;
-pub(crate) mod lease;
+pub mod lease;
 mod local_member;
 mod locks;
 mod members;

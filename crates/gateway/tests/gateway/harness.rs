@@ -1,7 +1,7 @@
 //! Starts gateways and etcd clusters for the tests, and injects failures into a cluster.
 
 use std::io::{BufRead, BufReader};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Mutex, mpsc};
 use std::thread;
@@ -215,8 +215,8 @@ impl Etcd {
     }
 
     /// Starts `program` with the options of each stopped member, and does not wait for it.
-    pub(crate) fn start_as(&mut self, program: &str) -> Result<()> {
-        self.command[0] = program.to_owned();
+    pub(crate) fn start_as(&mut self, program: impl AsRef<Path>) -> Result<()> {
+        self.command[0] = program.as_ref().display().to_string();
         self.members = (0..self.members.len()).map(|member| self.spawn(member)).collect::<Result<_>>()?;
         Ok(())
     }

@@ -136,7 +136,7 @@ fn check(wanted: &str) -> Result<&str, &str> {
         None => {
             is_level(directive)
                 || directive.contains(':')
-                || ["", "kvstore", "kv_gateway"].contains(&directive)
+                || ["", "kvstore", "kv_gateway", "kv_etcd"].contains(&directive)
         }
     };
     match directives.split(',').map(str::trim).find(|directive| !is_valid(directive)) {

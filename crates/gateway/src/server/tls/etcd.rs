@@ -21,21 +21,21 @@ use crate::reload::Reloading;
 pub struct EtcdTlsFlags {
     /// Serve TLS with this certificate, followed by any intermediate CAs, as etcd does
     #[arg(long, value_name = "FILE", conflicts_with_all = ["listen_tls", "insecure"])]
-    pub(crate) cert_file: Option<PathBuf>,
+    pub cert_file: Option<PathBuf>,
     /// The private key of --cert-file
     #[arg(long, value_name = "FILE")]
-    pub(crate) key_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
     /// Require a certificate from one of these CAs from every caller
     #[arg(long, value_name = "FILE")]
-    pub(crate) trusted_ca_file: Option<PathBuf>,
+    pub trusted_ca_file: Option<PathBuf>,
     /// Take the common name in a caller's certificate as its user name
     // etcd's manifests write `--client-cert-auth=true`.
     #[arg(long, value_name = "BOOL", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
-    pub(crate) client_cert_auth: Option<bool>,
+    pub client_cert_auth: Option<bool>,
     /// Reject the certificates in this certificate revocation list (PEM or DER)
     #[arg(long, value_name = "FILE")]
-    pub(crate) client_crl_file: Option<PathBuf>,
+    pub client_crl_file: Option<PathBuf>,
 }
 
 impl EtcdTlsFlags {
@@ -110,7 +110,7 @@ pub struct EtcdTls {
 
 impl EtcdTls {
     /// Creates a listener with a self-signed certificate for `hosts`, which accepts every caller.
-    pub(crate) fn self_signed(hosts: Vec<String>) -> anyhow::Result<Self> {
+    pub fn self_signed(hosts: Vec<String>) -> anyhow::Result<Self> {
         let certificate = Reloading::fixed(ServerCertificate::self_signed(hosts)?);
         let (config, next_reminder) = (server_config(certificate.get(), None), Instant::MAX);
         Ok(Self { certificate, cas: None, revoked: None, config, names_users: false, next_reminder })

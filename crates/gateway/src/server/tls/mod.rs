@@ -1,7 +1,7 @@
 //! The listener's certificate, and the authentication of callers by theirs.
 
 mod etcd;
-pub(crate) mod standard;
+pub mod standard;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -28,8 +28,9 @@ use x509_parser::prelude::{X509Certificate, X509Version};
 
 /// A server's private key, and the certificates that it presents.
 #[derive(Debug)]
-pub(crate) struct ServerCertificate {
-    pub(crate) key: Arc<CertifiedKey>,
+pub struct ServerCertificate {
+    /// The key and the certificates, as `rustls` takes them.
+    pub key: Arc<CertifiedKey>,
     first_to_expire: ChainCertificate,
 }
 
@@ -40,12 +41,12 @@ impl ServerCertificate {
     /// # Errors
     /// Returns the reason if a file is damaged, the key does not match or has an unsupported type, or the
     /// certificate is not a server's or is not valid at `now`, in seconds since 1970.
-    pub(crate) fn parse(certificates: &[u8], key: &[u8], now: i64) -> Result<Self, String> {
+    pub fn parse(certificates: &[u8], key: &[u8], now: i64) -> Result<Self, String> {
         Self::parse_for(Side::Server, certificates, key, now)
     }
 
     /// Like [`Self::parse`], but with `Side::Client` for the certificate with which a server dials its peers.
-    pub(crate) fn parse_for(side: Side, certificates: &[u8], key: &[u8], now: i64) -> Result<Self, String> {
+    pub fn parse_for(side: Side, certificates: &[u8], key: &[u8], now: i64) -> Result<Self, String> {
         let chain = read_certificates(certificates).map_err(|why| format!("the certificate file: {why}"))?;
         let keys = pem::parse(key).map_err(|error| format!("the key file: {error}"))?.keys;
         let key = keys.first().ok_or("the key file has no private key in PEM format")?;
@@ -77,20 +78,20 @@ impl ServerCertificate {
     ///
     /// # Errors
     /// Fails if a host is not ASCII.
-    pub(crate) fn self_signed(hosts: Vec<String>) -> anyhow::Result<Self> {
+    pub fn self_signed(hosts: Vec<String>) -> anyhow::Result<Self> {
         let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(hosts)?;
         Self::parse(cert.pem().as_bytes(), signing_key.serialize_pem().as_bytes(), unix_now())
             .map_err(anyhow::Error::msg)
     }
 
     /// Describes the presented certificate that expires first, and returns that time in seconds since 1970.
-    pub(crate) fn expiry(&self) -> (String, i64) {
+    pub fn expiry(&self) -> (String, i64) {
         (self.first_to_expire.to_string(), self.first_to_expire.expires)
     }
 }
 
 /// Logs the certificates that expire within 30 days. Each item is a description and a time in seconds since 1970.
-pub(crate) fn warn_of_expiry(expiries: impl Iterator<Item = (String, i64)>) {
+pub fn warn_of_expiry(expiries: impl Iterator<Item = (String, i64)>) {
     let now = unix_now();
     for (name, at) in expiries {
         if at.saturating_sub(now) < NOTICE_SECONDS {
@@ -116,7 +117,7 @@ fn role(side: Side) -> &'static str {
 }
 
 /// Returns whether an alternative name in `certificate` matches `host`, which is a DNS name or an IP address.
-pub(crate) fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
+pub fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let name = ServerName::try_from(host.trim_matches(['[', ']'])).ok();
     let certificate = ParsedCertificate::try_from(certificate).ok();
     certificate.zip(name).is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
@@ -137,10 +138,7 @@ fn read_certificates(text: &[u8]) -> Result<Vec<ChainCertificate>, String> {
 
 /// Returns the configuration of a listener that presents `certificate`. With `cas`, every client must present a
 /// certificate that they accept. Without, no client is asked for one.
-pub(crate) fn server_config(
-    certificate: &ServerCertificate,
-    cas: Option<&Arc<TrustedCas>>,
-) -> Arc<ServerConfig> {
+pub fn server_config(certificate: &ServerCertificate, cas: Option<&Arc<TrustedCas>>) -> Arc<ServerConfig> {
     let clients = cas.map_or::<Arc<dyn ClientCertVerifier>, _>(Arc::new(NoClientAuth), |cas| cas.clone());
     gateway_config(clients, Arc::new(SingleCertAndKey::from(certificate.key.clone())), &super::PROTOCOLS)
 }
@@ -155,7 +153,7 @@ pub(crate) fn server_config(
 /// Also like Go, it rejects the clients of a trusted certificate that is expired, is not a CA's, or is only for
 /// servers, and it enforces each signer's key usage and path length.
 #[derive(Debug, Default)]
-pub(crate) struct TrustedCas {
+pub struct TrustedCas {
     trusted: Vec<Trusted>,
     /// The names from which a client selects its certificate.
     subjects: Vec<DistinguishedName>,
@@ -182,7 +180,7 @@ impl TrustedCas {
     ///
     /// # Errors
     /// Returns the reason if the file has no certificate, or is damaged.
-    pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
+    pub fn parse(text: &[u8]) -> Result<Self, String> {
         let (mut store, mut trusted) = (RootCertStore::empty(), Vec::new());
         let certificates = read_certificates(text)?;
         for ca in &certificates {
@@ -196,13 +194,13 @@ impl TrustedCas {
     }
 
     /// Accepts only clients whose certificate is valid for one of `allowed_hosts`, unless that list is empty.
-    pub(crate) fn with_allowed_hosts(self, allowed_hosts: Vec<String>) -> Self {
+    pub fn with_allowed_hosts(self, allowed_hosts: Vec<String>) -> Self {
         Self { allowed_hosts, ..self }
     }
 
     /// Describes each trusted certificate, and returns when it expires, in seconds since 1970. Skips a certificate
     /// if a renewed one is also trusted.
-    pub(crate) fn expiries(&self) -> impl Iterator<Item = (String, i64)> {
+    pub fn expiries(&self) -> impl Iterator<Item = (String, i64)> {
         let is_renewed = |old: &Trusted| {
             self.trusted
                 .iter()
@@ -214,7 +212,7 @@ impl TrustedCas {
 
     /// Returns whether these CAs include all of `other`. A CA that was renewed with the same name and key counts
     /// as the same CA.
-    pub(crate) fn trusts_all_of(&self, other: &Self) -> bool {
+    pub fn trusts_all_of(&self, other: &Self) -> bool {
         let is_kept = |old: &Trusted| {
             self.trusted.iter().any(|new| {
                 new.anchor == old.anchor
@@ -229,7 +227,7 @@ impl TrustedCas {
 
     /// Verifies the chain that `side` has presented, and records the reason for a rejection. It does not compare a
     /// server's certificate with the dialled host.
-    pub(crate) fn verify_and_explain(
+    pub fn verify_and_explain(
         &self,
         side: Side,
         leaf: &CertificateDer<'_>,

@@ -44,7 +44,7 @@ pub struct Attributes {
 
 impl Attributes {
     /// Returns the attributes in `record`, or `None` if none have been stored.
-    pub(crate) fn stored_in(record: &MemberRecord) -> Option<Self> {
+    pub fn stored_in(record: &MemberRecord) -> Option<Self> {
         Self::decode(&record.metadata[..]).ok().filter(|stored| !stored.peer_urls.is_empty())
     }
 

@@ -24,7 +24,6 @@ use crate::session::Session;
 const UNPRIVILEGED: u32 = 65_534;
 
 const INSERT: &str = "INSERT INTO writes DEFAULT VALUES;";
-const KV_ETCD: &str = env!("CARGO_BIN_EXE_kv_etcd");
 const GUIDE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operating/patroni.md");
 
 /// Patroni logs one of these lines in each round of its main loop, once per second.
@@ -106,7 +105,7 @@ fn patroni_keeps_running_while_its_etcd_is_converted_and_taken_back() -> Result<
     let original = header(&etcd)?;
     etcd.stop()?;
     insert()?;
-    etcd.start_as(KV_ETCD)?;
+    etcd.start_as(testkit::binary("kv_etcd"))?;
     first.shell(&etcd, &resume)?;
     first.wait_for_new_round(IS_PRIMARY)?;
     let converted = header(&etcd)?;
@@ -141,7 +140,7 @@ fn patroni_keeps_running_while_its_etcd_is_converted_and_taken_back() -> Result<
     eventually("a demotion", || {
         first.query("SELECT pg_is_in_recovery()").ok().filter(|result| result == "t")
     })?;
-    etcd.start_as(KV_ETCD)?;
+    etcd.start_as(testkit::binary("kv_etcd"))?;
     eventually("a writable server", || first.query(INSERT).or_else(|_| second.query(INSERT)).ok())?;
     for server in [&first, &second] {
         eventually("all rows", || {

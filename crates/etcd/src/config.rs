@@ -1,0 +1,128 @@
+//! Turns the settings into the configurations of the node and the gateway.
+
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use anyhow::Result;
+use kvstore::replica::Budget;
+use kvstore::server::config::{DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig};
+use kvstore::server::{Embedding, NodeHandle};
+use kvstore_core::types::NodeId;
+use kvstore_net::ListenerKind;
+
+use super::settings::Settings;
+use super::{local_node, peer_tls};
+use kv_gateway::config::{Config, resolve};
+use kv_gateway::server::{Endpoint, EtcdTls, ListenerTls, Security};
+use kv_gateway::service::{Attributes, LocalMember, ServiceConfig};
+use kv_gateway::shares::Limits;
+use kv_gateway::url::Url;
+
+/// Reads the peer certificates, and returns the node's configuration. [`start::open`](super::start::open) completes
+/// it with what depends on the data directory: the id, the advertised address and the peers.
+pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConfig> {
+    let also_listen = settings.listen_peer_urls[1..].iter().map(listen_address).collect();
+    let embedding =
+        Embedding { handle, also_listen, peer_tls: peer_tls::open(settings)?, ..Embedding::default() };
+    Ok(ServerConfig {
+        node: NodeId::MIN,
+        listen: listen_address(&settings.listen_peer_urls[0]),
+        advertise: settings.advertise_peer_urls[0].address(),
+        peers: Vec::new(),
+        join: false,
+        outdated: None,
+        data_dir: settings.data_dir.clone(),
+        timing: settings.timing,
+        snapshot_log_bytes: DEFAULT_SNAPSHOT_LOG_KIB << 10,
+        http: None,
+        upgrade_after: Duration::from_secs(DEFAULT_UPGRADE_AFTER_SECS.into()),
+        slow_call: settings.tuning.slow_call,
+        users: settings.users.clone(),
+        max_watches: Budget::for_memory(settings.memory_bytes).watches,
+        memory_bytes: settings.memory_bytes,
+        max_data_bytes: settings.max_data_bytes,
+        tls: None,
+        insecure: false,
+        fsync: settings.fsync,
+        embedded: Some(embedding),
+    })
+}
+
+/// Reads the certificates for clients, and returns the configuration of a gateway for `node`.
+pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
+    let member = local_member(settings);
+    Ok(Config {
+        listen_tls: listener_tls(settings)?,
+        listen: endpoints(settings)?,
+        hosts: settings.hosts.clone(),
+        no_unrequested_progress: false,
+        max_streams: settings.max_streams,
+        service: ServiceConfig {
+            endpoints: vec![local_node::ENDPOINT.to_owned()],
+            tls: None,
+            advertise: member.attributes.client_urls.clone(),
+            discovers: false,
+            member: Some(member),
+            limits: Limits::for_memory(settings.memory_bytes),
+            tuning: settings.tuning,
+        },
+        node: Some(Box::new(local_node::Node(node))),
+    })
+}
+
+fn local_member(settings: &Settings) -> LocalMember {
+    let describe = |name: &str, peer_urls: &[Url], client_urls: &[Url]| Attributes {
+        name: name.to_owned(),
+        peer_urls: peer_urls.iter().map(Url::to_string).collect(),
+        client_urls: client_urls.iter().map(Url::to_string).collect(),
+    };
+    LocalMember {
+        attributes: describe(&settings.name, &settings.advertise_peer_urls, &settings.advertise_client_urls),
+        initial: settings.initial_cluster.iter().map(|(name, urls)| describe(name, urls, &[])).collect(),
+        has_peer_tls: settings.listen_peer_urls[0].is_https(),
+        history_age_ms: settings.history_age_ms,
+    }
+}
+
+/// Resolves the client and metrics URLs. Client URLs with the same address share one endpoint.
+fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
+    let mut endpoints: Vec<Endpoint> = Vec::new();
+    for (option, urls, kind) in [
+        ("--listen-client-urls", &settings.listen_client_urls, ListenerKind::Main),
+        ("--listen-client-http-urls", &settings.listen_client_http_urls, ListenerKind::Main),
+        ("--listen-metrics-urls", &settings.listen_metrics_urls, ListenerKind::Http),
+    ] {
+        for url in urls {
+            let address = resolve(option, &listen_address(url))?;
+            let security = if url.is_https() { Security::Tls } else { Security::Plain };
+            // A metrics URL never shares: its plain text would open a client port that requires certificates.
+            match endpoints.iter_mut().find(|other| other.address == address && kind == ListenerKind::Main) {
+                Some(other) if other.security != security => other.security = Security::Either,
+                Some(_) => {}
+                None => endpoints.push(Endpoint { address, kind, security, option }),
+            }
+        }
+    }
+    Ok(endpoints)
+}
+
+/// Returns the `HOST:PORT` to bind for `url`. As in every Go program, `0.0.0.0` includes IPv6 if the system allows
+/// that. Manifests rely on it in clusters that have only IPv6.
+fn listen_address(url: &Url) -> String {
+    match url.address().strip_prefix("0.0.0.0:") {
+        // Only a socket that serves both families can bind an IPv4-mapped address.
+        Some(port) if UdpSocket::bind("[::ffff:0.0.0.0]:0").is_ok() => format!("[::]:{port}"),
+        _ => url.address(),
+    }
+}
+
+fn listener_tls(settings: &Settings) -> Result<Option<Box<dyn ListenerTls>>> {
+    if let Some(tls) = settings.client_tls.open(settings.client_allowed_hostnames.clone())? {
+        return Ok(Some(Box::new(tls)));
+    }
+    if !settings.auto_tls {
+        return Ok(None);
+    }
+    let hosts = settings.advertise_client_urls.iter().map(|url| url.host().to_owned());
+    Ok(Some(Box::new(EtcdTls::self_signed(hosts.collect())?)))
+}

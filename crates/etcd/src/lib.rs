@@ -1,0 +1,175 @@
+//! Runs a node and a gateway in one process, which starts wherever etcd starts.
+//!
+//! The main thread runs the gateway and handles the signals. It serves probes from the beginning, while a second
+//! thread prepares the data directory, which may take long, and then runs the node. If either fails, the process
+//! exits. A shutdown stops the gateway first, because its calls in flight need the node.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`settings`] | etcd's flags, variables and configuration file |
+//! | `config` | the configurations of the node and the gateway that follow from them |
+//! | `start` | the data directory, and whether to restart, bootstrap, join or import |
+//! | `peer_tls` | TLS between members, with ordinary certificates |
+//! | `local_node` | the gateway's connections to the node |
+//!
+//! This library exists for the `kv_etcd` binary and its tests. It is not a stable API.
+
+// Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has exited.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
+
+mod config;
+mod local_node;
+mod peer_tls;
+pub mod settings;
+mod start;
+
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::panic::{self, AssertUnwindSafe};
+use std::process::{Command, ExitCode};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::{env, thread};
+
+use anyhow::{Context, Result, anyhow};
+use kvstore::server::config::ServerConfig;
+use kvstore::server::{NodeHandle, exit_on_second_signal, prepare_process};
+use kvstore_core::worker::Wake;
+use kvstore_net::tls;
+use kvstore_support::terminal::log_writer::{self, write_with_timeout};
+use kvstore_support::terminal::{allocator, chain_with_hint, notify_systemd, pid_one, stderr, stdout};
+use rustls::crypto::CryptoProvider;
+
+use self::settings::Settings;
+pub use self::start::check_conversion;
+use kv_gateway::server::Server;
+
+/// The stack of the node's thread, in bytes. It equals that of the main thread, on which `kvstore` runs the node.
+const NODE_STACK_BYTES: usize = 8 << 20;
+
+/// What the threads of the node and the watchdog report. Each sends `Ended` last.
+enum NodeEvent {
+    /// The event loop begins.
+    Started,
+    /// The member must exit with this error. With `Ok`, the node was stopped or removed from the cluster.
+    Ended(Result<()>),
+}
+
+/// Runs a member until a signal stops it, it is removed from its cluster, or it fails. Reports any error, and returns
+/// the status with which the process must exit, since other threads may still be running.
+///
+/// Call it once, before the process has a logger or a second thread.
+pub fn run(settings: Settings) -> ExitCode {
+    let result = prepare_process(settings.initial_cluster.len()).map_err(Into::into).and_then(|()| {
+        let outputs = settings.log_outputs.iter().map(|name| open_log(name)).collect::<Result<_>>()?;
+        let log = log_writer::init_with(settings.log_level, settings.log_format, outputs);
+        let result = serve(settings);
+        log.flush();
+        result
+    });
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    if error.is::<start::Restart>()
+        && let Ok(program) = env::current_exe()
+    {
+        // Not every supervisor restarts a process that has failed. If this returns, the error asks for the restart.
+        _ = Command::new(program).args(env::args_os().skip(1)).exec();
+    }
+    write_with_timeout(stderr, &format!("kv_etcd: {}", chain_with_hint(&error)));
+    ExitCode::FAILURE
+}
+
+fn open_log(name: &str) -> Result<Box<dyn Write + Send>> {
+    Ok(match name {
+        "stderr" => Box::new(stderr()),
+        "stdout" => Box::new(stdout()),
+        path => {
+            let file = File::options().create(true).append(true).open(path);
+            Box::new(file.with_context(|| format!("--log-outputs: cannot open {path}"))?)
+        }
+    })
+}
+
+fn serve(settings: Settings) -> Result<()> {
+    log::info!("starting member {} with kvstore {}", settings.name, env!("CARGO_PKG_VERSION"));
+    settings.warnings.iter().for_each(|warning| log::warn!("{warning}"));
+    if !settings.fsync {
+        log::warn!("--unsafe-no-fsync: a crash of the machine may lose acknowledged writes");
+    }
+    allocator::prefer_low_addresses();
+    allocator::start_purging(Some(settings.memory_bytes)).context("cannot start a thread")?;
+    // Every TLS configuration uses this provider, and `rustls` disables a version that has no suite in it.
+    let provider =
+        CryptoProvider { cipher_suites: settings.cipher_suites.clone(), ..(*tls::provider()).clone() };
+    provider.install_default().expect("nothing has used TLS yet");
+
+    let node = NodeHandle::default();
+    let node_config = config::node(&settings, node.clone())?;
+    let gateway = Server::start(config::gateway(&settings, node.clone())?)?;
+    exit_on_second_signal().context("cannot handle signals")?;
+    pid_one::stop_exiting_on_signal();
+    gateway
+        .endpoints()
+        .for_each(|endpoint| log::info!("{}: listening on {}", endpoint.option, endpoint.address));
+    let events = spawn_node(settings, node_config, gateway.waker())?;
+    supervise(gateway, &node, &events)
+}
+
+/// Starts the node's thread, which later starts the watchdog's. Each calls `wake` when it ends.
+fn spawn_node(settings: Settings, config: ServerConfig, wake: Wake) -> Result<Receiver<NodeEvent>> {
+    let (sender, events) = mpsc::channel();
+    spawn("node", sender.clone(), wake.clone(), move || {
+        let (server, watchdog) = start::open(&settings, config)?;
+        _ = sender.send(NodeEvent::Started);
+        spawn("watchdog", sender, wake, || Err(watchdog.run()))?;
+        Ok(server.run()?)
+    })?;
+    Ok(events)
+}
+
+/// Runs `work` on a new thread, and then sends its result to `events` and calls `wake`.
+fn spawn(
+    name: &'static str,
+    events: Sender<NodeEvent>,
+    wake: Wake,
+    work: impl FnOnce() -> Result<()> + Send + 'static,
+) -> Result<()> {
+    let spawned =
+        thread::Builder::new().name(name.to_owned()).stack_size(NODE_STACK_BYTES).spawn(move || {
+            let result = panic::catch_unwind(AssertUnwindSafe(work));
+            // Sending fails only if the process is already exiting.
+            _ = events
+                .send(NodeEvent::Ended(result.unwrap_or_else(|_| Err(anyhow!("the {name} has panicked")))));
+            wake();
+        });
+    spawned.map(drop).context("cannot start a thread")
+}
+
+/// Runs the gateway until it has shut down, and then stops the node. Returns early if either fails.
+fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent>) -> Result<()> {
+    let (mut is_node_running, mut is_announced) = (false, false);
+    while gateway.step().context("the gateway's event loop failed")? {
+        for event in events.try_iter() {
+            is_node_running = matches!(event, NodeEvent::Started);
+            if let NodeEvent::Ended(result) = event {
+                // A restart would forget the signal that has asked this member to stop.
+                if gateway.is_stopping() && result.as_ref().is_err_and(|error| error.is::<start::Restart>()) {
+                    return Ok(());
+                }
+                result?;
+                gateway.on_member_removed();
+            }
+        }
+        if !is_announced && gateway.is_ready() {
+            is_announced = true;
+            // Launchers wait for exactly these words.
+            log::info!("ready to serve client requests");
+            notify_systemd();
+        }
+    }
+    node.stop();
+    // A node that is still starting may wait for others indefinitely, and is safe to interrupt at any point.
+    match is_node_running.then(|| events.recv()) {
+        Some(Ok(NodeEvent::Ended(Err(error)))) if !error.is::<start::Restart>() => Err(error),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,274 @@
+//! Reads etcd's flags, `ETCD_*` variables and YAML file into validated [`Settings`].
+//!
+//! `flags` is the table of all flags. `values` collects their texts from the three sources, so that the rest of this
+//! module treats all sources alike. clap is not used, because it cannot parse Go's long flags with a single dash.
+
+mod flags;
+mod security;
+#[cfg(test)]
+mod tests;
+mod tuning;
+mod values;
+mod yaml;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use kvstore::replica::UserOptions;
+use kvstore::server::config::Timing;
+use kvstore_support::terminal::log_writer::Format;
+use log::LevelFilter;
+use rustls::SupportedCipherSuite;
+
+use self::values::{Values, items};
+use kv_gateway::server::EtcdTlsFlags;
+use kv_gateway::service::Tuning;
+use kv_gateway::url::Url;
+
+const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+
+/// What the command line asks for.
+pub enum Invocation {
+    /// Write this text, the help or the version, to standard output and exit.
+    Print(String),
+    /// Run a member.
+    Serve(Box<Settings>),
+    /// Check whether a member with these settings could convert the data in this snapshot.
+    Check(Box<Settings>, PathBuf),
+}
+
+/// The settings of a member, with all defaults filled in. The files that they name have not been read yet.
+pub struct Settings {
+    /// The member's name.
+    pub name: String,
+    /// The data directory, which may not exist yet.
+    pub data_dir: PathBuf,
+    /// Where etcd kept its log, if not in the data directory.
+    pub wal_dir: Option<PathBuf>,
+    /// Where to serve peers. It is never empty.
+    pub listen_peer_urls: Vec<Url>,
+    /// Where to serve clients. It is never empty.
+    pub listen_client_urls: Vec<Url>,
+    /// Where else to serve clients that use HTTP/1.1.
+    pub listen_client_http_urls: Vec<Url>,
+    /// Where to serve only probes and metrics.
+    pub listen_metrics_urls: Vec<Url>,
+    /// Where peers reach this member at its first start. It is sorted, and never empty.
+    pub advertise_peer_urls: Vec<Url>,
+    /// Where clients reach this member. It is sorted, and never empty.
+    pub advertise_client_urls: Vec<Url>,
+    /// The sorted peer URLs of each member at the first start, by name.
+    pub initial_cluster: BTreeMap<String, Vec<Url>>,
+    /// The text that distinguishes new clusters with the same peer URLs.
+    pub initial_cluster_token: String,
+    /// Whether a member without data joins a cluster instead of bootstrapping one.
+    pub is_existing: bool,
+    /// Whether to continue with the stored data as the only member.
+    pub force_new_cluster: bool,
+    /// Whether etcd served its v2 API with these settings, in which case a conversion must not drop its v2 keys.
+    pub enable_v2: bool,
+    /// The files for `https` client and metrics URLs. Each option has the others that it requires.
+    pub client_tls: EtcdTlsFlags,
+    /// Whether `https` client URLs use a self-signed certificate if `client_tls` has none.
+    pub auto_tls: bool,
+    /// Unless it is empty, a client's certificate must be valid for one of these hosts.
+    pub client_allowed_hostnames: Vec<String>,
+    /// The TLS settings for peers.
+    pub peer_tls: PeerTlsSettings,
+    /// The allowed cipher suites of the allowed TLS versions. It is never empty.
+    pub cipher_suites: Vec<SupportedCipherSuite>,
+    /// The settings for passwords and tokens.
+    pub users: UserOptions,
+    /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
+    pub hosts: Option<Vec<String>>,
+    /// The heartbeat interval and election timeouts.
+    pub timing: Timing,
+    /// The memory that the node may use, in bytes.
+    pub memory_bytes: u64,
+    /// The value of `--max-concurrent-streams`, unless it is 0.
+    pub max_streams: Option<u32>,
+    /// The quota, in bytes. It fits `memory_bytes`.
+    pub max_data_bytes: u64,
+    /// How long to keep the history, in milliseconds.
+    pub history_age_ms: u64,
+    /// Whether writes are synced to disk.
+    pub fsync: bool,
+    /// The gateway's limits and intervals.
+    pub tuning: Tuning,
+    /// The least severe level to log.
+    pub log_level: LevelFilter,
+    /// The form of a log line.
+    pub log_format: Format,
+    /// Where to log: `stderr`, `stdout`, or the paths of files. It is never empty.
+    pub log_outputs: Vec<String>,
+    /// Lines to log once the logger exists, such as the list of ignored flags.
+    pub warnings: Vec<String>,
+}
+
+/// The values of the `--peer-*` flags, which have not been checked against each other.
+#[derive(Debug, Default)]
+pub struct PeerTlsSettings {
+    /// The member's certificate.
+    pub cert_file: Option<PathBuf>,
+    /// The private key of `cert_file`.
+    pub key_file: Option<PathBuf>,
+    /// The certificate for outgoing connections, if it is not `cert_file`.
+    pub client_cert_file: Option<PathBuf>,
+    /// The private key of `client_cert_file`.
+    pub client_key_file: Option<PathBuf>,
+    /// The CAs of the peers' certificates.
+    pub trusted_ca_file: Option<PathBuf>,
+    /// The certificate revocation list.
+    pub crl_file: Option<PathBuf>,
+    /// Whether incoming connections need a certificate.
+    pub client_cert_auth: bool,
+    /// Whether to use a self-signed certificate if there is no `cert_file`.
+    pub auto_tls: bool,
+    /// Unless it is empty, a peer's certificate must have one of these common names.
+    pub allowed_cns: Vec<String>,
+    /// Unless it is empty, a peer's certificate must be valid for one of these hosts.
+    pub allowed_hostnames: Vec<String>,
+}
+
+/// Reads the `arguments` after the program's name, the environment and any configuration file, for a node that may
+/// use `memory_bytes`.
+///
+/// # Errors
+/// Describes the first setting that is unknown, invalid or unsupported, or that restricts access but would not be
+/// enforced.
+pub fn read(
+    arguments: impl Iterator<Item = OsString>,
+    variables: impl Iterator<Item = (OsString, OsString)>,
+    memory_bytes: u64,
+) -> Result<Invocation> {
+    let mut values = Values::default();
+    if let Some(text) = values.add_arguments(arguments)? {
+        return Ok(Invocation::Print(text));
+    }
+    values.add_variables(variables)?;
+    values.apply_file()?;
+    values.check_support()?;
+    let snapshot = values.snapshot_to_check.take();
+    let settings = Box::new(Settings::new(values, memory_bytes)?);
+    Ok(match snapshot {
+        Some(snapshot) => Invocation::Check(settings, snapshot.into()),
+        None => Invocation::Serve(settings),
+    })
+}
+
+impl Settings {
+    fn new(mut values: Values, memory_bytes: u64) -> Result<Self> {
+        let name = values.text("name").unwrap_or("default").to_owned();
+        let advertise_peer_urls = values.urls("initial-advertise-peer-urls", DEFAULT_PEER_URL)?;
+        let initial_cluster =
+            values.parse("initial-cluster", "a list of NAME=http[s]://HOST:PORT", members)?;
+        let state = values.choice("initial-cluster-state", &[("new", false), ("existing", true)])?;
+        let listen_client_urls = values.urls("listen-client-urls", DEFAULT_CLIENT_URL)?;
+        let mut listen_client_http_urls = values.urls("listen-client-http-urls", "")?;
+        let mut listen_metrics_urls = values.urls("listen-metrics-urls", "")?;
+        // etcd then serves no keys at those URLs, so operators leave them without TLS.
+        if values.text("enable-grpc-gateway") == Some("false") {
+            listen_metrics_urls.append(&mut listen_client_http_urls);
+        }
+        // The default would send clients to the wrong address. etcd does not apply this rule to its file.
+        let must_advertise = values.text("listen-client-urls").is_some() && !values.is_from_file;
+        ensure!(
+            !must_advertise || values.text("advertise-client-urls").is_some(),
+            "--listen-client-urls requires --advertise-client-urls"
+        );
+        let client_urls = || listen_client_urls.iter().chain(&listen_client_http_urls);
+        let has_https = client_urls().any(Url::is_https);
+        let has_https_metrics = listen_metrics_urls.iter().any(Url::is_https);
+        let hosts = values.list("host-whitelist");
+        // With TLS, a browser checks the name itself.
+        let allows_any_host =
+            hosts.is_empty() || hosts.iter().any(|host| host == "*") || client_urls().all(Url::is_https);
+        let log_format = values.choice("log-format", &[("json", Format::Json), ("console", Format::Text)])?;
+        Ok(Self {
+            data_dir: values.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
+            wal_dir: values.path("wal-dir"),
+            listen_peer_urls: values.urls("listen-peer-urls", DEFAULT_PEER_URL)?,
+            listen_client_urls,
+            listen_client_http_urls,
+            listen_metrics_urls,
+            initial_cluster: initial_cluster
+                .unwrap_or_else(|| [(name.clone(), advertise_peer_urls.clone())].into()),
+            name,
+            advertise_peer_urls,
+            advertise_client_urls: values.urls("advertise-client-urls", DEFAULT_CLIENT_URL)?,
+            initial_cluster_token: values.raw("initial-cluster-token").unwrap_or("etcd-cluster").to_owned(),
+            is_existing: state.unwrap_or(false),
+            force_new_cluster: values.is_on("force-new-cluster"),
+            enable_v2: values.is_on("enable-v2"),
+            client_tls: security::client_tls(&values, has_https, has_https_metrics)?,
+            auto_tls: values.is_on("auto-tls"),
+            client_allowed_hostnames: values.list("client-cert-allowed-hostname"),
+            peer_tls: security::peer_tls(&values),
+            cipher_suites: security::cipher_suites(&values)?,
+            users: security::users(&mut values)?,
+            hosts: (!allows_any_host).then_some(hosts),
+            timing: tuning::timing(&values)?,
+            memory_bytes,
+            max_streams: values.number("max-concurrent-streams")?.filter(|max| *max > 0),
+            max_data_bytes: tuning::quota(&mut values, memory_bytes)?,
+            history_age_ms: tuning::history_age_ms(&mut values)?,
+            fsync: !values.is_on("unsafe-no-fsync"),
+            tuning: tuning::gateway(&mut values)?,
+            log_level: tuning::log_level(&values)?,
+            log_format: log_format.unwrap_or(Format::Json),
+            log_outputs: tuning::log_outputs(&values),
+            warnings: values.into_warnings(),
+        })
+    }
+
+    /// Checks `--initial-cluster` for a member without data. On later starts the list is often outdated, and that is
+    /// no error. This can block on DNS.
+    ///
+    /// # Errors
+    /// Fails if the list has an address twice, or does not have this member at its advertised URLs.
+    pub fn check_initial_cluster(&self) -> Result<()> {
+        let mut addresses = BTreeSet::new();
+        for url in self.initial_cluster.values().flatten() {
+            ensure!(
+                addresses.insert(url.address()),
+                "--initial-cluster has {url} twice: give each member its own"
+            );
+        }
+        let name = &self.name;
+        let listed = self.initial_cluster.get(name);
+        let listed =
+            listed.with_context(|| format!("--initial-cluster lacks {name:?}: add it, or correct --name"))?;
+        for (urls, others) in [(listed, &self.advertise_peer_urls), (&self.advertise_peer_urls, listed)] {
+            for url in urls {
+                ensure!(
+                    others.iter().any(|other| is_same_listener(url, other)),
+                    "only one of --initial-cluster and --initial-advertise-peer-urls has {url} for {name:?}: \
+                     make them equal"
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Parses `--initial-cluster`, in which a member with several URLs appears several times.
+fn members(text: &str) -> Option<BTreeMap<String, Vec<Url>>> {
+    let mut members = BTreeMap::<_, Vec<Url>>::new();
+    for item in items(text) {
+        let (name, url) = item.split_once('=')?;
+        let urls = members.entry(name.to_owned()).or_default();
+        urls.push(url.parse().ok()?);
+        urls.sort();
+    }
+    Some(members)
+}
+
+/// Returns whether two URLs lead to the same listener. etcd accepts a name in one flag and its address in the other.
+fn is_same_listener(one: &Url, other: &Url) -> bool {
+    let resolve = |url: &Url| BTreeSet::from_iter(kvstore_net::resolve(&url.address()).unwrap_or_default());
+    one.is_https() == other.is_https()
+        && (one.address() == other.address() || !resolve(one).is_disjoint(&resolve(other)))
+}

@@ -1,0 +1,202 @@
+//! The messages of a member that cannot start.
+//!
+//! Each message says what is wrong, and then what to do. Commands are in backticks, complete, and in the order in which
+//! to run them. Text in backticks that starts with `--` is flags for the member's next start. A second way begins with
+//! "Alternatively". The test of a careless operator runs these commands, so none may need a quorum that is missing.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kvstore_support::terminal::shell_word;
+
+use super::directory::{Marker, move_aside};
+use super::report::{Cluster, Report};
+use super::rules::Local;
+use super::survey::Survey;
+use crate::settings::Settings;
+use kv_gateway::url::Url;
+
+/// The values that the commands in a message need.
+#[derive(Default)]
+pub(super) struct Advice {
+    pub(super) name: String,
+    peer_urls: Vec<Url>,
+    /// The directory `member`.
+    directory: PathBuf,
+    /// The command that moves that directory out of the way.
+    move_aside: String,
+}
+
+impl Advice {
+    pub(super) fn new(settings: &Settings, directory: &Path) -> Self {
+        Self {
+            name: settings.name.clone(),
+            peer_urls: settings.advertise_peer_urls.clone(),
+            directory: directory.to_owned(),
+            move_aside: move_aside(directory),
+        }
+    }
+
+    /// Explains a stop in favour of the member at `address`, whose cluster is `None` if it no longer responds.
+    pub(super) fn yielded(&self, address: &str, cluster: Option<Cluster>) -> String {
+        let unreachable = "That cluster is not running now: start it, and then this member, to get the commands for joining it";
+        format!(
+            "this member would serve other data than the cluster at {address}, because one of the two was wiped, \
+             restored or forced without the other. {}. Alternatively, to keep this member's data, stop that cluster \
+             permanently and run {}",
+            cluster.map_or(unreachable.to_owned(), |cluster| self.rejoin(&cluster)),
+            self.delete(Marker::Yielded)
+        )
+    }
+
+    pub(super) fn stalemate(&self, rival: &Cluster) -> String {
+        format!(
+            "this member has no quorum, and the member at {} has other data, which may be older or unrelated, so \
+             check it first. {}. Alternatively, \
+             to keep this member's data, stop that cluster, and start the other members or force a new cluster here",
+            rival.newest.address,
+            self.rejoin(rival)
+        )
+    }
+
+    pub(super) fn unusable(&self, defect: &str, local: &Local, cluster: Option<Cluster>) -> String {
+        let consent = if local.was_forced {
+            format!("run {}, and ", self.delete(Marker::Forced))
+        } else {
+            String::new()
+        };
+        let hint = match (cluster, &local.report.configuration) {
+            (Some(cluster), _) => return format!("{defect}. {}", self.rejoin(&cluster)),
+            (None, Some(_)) => {
+                format!(
+                    "{consent}start it once with `--force-new-cluster` to serve the data that is left, which \
+                 may be none. Alternatively, restore a snapshot with etcdutl, if that has more of the data"
+                )
+            }
+            (None, None) => "restore a snapshot into a new data directory with etcdutl".to_owned(),
+        };
+        format!("{defect}. If this member's cluster has other members, start them first. Otherwise, {hint}")
+    }
+
+    pub(super) fn not_added(&self, cluster: &Cluster) -> String {
+        format!(
+            "a cluster is already running at {}, but this member has none of its data and has not been added to it. \
+             Check that --data-dir is mounted. {}. To restore a snapshot, stop all members first",
+            cluster.newest.address,
+            self.rejoin(cluster)
+        )
+    }
+
+    pub(super) fn wiped_before_conversion(&self, address: &str) -> String {
+        format!(
+            "the member at {address} is converting etcd's data, but this member has none of it. Check that --data-dir \
+             is mounted. If the files are lost, follow the advice in the log of that member"
+        )
+    }
+
+    pub(super) fn old_copy(&self, cluster: &Cluster) -> String {
+        format!(
+            "the data directory is an old copy, and its cluster serves without it. {}. Alternatively, put the current directory back, or restore the \
+             directories of all members",
+            self.rejoin(cluster)
+        )
+    }
+
+    pub(super) fn unverified(&self, cluster: &Cluster, survey: &Survey, is_outdated: bool) -> String {
+        let hint = match cluster.has_leader() {
+            true => self.rejoin(cluster),
+            false => force_advice(cluster),
+        };
+        let mut message = format!(
+            "the data directory is a copy; waiting until the other voters show that no write depends on it{}. {hint}",
+            missing(survey)
+        );
+        if !is_outdated {
+            let delete = self.delete(Marker::Unverified);
+            message += &format!(
+                ". Alternatively, if this member has not run since the copy was made, run {delete} and restart it"
+            );
+        }
+        message
+    }
+
+    pub(super) fn no_cluster_found(&self, survey: &Survey) -> String {
+        format!(
+            "waiting for a member of the existing cluster that has its data{}. If that cluster is gone, start again \
+             with a restored or empty data directory and --initial-cluster-state=new",
+            missing(survey)
+        )
+    }
+
+    pub(super) fn etcd_is_running(&self, address: &str) -> String {
+        format!(
+            "etcd or another HTTP server is running at the peer address {address}. A cluster cannot be converted one \
+             member at a time: stop etcd on all members, then start kvstore on all"
+        )
+    }
+
+    pub(super) fn repeated_force(&self, wait: Duration) -> String {
+        format!(
+            "--force-new-cluster was also set at the last start. Unless a majority responds within {wait:?}, this \
+             member discards the others again, but yields if they return with a quorum and later writes, so wipe them. If the flag was only \
+             left set, stop this member now and remove the flag"
+        )
+    }
+
+    pub(super) fn force_would_split(&self, other: &Report) -> String {
+        format!(
+            "--force-new-cluster would create a second cluster, because the member at {} {}. Start this member with \
+             `--force-new-cluster=false`. Alternatively, stop the other members first",
+            other.address,
+            if other.note.is_forcing { "has that flag too" } else { "still has a quorum" }
+        )
+    }
+
+    /// Returns the steps that make this member a new member of `cluster`.
+    pub(super) fn rejoin(&self, cluster: &Cluster) -> String {
+        if !cluster.may_serve() {
+            return force_advice(cluster);
+        }
+        let (name, urls) = (&self.name, Vec::from_iter(self.peer_urls.iter().map(Url::to_string)));
+        let mut commands = vec![self.move_aside.clone()];
+        let record = self.peer_urls.iter().find_map(|url| cluster.newest.record_at(&url.address()));
+        commands.extend(record.map(|record| format!("etcdctl member remove {:x}", record.id.0)));
+        commands.push(format!("etcdctl member add {} --peer-urls={}", quoted(name), quoted(urls.join(","))));
+        let scheme = if self.peer_urls.iter().any(Url::is_https) { "https" } else { "http" };
+        let mut list = Vec::from_iter(urls.iter().map(|url| format!("{name}={url}")));
+        let others = cluster.newest.records().iter().filter(|other| Some(*other) != record);
+        list.extend(others.map(|other| format!("{:x}={scheme}://{}", other.id.0, other.address)));
+        format!(
+            "To join that cluster, stop this member, run `{}`, and start it with `--initial-cluster-state=existing \
+             --initial-cluster={}`",
+            commands.join("`, `"),
+            list.join(",")
+        )
+    }
+
+    fn delete(&self, marker: Marker) -> String {
+        format!("`rm -f {}`", quoted(marker.path(&self.directory)))
+    }
+}
+
+/// Returns the advice for a cluster whose members cannot be changed, because it has no quorum.
+fn force_advice(cluster: &Cluster) -> String {
+    format!(
+        "That cluster has no quorum, so start its other members. If their data is lost, restart the member at {}, \
+         which has the newest log, once with --force-new-cluster. If its last start had that flag, first restart it without",
+        cluster.newest.address
+    )
+}
+
+/// Returns a clause that lists the members that have not responded, or an empty text if all have.
+fn missing(survey: &Survey) -> String {
+    String::from_iter(
+        survey.failures.iter().map(|(address, cause)| format!("; no response from {address} ({cause})")),
+    )
+}
+
+/// Returns `word` in a form that a shell passes on unchanged.
+pub(super) fn quoted(word: impl AsRef<Path>) -> String {
+    shell_word(word.as_ref().as_os_str().as_bytes())
+}

@@ -1,0 +1,292 @@
+//! Starts a member: reads its data directory, surveys the other members, and does what the rules decide.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `rules` | the decision, as a pure function of the local state and a survey |
+//! | `advice` | the messages of a member that cannot start |
+//! | `report`, `survey` | what the members report about themselves, and how to ask them |
+//! | `directory`, `etcd_files` | our files and etcd's in the data directory |
+//! | `plan` | a new cluster that is empty or has etcd's data |
+//! | `comparison`, `progress` | whose copy of etcd's data is imported, and the log lines during the import |
+//! | `check` | the checks of an import, without a start |
+//! | `successor` | a new cluster that has the data of a local log |
+//! | `watchdog` | the same rules while the node runs |
+//!
+//! All of this blocks. The process may be killed at any point.
+
+mod advice;
+mod check;
+mod comparison;
+mod directory;
+mod etcd_files;
+mod plan;
+mod progress;
+mod report;
+mod rules;
+mod successor;
+mod survey;
+mod watchdog;
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use kvstore::server::config::ServerConfig;
+use kvstore::server::peers::PeerEntry;
+use kvstore::server::{Embedding, Server, StartError, take_ports};
+use kvstore_core::types::ClusterId;
+use kvstore_core::wire::entry::MemberRecord;
+
+use self::advice::Advice;
+pub use self::check::check_conversion;
+use self::directory::{Contents, Directory, Marker, Store};
+use self::report::Report;
+use self::rules::{Decision, Local};
+use self::survey::Surveyor;
+pub(super) use self::watchdog::{Restart, Watchdog};
+use super::settings::Settings;
+use kv_gateway::url::Url;
+
+/// How long an ordinary restart waits for responses. The watchdog deals with the members that are slower.
+const RESTART_SURVEY_TIMEOUT: Duration = Duration::from_millis(200);
+/// The pause between two surveys grows from the first value to the second.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
+/// How long a member waits before it first logs why, and before it logs that again.
+const LOG_PERIODS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// How long a member that has rejected another's proposal keeps responding, so that the other reports the conflict too.
+const CONFLICT_LINGER: Duration = Duration::from_millis(200);
+
+/// The inputs of a start, and the node's settings as far as they are decided.
+struct Start<'a> {
+    settings: &'a Settings,
+    directory: Directory,
+    /// The store, if there is one on which a node could run.
+    store: Option<Store>,
+    surveyor: Surveyor,
+    config: ServerConfig,
+    embedding: Embedding,
+}
+
+/// Binds the peer ports, prepares the data directory and creates the node. Blocks for as long as that needs other
+/// members, and logs which. Overwrites the node's id, advertised address, peers and directory in `config`. The caller
+/// must run the watchdog for as long as the node.
+///
+/// # Errors
+/// Fails if a port or the directory is unusable, or if starting could lose data or create a second cluster.
+pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<(Server, Watchdog)> {
+    let ports = take_ports(&config).map_err(|error| match error {
+        // The node's advice names the options of `kvstore`.
+        StartError::PortTaken { address } => {
+            anyhow!("--listen-peer-urls: another process is using {address}")
+        }
+        StartError::NotHere { address } => anyhow!("--listen-peer-urls: no network interface has {address}"),
+        error => error.into(),
+    })?;
+    let embedding = config.embedded.clone().context("the node is not embedded")?;
+    let directory = Directory::lock(&settings.data_dir, config.storage_options())?;
+    let surveyor = Surveyor::new(&embedding);
+    let mut start = Start { settings, directory, store: None, surveyor, config, embedding };
+    let local = start.read_directory()?;
+    let local = start.prepare(local)?;
+    let Start { directory, store, surveyor, config, embedding, .. } = start;
+    let Store { storage, recovered, restored_state } = store.expect("a member that may run has a store");
+    let config = ServerConfig {
+        node: recovered.node,
+        advertise: local.report.address.clone(),
+        data_dir: directory.store_path(),
+        embedded: Some(Embedding { restored_state, ..embedding }),
+        ..config
+    };
+    let server = Server::open(&config, ports, storage, recovered, rand::random())?;
+    Ok((server, Watchdog { directory, surveyor, local }))
+}
+
+impl Start<'_> {
+    /// Opens the store, and returns what the rules need to know about this member.
+    fn read_directory(&mut self) -> Result<Local> {
+        let Contents { store, mut report, defect } = self.directory.open()?;
+        self.store = store;
+        if !self.settings.force_new_cluster {
+            self.directory.remove(Marker::Forced)?;
+        }
+        let (mut peers, mut plan) = (self.listed_peers(), None);
+        if report.configuration.is_none() && defect.is_none() {
+            match self.directory.joined_peers()? {
+                Some(joined) => peers.extend(joined),
+                None => plan = self.plan()?,
+            }
+            ensure!(
+                plan.is_some() || !peers.is_empty(),
+                "the data directory is empty, and --initial-cluster lists no other member to join. Check that \
+                 --data-dir is mounted, or use the list that etcdctl printed when it added this member"
+            );
+        }
+        if let Some(plan) = &plan {
+            let store = self.directory.empty_store(self.store.take(), plan.local)?;
+            self.directory.supersede_etcd()?;
+            report = self.store.insert(store).report();
+            (report.note.proposal, peers) = (Some(plan.proposal(report.note.sender)), plan.peers());
+        }
+        let mut local = Local { peers, defect, ..self.describe(report)? };
+        if let Some(plan) = &plan {
+            (local.report.address, local.report.note.lineage) = (plan.address(), plan.lineage.clone());
+        }
+        if local.report.records().len() > 1 && !local.report.has_member(&local.report) {
+            log::warn!(
+                "the log does not list this member at {}, so the others may take it for a copy. If it has moved, its peer \
+                 URL in the member list must equal --initial-advertise-peer-urls",
+                local.report.address
+            );
+        }
+        let is_forceable = local.report.records().len() > 1 || local.defect.is_some();
+        local.report.note.is_forcing =
+            self.settings.force_new_cluster && is_forceable && local.report.configuration.is_some();
+        Ok(Local { plan, ..local })
+    }
+
+    /// Completes the `report` about a log with the settings, and with the files beside that log.
+    fn describe(&self, mut report: Report) -> Result<Local> {
+        let Self { settings, directory, .. } = self;
+        let record = report.records().iter().find(|record| record.id == report.note.sender.id);
+        let known =
+            record.and_then(|record| record.addresses().filter(|address| self.advertises(address)).last());
+        report.address = known.map_or_else(|| main_address(&settings.advertise_peer_urls), str::to_owned);
+        report.note.process = self.surveyor.process;
+        report.note.lineage = directory.read(Marker::Lineage)?.unwrap_or_default();
+        report.note.unverified = directory.read(Marker::Unverified)?;
+        Ok(Local {
+            report,
+            addresses: settings.advertise_peer_urls.iter().map(Url::address).collect(),
+            yielded_to: directory.read(Marker::Yielded)?,
+            was_forced: directory.has(Marker::Forced),
+            advice: Advice::new(settings, &directory.path),
+            ..Local::default()
+        })
+    }
+
+    /// Carries out the decisions of the rules until the node may run. Returns the member's state at that point.
+    fn prepare(&mut self, mut local: Local) -> Result<Local> {
+        let began = Instant::now();
+        let mut log_at = began + LOG_PERIODS.0;
+        loop {
+            local.waited = began.elapsed();
+            self.surveyor.prepare(&local);
+            let Local { report, defect, .. } = &local;
+            let is_restart = report.configuration.is_some()
+                && report.is_verified()
+                && !report.note.is_forcing
+                && defect.is_none();
+            let survey = self.surveyor.survey(
+                &local,
+                &[],
+                if is_restart { RESTART_SURVEY_TIMEOUT } else { Duration::MAX },
+            );
+            match rules::decide(&local, &survey) {
+                Decision::Run | Decision::Warn(_) if report.records().len() > 1 => {
+                    break self.set_peers(self.listed_peers());
+                }
+                Decision::Run | Decision::Warn(_) => break,
+                Decision::Form(proposals) => {
+                    break self.form(local.plan.take().expect("only a plan is formed"), &proposals)?;
+                }
+                Decision::Force => break self.force(report)?,
+                Decision::Recover(records) => break self.recover(report, records)?,
+                Decision::Join(record, cluster) => {
+                    self.join(&record, &cluster)?;
+                    break local.report.address = record.address;
+                }
+                Decision::Fail(message) => {
+                    if local.plan.is_some() {
+                        thread::sleep(CONFLICT_LINGER);
+                    }
+                    bail!(message)
+                }
+                Decision::Yield { address, message } => {
+                    self.directory.record_yield(&address);
+                    bail!(message)
+                }
+                Decision::Suspend(reason) => {
+                    local.report.note.unverified = Some(self.directory.suspend(reason)?)
+                }
+                Decision::IgnoreForce => {
+                    log::warn!("ignoring --force-new-cluster, because a majority responds. Remove the flag");
+                    local.report.note.is_forcing = false;
+                }
+                Decision::Wait(reason) if log_at <= Instant::now() => {
+                    log::warn!("{reason}");
+                    log_at = Instant::now() + LOG_PERIODS.1;
+                }
+                Decision::Wait(_) => thread::sleep((local.waited / 20).clamp(PAUSES.0, PAUSES.1)),
+            }
+            if let Some(plan) = &mut local.plan {
+                plan.update_digests(&survey.reports);
+                local.report.note.proposal = Some(plan.proposal(local.report.note.sender));
+            }
+            local.earlier = survey.reports;
+        }
+        self.directory.finish_start(self.settings.force_new_cluster)?;
+        let mut running =
+            self.describe(self.store.as_ref().expect("a member that may run has a store").report())?;
+        running.peers = self.directory.joined_peers()?.unwrap_or_default();
+        running.report.address = local.report.address;
+        // A slower member of a new cluster still has to compare its proposal with this one.
+        running.report.note.proposal = local.report.note.proposal;
+        self.surveyor.prepare(&running);
+        Ok(running)
+    }
+
+    /// Prepares an empty store for the member that has `record` in `cluster`.
+    fn join(&mut self, record: &MemberRecord, cluster: &Report) -> Result<()> {
+        let others = cluster.member_addresses().filter(|address| *address != record.address);
+        let peers = Vec::from_iter(others.map(str::to_owned));
+        if self.store.as_ref().is_some_and(Store::has_log) {
+            log::warn!(
+                "the cluster continues from the copy of the member at {}. Any later writes are gone",
+                cluster.address
+            );
+        }
+        self.store = Some(self.directory.joining_store(
+            self.store.take(),
+            record,
+            &cluster.note.lineage.established(),
+            &peers,
+        )?);
+        self.set_peers(peers);
+        self.config.join = true;
+        Ok(())
+    }
+
+    /// Returns whether `address` is the `HOST:PORT` of one of this member's advertised peer URLs.
+    fn advertises(&self, address: &str) -> bool {
+        self.settings.advertise_peer_urls.iter().any(|url| url.address() == address)
+    }
+
+    /// Returns the addresses of the other members in `--initial-cluster`.
+    fn listed_peers(&self) -> Vec<String> {
+        let others = self.settings.initial_cluster.iter().filter(|(name, _)| **name != self.settings.name);
+        others.map(|(_, urls)| main_address(urls)).filter(|address| !self.advertises(address)).collect()
+    }
+
+    /// Sets the addresses that the node dials in addition to those in its log.
+    fn set_peers(&mut self, peers: Vec<String>) {
+        self.config.peers = peers.into_iter().map(|address| PeerEntry { node: None, address }).collect();
+    }
+}
+
+/// Returns the `HOST:PORT` at which the other members dial a member that has the peer URLs `urls`.
+fn main_address(urls: &[Url]) -> String {
+    urls.iter().min().map(Url::address).unwrap_or_default()
+}
+
+/// Returns a new cluster id that response headers show as `short_id`.
+///
+/// etcd derives its cluster id from the settings, so a restored cluster has the id of the old one. Our nodes compare
+/// 64 more bits, which are random, so that members of the two never exchange entries.
+fn new_cluster_id(short_id: u64) -> ClusterId {
+    cluster_id(short_id, rand::random())
+}
+
+/// Returns the cluster id that response headers show as `short_id`, and whose other 64 bits are `random`.
+fn cluster_id(short_id: u64, random: u64) -> ClusterId {
+    ClusterId(u128::from(random ^ short_id) << 64 | u128::from(random))
+}

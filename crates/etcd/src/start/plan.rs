@@ -1,0 +1,361 @@
+//! The new cluster that a member without a log wants to form.
+//!
+//! A cluster forms only once **all** of its members have reported the same [`Plan`], and none has a log. Without
+//! data, their nodes then bootstrap as usual. With etcd's data, the members [compare](super::comparison) their copies.
+//! Those that have the chosen one each write the same first log, which starts with this data and lists all members. The
+//! others start empty and receive it. So the first write already needs a majority.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, ensure};
+use kvstore::kv::StateMachine;
+use kvstore_core::layout;
+use kvstore_core::types::{NodeId, Revision, Term, mebibytes};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, Member, MemberRecord, MemberRole};
+use kvstore_core::wire::layout::to_bytes;
+use kvstore_storage::Batch;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+
+use super::comparison::{self, Summary, Verdict};
+use super::directory::Marker;
+use super::etcd_files::{self, EtcdFiles, EtcdLog};
+use super::progress::with_progress;
+use super::report::{Lineage, Report, Source};
+use super::rules::{Decision, Local};
+use super::successor::skip_ahead;
+use super::survey::Survey;
+use super::{Start, cluster_id, main_address, new_cluster_id};
+use kv_gateway::url::Url;
+
+/// The cluster that this member wants to form.
+#[derive(Default)]
+pub(super) struct Plan {
+    /// The cluster id in response headers.
+    pub(super) cluster: u64,
+    pub(super) local: NodeId,
+    pub(super) lineage: Lineage,
+    /// The members, sorted by id. They include `local`.
+    members: Vec<MemberRecord>,
+    /// Describes the data. All members must have the same text.
+    source: String,
+    /// The highest term that etcd has seen on this member.
+    term: Term,
+    data: Option<Import>,
+}
+
+/// The local copy of etcd's data.
+struct Import {
+    state: StateMachine,
+    /// The revision at which the new cluster starts.
+    revision: Revision,
+    /// The digest of the pairs after each recent change.
+    key_digests: BTreeMap<Revision, u64>,
+    summary: Summary,
+}
+
+/// The summary of a [`Plan`] that a member sends in its survey responses.
+#[derive(Clone)]
+pub(super) struct Proposal {
+    sender: Member,
+    ids: Vec<NodeId>,
+    addresses: Vec<String>,
+    source: String,
+    term: Term,
+    created_ms: u64,
+    summary: Option<Summary>,
+}
+
+layout! { struct Proposal { sender, ids, addresses, source, term, created_ms, summary } }
+
+impl Proposal {
+    /// Returns whether the sender has the data of an etcd cluster that has run with a member at `address`.
+    pub(super) fn converts(&self, address: &String) -> bool {
+        // A restore writes term 1, and etcd's first election raises it.
+        self.term > Term(1) && self.addresses.contains(address)
+    }
+}
+
+impl Start<'_> {
+    /// Returns the cluster that this member would form, or `None` if it may only join one.
+    pub(super) fn plan(&self) -> Result<Option<Plan>> {
+        match etcd_files::read(self.settings)? {
+            Some(files) => Ok(Some(self.plan_import(files))),
+            None if self.settings.is_existing => Ok(None),
+            None => self.plan_bootstrap().map(Some),
+        }
+    }
+
+    /// Plans a cluster without data. Its ids are those that etcd would derive from the same settings.
+    fn plan_bootstrap(&self) -> Result<Plan> {
+        let record = |urls: &Vec<Url>| {
+            let text =
+                String::from_iter(urls.iter().map(Url::to_string)) + &self.settings.initial_cluster_token;
+            let id = etcd_hash(text.as_bytes());
+            MemberRecord::invited(NodeId(id), MemberRole::Voter, main_address(urls))
+        };
+        self.settings.check_initial_cluster()?;
+        let local = record(&self.settings.initial_cluster[&self.settings.name]).id;
+        let mut members = Vec::from_iter(self.settings.initial_cluster.values().map(record));
+        members.sort_by_key(|record| record.id);
+        let cluster = etcd_hash(&Vec::from_iter(members.iter().flat_map(|record| record.id.0.to_be_bytes())));
+        Ok(Plan {
+            cluster,
+            local,
+            members,
+            source: "an empty data directory".to_owned(),
+            lineage: Lineage::new(Source::Empty, Vec::new()),
+            term: Term::ZERO,
+            data: None,
+        })
+    }
+
+    /// Plans a cluster with etcd's data, ids and members. `--initial-cluster` often lacks members that were added later.
+    fn plan_import(&self, EtcdFiles { log, database, needed_bytes }: EtcdFiles) -> Plan {
+        let (is_restored, state) = (log.is_restored(), database.state);
+        let EtcdLog { cluster, mut local, mut members, mut term, positions, .. } = log;
+        let mut revision = state.revision();
+        let source = match is_restored {
+            true => format!("a snapshot at revision {revision} with hash {:016x}", state.digest()),
+            false => format!("the data of the stopped etcd cluster {cluster:x}"),
+        };
+        let mut lineage = Lineage::new(Source::Imported, Vec::new());
+        if is_restored && members.len() == 1 {
+            // By default, `etcdutl` restores a cluster of one, even if the operator runs it on three members.
+            lineage.left_out = self.listed_peers();
+        }
+        if self.settings.force_new_cluster {
+            if self.advertises(&local.address) {
+                lineage.source = Source::Succession;
+            }
+            if members.len() > 1 {
+                let addresses = members.iter().map(|record| record.address.clone());
+                lineage.left_out = addresses.filter(|address| !self.advertises(address)).collect();
+                (term, revision) = skip_ahead(term, revision);
+            }
+        }
+        if self.settings.force_new_cluster || members.len() == 1 {
+            let address = main_address(&self.settings.advertise_peer_urls);
+            local = MemberRecord::invited(local.id, MemberRole::Voter, address);
+            members = vec![local.clone()];
+        }
+        let summary = Summary {
+            id: local.id,
+            address: local.address,
+            is_voter: local.role == MemberRole::Voter,
+            has_corrupt_alarm: database.has_corrupt_alarm,
+            log: positions,
+            revision: state.revision(),
+            key_digests: BTreeMap::new(),
+            // Each member of etcd 3.4 hashes a password with its own salt, so the hashes cannot be compared.
+            table_digest: state.leases().digest().wrapping_add(state.users().permissions_digest()),
+            digest: etcd_hash(&to_bytes(&(state.digest(), members.clone()))),
+            needed_bytes,
+            quota_bytes: self.settings.max_data_bytes,
+        };
+        let data = Some(Import { state, revision, key_digests: database.key_digests, summary });
+        Plan { cluster, local: local.id, members, source, lineage, term, data }
+    }
+
+    /// Prepares the node to bootstrap with the others or, if `plan` has data, writes the first log of the cluster.
+    pub(super) fn form(&mut self, plan: Plan, proposals: &[Proposal]) -> Result<()> {
+        self.set_peers(plan.peers());
+        let first_log = plan.first_log(proposals);
+        let Plan { local, mut lineage, .. } = plan;
+        lineage.created_ms = proposals.iter().map(|proposal| proposal.created_ms).fold(0, u64::max);
+        let Some(Import { state, revision, .. }) = plan.data else {
+            self.embedding.new_cluster = Some(new_cluster_id(plan.cluster));
+            let lineage = if proposals.len() > 1 { lineage.established() } else { lineage };
+            return self.directory.write(Marker::Lineage, &lineage);
+        };
+        let Verdict { importers, unconfirmed } = compare_data(proposals)?.expect("the comparison has ended");
+        log::info!("this member imports {}", plan.source);
+        for address in unconfirmed {
+            log::warn!("ignoring etcd's data at {address}, which differs from that of the majority");
+        }
+        lineage.left_out.iter().for_each(|peer| log::warn!("the new cluster does not include {peer}"));
+        let (configuration, term) = first_log.context("etcd had too many members")?;
+        let member = configuration.member(local).expect("a plan lists the local member");
+        let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
+        let data = (term, state.into_restored(configuration.cluster, revision));
+        let mut store = with_progress(&step, || {
+            self.directory.restored_store(self.store.take(), member, configuration, &lineage, data)
+        })?;
+        if importers[0] == local {
+            // A node that has voted for itself campaigns without waiting for the election timeout.
+            store.recovered.hard_state.voted_for = Some(member);
+            store
+                .storage
+                .persist(&Batch { hard_state: Some(store.recovered.hard_state), ..Batch::default() })?;
+        }
+        self.store = Some(store);
+        Ok(())
+    }
+}
+
+impl Plan {
+    /// Returns whether the plan has only one or two members. That is typical of the flags of a cluster that has grown
+    /// since, and whose other members the survey has not reached.
+    pub(super) fn may_have_grown(&self) -> bool {
+        self.members.len() < 3
+    }
+
+    /// Returns the address of the local member.
+    pub(super) fn address(&self) -> String {
+        let record = self.members.iter().find(|record| record.id == self.local);
+        record.expect("a plan lists the local member").address.clone()
+    }
+
+    /// Returns the addresses of the other members.
+    pub(super) fn peers(&self) -> Vec<String> {
+        self.members
+            .iter()
+            .filter(|record| record.id != self.local)
+            .map(|record| record.address.clone())
+            .collect()
+    }
+
+    pub(super) fn proposal(&self, sender: Member) -> Proposal {
+        let (ids, addresses) = self.members.iter().map(|record| (record.id, record.address.clone())).unzip();
+        let (created_ms, summary) =
+            (self.lineage.created_ms, self.data.as_ref().map(|data| data.summary.clone()));
+        Proposal { sender, ids, addresses, source: self.source.clone(), term: self.term, created_ms, summary }
+    }
+
+    /// Makes later proposals include the digest of the local pairs at the revision of each member in `reports`.
+    pub(super) fn update_digests(&mut self, reports: &[Report]) {
+        let Some(Import { key_digests, summary, .. }) = &mut self.data else { return };
+        let others =
+            reports.iter().filter_map(|other| Some(other.note.proposal.as_ref()?.summary.as_ref()?.revision));
+        let digest_at = |revision| (revision, key_digests.get(&revision).copied());
+        summary.key_digests = others.chain([summary.revision]).map(digest_at).collect();
+    }
+
+    /// Returns the configuration and the term with which this member would import its data, if they are valid.
+    fn first_log(&self, proposals: &[Proposal]) -> Option<(Configuration, Term)> {
+        let (data, mut members) = (self.data.as_ref()?, self.members.clone());
+        let version = VersionRange::SUPPORTED.highest;
+        for (record, proposal) in members.iter_mut().zip(proposals) {
+            (record.directory, record.cluster_version) = (Some(proposal.sender.incarnation), version);
+            // Only an importer can be the first leader, even in the rare case that a learner was ahead of all voters.
+            if record.id == self.local {
+                record.role = MemberRole::Voter;
+            }
+        }
+        // Clients such as Patroni reject a term below one that they have seen on any member of the same cluster.
+        let term = proposals.iter().map(|proposal| proposal.term).fold(Term(1), Term::max);
+        // The id is a hash of the first log, so importers get the same id exactly if they write the same log. It is
+        // unique, because `members` has the random incarnations of the stores, each of which imports only once.
+        let first_log = to_bytes(&((data.summary.digest, data.revision), (term, members.clone())));
+        let cluster = cluster_id(self.cluster, etcd_hash(&first_log));
+        Some((Configuration::new(cluster, version, members)?, term))
+    }
+
+    /// Returns the decision to import, if that gives this member the log with which the faster member `other` has begun.
+    pub(super) fn import_like(&self, other: &Report, local: &Local, survey: &Survey) -> Option<Decision> {
+        let Decision::Form(proposals) = self.compare(local, survey) else { return None };
+        (self.first_log(&proposals)?.0.cluster == other.cluster()?).then_some(Decision::Form(proposals))
+    }
+
+    /// Decides whether all members agree with this plan of the member `local`, and whether that member acts on it.
+    pub(super) fn compare(&self, local: &Local, survey: &Survey) -> Decision {
+        self.try_compare(local, survey).unwrap_or_else(|conflict| Decision::Fail(format!("{conflict:#}")))
+    }
+
+    fn try_compare(&self, local: &Local, survey: &Survey) -> Result<Decision> {
+        for other in survey.reports.iter().filter(|other| self.lineage.left_out.contains(&other.address)) {
+            let is_forming = other.configuration.is_none() && other.note.proposal.is_some();
+            let cluster = survey.cluster_of(other);
+            // A cluster that has added this member counts even while it has no quorum.
+            let is_added = other.record_at(&local.report.address).is_some_and(MemberRecord::is_awaited);
+            ensure!(
+                !is_forming && !is_added && !cluster.may_serve(),
+                "this member was forced or restored for a cluster of one, but the member at {} is running too. {} all \
+                 other members. To restore several, pass --name, --initial-cluster and --initial-advertise-peer-urls to etcdutl",
+                other.address,
+                if is_forming {
+                    "Stop".to_owned()
+                } else {
+                    local.advice.rejoin(&cluster) + ". Alternatively, stop"
+                }
+            );
+        }
+        let ours = self.proposal(local.report.note.sender);
+        let (mut proposals, mut missing) = (vec![ours.clone()], Vec::new());
+        for address in self.peers() {
+            let report = survey.reports.iter().find(|other| other.address == address);
+            let Some(theirs) = report.and_then(|other| other.note.proposal.clone()) else {
+                let failure = survey.failures.iter().find(|(failed, _)| *failed == address);
+                let cause = failure.map_or("it has no data, and waits to join a cluster", |(_, cause)| cause);
+                missing.push(format!("{address} ({cause})"));
+                continue;
+            };
+            // This member has the cluster's current data, which a restore would discard.
+            if ours.converts(&address) && ours.source != theirs.source {
+                missing.push(format!("{address} (it has {})", theirs.source));
+                continue;
+            }
+            ensure!(
+                ours.source == theirs.source,
+                "this member has {}, but the member at {address} has {}. Check that --data-dir is mounted. For a \
+                 restore, use the same snapshot on all members. For a conversion, follow the advice of the members that \
+                 have etcd's data",
+                ours.source,
+                theirs.source
+            );
+            ensure!(
+                ours.ids == theirs.ids,
+                "the member at {address} has another cluster token or member list. Use the same --initial-cluster-token \
+                 and --initial-cluster on all members, also for a restore. Before a conversion, let all \
+                 of etcd's members catch up"
+            );
+            proposals.push(theirs);
+        }
+        if !missing.is_empty() {
+            let advice = advice_for_lost_member(&ours, &proposals);
+            return Ok(Decision::Wait(format!(
+                "a first start needs all members; waiting for {}. If a member or its data is gone permanently, {advice}",
+                missing.join(", ")
+            )));
+        }
+        proposals.sort_by_key(|proposal| proposal.sender);
+        ensure!(
+            proposals.iter().map(|proposal| &proposal.sender.id).eq(&ours.ids),
+            "two peer URLs lead to members with the same id. Give each member its own --name and peer URL, also for \
+             a restore"
+        );
+        if self.data.is_none() {
+            return Ok(Decision::Form(proposals));
+        }
+        Ok(match compare_data(&proposals)? {
+            None => Decision::Wait("waiting for the other members to compare their data".to_owned()),
+            Some(verdict) if verdict.importers.contains(&self.local) => Decision::Form(proposals),
+            Some(_) => Decision::Wait(format!("waiting until another member has imported {}", self.source)),
+        })
+    }
+}
+
+/// Returns what the operator can do if a member never joins those that have sent `proposals`.
+fn advice_for_lost_member(ours: &Proposal, proposals: &[Proposal]) -> String {
+    let summaries = proposals.iter().filter_map(|proposal| proposal.summary.as_ref());
+    match summaries.max_by_key(|summary| (summary.log.last_entry, summary.id)) {
+        None => "remove it from --initial-cluster on all members".to_owned(),
+        Some(Summary { address, .. }) if ours.converts(address) => format!(
+            "go back to etcd and remove it there. Alternatively, if etcd has no quorum and all members that \
+             still have data respond, stop all members, restart the member at {address} once with \
+             --force-new-cluster, and then start the others. Writes that only the lost members had are gone"
+        ),
+        Some(_) => "restore the snapshot without it".to_owned(),
+    }
+}
+
+fn compare_data(proposals: &[Proposal]) -> Result<Option<Verdict>> {
+    let summaries: Option<Vec<_>> = proposals.iter().map(|proposal| proposal.summary.as_ref()).collect();
+    comparison::compare(&summaries.context("a member has no data to import")?)
+}
+
+/// Returns the hash from which etcd takes its ids.
+fn etcd_hash(bytes: &[u8]) -> u64 {
+    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
+    u64::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-1 has 20 bytes"))
+}
