@@ -316,7 +316,9 @@ fn calls_of_kamaji_add_and_remove_tenants() -> Result<()> {
 #[test]
 fn user_that_is_added_with_a_hash_has_that_password_and_not_the_empty_one() -> Result<()> {
     let mut store = Protected::start()?;
-    let hashed_password = BASE64_STANDARD.encode(kvstore::replica::hash_password(b"kept", 4, 1)?.expose());
+    // The bcrypt hash of the password "kept", with cost 4.
+    let hashed_password =
+        BASE64_STANDARD.encode("$2a$04$abcdefghijklmnopqrstuuGzgBxXRI25TdVfKDIvNPwWAItXvRTIu");
     store.root.call(&AuthUserAddRequest { name: "old".into(), hashed_password, ..Default::default() })?;
     for (password, expected) in [("kept", Ok(())), ("", Err(Status::AUTH_FAILED))] {
         let login = AuthenticateRequest { name: "old".into(), password: password.into() };
