@@ -126,7 +126,7 @@ fn status_reports_a_reachable_node_with_a_wrong_advertised_address() {
     assert!(status == 0 && !stdout.contains("unreachable"), "{stdout}");
     let sentence = format!(
         "node 1 leads; node 1 responds at {}, but cannot be reached at its advertised address {reported} \
-         (connection refused): correct its --advertise\n",
+         (connection refused): correct that address\n",
         forwarded.address
     );
     assert!(stdout.starts_with(&sentence), "{stdout}");

@@ -3,6 +3,7 @@
 mod code_names;
 mod docs;
 mod layers;
+mod messages;
 mod protocol_doc;
 mod public_api;
 mod readme;

@@ -20,7 +20,7 @@ const BASELINE: usize = 662_278;
 const LIMIT: usize = BASELINE * 1025 / 1000;
 
 /// The attributes that mark code for tests, without their spaces.
-const TEST_ATTRIBUTES: [&str; 2] = ["cfg(test)", r#"cfg(any(test,feature="test-util"))"#];
+pub(crate) const TEST_ATTRIBUTES: [&str; 2] = ["cfg(test)", r#"cfg(any(test,feature="test-util"))"#];
 /// The keywords of items and statements, which do not end at a comma as a field or a match arm does.
 const ITEM_KEYWORDS: [&str; 9] = ["const", "enum", "fn", "impl", "let", "static", "struct", "trait", "type"];
 /// The tokens that consist of several punctuation characters, which `proc_macro2` returns one by one.
@@ -60,7 +60,7 @@ fn is_punctuation(tree: &TokenTree, character: char) -> bool {
 }
 
 /// If `trees` start with an attribute, returns its text without spaces, and the trees after it.
-fn split_attribute(trees: &[TokenTree]) -> Option<(String, &[TokenTree])> {
+pub(crate) fn split_attribute(trees: &[TokenTree]) -> Option<(String, &[TokenTree])> {
     match trees {
         [hash, TokenTree::Group(group), after @ ..]
         | [hash, TokenTree::Punct(_), TokenTree::Group(group), after @ ..]
@@ -90,7 +90,7 @@ fn skip_token(trees: &[TokenTree]) -> &[TokenTree] {
 }
 
 /// Returns the trees after the first item, statement, field or match arm.
-fn skip_item(mut trees: &[TokenTree]) -> &[TokenTree] {
+pub(crate) fn skip_item(mut trees: &[TokenTree]) -> &[TokenTree] {
     let mut ends_at_comma = true;
     while let [tree, after @ ..] = trees {
         trees = after;

@@ -33,11 +33,11 @@ use std::{env, thread};
 
 use anyhow::{Context, Result, anyhow};
 use kvstore::server::config::ServerConfig;
-use kvstore::server::{NodeHandle, exit_on_second_signal, prepare_process};
+use kvstore::server::{NodeHandle, StartError, exit_on_second_signal, prepare_process};
 use kvstore_core::worker::Wake;
 use kvstore_net::tls;
 use kvstore_support::terminal::log_writer::{self, write_with_timeout};
-use kvstore_support::terminal::{allocator, chain_with_hint, notify_systemd, pid_one, stderr, stdout};
+use kvstore_support::terminal::{allocator, notify_systemd, pid_one, stderr, stdout};
 use rustls::crypto::CryptoProvider;
 
 use self::settings::Settings;
@@ -74,8 +74,20 @@ pub fn run(settings: Settings) -> ExitCode {
         // Not every supervisor restarts a process that has failed. If this returns, the error asks for the restart.
         _ = Command::new(program).args(env::args_os().skip(1)).exec();
     }
-    write_with_timeout(stderr, &format!("kv_etcd: {}", chain_with_hint(&error)));
+    write_with_timeout(stderr, &format!("kv_etcd: {}", with_advice(&error)));
     ExitCode::FAILURE
+}
+
+/// Returns the message of `error` with its causes, followed by the flags or commands that can fix it.
+fn with_advice(error: &anyhow::Error) -> String {
+    let advice = match error.downcast_ref() {
+        Some(StartError::Removed { .. }) => {
+            "; to add it again, move the data directory aside, run etcdctl member add, and start it with the settings \
+             that etcdctl prints"
+        }
+        _ => "",
+    };
+    format!("{error:#}{advice}")
 }
 
 fn open_log(name: &str) -> Result<Box<dyn Write + Send>> {

@@ -188,9 +188,7 @@ impl Quota {
     pub(crate) fn take(&self, caller: Caller, amount: usize) -> Result<Permit, Status> {
         let Self { limit, max, holdings } = self;
         if amount as u64 > holdings.borrow().allowance(caller, *max) {
-            let message = format!(
-                "kv_gateway: this caller has used its share of the limit {limit}={max}; raise it with --limit {limit}=N"
-            );
+            let message = format!("kvstore: this caller has used its share of the limit {limit}={max}");
             return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
         }
         holdings.borrow_mut().add(caller, amount);

@@ -56,7 +56,7 @@ pub enum OpenError {
         found: &'static str,
     },
     /// The directory was created by a node with a different id.
-    #[error("{path} belongs to node {found}, not to node {asked}: choose another --data-dir or --id {found}")]
+    #[error("{path} belongs to node {found}, not to node {asked}: choose another --data-dir")]
     OtherNode {
         /// The path of the log segment whose header contains the other node's id.
         path: String,
@@ -66,9 +66,7 @@ pub enum OpenError {
         asked: NodeId,
     },
     /// A restore into this directory was interrupted.
-    #[error(
-        "{path} was left by an unfinished restore: run `kvstore restore` again, or move the directory aside"
-    )]
+    #[error("{path} was left by an unfinished restore: restore again, or move the directory aside")]
     UnfinishedRestore {
         /// The path of the directory.
         path: String,
@@ -111,8 +109,8 @@ pub enum OpenError {
     #[error(
         "{path} is damaged at offset {offset}: {what}. Acknowledged writes may be lost, so this node \
          must not start; nothing was changed. Keep the directory, check the disk, and replace this \
-         node. If the other nodes are not a majority, `kvstore restore` recovers the data from this \
-         directory, with --up-to-damage if some is lost (see \"Damage\" in docs/internals/formats.md)"
+         node. If the other nodes are not a majority, restore the data from this \
+         directory (see \"Damage\" in docs/internals/formats.md)"
     )]
     Damaged {
         /// The path of the damaged file.

@@ -174,7 +174,7 @@ impl<'a> ClusterStatus<'a> {
             (_, Ok(status)) => misdirected.as_ref().map(|(reported, why)| {
                 format!(
                     "node {} responds at {address}, but cannot be reached at its advertised address \
-                     {reported} ({why}): correct its --advertise",
+                     {reported} ({why}): correct that address",
                     status.id
                 )
             }),

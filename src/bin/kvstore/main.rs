@@ -4,6 +4,7 @@
 // closed.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod advice;
 mod certs;
 mod demo;
 mod inspect;
@@ -31,6 +32,8 @@ use kvstore_support::terminal::{
     GenerateFlags, Invocation, Variables, announce_ready, ignore_broken_pipe, ignore_file_size_signal,
     one_line, pid_one, print_error, print_help, stderr, stdout,
 };
+
+use self::advice::with_advice;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
@@ -148,7 +151,7 @@ fn exit_status(result: anyhow::Result<()>, invocation: &Invocation) -> ExitCode 
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            write_with_timeout(stderr, &format!("kvstore: {}", invocation.explain(&error.to_string())));
+            write_with_timeout(stderr, &format!("kvstore: {}", invocation.explain(&with_advice(&*error))));
             ExitCode::FAILURE
         }
     }
@@ -166,7 +169,7 @@ fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
         match server::take_ports(config) {
             Err(error) if error.may_pass() => {
                 if said.is_none_or(|said| said.elapsed() >= WAITING_LINE_PERIOD) {
-                    log::warn!("waiting: {error}");
+                    log::warn!("waiting: {}", with_advice(&error));
                     said = Some(Instant::now());
                 }
                 thread::sleep(WAITING_PAUSE);

@@ -56,10 +56,7 @@ pub enum EtcdSnapshotError {
     #[error("it is damaged: its SHA-256 checksum does not match. Use another snapshot")]
     Checksum,
     /// The file has no checksum, and the operator has not accepted that.
-    #[error(
-        "it has no checksum, so it is truncated or is etcd's member/snap/db. Save the snapshot again, or add \
-         --skip-hash-check"
-    )]
+    #[error("it has no checksum, so it is truncated or is etcd's member/snap/db. Save the snapshot again")]
     NoChecksum,
     /// The database is inconsistent.
     #[error("it is damaged at offset {offset}: {what}. Use another snapshot")]

@@ -141,8 +141,7 @@ impl EtcdSnapshot {
         let (count, limit) = (state.leases.len(), state.leases.limit());
         if limit > DEFAULT_MAX_LEASES {
             warnings.push(format!(
-                "etcd had {count} leases, so the lease limit is {limit} instead of {DEFAULT_MAX_LEASES}. Change it \
-                 with `kv_client lease limit`"
+                "etcd had {count} leases, so the lease limit is {limit} instead of {DEFAULT_MAX_LEASES}"
             ));
         }
         Ok(Self {

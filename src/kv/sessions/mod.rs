@@ -163,7 +163,7 @@ impl SessionLimits {
                 )
             }
             ClientId::Named(_) => {
-                format!("{cause} (named sessions); close some with `kv_client session close ID`")
+                format!("{cause} (named sessions); close some sessions")
             }
         }))
     }

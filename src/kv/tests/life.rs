@@ -263,7 +263,7 @@ fn new_named_session_at_the_limit_is_busy_until_one_is_closed() {
     applier.put(&named("one"), 1);
     applier.put(&named("two"), 1);
     let Applied::Rejected(RequestError::Busy(message)) = applier.put(&named("three"), 1) else { panic!() };
-    assert!(message.contains("kv_client session close"), "{message}");
+    assert!(message.contains("close some sessions"), "{message}");
     assert_eq!(applier.close(&ephemeral(0, 1), 1, &named("one")), done(2));
     assert_eq!(applier.put(&named("three"), 1), done(3));
 }

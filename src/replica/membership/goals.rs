@@ -196,8 +196,7 @@ fn successor(now: &Configuration, id: NodeId) -> Option<NodeId> {
 }
 
 fn known(now: &Configuration, id: NodeId) -> Result<&MemberRecord, String> {
-    now.record(id)
-        .ok_or_else(|| format!("there is no node {id} in this cluster: see `kv_client member list`"))
+    now.record(id).ok_or_else(|| format!("there is no node {id} in this cluster: check the list of members"))
 }
 
 fn replace(

@@ -103,7 +103,7 @@ impl LeadershipTransfers {
             Some(record) if record.role == MemberRole::Reader => {
                 format!("to make it a voter, run: member promote {to}")
             }
-            _ => "see `kv_client status`".to_owned(),
+            _ => "check the status of the nodes".to_owned(),
         };
         let to = record.and_then(MemberRecord::member).unwrap_or_default();
         if !waiter.account.may_join(self.asked.iter().map(|asked| asked.waiter.account), MAX_ASKED) {
@@ -133,7 +133,7 @@ impl LeadershipTransfers {
             } else if !raft.is_leader() || term != raft.term() || raft.has_confirmed_transfer(to) {
                 responder.reject(waiter, RequestError::LeadershipLost);
             } else {
-                let message = format!("node {to} did not become leader in time; see `kv_client status`");
+                let message = format!("node {to} did not become leader in time; check its status");
                 responder.reject(waiter, RequestError::TransferFailed(message));
             }
         }

@@ -130,10 +130,7 @@ fn describe_lag(
         ));
     }
     if let Some(bytes) = space.insufficient_quota(member) {
-        return Some(format!(
-            "node {id} is too small for the data: its --max-data-bytes is {}",
-            mebibytes(bytes)
-        ));
+        return Some(format!("node {id} is too small for the data: its quota is {}", mebibytes(bytes)));
     }
     if record.role == MemberRole::Reader {
         return (!facts.is_ready(Some(member))).then(|| format!("node {id} is catching up"));
@@ -333,7 +330,7 @@ fn unresponsive_learner(now: &Configuration, facts: &ClusterFacts) -> Option<Str
 /// Returns a member's address for use in a message. The recorded address is empty if another member has the
 /// same one; the returned text then asks for a unique address instead.
 fn place_of(record: &MemberRecord) -> &str {
-    if record.address.is_empty() { "a unique --advertise address" } else { &record.address }
+    if record.address.is_empty() { "a unique advertised address" } else { &record.address }
 }
 
 /// Describes the progress of a snapshot transfer, with an estimate of the remaining time at the average rate

@@ -399,8 +399,10 @@ impl Download {
         if !verification.allows(self.index) {
             self.is_ended = self.used_at.is_some_and(|began| now.since(began) >= MAX_UNCONFIRMED);
             if let Some((waiter, _)) = self.request.take_if(|_| self.is_ended) {
-                responder
-                    .reject(waiter, busy("no majority confirms this node's data: see `kv_client status`"));
+                responder.reject(
+                    waiter,
+                    busy("no majority confirms this node's data: check the status of the nodes"),
+                );
             }
             return Some(Self { stage: Stage::Ready(encoder), ..self });
         }

@@ -414,7 +414,7 @@ impl<D: Disk> Snapshots<D> {
         self.stop(storage);
         self.downloads.end_all();
         for (waiter, _) in self.waiters.drain(..) {
-            responder.reject(waiter, busy("this node has corrupt data: see `kv_client status`"));
+            responder.reject(waiter, busy("this node has corrupt data: use another node"));
         }
     }
 

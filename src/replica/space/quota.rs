@@ -212,7 +212,7 @@ fn describe_usage(state: &StateMachine) -> String {
 fn describe_full(state: &StateMachine) -> String {
     format!(
         "the data has reached the quota ({}), and writes that exceed it are rejected: delete keys, or raise \
-         it on every voter (for `kvstore`, with --max-data-bytes)",
+         it on every voter",
         describe_usage(state)
     )
 }

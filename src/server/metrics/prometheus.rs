@@ -39,7 +39,7 @@ pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     out.gauge("certificate_expiry_timestamp_seconds", help, expires);
     out.family("gauge", "build_info", "Always 1. The label gives the running version.");
     out.sample_of("version", &status.version, 1);
-    let help = "Memory that this process may use: the machine's, its cgroup's limit, or --max-memory-bytes.";
+    let help = "Memory that this process may use: the machine's, its cgroup's limit, or a configured one.";
     out.gauge("memory_limit_bytes", help, node.replica.memory_bytes());
     out.finish()
 }

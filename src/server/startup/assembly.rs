@@ -86,7 +86,7 @@ pub(in crate::server) fn create_node<D: Disk>(
 fn warn_of_memory(config: &ServerConfig) {
     if config.max_data_bytes > config::default_max_data_bytes(config.memory_bytes) {
         warn!(
-            "--max-data-bytes {} exceeds the default for this node's {} bytes of memory: puts may be rejected \
+            "the quota of {} bytes exceeds the default for this node's {} bytes of memory: puts may be rejected \
                  below the quota, for example during a backup",
             config.max_data_bytes, config.memory_bytes
         );

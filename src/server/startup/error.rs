@@ -10,20 +10,17 @@ use thiserror::Error;
 
 use crate::replica;
 
-/// An error that prevents a node from starting. Each message says what the operator can do about it.
+/// An error that prevents a node from starting. The messages name no options, because each program has its own.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// A root password is configured, but the cluster cannot store it yet. The node would serve nothing meanwhile.
     #[error(
         "a root password needs cluster version 0.2. Start without it, upgrade all nodes, and add it once \
-         `kv_client member list` shows that version"
+         the cluster has that version"
     )]
     RootPasswordTooEarly,
     /// The host name to listen on cannot be resolved.
-    #[error(
-        "cannot resolve the listen address {address} yet: {cause}; if this persists, check --host, \
-         --http and DNS"
-    )]
+    #[error("cannot resolve the listen address {address}: {cause}")]
     Resolve {
         /// The `HOST:PORT` to listen on.
         address: String,
@@ -31,22 +28,19 @@ pub enum StartError {
         cause: io::Error,
     },
     /// No local network interface has the address to listen on.
-    #[error(
-        "cannot listen on {address} yet: no network interface has that address; if this persists, \
-         check --host and --http"
-    )]
+    #[error("cannot listen on {address}: no network interface has that address")]
     NotHere {
         /// The `HOST:PORT` to listen on.
         address: String,
     },
     /// Another process is listening on the port.
-    #[error("port taken: another process is using {address}; stop it, or choose another --port or --http")]
+    #[error("port taken: another process is using {address}; stop it, or choose another port")]
     PortTaken {
         /// The `HOST:PORT` to listen on.
         address: String,
     },
     /// Listening on the address failed for another reason.
-    #[error("cannot listen on {address}: {cause}; choose another --host, --port or --http")]
+    #[error("cannot listen on {address}: {cause}")]
     Listen {
         /// The `HOST:PORT` to listen on.
         address: String,
@@ -75,8 +69,7 @@ pub enum StartError {
     /// This node was removed from the cluster.
     #[error(
         "node {node} was removed from the cluster at log index {index}; its data remains in \
-         {directory}. If it was replaced, no action is needed; to add it again, move the directory \
-         aside and run `kv_client member add {node}`"
+         {directory}. If it was replaced, no action is needed"
     )]
     Removed {
         /// This node's id.

@@ -168,7 +168,7 @@ fn segments_created_after_joining_name_the_cluster() {
 /// All segments are missing, but a snapshot or recycled segment shows that the directory is not new.
 #[test]
 fn log_that_is_missing_beside_its_snapshot_or_its_spares_is_rejected_and_nothing_is_removed() {
-    for (name, hint) in [("0000000009.snap", "`kvstore restore`"), ("spare-0000000001.wal", "Damage")] {
+    for (name, hint) in [("0000000009.snap", "restore the data"), ("spare-0000000001.wal", "Damage")] {
         let disk = SimDisk::new(1);
         disk.put(name, vec![1; 10]);
         disk.put("spare.wal", vec![0; 16 << 10]);

@@ -104,7 +104,7 @@ fn hint(cluster_version: u32, VersionRange { lowest, highest }: VersionRange) ->
         }
         false => format!(
             "but this build needs at least {lowest}: install kvstore {lowest} on every node first, and wait until \
-             `kv_client member list` shows version {lowest}"
+             the cluster version is {lowest}"
         ),
     }
 }
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(
             reported(2),
             "the cluster version is 0.2, but this build needs at least 0.3: install kvstore 0.3 on every node \
-             first, and wait until `kv_client member list` shows version 0.3"
+             first, and wait until the cluster version is 0.3"
         );
     }
 

@@ -30,10 +30,10 @@ mod watchdog;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use kvstore::server::config::ServerConfig;
 use kvstore::server::peers::PeerEntry;
-use kvstore::server::{Embedding, Server, StartError, take_ports};
+use kvstore::server::{Embedding, Server, take_ports};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::MemberRecord;
 
@@ -74,14 +74,7 @@ struct Start<'a> {
 /// # Errors
 /// Fails if a port or the directory is unusable, or if starting could lose data or create a second cluster.
 pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<(Server, Watchdog)> {
-    let ports = take_ports(&config).map_err(|error| match error {
-        // The node's advice names the options of `kvstore`.
-        StartError::PortTaken { address } => {
-            anyhow!("--listen-peer-urls: another process is using {address}")
-        }
-        StartError::NotHere { address } => anyhow!("--listen-peer-urls: no network interface has {address}"),
-        error => error.into(),
-    })?;
+    let ports = take_ports(&config).context("--listen-peer-urls")?;
     let embedding = config.embedded.clone().context("the node is not embedded")?;
     let directory = Directory::lock(&settings.data_dir, config.storage_options())?;
     let surveyor = Surveyor::new(&embedding);

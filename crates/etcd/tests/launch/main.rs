@@ -5,6 +5,7 @@ mod conversion;
 mod harness;
 mod listeners;
 mod members;
+mod messages;
 mod peer_port;
 mod peers;
 mod process;

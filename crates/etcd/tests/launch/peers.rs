@@ -377,7 +377,7 @@ fn advice_for_a_wrong_peer_listener_applies_to_kv_etcd() -> Result<()> {
     let members = running(1)?;
     let (mut invited, _) = invite(&members[0], "invited", false)?;
     invited.add_options(&["--listen-peer-urls", &members[0].peer_url()]);
-    assert!(invited.fail_to_start()?.contains("--listen-peer-urls: another process"));
+    assert!(invited.fail_to_start()?.contains("--listen-peer-urls: port taken"));
     invited.add_options(&["--listen-peer-urls=http://127.0.0.1:0"]).spawn()?;
     invited.wait_for_log("make it listen there").map(drop)
 }

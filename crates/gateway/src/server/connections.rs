@@ -136,7 +136,7 @@ impl Connections {
             self.log.warn(
                 now,
                 format!(
-                    "at --limit connections={limit} or the limit on open files: closing an idle or a new one"
+                    "at the limit connections={limit} or the limit on open files: closing an idle or a new one"
                 ),
             );
             let Some(&(_, oldest)) = self.idle.first() else { return };
@@ -438,8 +438,8 @@ impl Connections {
         }
         let (count, mebibytes) = (self.evicted - evicted, (before - self.held_bytes) >> 20);
         log::warn!(
-            "closed {count} connections that held {mebibytes} MiB of requests and unread responses; to allow more, \
-             raise --limit {}={}",
+            "closed {count} connections that held {mebibytes} MiB of requests and unread responses, to stay within \
+             the limit {}={}",
             Limit::BufferBytes,
             self.budget_bytes
         );

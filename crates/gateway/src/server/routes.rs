@@ -37,7 +37,7 @@ pub(super) fn json_method(path: &str) -> Option<Result<Method, Status>> {
 fn unserved_downgrade(path: &str) -> Option<Status> {
     let hint = "see docs/operating/operations.md for how to change the version of the nodes";
     matches!(path, "/etcdserverpb.Maintenance/Downgrade" | "maintenance/downgrade")
-        .then(|| Status::new(Code::UNIMPLEMENTED, format!("kv_gateway does not serve {path}: {hint}")))
+        .then(|| Status::new(Code::UNIMPLEMENTED, format!("kvstore: {path} is not served; {hint}")))
 }
 
 /// Returns the token in the value of a header, which may begin with `Bearer `.
@@ -57,7 +57,7 @@ pub(super) fn shorten(text: &str) -> &str {
 /// Returns the error for a request with an `Origin` header. Browsers add it, and a web page must not be able to
 /// write through a gateway on the user's machine.
 pub(super) fn from_browser() -> Status {
-    Status::new(Code::PERMISSION_DENIED, "kv_gateway rejects requests that have an Origin header")
+    Status::new(Code::PERMISSION_DENIED, "kvstore: requests that have an Origin header are rejected")
 }
 
 /// Returns etcd's error for a request of `length` bytes where `limit` are allowed.

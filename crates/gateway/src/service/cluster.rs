@@ -13,7 +13,6 @@ use kvstore_core::wire::client::{MemberList, QuotaStatus, Warning, WarningKind};
 use kvstore_core::wire::entry::MemberRole;
 use kvstore_core::wire::hello::MemberAddress;
 use kvstore_net::Readiness;
-use kvstore_support::terminal::with_hint;
 use mio::Token;
 
 use super::convert;
@@ -506,8 +505,6 @@ impl Cluster {
         if self.failing_since.is_none() {
             // An embedded node that is still starting logs itself what it is waiting for.
             if self.is_identified() || !self.is_embedded {
-                // The hints name options and tools that do not apply to an embedded node.
-                let error = if self.is_embedded { error.to_string() } else { with_hint(error) };
                 // A warning outlasts its cause, so it must not replace the error.
                 log::warn!("the cluster is unavailable: {error}{}", self.diagnosis());
             }

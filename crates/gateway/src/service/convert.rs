@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use kvstore_client::{self as client, AuthError, Error, Rejection, StoreError, UnknownReason};
-use kvstore_support::terminal::with_hint;
 
 use crate::api::{Code, KeyValue, Status};
 
@@ -95,7 +94,7 @@ pub(super) const LOG_IN_AGAIN: Status = Status {
 };
 
 fn with_text(code: Code, error: &Error) -> Status {
-    Status::new(code, format!("kvstore: {}", with_hint(error)))
+    Status::new(code, format!("kvstore: {error}"))
 }
 
 fn store_status(error: StoreError) -> Status {

@@ -12,7 +12,6 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{Completion, ExportId, ExportStep, Instant, RequestBody, ResponseBody};
 use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_core::wire::client::ETCD_CHECKSUM_BYTES;
-use kvstore_support::terminal::with_hint;
 
 use super::cluster::{Cluster, NodeRequest, RequestId};
 use super::{DEFAULT_TIMEOUT, Turn, convert, timeout_status};
@@ -220,7 +219,7 @@ impl Snapshots {
                 Some(timeout_status(is_leaderless))
             }
             Waiting::Caller(since) if since + MAX_STALL <= turn.now => {
-                let message = format!("kv_gateway: the snapshot was not read for {} s", MAX_STALL.as_secs());
+                let message = format!("kvstore: the snapshot was not read for {} s", MAX_STALL.as_secs());
                 Some(Status::new(Code::DEADLINE_EXCEEDED, message))
             }
             Waiting::Turn(since) if !turn.cluster.is_identified() && since + DEFAULT_TIMEOUT <= turn.now => {
@@ -303,9 +302,8 @@ impl Download {
             return convert::status(error);
         };
         let message = format!(
-            "kvstore: node {node} stopped sending the snapshot after {} bytes ({}). Save it again",
-            self.sent_bytes,
-            with_hint(error)
+            "kvstore: node {node} stopped sending the snapshot after {} bytes ({error}). Save it again",
+            self.sent_bytes
         );
         log::warn!("{message}");
         Status::new(Code::UNAVAILABLE, message)

@@ -30,7 +30,7 @@ enum Obstacle {
     Unrelated(String),
     #[error(
         "the cluster at {0} is not past revision {1}, which clients have seen. Restore again with a higher \
-         --revision, or restart this gateway and its clients"
+         revision, or restart this gateway and its clients"
     )]
     Behind(String, Revision),
     #[error(

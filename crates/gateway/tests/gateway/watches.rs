@@ -836,7 +836,7 @@ fn watched_keys_are_shared_and_released_with_their_stream() -> Result<()> {
     let large = WatchCreateRequest { range_end: vec![b'z'; 4096].into(), ..key(&"a".repeat(4096)) };
     let (mut first, mut second) = (store.stream()?, store.stream()?);
     (0..900).try_for_each(|_| first.create(large.clone()).map(drop))?;
-    assert!(first.rejection_of(large.clone())?.ends_with("raise it with --limit watch-key-bytes=N"));
+    assert!(first.rejection_of(large.clone())?.contains("its share of the limit watch-key-bytes="));
     (0..56).try_for_each(|_| second.create(large.clone()).map(drop))?;
     second.rejection_of(large.clone())?;
     drop(first);

@@ -1,6 +1,6 @@
-//! What the binaries add to the client's errors: advice that names their flags and commands, and JSON names.
+//! What the command-line clients add to the client's errors: advice that names flags and commands.
 //!
-//! This is in the library so that the compiler checks the matches, which it cannot do in another crate.
+//! A client cannot know whether the nodes are `kvstore` or `kv_etcd`, so advice about a node's flag names its program.
 
 use kvstore_client::{Error, Rejection, StoreError};
 
@@ -19,9 +19,9 @@ fn hint(error: &Error) -> &'static str {
     match error {
         Error::NoLeader => {
             " (see `kv_client status`). If their addresses have changed, restart them with the new addresses \
-             in --peers"
+             in kvstore's --peers"
         }
-        Error::LeaderUnreachable { .. } => ", or correct its --advertise",
+        Error::LeaderUnreachable { .. } => ", or correct its advertised address",
         // Any other text comes from a node, and already says what that node is waiting for.
         Error::Rejected { reason: Rejection::NoCluster, message, .. } if message.ends_with("has no data") => {
             "; run `kv_client status` to see what it is waiting for"
@@ -31,9 +31,11 @@ fn hint(error: &Error) -> &'static str {
         Error::Store(StoreError::TooManyLeases { .. }) => {
             " with `kv_client lease limit N` (leases may fill at most half of the quota)"
         }
-        Error::Store(StoreError::TooManyWatches { .. }) => " with the node's option --max-watches",
+        Error::Store(StoreError::TooManyWatches { .. }) => {
+            " with kvstore's --max-watches, or with more memory"
+        }
         Error::Store(StoreError::QuotaExceeded { .. }) => {
-            ", or raise the option --max-data-bytes on every voter"
+            ", or raise it on every voter with kvstore's --max-data-bytes or kv_etcd's --quota-backend-bytes"
         }
         Error::Store(StoreError::Auth(kvstore_client::AuthError::NoUser)) => " with --user NAME",
         _ => "",
@@ -48,7 +50,9 @@ mod tests {
     fn only_the_hint_names_a_flag() {
         let error = Error::Store(StoreError::QuotaExceeded { quota_bytes: 9 });
         let plain = "the write would exceed the cluster's quota of 9 bytes; delete keys";
-        let hinted = format!("{plain}, or raise the option --max-data-bytes on every voter");
+        let hinted = format!(
+            "{plain}, or raise it on every voter with kvstore's --max-data-bytes or kv_etcd's --quota-backend-bytes"
+        );
         assert_eq!((error.to_string().as_str(), &with_hint(&error)), (plain, &hinted));
         assert_eq!(chain_with_hint(&anyhow::Error::new(error).context("put")), format!("put: {hinted}"));
     }

@@ -209,6 +209,8 @@ pub(crate) fn rejection(path: &Path, error: &anyhow::Error) -> String {
     let name = if path == Path::new(STDIN_PATH) { STDIN_NAME.to_owned() } else { path.display().to_string() };
     if error.is::<BackupError>() || error.is::<OpenError>() || error.is::<RestoreError>() {
         error.to_string()
+    } else if let Some(EtcdSnapshotError::NoChecksum) = error.downcast_ref() {
+        format!("cannot use etcd's snapshot in {name}: {error}, or add --skip-hash-check")
     } else if error.is::<EtcdSnapshotError>() {
         format!("cannot use etcd's snapshot in {name}: {error}")
     } else if let Some(SnapshotError::UnknownVersion(_)) = error.downcast_ref() {

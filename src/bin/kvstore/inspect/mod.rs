@@ -23,6 +23,7 @@ pub(crate) use progress::watch_reading;
 use report::Report;
 use serde_json::json;
 
+use crate::advice::with_advice;
 use crate::after_printing;
 
 /// The arguments of `kvstore inspect`.
@@ -116,8 +117,8 @@ impl Findings {
             recovered.map(|found| check_commands(&found.entries).map_err(|error| error.to_string()));
         let writable = FileDisk::check_writable(path, used_files(&inspection));
         let rejections = [
-            inspection.verdict.as_ref().err().map(ToString::to_string),
-            recovered.and_then(|found| StartError::of_removed(found, path)).map(|error| error.to_string()),
+            inspection.verdict.as_ref().err().map(|error| with_advice(error)),
+            recovered.and_then(|found| StartError::of_removed(found, path)).map(|error| with_advice(&error)),
             state.as_ref().and_then(|state| state.as_ref().err().cloned()),
             commands.and_then(Result::err),
             writable.err().map(|error| error.to_string()),

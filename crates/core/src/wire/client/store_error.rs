@@ -82,12 +82,12 @@ pub enum StoreError {
     },
     /// The store holds the data of a live move that release 0.1 did not finish, so it rejects reads and writes.
     #[error(
-        "this cluster has the incomplete data of an unfinished live move from etcd. Discard it, and convert etcd \
-         with kv_etcd (see CHANGELOG.md)"
+        "this cluster has the incomplete data of an unfinished live move from etcd. Discard it, and convert etcd's \
+         data directories instead (see CHANGELOG.md)"
     )]
     Following,
     /// A [`FollowStep`](super::FollowStep) was sent in a request, or is in an old log but did not fit the store.
-    #[error("the step of a live move was rejected, because kv_etcd has replaced `kv_gateway move`")]
+    #[error("the step of a live move was rejected, because the live move has been removed")]
     OutOfStep,
     /// The user may not make the request, or a change of the users is invalid.
     #[error("{0}")]

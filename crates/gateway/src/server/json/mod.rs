@@ -165,8 +165,7 @@ impl JsonProtocol {
         if self.shared.hosts.as_ref().is_some_and(|names| head.check_host(names).is_err()) {
             let host = routes::shorten(head.header("host").unwrap_or_default());
             let message = format!(
-                "kv_gateway does not serve the host {host:?}: add its URL to --advertise, or its name to \
-                 kv_etcd's --host-whitelist"
+                "kvstore: the host {host:?} is not allowed; use an advertised URL, or allow that host on the server"
             );
             return Err(Status::new(Code::PERMISSION_DENIED, message));
         }

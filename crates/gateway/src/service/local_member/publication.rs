@@ -97,7 +97,7 @@ impl Publication {
             Ok(_) => {}
             // A cluster that rejects writes must not keep a member from becoming ready.
             Err(error) => {
-                log::warn!("cannot apply --auto-compaction-retention until the next start: {error}")
+                log::warn!("cannot set how long the history is kept until the next start: {error}")
             }
         }
         None

@@ -124,7 +124,7 @@ impl Locks {
         let recipe = Recipe::new(request)?;
         if head.method.is_waiter() && self.waiters.held_by(head.caller) >= MAX_WAITERS_PER_CONNECTION {
             let message = format!(
-                "kv_gateway: this connection has {MAX_WAITERS_PER_CONNECTION} waiters; use another connection"
+                "kvstore: this connection has {MAX_WAITERS_PER_CONNECTION} waiters; use another connection"
             );
             return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
         }

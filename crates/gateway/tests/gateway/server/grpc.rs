@@ -128,7 +128,7 @@ fn bad_headers_are_rejected() {
         (("grpc-timeout", "S"), "13 malformed grpc-timeout"),
         (("grpc-encoding", "gzip"), "12 grpc: Decompressor is not installed for grpc-encoding \"gzip\""),
         (("content-type", "application/json"), "3 HTTP/2 serves only gRPC"),
-        (("origin", "http://example.com"), "7 kv_gateway rejects requests that have an Origin header"),
+        (("origin", "http://example.com"), "7 kvstore: requests that have an Origin header are rejected"),
     ] {
         assert_status(PUT, &[header], prefixed(&[]), expected);
     }

@@ -156,7 +156,9 @@ fn callers_and_probes_cannot_evict_each_other() -> Result<()> {
     let (accepted, rejected) = watches.split_at(CALLERS / 16 * 15);
     assert!(accepted.iter().all(|(_, message)| message["result"]["created"] == true));
     assert!(
-        rejected.iter().all(|(_, message)| message["error"].to_string().contains("--limit connections=N"))
+        rejected
+            .iter()
+            .all(|(_, message)| message["error"].to_string().contains("its share of the limit connections="))
     );
 
     // Without a limit, these would use up the descriptors. With a shared limit, they would evict `idle`.

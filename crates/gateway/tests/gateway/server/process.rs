@@ -140,10 +140,7 @@ fn caller_that_takes_leases_until_it_fails_leaves_some_for_others() -> Result<()
     (0..56).try_for_each(|_| greedy.call(&grant).map(drop))?;
     let status = greedy.call(&grant).expect_err("the caller has used its share");
     assert_eq!(status.code, Code::RESOURCE_EXHAUSTED);
-    assert!(
-        status.message.contains("64 leases") && status.message.contains("kv_client lease limit"),
-        "{status}"
-    );
+    assert!(status.message.contains("64 leases") && status.message.contains("raise the limit"), "{status}");
 
     let lease = other.call(&grant)?.id;
     other.call(&PutRequest { lease, ..put("lock", 0) })?;

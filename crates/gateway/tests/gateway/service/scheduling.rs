@@ -226,9 +226,7 @@ impl Fixture {
 
 /// Returns the result of a call whose caller has used its share of the limit `name`.
 fn rejection(name: &str, value: usize) -> Result<(), Status> {
-    let message = format!(
-        "kv_gateway: this caller has used its share of the limit {name}={value}; raise it with --limit {name}=N"
-    );
+    let message = format!("kvstore: this caller has used its share of the limit {name}={value}");
     Err(Status::new(Code::RESOURCE_EXHAUSTED, message))
 }
 
@@ -628,7 +626,7 @@ fn unread_pages_do_not_fail_a_write_that_has_been_applied() -> Result<()> {
     let too_large = fixture.call(write_and_read(3));
     let Status { code, message } = fixture.wait_for(too_large)?.unwrap_err();
     assert_eq!(code, Code::UNAVAILABLE);
-    assert!(message.contains("was applied") && message.contains("--limit result-bytes"), "{message}");
+    assert!(message.contains("was applied") && message.contains("the limit result-bytes="), "{message}");
     Ok(())
 }
 

@@ -1,0 +1,56 @@
+//! Tests what the operator and the clients of a member read when something fails.
+
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use kv_gateway::api::MemberRemoveRequest;
+
+use crate::harness::{KV_ETCD, Member, output_of, running};
+
+/// Checks that `text` names no other program, and only flags that `kv_etcd --help` lists.
+fn check_advice(text: &str) -> Result<()> {
+    let help = output_of(Command::new(KV_ETCD).arg("--help"))?;
+    let words = |text: &str| {
+        let words = text.split(|character: char| !character.is_alphanumeric() && character != '-');
+        Vec::from_iter(words.map(str::to_owned))
+    };
+    let known = words(&help);
+    for flag in words(text).iter().filter(|word| word.starts_with("--")) {
+        assert!(known.contains(flag), "kv_etcd has no flag {flag}: {text}");
+    }
+    assert!(
+        !["kv_client", "kv_gateway ", "kv_gateway: ", "`kvstore"].iter().any(|name| text.contains(name)),
+        "{text}"
+    );
+    Ok(())
+}
+
+#[test]
+fn full_quota_is_reported_without_the_flags_of_kvstore() -> Result<()> {
+    let mut member = Member::new("m")?;
+    member.add_options(&["--quota-backend-bytes=65536"]).start()?;
+    let rejection = (0..100).find_map(|key| member.put(&key.to_string(), &"v".repeat(1_000)).err());
+    check_advice(&rejection.context("the quota was not reached")?.to_string())?;
+    member.wait_for_log("has reached the quota")?;
+    check_advice(&member.log())
+}
+
+#[test]
+fn unusable_peer_address_is_reported_with_the_flag_of_etcd() -> Result<()> {
+    let mut member = Member::new("m")?;
+    // This network is reserved for documentation.
+    let log = member.add_options(&["--listen-peer-urls=http://192.0.2.1:2380"]).fail_to_start()?;
+    assert!(log.contains("--listen-peer-urls: cannot listen on 192.0.2.1:2380"), "{log}");
+    check_advice(&log)
+}
+
+#[test]
+fn removed_member_is_advised_to_use_etcdctl() -> Result<()> {
+    let mut members = running(2)?;
+    let id = members[1].id()?;
+    members[0].client()?.call(&MemberRemoveRequest { id })?;
+    assert!(members[1].wait_for_exit()?.success());
+    let log = members[1].fail_to_start()?;
+    assert!(log.contains("was removed") && log.contains("etcdctl member add"), "{log}");
+    check_advice(&log)
+}
