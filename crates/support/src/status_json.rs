@@ -1,6 +1,6 @@
 //! Renders a node's status as JSON, so that its HTTP pages, `kv_client` and `kvstore inspect` use the same fields.
 
-use kvstore_core::types::LogIndex;
+use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::{NodeStatus, Warning, WarningKind};
 use serde_json::{Map, Value, json};
 
@@ -12,13 +12,13 @@ pub fn node(status: &NodeStatus, warnings: &[Warning], address: &str, commit: Lo
     let resources = resources
         .map(|resource| (resource.name.clone(), json!({ "used": resource.used, "cap": resource.limit })));
     json!({
-        "id": status.id.0,
+        "id": id(status.id),
         "addr": address,
         "reachable": true,
         "cluster": status.cluster.as_ref().ok().map(ToString::to_string),
         "role": status.cluster.is_ok().then(|| status.role.as_str()),
         "term": status.term.0,
-        "leader": status.leader.map(|leader| leader.0),
+        "leader": status.leader.map(id),
         "commit": status.commit.0,
         "applied": status.applied.0,
         "first_index": status.first_index.0,
@@ -41,6 +41,12 @@ pub fn node(status: &NodeStatus, warnings: &[Warning], address: &str, commit: Lo
     })
 }
 
+/// Returns a node's id as a number, or as a string if it is hexadecimal. JavaScript would round such a large number.
+#[must_use]
+pub fn id(id: NodeId) -> Value {
+    if id.is_decimal() { id.0.into() } else { id.to_string().into() }
+}
+
 /// Returns a warning as a JSON object.
 #[must_use]
 pub fn warning(warning: &Warning) -> Value {
@@ -48,5 +54,5 @@ pub fn warning(warning: &Warning) -> Value {
         WarningKind::Slow => "slow",
         WarningKind::Corrupt => "corrupt",
     };
-    json!({ "kind": kind, "member": warning.member.0, "message": warning.message })
+    json!({ "kind": kind, "member": id(warning.member), "message": warning.message })
 }

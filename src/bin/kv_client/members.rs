@@ -11,6 +11,7 @@ use kvstore_core::wire::address;
 use kvstore_core::wire::client::{MemberChange, MemberInfo, MemberList};
 use kvstore_core::wire::cluster_version::Release;
 use kvstore_core::wire::entry::{Goal, MemberRole};
+use kvstore_support::status_json;
 use kvstore_support::terminal::write_table;
 use serde_json::{Value, json};
 
@@ -20,9 +21,9 @@ use crate::arguments::MemberCommand;
 impl MemberCommand {
     /// Returns the requested change and whether to wait for it, or `None` for `member list`.
     pub(crate) fn change(&self) -> Result<Option<(MemberChange, bool)>, Failure> {
-        let id = |id: &u64| match id {
-            0 => Err(Failure::Usage("a node id must be 1 or more".to_owned())),
-            id => Ok(NodeId(*id)),
+        let id = |id: &NodeId| match id {
+            NodeId(0) => Err(Failure::Usage("a node id must be 1 or more".to_owned())),
+            id => Ok(*id),
         };
         Ok(Some(match self {
             Self::List => return Ok(None),
@@ -125,11 +126,11 @@ fn role(member: &MemberInfo) -> &'static str {
 pub(crate) fn json(reply: &Reply<MemberList>) -> Value {
     let goal = |goal: Goal| match goal {
         Goal::Leave => json!("leave"),
-        Goal::ReplacedBy(id) => json!({ "replaced_by": id.0 }),
+        Goal::ReplacedBy(id) => json!({ "replaced_by": status_json::id(id) }),
     };
     let member = |member: &MemberInfo| {
         json!({
-            "id": member.record.id.0,
+            "id": status_json::id(member.record.id),
             "addr": member.record.address,
             "role": role(member),
             "goal": member.record.goal.map(goal),
@@ -140,7 +141,7 @@ pub(crate) fn json(reply: &Reply<MemberList>) -> Value {
     };
     json!({
         "ok": true,
-        "node": reply.node.0,
+        "node": status_json::id(reply.node),
         "members": reply.value.members.iter().map(member).collect::<Vec<_>>(),
         "summary": reply.value.summary,
         "level": Release(reply.value.cluster_version).to_string(),

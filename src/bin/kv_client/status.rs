@@ -96,7 +96,7 @@ impl<'a> ClusterStatus<'a> {
 
     pub(crate) fn json(&self) -> Object {
         let nodes: Vec<Value> = self.nodes.iter().map(|node| self.node_json(node)).collect();
-        let (leader, message) = (self.leader.map(|leader| leader.0), self.sentence());
+        let (leader, message) = (self.leader.map(status_json::id), self.sentence());
         let object = object(
             json!({ "ok": true, "leader": leader, "term": self.term.0, "message": message, "nodes": nodes }),
         );
@@ -220,7 +220,7 @@ impl<'a> ClusterStatus<'a> {
         match status {
             Ok(status) => status_json::node(status, &node.warnings, address, self.commit(status)),
             Err(why) => {
-                let id = id.map(|id| id.0);
+                let id = id.map(status_json::id);
                 let who = json!({ "id": id, "addr": address, "reachable": false, "message": why });
                 let unknown = FIELDS.map(|field| (field.to_owned(), Value::Null));
                 Value::Object(object(who).into_iter().chain(unknown).collect())

@@ -267,8 +267,8 @@ fn replace(
     next.map(ChangePlan::Change).ok_or_else(|| format!("a cluster has at most {MAX_MEMBERS} members"))
 }
 
-fn free_id(now: &Configuration) -> u64 {
-    now.records().iter().map(|record| record.id.0).max().unwrap_or_default().saturating_add(1)
+fn free_id(now: &Configuration) -> NodeId {
+    NodeId(now.records().iter().map(|record| record.id.0).max().unwrap_or_default().saturating_add(1))
 }
 
 fn remove(

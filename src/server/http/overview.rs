@@ -30,12 +30,12 @@ pub(super) fn state<D: Disk>(node: &NodeRef<'_, D>) -> Value {
     let commits = &node.replica.counters().commits;
     let classes = commits.cumulative_buckets().map(|(resource, count)| json!([resource.as_micros(), count]));
     json!({
-        "node": status.id.0,
+        "node": status_json::id(status.id),
         "cluster": status.cluster.is_ok(),
         "waiting_for": status.cluster.as_ref().err(),
         "role": status.role.as_str(),
         "term": status.term.0,
-        "leader": status.leader.map(|leader| leader.0),
+        "leader": status.leader.map(status_json::id),
         "snapshot": node.replica.snapshot_index().0,
         "applied": status.applied.0,
         "commit": status.commit.0,
@@ -58,7 +58,7 @@ fn members<D: Disk>(node: &NodeRef<'_, D>, status: &NodeStatus) -> Vec<Value> {
         let has_link = record.and_then(MemberRecord::member).is_some_and(|member| node.network.hears(member));
         let acknowledged = acknowledged.iter().find(|(member, _)| member.id == known.id);
         json!({
-            "id": known.id.0,
+            "id": status_json::id(known.id),
             "address": known.address,
             "votes": record.is_none_or(|record| record.role == MemberRole::Voter),
             "link": known.id == status.id || has_link,

@@ -8,6 +8,7 @@ use kvstore_core::raft::{Cause, Message, RaftEvent};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, NodeId, Term};
 use kvstore_core::wire::peer::PeerMessage;
+use kvstore_support::status_json;
 use serde_json::json;
 
 /// The number of most recent steps to keep.
@@ -168,7 +169,7 @@ impl ElectionSteps {
         let data = json!({
             "at_us": self.micros_at(at),
             "what": what,
-            "member": member.map(|member| member.0),
+            "member": member.map(status_json::id),
             "term": term.0,
             "way": way.map(|way| if way == Direction::Out { "out" } else { "in" }),
             "granted": granted,

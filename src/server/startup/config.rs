@@ -412,7 +412,7 @@ fn parse_id(text: &str) -> Result<u64, String> {
             return Err("give the number alone, or rename a StatefulSet called node".to_owned());
         }
         Some((_, ordinal)) => ordinal.parse::<u64>().ok().and_then(|ordinal| ordinal.checked_add(1)),
-        None => text.parse().ok(),
+        None => text.parse().ok().map(|NodeId(id)| id),
     };
     id.ok_or_else(|| "give a number, or the name of a StatefulSet's pod, such as kv-0".to_owned())
 }
@@ -489,7 +489,7 @@ fn peers(
 
 fn parse_entry(text: &str) -> Option<PeerEntry> {
     let (node, address) = match text.split_once('=') {
-        Some((id, address)) => (Some(id.parse().ok().map(NodeId).filter(|id| *id >= NodeId::MIN)?), address),
+        Some((id, address)) => (Some(id.parse::<NodeId>().ok().filter(|id| *id >= NodeId::MIN)?), address),
         None => (None, text),
     };
     Some(PeerEntry { node, address: address::parse(address, DEFAULT_HOST)? })

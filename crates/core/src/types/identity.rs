@@ -240,7 +240,7 @@ impl FromStr for Identity {
 
 /// Parses a node id in canonical form only, so that each node has exactly one URI.
 fn node_id(text: &str) -> Result<NodeId, IdentityError> {
-    let id = text.parse().map(NodeId).ok().filter(|id| id.to_string() == text);
+    let id = text.parse::<NodeId>().ok().filter(|id| id.to_string() == text);
     id.ok_or_else(|| IdentityError::Node(text.to_owned()))
 }
 

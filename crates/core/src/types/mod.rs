@@ -7,6 +7,7 @@ pub mod account;
 pub mod identity;
 
 use std::fmt;
+use std::num::ParseIntError;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -43,9 +44,6 @@ macro_rules! setters {
 pub use setters;
 
 numbers! {
-    /// A node's id within its cluster. The operator chooses it with `--id`, and it is at least 1.
-    NodeId,
-
     /// A Raft term (section 5.1 of the Raft paper). Zero is the term before the first election.
     Term,
 
@@ -77,9 +75,41 @@ numbers! {
     ClusterTime,
 }
 
+/// A node's id within its cluster, which is at least 1.
+///
+/// An id that an operator has chosen is written in decimal, with up to 10 digits. A larger id has been generated, and
+/// is written in hexadecimal as in etcdctl. It then has at least 11 digits, so parsing reverses formatting.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NodeId(pub u64);
+
 impl NodeId {
     /// The lowest id that a node may have.
     pub const MIN: NodeId = NodeId(1);
+    const MAX_DECIMAL_DIGITS: usize = 10;
+
+    /// Returns whether the id is written in decimal.
+    #[must_use]
+    pub fn is_decimal(self) -> bool {
+        self.0 < 10_u64.pow(Self::MAX_DECIMAL_DIGITS as u32)
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.is_decimal() {
+            true => self.0.fmt(f),
+            false => write!(f, "{:01$x}", self.0, Self::MAX_DECIMAL_DIGITS + 1),
+        }
+    }
+}
+
+impl FromStr for NodeId {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let radix = if text.len() <= Self::MAX_DECIMAL_DIGITS { 10 } else { 16 };
+        u64::from_str_radix(text, radix).map(Self)
+    }
 }
 
 /// Formats a size in bytes for a message, such as `1.5 MiB`.
@@ -322,6 +352,22 @@ impl fmt::Display for ClientName {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn node_id_is_decimal_if_chosen_and_hexadecimal_if_generated() {
+        for (id, text) in [
+            (1, "1"),
+            (10, "10"),
+            (9_999_999_999, "9999999999"),
+            (10_000_000_000, "002540be400"),
+            (0x123_4567_8901_2345, "123456789012345"),
+            (0x8e9e_05c5_2164_694d, "8e9e05c52164694d"),
+        ] {
+            assert_eq!(NodeId(id).to_string(), text);
+            assert_eq!(text.parse(), Ok(NodeId(id)));
+        }
+        assert!(["", "a", "-1", "18e9e05c52164694d"].iter().all(|text| text.parse::<NodeId>().is_err()));
+    }
 
     #[test]
     fn log_index_distance_counts_the_entries_between() {

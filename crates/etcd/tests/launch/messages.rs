@@ -4,8 +4,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::MemberRemoveRequest;
+use testkit::setup::eventually;
 
-use crate::harness::{KV_ETCD, Member, output_of, running};
+use crate::harness::{KV_ETCD, Member, http_get, output_of, running};
 
 /// Checks that `text` names no other program, and only flags that `kv_etcd --help` lists.
 fn check_advice(text: &str) -> Result<()> {
@@ -51,6 +52,22 @@ fn removed_member_is_advised_to_use_etcdctl() -> Result<()> {
     members[0].client()?.call(&MemberRemoveRequest { id })?;
     assert!(members[1].wait_for_exit()?.success());
     let log = members[1].fail_to_start()?;
-    assert!(log.contains("was removed") && log.contains("etcdctl member add"), "{log}");
+    assert!(log.contains(&format!("node {id:x} was removed")) && log.contains("etcdctl member add"), "{log}");
     check_advice(&log)
+}
+
+#[test]
+fn ids_in_the_log_and_the_metrics_are_those_of_etcdctl() -> Result<()> {
+    let members = running(2)?;
+    let list = members[0].etcdctl(&["member", "list"])?;
+    let (other, _) =
+        list.lines().find_map(|line| line.split_once(", started, m1,")).context("m1 is not listed")?;
+    let label = format!("kvstore_link_up{{member=\"{other}\"}} 1");
+    eventually(&label, || {
+        let (_, page) = http_get(members[0].client_port.number(), "/metrics").ok()?;
+        page.contains(&label).then_some(())
+    })?;
+    members[0].wait_for_log(other)?;
+    assert!(!members[0].log().contains(&members[1].id()?.to_string()));
+    Ok(())
 }

@@ -18,7 +18,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments};
 use kvstore::client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore::client::{Error, Options, Rejection, WriteId};
-use kvstore_core::types::{ClientId, ClientName, ClusterTime, Sequence};
+use kvstore_core::types::{ClientId, ClientName, ClusterTime, NodeId, Sequence};
 use kvstore_core::wire::client::Txn;
 use kvstore_core::wire::client::users::Secret;
 use kvstore_net::tls::{Credential, Expiry, NOTICE_SECONDS, day, unix_now};
@@ -199,7 +199,7 @@ pub(crate) enum ClientCommand {
     Transfer {
         /// The id of the new leader
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
-        id: u64,
+        id: NodeId,
     },
     /// List or close named sessions
     #[command(subcommand, arg_required_else_help = false)]
@@ -339,7 +339,7 @@ pub(crate) enum MemberCommand {
     /// Invite a new node, which becomes a voter once it has caught up
     Add {
         /// The --id of the new node
-        id: u64,
+        id: NodeId,
         /// Add a read-only member, which serves reads and never votes
         #[arg(long)]
         read_only: bool,
@@ -349,23 +349,23 @@ pub(crate) enum MemberCommand {
     /// Make a read-only member a voter once it has caught up
     Promote {
         /// The id of the read-only member
-        id: u64,
+        id: NodeId,
         #[command(flatten)]
         wait: Wait,
     },
     /// Replace a member's lost data directory with a new one, or replace node OLD with node NEW
     Replace {
         /// The id of the member to replace
-        old: u64,
+        old: NodeId,
         /// The id of its replacement; omit it to keep the id and replace only the data directory
-        new: Option<u64>,
+        new: Option<NodeId>,
         #[command(flatten)]
         wait: Wait,
     },
     /// Change the address of an unreachable member
     Move {
         /// The id of the member
-        id: u64,
+        id: NodeId,
         /// The new HOST:PORT at which other nodes and clients reach the member
         address: String,
         #[command(flatten)]
@@ -374,8 +374,8 @@ pub(crate) enum MemberCommand {
     /// Remove members, one at a time
     Remove {
         /// The ids of the members to remove
-        #[arg(required = true, value_parser = |ids: &str| part_of_list(ids, str::parse::<u64>))]
-        ids: Vec<Part<u64>>,
+        #[arg(required = true, value_parser = |ids: &str| part_of_list(ids, str::parse::<NodeId>))]
+        ids: Vec<Part<NodeId>>,
         /// Remove them even if the remaining cluster cannot tolerate the failure of a voter
         #[arg(long)]
         force: bool,

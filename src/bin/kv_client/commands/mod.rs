@@ -14,7 +14,7 @@ use coordination::is_closed;
 use kvstore::client::unstable::Admin;
 use kvstore::client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
 use kvstore::client::{Client, Consistency, Error, Options, Rejection, Reply};
-use kvstore_core::types::{NodeId, Revision};
+use kvstore_core::types::Revision;
 use kvstore_core::wire::MAX_VALUE_BYTES;
 use kvstore_core::wire::client::{
     DeleteRange, KeyRange, MemberChange, OpResult, Operation, Outcome, Put, Range, Txn,
@@ -129,7 +129,7 @@ impl Runner<'_> {
                     }
                 }
             }
-            ClientCommand::Transfer { id } => done(self.output.done(&self.client.transfer(NodeId(*id))?)),
+            ClientCommand::Transfer { id } => done(self.output.done(&self.client.transfer(*id)?)),
             ClientCommand::Session(SessionCommand::List) => {
                 done(self.output.sessions(&self.client.sessions()?))
             }

@@ -15,6 +15,7 @@ use kvstore::client::{Error, Rejection, Reply, WriteId};
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_core::wire::client::{KeyValue, MemberList, Outcome, RangeResult, SessionInfo, StoreError};
 use kvstore_core::wire::entry::SnapshotId;
+use kvstore_support::status_json;
 use kvstore_support::terminal::{print_error, shell_word, stderr, stdout, write_table};
 use serde_json::{Map, Value, json};
 
@@ -355,7 +356,7 @@ fn fields<T>(reply: &Reply<T>) -> Object {
         "ok": true,
         "revision": reply.revision.0,
         "index": reply.index.0,
-        "node": reply.node.0,
+        "node": status_json::id(reply.node),
         "attempts": reply.attempts,
         "cached": reply.cached,
     }))

@@ -9,6 +9,7 @@ use kvstore_core::types::{ClientId, ClusterId, Incarnation};
 use kvstore_core::wire::client::Command;
 use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Payload};
 use kvstore_storage::{FileReport, FileUse, Inspection, Recovered, SegmentReport};
+use kvstore_support::status_json;
 use kvstore_support::terminal::write_table;
 use serde_json::{Value, json};
 
@@ -135,7 +136,7 @@ impl<'a> Report<'a> {
     }
 
     fn peers_json(&self) -> Value {
-        let high_water_mark = |(member, seen): &(Member, HighWaterMark)| json!({ "id": member.id.0, "boot": seen.boot.0, "index": seen.index.0 });
+        let high_water_mark = |(member, seen): &(Member, HighWaterMark)| json!({ "id": status_json::id(member.id), "boot": seen.boot.0, "index": seen.index.0 });
         let peers = self.recovered().map(|recovered| recovered.peers.as_slice()).unwrap_or_default();
         peers.iter().map(high_water_mark).collect()
     }
@@ -162,16 +163,16 @@ impl<'a> Report<'a> {
     pub(super) fn json(&self) -> Value {
         let header = self.inspection().segments.iter().flatten().next();
         let recovered = self.recovered();
-        let member = |m: Member| json!({ "id": m.id.0, "incarnation": hex(m.incarnation) });
+        let member = |m: Member| json!({ "id": status_json::id(m.id), "incarnation": hex(m.incarnation) });
         let members = self.configuration().map(|all| all.members().map(member).collect::<Vec<_>>());
         let file = |file: &FileReport| json!({ "name": file.name, "size_bytes": file.size_bytes, "state": word(file.used_as) });
         let mut object = json!({
             "directory": self.path.display().to_string(),
-            "node": header.map(|header| header.node.0),
+            "node": header.map(|header| status_json::id(header.node)),
             "incarnation": header.map(|header| hex(header.incarnation)),
             "boot": recovered.map(|recovered| recovered.boot.0),
             "term": recovered.map(|recovered| recovered.hard_state.term.0),
-            "vote": recovered.and_then(|recovered| Some(recovered.hard_state.voted_for?.id.0)),
+            "vote": recovered.and_then(|recovered| Some(status_json::id(recovered.hard_state.voted_for?.id))),
             "cluster": self.cluster().map(|cluster| cluster.to_string()),
             "members": members,
             "peers_reached": self.peers_json(),

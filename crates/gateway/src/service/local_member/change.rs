@@ -289,7 +289,7 @@ impl Change {
 
     /// Translates the leader's rejection. etcd's clients compare the text of an error, so the reason goes to the log.
     fn rejection(&self, error: &Error) -> Status {
-        log::warn!("cannot change member {:x}: {error}", self.id.0);
+        log::warn!("cannot change member {}: {error}", self.id);
         let is_other_voter =
             |member: &Member| member.id != self.id.0 && !member.is_learner && !member.name.is_empty();
         match self.action {
