@@ -33,10 +33,10 @@ use std::{env, thread};
 
 use anyhow::{Context, Result, anyhow};
 use kvstore::server::config::ServerConfig;
-use kvstore::server::{NodeHandle, StartError, exit_on_second_signal, prepare_process};
+use kvstore::server::{NodeHandle, exit_on_second_signal, prepare_process};
 use kvstore_core::worker::Wake;
 use kvstore_net::tls;
-use kvstore_support::terminal::log_writer::{self, write_with_timeout};
+use kvstore_support::terminal::log_writer::{self, LogWriter, write_with_timeout};
 use kvstore_support::terminal::{allocator, notify_systemd, pid_one, stderr, stdout};
 use rustls::crypto::CryptoProvider;
 
@@ -60,45 +60,47 @@ enum NodeEvent {
 ///
 /// Call it once, before the process has a logger or a second thread.
 pub fn run(settings: Settings) -> ExitCode {
-    let result = prepare_process(settings.initial_cluster.len()).map_err(Into::into).and_then(|()| {
-        let outputs = settings.log_outputs.iter().map(|name| open_log(name)).collect::<Result<_>>()?;
-        let log = log_writer::init_with(settings.log_level, settings.log_format, outputs);
-        let result = serve(settings);
+    // This must precede the log's thread.
+    let prepared = prepare_process(settings.initial_cluster.len());
+    let log = match start_log(&settings) {
+        Ok(log) => log,
+        Err(error) => {
+            write_with_timeout(stderr, &format!("kv_etcd: {error:#}"));
+            return ExitCode::FAILURE;
+        }
+    };
+    let result = prepared.map_err(Into::into).and_then(|()| serve(settings));
+    let Err(error) = result else {
         log.flush();
-        result
-    });
-    let Err(error) = result else { return ExitCode::SUCCESS };
+        return ExitCode::SUCCESS;
+    };
     if error.is::<start::Restart>()
         && let Ok(program) = env::current_exe()
     {
+        log::warn!("{error}; restarting");
+        log.flush();
         // Not every supervisor restarts a process that has failed. If this returns, the error asks for the restart.
         _ = Command::new(program).args(env::args_os().skip(1)).exec();
     }
-    write_with_timeout(stderr, &format!("kv_etcd: {}", with_advice(&error)));
+    log.report_failure(&format!("kv_etcd: {error:#}"));
     ExitCode::FAILURE
 }
 
-/// Returns the message of `error` with its causes, followed by the flags or commands that can fix it.
-fn with_advice(error: &anyhow::Error) -> String {
-    let advice = match error.downcast_ref() {
-        Some(StartError::Removed { .. }) => {
-            "; to add it again, move the data directory aside, run etcdctl member add, and start it with the settings \
-             that etcdctl prints"
+/// Opens the outputs of the log, and installs the logger.
+fn start_log(settings: &Settings) -> Result<LogWriter> {
+    let mut has_stderr = false;
+    let mut outputs: Vec<Box<dyn Write + Send>> = Vec::new();
+    for name in &settings.log_outputs {
+        match name.as_str() {
+            "stderr" | "/dev/stderr" => has_stderr = true,
+            "stdout" => outputs.push(Box::new(stdout())),
+            path => {
+                let file = File::options().create(true).append(true).open(path);
+                outputs.push(Box::new(file.with_context(|| format!("--log-outputs: cannot open {path}"))?));
+            }
         }
-        _ => "",
-    };
-    format!("{error:#}{advice}")
-}
-
-fn open_log(name: &str) -> Result<Box<dyn Write + Send>> {
-    Ok(match name {
-        "stderr" => Box::new(stderr()),
-        "stdout" => Box::new(stdout()),
-        path => {
-            let file = File::options().create(true).append(true).open(path);
-            Box::new(file.with_context(|| format!("--log-outputs: cannot open {path}"))?)
-        }
-    })
+    }
+    Ok(log_writer::init_with(settings.log_level, settings.log_format, has_stderr, outputs))
 }
 
 fn serve(settings: Settings) -> Result<()> {

@@ -135,6 +135,14 @@ impl Member {
         String::from_utf8_lossy(&fs::read(self.directory.path().join("log")).unwrap_or_default()).into_owned()
     }
 
+    /// Returns the error with which the last start has ended, if the log is in JSON.
+    pub(crate) fn exit_reason(&self) -> Option<String> {
+        self.log().lines().rev().find_map(|line| {
+            let entry: serde_json::Value = line.parse().ok()?;
+            Some(entry["msg"].as_str()?.strip_prefix("kv_etcd: ")?.to_owned())
+        })
+    }
+
     /// Waits for a line of the log that contains `text`, and returns it. Fails early if the process exits.
     pub(crate) fn wait_for_log(&self, text: &str) -> Result<String> {
         let line = eventually(&format!("{} logs {text:?}", self.name), || {

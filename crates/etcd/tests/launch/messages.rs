@@ -1,12 +1,14 @@
 //! Tests what the operator and the clients of a member read when something fails.
 
+use std::fs;
+use std::net::TcpListener;
 use std::process::Command;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::MemberRemoveRequest;
 use testkit::setup::eventually;
 
-use crate::harness::{KV_ETCD, Member, http_get, output_of, running};
+use crate::harness::{KV_ETCD, Member, http_get, new_cluster, output_of, running, start_all};
 
 /// Checks that `text` names no other program, and only flags that `kv_etcd --help` lists.
 fn check_advice(text: &str) -> Result<()> {
@@ -52,7 +54,7 @@ fn removed_member_is_advised_to_use_etcdctl() -> Result<()> {
     members[0].client()?.call(&MemberRemoveRequest { id })?;
     assert!(members[1].wait_for_exit()?.success());
     let log = members[1].fail_to_start()?;
-    assert!(log.contains(&format!("node {id:x} was removed")) && log.contains("etcdctl member add"), "{log}");
+    assert!(log.contains("was removed") && log.contains("etcdctl member add"), "{log}");
     check_advice(&log)
 }
 
@@ -69,5 +71,35 @@ fn ids_in_the_log_and_the_metrics_are_those_of_etcdctl() -> Result<()> {
     })?;
     members[0].wait_for_log(other)?;
     assert!(!members[0].log().contains(&members[1].id()?.to_string()));
+    Ok(())
+}
+
+#[test]
+fn reason_for_a_failure_reaches_the_log_file_and_stderr_once() -> Result<()> {
+    for (outputs, format, start) in
+        [("file.log", "json", "{"), ("stderr,file.log", "json", "{"), ("stderr,file.log", "console", "[")]
+    {
+        let mut member = Member::new("m")?;
+        let _other = TcpListener::bind(("127.0.0.1", member.peer_port.number()))?;
+        let printed =
+            member.add_options(&["--log-outputs", outputs, "--log-format", format]).fail_to_start()?;
+        assert_eq!(printed.matches("port taken").count(), 1, "{printed}");
+        let logged = fs::read_to_string(member.directory.path().join("file.log"))?;
+        let last = logged.lines().last().unwrap_or_default();
+        assert!(last.starts_with(start) && last.contains("port taken"), "{logged}");
+    }
+    Ok(())
+}
+
+#[test]
+fn removal_reaches_the_log_file() -> Result<()> {
+    let mut members = new_cluster(2, |_| Ok(()))?;
+    members[1].add_options(&["--log-outputs", "stderr,file.log"]);
+    start_all(&mut members)?;
+    members[0].client()?.call(&MemberRemoveRequest { id: members[1].id()? })?;
+    assert!(members[1].wait_for_exit()?.success());
+    let logged = fs::read_to_string(members[1].directory.path().join("file.log"))?;
+    assert!(logged.contains("this node was removed from the cluster"), "{logged}");
+    assert_eq!(members[1].log(), logged);
     Ok(())
 }

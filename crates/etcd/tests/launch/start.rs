@@ -49,7 +49,7 @@ fn yields(member: &mut Member) -> Result<()> {
 
 /// Runs the commands with which the member at `failed` has exited, against the one at `serving`, and sets the flags.
 pub(crate) fn follow_advice(members: &mut [Member], failed: usize, serving: usize) -> Result<()> {
-    let message = members[failed].wait_for_log("kv_etcd: ")?;
+    let message = eventually("the reason for the exit", || members[failed].exit_reason())?;
     for command in message.split("Alternatively").next().unwrap_or_default().split('`').skip(1).step_by(2) {
         match &Vec::from_iter(command.split(' '))[..] {
             ["etcdctl", arguments @ ..] => _ = members[serving].etcdctl(arguments)?,

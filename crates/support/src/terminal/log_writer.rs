@@ -15,7 +15,7 @@ use std::{env, panic, thread};
 
 use env_logger::Target;
 use env_logger::fmt::Formatter;
-use log::{LevelFilter, Record, warn};
+use log::{Level, LevelFilter, Record, warn};
 use serde_json::Value;
 
 use super::stderr;
@@ -37,11 +37,13 @@ enum Order {
 pub struct LogWriter {
     queue: SyncSender<Order>,
     dropped: u64,
+    /// Whether stderr is one of the outputs.
+    has_stderr: bool,
 }
 
 /// Starts the log thread and installs the logger. The filter comes from `RUST_LOG` and defaults to `info`.
 pub fn init() -> LogWriter {
-    init_with(LevelFilter::Info, Format::Text, vec![Box::new(stderr())])
+    init_with(LevelFilter::Info, Format::Text, true, Vec::new())
 }
 
 /// The form of a log line.
@@ -53,11 +55,20 @@ pub enum Format {
     Json,
 }
 
-/// Like [`init`], but writes each line to all `outputs`, and logs up to `level` unless `RUST_LOG` is set.
-pub fn init_with(level: LevelFilter, format: Format, outputs: Vec<Box<dyn Write + Send>>) -> LogWriter {
+/// Like [`init`], but writes each line to all `outputs`, and to stderr only if `has_stderr` is set. Logs up to `level`
+/// unless `RUST_LOG` is set.
+pub fn init_with(
+    level: LevelFilter,
+    format: Format,
+    has_stderr: bool,
+    mut outputs: Vec<Box<dyn Write + Send>>,
+) -> LogWriter {
+    if has_stderr {
+        outputs.push(Box::new(stderr()));
+    }
     let (queue, orders) = mpsc::sync_channel(QUEUE_LINES);
     thread::spawn(move || write_out(&orders, outputs));
-    let writer = LogWriter { queue, dropped: 0 };
+    let writer = LogWriter { queue, dropped: 0, has_stderr };
     report_panics(writer.clone());
     let wanted = env::var("RUST_LOG").unwrap_or_else(|_| level.to_string());
     let filters = check(&wanted);
@@ -106,7 +117,7 @@ pub fn write_with_timeout<W: Write + 'static>(stream: fn() -> W, line: &str) {
     }
 }
 
-/// Installs a panic hook that prints with a timeout. The default hook would block if stderr is a full pipe,
+/// Installs a panic hook that logs with a timeout. The default hook would block if stderr is a full pipe,
 /// and the panicked node would keep its port and its data directory lock.
 fn report_panics(log: LogWriter) {
     panic::set_hook(Box::new(move |panic| {
@@ -115,8 +126,7 @@ fn report_panics(log: LogWriter) {
         if backtrace.status() == BacktraceStatus::Captured {
             report = format!("{report}\n{backtrace}");
         }
-        log.flush();
-        write_with_timeout(stderr, &report);
+        log.report_failure(&report);
     }));
 }
 
@@ -156,11 +166,21 @@ fn write_out(orders: &Receiver<Order>, mut outputs: Vec<Box<dyn Write + Send>>) 
 }
 
 impl LogWriter {
-    /// Waits up to one second for the queued lines to be written.
-    pub fn flush(&self) {
+    /// Waits up to one second for the queued lines to be written, and returns whether they were.
+    pub fn flush(&self) -> bool {
         let (done, is_done) = mpsc::sync_channel(1);
-        if self.queue.try_send(Order::Flush(done)).is_ok() {
-            _ = is_done.recv_timeout(FLUSH_TIMEOUT);
+        self.queue.try_send(Order::Flush(done)).is_ok() && is_done.recv_timeout(FLUSH_TIMEOUT).is_ok()
+    }
+
+    /// Logs why a thread or the process fails, and waits for the log. If that has not put `reason` on stderr, also
+    /// prints it there, because a log file may be on the disk that has failed.
+    pub fn report_failure(&self, reason: &str) {
+        // A full queue would drop the line.
+        let is_flowing = self.flush();
+        log::error!("{reason}");
+        let is_logged = is_flowing && self.flush() && log::log_enabled!(Level::Error);
+        if !(is_logged && self.has_stderr) {
+            write_with_timeout(stderr, reason);
         }
     }
 }
@@ -186,7 +206,30 @@ impl Write for LogWriter {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
+    use crate::terminal::stdout;
+
+    #[test]
+    fn panic_reaches_each_output_and_stderr_once() {
+        const NAME: &str = "terminal::log_writer::tests::panic_reaches_each_output_and_stderr_once";
+        if let Ok(has_stderr) = env::var("PANICS_WITH_STDERR") {
+            init_with(LevelFilter::Info, Format::Json, has_stderr == "true", vec![Box::new(stdout())]);
+            panic!("on purpose");
+        }
+        // A process has only one logger, so this test runs itself again.
+        for has_stderr in [false, true] {
+            let mut again = Command::new(env::current_exe().unwrap());
+            again.arg(NAME).env("PANICS_WITH_STDERR", has_stderr.to_string()).env_remove("RUST_LOG");
+            let output = again.output().unwrap();
+            let [logged, printed] =
+                [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+            assert!(logged.contains(r#"{"level":"error""#) && logged.contains(r"\non purpose"), "{logged}");
+            assert_eq!(printed.matches("on purpose").count(), 1, "{printed}");
+            assert_eq!(printed.starts_with('{'), has_stderr, "{printed}");
+        }
+    }
 
     #[test]
     fn mistyped_log_level_does_not_disable_logging() {

@@ -87,10 +87,10 @@ impl Machine {
 
     /// Returns the error with which the last start has ended, or else its latest warning that has advice.
     pub(super) fn message(&self) -> Option<String> {
-        let log = self.member.log();
-        if let Some((_, error)) = log.rsplit_once("\nkv_etcd: ") {
-            return Some(error.trim().to_owned());
+        if let Some(error) = self.member.exit_reason() {
+            return Some(error);
         }
+        let log = self.member.log();
         let lines = log.lines().skip(self.skipped_lines).filter(|line| line.contains("kv_etcd"));
         let texts = lines.filter_map(|line| Some(line.parse::<Value>().ok()?["msg"].as_str()?.to_owned()));
         texts.filter(|text| Advice::parse(text).iter().any(Option::is_some)).last()
