@@ -110,7 +110,9 @@ impl<D: Disk> Replica<D> {
             self.passwords.next_finished(now, self.state.users(), &mut self.storage)
         {
             let waiter = pending.waiter();
-            if let Err(error) = verdict.and_then(|hash| self.on_password_matched(now, pending, hash)) {
+            if pending.is_viewer {
+                self.on_viewer_checked(&pending, verdict);
+            } else if let Err(error) = verdict.and_then(|hash| self.on_password_matched(now, pending, hash)) {
                 self.reject(waiter, error);
             }
         }

@@ -217,14 +217,18 @@ impl<D: Disk> Replica<D> {
         let (leader, body) = (self.leader().filter(|_| !self.raft.is_leader())?, &pending.request.body);
         let asking = UnresponsiveLeader { id: leader.id, term: self.raft.term(), relay: true };
         let is_asked = pending.request.unresponsive_leader == Some(asking) && !body.has(Flag::Direct);
-        let is_wanted = (is_asked || self.relays_unasked(pending)) && body.is_for_leader();
+        let is_wanted = body.is_for_leader() && (is_asked || self.relays_unasked(pending));
         (is_wanted && self.membership.is_linked(leader)).then_some(leader)
     }
 
     /// Returns whether the sender of a request can reach the leader only through this node. A request that has
     /// already been relayed is not relayed again, so it cannot circulate.
     fn relays_unasked(&self, pending: &PendingRequest) -> bool {
-        self.relay.is_automatic && pending.client != ClientConnection::RELAY
+        let has_no_address = |leader: Member| {
+            self.membership.contact(leader.id, &self.raft).is_some_and(|contact| contact.address.is_empty())
+        };
+        pending.client != ClientConnection::RELAY
+            && (self.relay.confined.contains(&pending.client) || self.leader().is_some_and(has_no_address))
     }
 
     /// Serves a request that `from` has relayed. Only a current member may vouch for a client: a removed node can

@@ -72,11 +72,11 @@ impl<D: Disk> Replica<D> {
     fn send_entries_and_heartbeats(&self, turn: &mut Turn, transport: &mut impl Transport) {
         send(transport, std::mem::take(&mut turn.messages));
         // After a follower receives entries, it waits for its log sync before it reads its sockets again. Responses to
-        // its relayed requests would be delayed by that wait if they arrived just after the entries. An embedded node
+        // its relayed requests would be delayed by that wait if they arrived just after the entries. The leader
         // therefore leaves this flush to step 2, which sends both together. It does not if applying entries used up
         // the last turn, because step 2 may then take long again, and would delay the heartbeats.
         let may_respond = self.relay.owes_responses() && self.raft.log().peek_to_apply().is_some();
-        if !(self.relay.is_automatic && may_respond) || self.is_scan_due {
+        if !may_respond || self.is_scan_due {
             transport.flush();
         }
     }

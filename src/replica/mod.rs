@@ -31,7 +31,7 @@
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
 //!
 //! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects, `dispatch.rs`
-//! routes client requests, `authorization.rs` checks their users,
+//! routes client requests, `authorization.rs` checks their users, `viewers.rs` those of the live view,
 //! `quarantine.rs` handles a wrong state, and `queries.rs` has its read-only views.
 
 mod announcements;
@@ -59,6 +59,7 @@ mod space;
 mod time;
 mod transport;
 mod users;
+mod viewers;
 mod watches;
 
 use announcements::Announcements;
@@ -78,6 +79,7 @@ use kvstore_core::wire::entry::{Configuration, Entry, HighWaterMark, Member, Pay
 use kvstore_core::wire::peer::{JoinRequest, PeerMessage};
 use kvstore_storage::{self as storage, Disk, Recovered, Storage, WriteError};
 use leases::LeaseKeeper;
+pub use membership::{Contact, ContactOf};
 use membership::{LeadershipTransfers, LocalNode, Membership, Removal};
 pub use recovered::{StateError, check_commands, state_of, whole_state};
 use relay::Relay;
@@ -94,6 +96,7 @@ pub(crate) use transport::resource_usage;
 pub use transport::{ClientConnection, Transport};
 use users::{Passwords, UserUpkeep};
 pub use users::{UserOptions, hash_password};
+pub(crate) use viewers::ViewerLogin;
 pub use watches::WatchCounters;
 use watches::Watches;
 
@@ -102,7 +105,7 @@ use crate::kv::{Applied, SessionLimits, StateMachine};
 /// The settings for creating a replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaOptions {
-    /// The `HOST:PORT` at which clients reach this node.
+    /// The `HOST:PORT` at which the other members reach this node.
     pub address: String,
     /// Raft's timeouts and limits. Its `member` field is ignored: the identity comes from the data directory.
     pub raft: raft::Config,
@@ -123,9 +126,8 @@ pub struct ReplicaOptions {
     /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only reports this in
     /// `status`.
     pub fsync: bool,
-    /// Whether this node's clients can reach no other node, so that it relays their requests instead of redirecting
-    /// them. No member of the cluster may then run version 0.1.0.
-    pub always_relays: bool,
+    /// Gives the members' names and client addresses, or is `None` if clients use the same addresses as the members.
+    pub contact_of: Option<ContactOf>,
     /// When to take snapshots, and how much of the log to keep after one.
     pub snapshots: SnapshotOptions,
     /// The settings for passwords and tokens.
@@ -169,6 +171,8 @@ pub struct Replica<D: Disk> {
     session_expiry: SessionExpiry,
     leases: LeaseKeeper,
     passwords: Passwords,
+    /// The logins of browsers that have finished in this turn.
+    viewer_logins: Vec<ViewerLogin>,
     user_upkeep: UserUpkeep,
 
     /// Whether applying entries used up the last turn. A waiting scan then runs first in this turn, so that
@@ -230,6 +234,7 @@ impl<D: Disk> Replica<D> {
         let local = LocalNode {
             member: this_node,
             address: options.address,
+            contact_of: options.contact_of,
             boot: recovered.boot,
             versions: options.versions,
         };
@@ -247,7 +252,7 @@ impl<D: Disk> Replica<D> {
             pacer: Pacer::new(budget.paced),
             responses: Responses::default(),
             slow_calls: SlowCalls::new(options.slow_call),
-            relay: Relay::new(recovered.boot, budget.relayed, options.always_relays),
+            relay: Relay::new(recovered.boot, budget.relayed),
             retention: Retention::default(),
             defragmentation: Defragmentation::default(),
             watches: Watches::new(options.max_watches),
@@ -262,6 +267,7 @@ impl<D: Disk> Replica<D> {
             clock: ClusterClock::default(),
             session_expiry: SessionExpiry::new(now),
             leases: LeaseKeeper::new(budget.waiting_writes),
+            viewer_logins: Vec::new(),
             passwords: Passwords::new(options.users.bcrypt_cost),
             user_upkeep: UserUpkeep::new(options.users),
             is_scan_due: false,
@@ -333,6 +339,11 @@ impl<D: Disk> Replica<D> {
         self.requests.on_client_hello(client, identity);
     }
 
+    /// Records that a client can reach no other member, so that its requests for the leader are relayed.
+    pub fn confine(&mut self, client: ClientConnection) {
+        self.relay.confined.insert(client);
+    }
+
     /// Handles a client request. The response is sent by `process_ready`, in this turn of the event loop or a
     /// later one.
     pub fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
@@ -374,7 +385,7 @@ impl<D: Disk> Replica<D> {
         self.snapshots.on_link_up(now, peer);
         // The new link may replace one that was carrying relayed requests.
         self.reject_relayed(|leader| leader == peer);
-        if self.relay.is_automatic && self.leader() == Some(peer) {
+        if self.leader() == Some(peer) {
             self.serve_parked(now);
         }
         self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::raft::{Raft, RaftEvent};
 use kvstore_core::time::Instant;
-use kvstore_core::types::LogIndex;
+use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::{NodeStatus, ResourceUsage, SecurityStatus, SeenMembers, Warning};
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use kvstore_core::wire::hello::ServerHello;
@@ -202,6 +202,12 @@ impl<D: Disk> Replica<D> {
             members: self.membership.addresses(&self.raft),
             resources: self.resources(),
         }
+    }
+
+    /// Returns the name of the member `id`, or that id if it has no name.
+    pub(crate) fn name_of_member(&self, id: NodeId) -> String {
+        let name = self.membership.contact(id, &self.raft).map(|contact| contact.name);
+        name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
     }
 
     /// Returns the problems that this node currently knows of, with itself or with other members.

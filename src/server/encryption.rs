@@ -10,7 +10,7 @@ use kvstore_core::wire::client::SecurityStatus;
 use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_net::tls::{Credential, Tls};
 
-/// TLS between embedded nodes, with certificates that hold no kvstore identity.
+/// TLS between members, with certificates that hold no kvstore identity.
 ///
 /// The node does not inspect these certificates, so the handshake must do all checks. A link carries messages both
 /// ways, so the checks must apply to dialled connections as well as to accepted ones.
@@ -35,7 +35,7 @@ pub trait PeerTls: fmt::Debug + Send + Sync {
 pub struct Encryption {
     /// This node's key and certificates.
     credential: Option<Credential>,
-    /// What an embedded node has instead of `credential`. With neither, TLS is disabled.
+    /// What a listener for peers has instead of `credential`. With neither, TLS is disabled.
     peer_tls: Option<Arc<dyn PeerTls>>,
     /// Whether plain text is accepted in addition to TLS. A plain-text client has all permissions.
     takes_plain: bool,

@@ -30,7 +30,7 @@
 //! | [`http`] | HTTP connections and the pages that they request |
 //! | [`conn`] | all sockets, with their queues, timers and limits |
 //! | `encryption` | the node's credential, and which certificates are accepted |
-//! | `embedding` | the handle through which another program runs the node on one of its threads |
+//! | `handle` | the way in for other threads of the process, such as a gateway with a listener for clients |
 //! | `metrics` | counters, election steps, and the Prometheus text |
 //!
 //! `node` and the modules below it receive readiness and the time as arguments, so the simulator runs the
@@ -39,8 +39,8 @@
 mod background;
 mod clients;
 pub mod conn;
-mod embedding;
 mod encryption;
+mod handle;
 pub mod http;
 mod inbound;
 pub mod message_bus;
@@ -55,7 +55,7 @@ use std::sync::Arc;
 
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::{self as net, ConnectionId, ListenerKind, NodeSocket};
+use kvstore_net::{self as net, ConnectionId, HandedOver, ListenerKind, NodeSocket, Stream};
 use kvstore_storage::{FileDisk, Recovered, Storage};
 use log::{info, warn};
 use mio::{Events, Interest, Poll, Token, Waker};
@@ -63,8 +63,9 @@ use signal_hook_mio::v1_0::Signals;
 
 use self::background::Background;
 use self::config::ServerConfig;
-pub use self::embedding::{Embedding, NodeHandle};
+use self::conn::Adopted;
 pub use self::encryption::PeerTls;
+pub use self::handle::NodeHandle;
 use self::node::Node;
 pub use self::startup::{
     Ports, RunError, StartError, config, exit_on_second_signal, prepare_process, revision_at, take_ports,
@@ -88,15 +89,15 @@ pub struct Server {
     reactor: Reactor,
     node: Node<FileDisk, NodeSocket>,
     directory: String,
-    /// The handle of an embedded node, and when the node next reports to it.
-    embedded: Option<(NodeHandle, Instant)>,
+    /// The node's handle, and when the node next reports to it.
+    handle: Option<(NodeHandle, Instant)>,
 }
 
 /// The event loop's sources of events: the poll, signals and background threads.
 struct Reactor {
     poll: Poll,
     events: Events,
-    /// `None` in an embedded node.
+    /// `None` until [`Server::stop_on_signals`] is called.
     signals: Option<Signals>,
     background: Background,
     /// Whether a shutdown has been requested.
@@ -123,7 +124,7 @@ impl Server {
     /// Returns the time at which the wait ended.
     fn poll(&mut self) -> Result<Instant, RunError> {
         let now = self.clock.now();
-        let report_at = self.embedded.as_ref().map(|(_, report_at)| *report_at);
+        let report_at = self.handle.as_ref().map(|(_, report_at)| *report_at);
         let wakes = [self.node.end_turn(now), self.reactor.background.next_wake(), report_at];
         let wake = wakes.into_iter().flatten().min();
         self.reactor.poll(&mut self.node, &self.clock, wake.map(|wake| wake.since(now)))
@@ -140,27 +141,32 @@ impl Server {
         Ok(())
     }
 
-    /// Handles the requests of the program that embeds this node, and reports to it if that is due.
+    /// Handles the requests that came through the handle, and reports to it if that is due.
     fn serve_handle(&mut self, now: Instant) {
-        let Self { reactor, node, embedded: Some((handle, report_at)), .. } = self else { return };
+        let Self { reactor, node, handle: Some((handle, report_at)), .. } = self else { return };
         if handle.is_stopping() && !std::mem::replace(&mut reactor.is_leaving, true) {
             node.begin_leadership_transfer(now);
         }
+        let (registry, token) = (reactor.poll.registry(), |id: ConnectionId| Token(id.to_u64() as usize));
         // A client that connected before the node is in a cluster would have to poll for that.
         while node.replica().configuration().is_some()
-            && let Some(socket) = handle.next_connection()
+            && let Some(pipe) = handle.next_connection()
         {
-            let register = |id: ConnectionId| {
-                socket.register(reactor.poll.registry(), Token(id.to_u64() as usize)).map(NodeSocket::Pipe)
-            };
-            node.bus_mut().adopt(register);
+            node.bus_mut().adopt(Adopted { is_confined: true, ..Adopted::default() }, |id| {
+                Ok(Stream::connected(NodeSocket::Pipe(pipe.register(registry, token(id))?)))
+            });
+        }
+        while let Some((HandedOver { stream, slot }, is_confined)) = handle.next_handed_over() {
+            node.bus_mut().adopt(Adopted { is_confined, _slot: slot }, |id| {
+                stream.map_socket(|socket| socket.register_again(registry, token(id)).map(NodeSocket::Tcp))
+            });
         }
         while let Some(observer) = handle.next_observer() {
             let (bus, raft) = (node.bus(), node.replica().raft());
             _ = observer.send((bus.survey_response(raft), bus.linked_addresses(raft)));
         }
         if *report_at <= now {
-            *report_at = now + embedding::REPORT_PERIOD;
+            *report_at = now + handle::REPORT_PERIOD;
             handle.publish(node.report(now));
         }
     }
@@ -194,22 +200,27 @@ impl Server {
             return Err(removed);
         }
         let (clock, poll) = (Clock::start(), Poll::new()?);
-        let mut signals = config.embedded.is_none().then(startup::leave_signals).transpose()?;
-        if let Some(signals) = &mut signals {
-            poll.registry().register(signals, SIGNALS, Interest::READABLE)?;
-        }
         let waker = Waker::new(poll.registry(), WAKER)?;
         let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
         storage.start_workers(&wake)?;
-        let embedded = config.embedded.as_ref().map(|embedding| {
-            embedding.handle.set_wake(Arc::clone(&wake));
-            (embedding.handle.clone(), clock.now())
+        let handle = config.handle.clone().map(|handle| {
+            handle.set_wake(Arc::clone(&wake));
+            (handle, clock.now())
         });
         let background = Background::start(wake, ports.files.take(), clock.now())?;
         let node = startup::create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
         let events = Events::with_capacity(EVENTS_PER_POLL);
-        let reactor = Reactor { poll, events, signals, background, is_leaving: false };
-        Ok(Self { clock, reactor, node, directory: config.data_dir.display().to_string(), embedded })
+        let reactor = Reactor { poll, events, signals: None, background, is_leaving: false };
+        Ok(Self { clock, reactor, node, directory: config.data_dir.display().to_string(), handle })
+    }
+
+    /// Makes SIGTERM and SIGINT begin a graceful shutdown, and a second one exit the process.
+    ///
+    /// # Errors
+    /// Fails if the operating system rejects a handler.
+    pub fn stop_on_signals(&mut self) -> io::Result<()> {
+        let signals = self.reactor.signals.insert(startup::leave_signals()?);
+        self.reactor.poll.registry().register(signals, SIGNALS, Interest::READABLE)
     }
 }
 

@@ -5,17 +5,18 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
+use kvstore_core::wire::client::users::AuthError;
 use kvstore_core::wire::hello::VotersAt;
-use kvstore_net::Socket;
+use kvstore_net::{ConnectionId, Socket};
 use kvstore_storage::{Disk, WriteError};
 
-use super::embedding::Report;
-use super::http::Pages;
+use super::handle::Report;
+use super::http::{HttpResponse, HttpRoute, Pages, Visitor, view_page};
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
 use super::metrics::{NetworkMetrics, NodeRef, StepKind, prometheus};
 use super::peers::MembershipView;
 use super::turns::Turns;
-use crate::replica::{Replica, Transport};
+use crate::replica::{ClientConnection, Replica, Transport};
 
 /// The read budget that all clients share in one turn. The last read may exceed it, and remaining input waits
 /// for the next turn. Under heavy load, this budget determines how long a turn takes, and so how long a
@@ -172,9 +173,42 @@ impl<D: Disk, S: Socket> Node<D, S> {
         let high_water_mark = self.replica.take_high_water_marks();
         self.bus.set_peer_status(self.replica.durable_index(), committed, has_leader, high_water_mark);
         self.follow_membership();
+        self.respond_to_logins();
         self.update_viewers(now);
         self.bus.flush();
         Ok(())
+    }
+
+    /// Responds to a request for a page. While authentication is on, the live view needs a user.
+    fn serve_page(&mut self, now: Instant, id: ConnectionId, page: HttpRoute) {
+        let Some(visitor) = self.bus.visitor(id) else { return };
+        let is_admitted = is_admitted(&self.replica, &visitor);
+        let response = match page {
+            HttpRoute::View(Some(login)) if !is_admitted => {
+                return self.replica.log_in_viewer(now, ClientConnection(id.to_u64()), visitor.caller, login);
+            }
+            HttpRoute::View(None) if !is_admitted => HttpResponse::AskForLogin,
+            HttpRoute::Events(_) if !is_admitted => {
+                HttpResponse::line(403, "authentication is on: open the live view, and log in")
+            }
+            page => {
+                let node = view(&self.replica, &self.bus, &self.turns);
+                self.pages.show(now, page, &node, || self.bus.may_watch(id))
+            }
+        };
+        self.bus.respond_http(id, &response);
+    }
+
+    /// Responds to the browsers whose passwords have been checked.
+    fn respond_to_logins(&mut self) {
+        for (client, result) in self.replica.take_viewer_logins() {
+            let response = match result {
+                Ok(ticket) => view_page(&ticket),
+                Err(error) if error == AuthError::WrongPassword.into() => HttpResponse::AskForLogin,
+                Err(_) => HttpResponse::line(503, "too many logins are waiting: try again later"),
+            };
+            self.bus.respond_http(ConnectionId::from_u64(client.0), &response);
+        }
     }
 
     /// Records this turn's election and snapshot events, and sends updates to the HTTP clients of the event
@@ -191,6 +225,9 @@ impl<D: Disk, S: Socket> Node<D, S> {
         if self.bus.has_viewers() {
             let node = view(&self.replica, &self.bus, &self.turns);
             let news = self.pages.news(now, &node);
+            if news.is_some() {
+                self.bus.close_viewers_unless(|visitor| is_admitted(&self.replica, visitor));
+            }
             self.bus.update_viewers(news.as_deref());
         }
     }
@@ -235,7 +272,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
         self.replica.may_exit(now)
     }
 
-    /// Returns the metrics and the health that an embedded node reports to its handle.
+    /// Returns the metrics and the health that the node reports to its handle.
     pub(super) fn report(&self, now: Instant) -> Report {
         let metrics = prometheus::text(&view(&self.replica, &self.bus, &self.turns));
         Report { metrics, restart_reason: self.replica.restart_reason(now) }
@@ -252,15 +289,14 @@ impl<D: Disk, S: Socket> Node<D, S> {
                 Inbound::Request(client, request) => self.replica.on_request(now, client, request),
                 Inbound::ClientHello(client, identity) => {
                     self.replica.on_client_hello(client, identity);
+                    if self.bus.is_confined(client) {
+                        self.replica.confine(client);
+                    }
                     self.bus.server_hello(client, &self.replica.server_hello(now));
                 }
                 Inbound::ClientDrained(client) => self.replica.on_client_drained(client),
                 Inbound::ClientGone(client) => self.replica.on_client_gone(client),
-                Inbound::Http(id, page) => {
-                    let node = view(&self.replica, &self.bus, &self.turns);
-                    let response = self.pages.show(now, page, &node, || self.bus.may_watch(id));
-                    self.bus.respond_http(id, &response);
-                }
+                Inbound::Http(id, page) => self.serve_page(now, id, page),
                 Inbound::Survey(id) => self.bus.respond_to_survey(id, self.replica.raft()),
                 Inbound::LinkUp(node, boot, address, versions) => {
                     self.replica.on_link_up(now, node, boot, &address, versions);
@@ -281,6 +317,11 @@ impl<D: Disk, S: Socket> Node<D, S> {
             }
         }
     }
+}
+
+/// Returns whether `visitor` may see the live view.
+fn is_admitted<D: Disk>(replica: &Replica<D>, visitor: &Visitor) -> bool {
+    replica.admits_viewer(visitor.certified.as_deref(), visitor.ticket.as_deref())
 }
 
 /// Borrows the parts of a node that the HTTP status pages report on.

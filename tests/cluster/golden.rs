@@ -136,7 +136,7 @@ fn decode_and_encode(frame: &Frame) -> Result<(String, Writer)> {
         FrameKind::DialBack => describe!(DialBack::decode(reader)?),
         FrameKind::Confirmation => describe!(Confirmation::decode(reader)?),
         FrameKind::Survey | FrameKind::SurveyResponse => {
-            anyhow::bail!("only embedded nodes take part in surveys")
+            anyhow::bail!("only members of kv_etcd take part in surveys")
         }
         FrameKind::Reject => describe!(Reject::decode(reader)?),
         FrameKind::Message => match PeerMessage::decode(payload)? {

@@ -188,7 +188,7 @@ impl Node {
             memory_bytes: 8 << 30,
             max_data_bytes: u64::MAX,
             fsync: true,
-            always_relays: false,
+            contact_of: None,
             snapshots: SnapshotOptions::default(),
         };
         let replica = Replica::new(options, storage, recovered, || NOW).unwrap();

@@ -72,7 +72,7 @@ const IO: &[(&str, &str)] = &[
     ),
     (
         "kvstore_core::time::Clock",
-        "server/mod.rs server/embedding.rs server/startup/ client/src/driver/ client/src/shared/ \
+        "server/mod.rs server/handle.rs server/startup/ client/src/driver/ client/src/shared/ \
          client/src/nonblocking.rs",
     ),
     (

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore::replica::{Replica, ReplicaOptions, SnapshotOptions};
+use kvstore::replica::{Contact, ContactOf, Replica, ReplicaOptions, SnapshotOptions};
 use kvstore::server::conn::Limits;
 use kvstore_core::raft;
 use kvstore_core::time::{Duration, Instant};
@@ -302,7 +302,7 @@ impl SimNode {
             memory_bytes: 8 << 30,
             max_data_bytes: start.max_data_bytes,
             fsync: true,
-            always_relays: start.always_relays,
+            contact_of: start.always_relays.then_some((|_| Contact::default()) as ContactOf),
             snapshots: start.snapshots,
         };
         let local = start.clock.at(now);

@@ -204,7 +204,7 @@ pub(crate) struct ClientPlan {
     pub(crate) named_per_million: u64,
     /// Whether the clients also use transactions, leases, locks and watches.
     pub(crate) coordinates: bool,
-    /// Whether each client uses only one node, which relays its requests as an embedded node does.
+    /// Whether each client uses only one node, which relays its requests without being asked.
     pub(crate) embeds_node: bool,
     /// Whether the clients log in, and change each other's [permissions](super::users).
     pub(crate) has_users: bool,

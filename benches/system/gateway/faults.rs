@@ -15,6 +15,7 @@ use rustix::process::{Signal, kill_process};
 use super::Plan;
 use super::go::{CALLERS, Call, DEADLINE, GoClient, PAUSE};
 use super::servers::{FIRST_GATEWAY, Kvstore, Servers};
+use crate::etcd::Program;
 use crate::rounds::{millis, quantile};
 use crate::table::{Row, Target};
 
@@ -99,15 +100,16 @@ pub(super) fn load_description() -> String {
 pub(super) fn measure(plan: &Plan, fault: Fault) -> Result<Vec<Row>> {
     println!("  {}", load_description());
     let (mut sides, counts): (Vec<Box<dyn Servers>>, [usize; 2]) = match fault {
-        Fault::LeaderKill => (plan.start_sides()?, [100, plan.options.etcd_kills.into()]),
-        Fault::LeaderFreeze => (plan.start_sides()?, [10, 1]),
+        Fault::LeaderKill => (plan.start_all_sides()?, [100, plan.options.etcd_kills.into()]),
+        Fault::LeaderFreeze => (plan.start_all_sides()?, [10, 1]),
         Fault::GatewayKill => (vec![Box::new(Kvstore::start(2)?)], [10, 0]),
     };
-    let counts = plan.size(counts, [2, 1]);
-    let mut trials = [Vec::new(), Vec::new()];
-    for round in 1..=counts[0] {
-        for ((servers, trials), count) in sides.iter_mut().zip(&mut trials).zip(counts) {
-            if trials.len() < round * count / counts[0] {
+    let [rounds, etcd_count] = plan.size(counts, [2, 1]);
+    let mut trials: Vec<Vec<Trial>> = sides.iter().map(|_| Vec::new()).collect();
+    for round in 1..=rounds {
+        for (servers, trials) in sides.iter_mut().zip(&mut trials) {
+            let count = if servers.name() == Program::Etcd.name() { etcd_count } else { rounds };
+            if trials.len() < round * count / rounds {
                 trials.push(Trial::run(&plan.client, servers.as_mut(), fault, MARGINS)?);
             }
         }
@@ -116,10 +118,8 @@ pub(super) fn measure(plan: &Plan, fault: Fault) -> Result<Vec<Row>> {
     for (servers, trials) in sides.iter().zip(&trials) {
         rows.extend(summarise(servers.name(), trials));
     }
-    // A member of `kv_etcd` takes its endpoint with it, so the targets for a separate gateway do not apply.
-    if !plan.options.kv_etcd {
-        rows.extend(judge(fault, &trials[0]));
-    }
+    // The targets are for a separate gateway, which the first side always has.
+    rows.extend(judge(fault, &trials[0]));
     Ok(rows)
 }
 

@@ -11,7 +11,8 @@
 //! kvstore.
 //!
 //! With `--kv-etcd`, three members of `kv_etcd` replace the nodes and the gateway. They get the same flags as etcd's
-//! members, and the client treats both systems alike.
+//! members, and the client treats both systems alike. The parts `throughput`, `leader-kill` and `leader-freeze` then
+//! also measure three more members behind a gateway.
 
 mod faults;
 mod go;
@@ -27,7 +28,7 @@ use clap::{Parser, ValueEnum};
 
 use self::faults::Fault;
 use self::go::GoClient;
-use self::servers::{Kvstore, Servers};
+use self::servers::{BehindGateway, Kvstore, Servers};
 use crate::etcd::{self, Etcd, Program};
 use crate::table::{self, Row};
 
@@ -135,6 +136,15 @@ impl Plan {
         let mut sides = vec![self.start_ours()?];
         if self.etcd_version.is_some() {
             sides.push(Box::new(Etcd::start(Program::Etcd)?));
+        }
+        Ok(sides)
+    }
+
+    /// Like [`start_sides`](Self::start_sides), but with `--kv-etcd` begins with members behind a gateway.
+    fn start_all_sides(&self) -> Result<Vec<Box<dyn Servers>>> {
+        let mut sides = self.start_sides()?;
+        if self.options.kv_etcd {
+            sides.insert(0, Box::new(BehindGateway::start()?));
         }
         Ok(sides)
     }

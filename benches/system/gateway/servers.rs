@@ -9,7 +9,7 @@ use kvstore_support::local_cluster::{Cluster, Port, free_ports, list_of_others};
 use rustix::process::Pid;
 use testkit::setup::program;
 
-use crate::etcd::Etcd;
+use crate::etcd::{Etcd, Program};
 use crate::hosts::Hosts;
 
 pub(crate) const NODES: usize = 3;
@@ -118,7 +118,9 @@ impl Kvstore {
         }
         cluster.wait_until_whole()?;
         let ports = free_ports(gateways)?;
-        let gateways = ports.iter().map(|port| Gateway::start(&cluster, hosts.nodes, port.number()));
+        let gateways = ports
+            .iter()
+            .map(|port| Gateway::start((0..hosts.nodes).map(|node| cluster.port(node)), port.number()));
         Ok(Self { gateways: gateways.collect::<Result<_>>()?, ports, cluster, hosts })
     }
 }
@@ -149,8 +151,8 @@ impl Servers for Kvstore {
     fn revive(&mut self, process: usize) -> Result<()> {
         if let Some(place) = process.checked_sub(self.hosts.nodes) {
             self.gateways[place].0.wait()?;
-            self.gateways[place] =
-                Gateway::start(&self.cluster, self.hosts.nodes, self.ports[place].number())?;
+            let nodes = (0..self.hosts.nodes).map(|node| self.cluster.port(node));
+            self.gateways[place] = Gateway::start(nodes, self.ports[place].number())?;
             return Ok(());
         }
         self.cluster.wait_for_exit(process)?;
@@ -158,15 +160,56 @@ impl Servers for Kvstore {
     }
 }
 
+/// Three members of `kv_etcd` behind a gateway on the client's loopback.
+pub(crate) struct BehindGateway {
+    gateway: Gateway,
+    port: Port,
+    members: Etcd,
+}
+
+impl BehindGateway {
+    pub(crate) fn start() -> Result<Self> {
+        let members = Etcd::start(Program::KvEtcd)?;
+        let port = free_ports(1)?.remove(0);
+        Ok(Self { gateway: Gateway::start(members.ports(), port.number())?, port, members })
+    }
+}
+
+impl Servers for BehindGateway {
+    fn name(&self) -> &'static str {
+        "kv_etcd + gateway"
+    }
+
+    fn endpoints(&self) -> Vec<u16> {
+        vec![self.port.number()]
+    }
+
+    fn processes(&self) -> Result<Vec<Pid>> {
+        Ok([self.members.pids(), vec![Pid::from_child(&self.gateway.0)]].concat())
+    }
+
+    fn leader(&mut self) -> Result<usize> {
+        self.members.leader()
+    }
+
+    fn term_as_leader(&self, node: usize) -> Option<u64> {
+        self.members.term_as_leader(node)
+    }
+
+    fn revive(&mut self, process: usize) -> Result<()> {
+        self.members.revive(process)
+    }
+}
+
 /// A `kv_gateway` process, which is killed on drop.
 struct Gateway(Child);
 
 impl Gateway {
-    /// Starts a gateway on `port`, and waits until it listens.
-    fn start(cluster: &Cluster, nodes: usize, port: u16) -> Result<Self> {
+    /// Starts a gateway on `port` for the `nodes` at these ports, and waits until it listens.
+    fn start(nodes: impl IntoIterator<Item = u16>, port: u16) -> Result<Self> {
         let program = program().with_file_name("kv_gateway");
         ensure!(program.is_file(), "{} is missing; run `cargo build --release` first", program.display());
-        let nodes: Vec<String> = (0..nodes).map(|node| cluster.port(node).to_string()).collect();
+        let nodes: Vec<String> = nodes.into_iter().map(|node| node.to_string()).collect();
         let mut command = Command::new(&program);
         command.args(["--port", &nodes.join(","), "--listen", &format!("127.0.0.1:{port}")]);
         let mut gateway = Self(command.env("RUST_LOG", "error").stdout(Stdio::piped()).spawn()?);

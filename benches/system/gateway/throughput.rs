@@ -55,9 +55,9 @@ impl Total {
     }
 }
 
-/// Runs every load on both systems. The CPU time is that of all nodes and the gateway, without the client's.
+/// Runs every load on each system. The CPU time is that of all nodes and the gateway, without the client's.
 pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
-    let sides = plan.start_sides()?;
+    let sides = plan.start_all_sides()?;
     sides.iter().try_for_each(|side| fill(side.endpoints()[0]))?;
     let mut rows = Vec::new();
     for (operation, callers, target) in LOADS {
@@ -67,10 +67,14 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         rows.extend(
             sides.iter().zip(&totals).map(|(side, total)| total.row(format!("{load}: {}", side.name()))),
         );
-        if let [ours, etcd] = &totals[..] {
+        let Some((etcd, others)) = totals.split_last().filter(|_| plan.etcd_version.is_some()) else {
+            continue;
+        };
+        for (side, ours) in sides.iter().zip(others) {
+            let ratio = |what: &str| format!("  {what}, {} / etcd", side.name());
             let (rate, cpu) = (ours.rate() / etcd.rate(), ours.cpu_us_per_call() / etcd.cpu_us_per_call());
-            rows.push(Row::judged("  rate, kvstore / etcd", rate, 2, "times", Target::AtLeast(target)));
-            rows.push(Row::judged("  CPU per call, kvstore / etcd", cpu, 2, "times", Target::AtMost(0.5)));
+            rows.push(Row::judged(ratio("rate"), rate, 2, "times", Target::AtLeast(target)));
+            rows.push(Row::judged(ratio("CPU per call"), cpu, 2, "times", Target::AtMost(0.5)));
         }
     }
     Ok(rows)
@@ -117,7 +121,12 @@ fn run_rounds(
     if let [ours, etcd] = sides {
         alternate(rounds, [ours.name(), etcd.name()], "calls/s", run_round)?;
     } else {
-        (0..rounds).try_for_each(|_| run_round(0).map(drop))?;
+        // Each round begins with another side, so that none always runs first.
+        for round in 0..rounds {
+            for offset in 0..sides.len() {
+                run_round((round + offset) % sides.len())?;
+            }
+        }
     }
     Ok(totals)
 }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kvstore::replica::Budget;
+use kvstore::server::NodeHandle;
 use kvstore::server::config::{DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig};
-use kvstore::server::{Embedding, NodeHandle};
+use kvstore::server::conn::ListenerRole;
 use kvstore_core::types::NodeId;
 use kvstore_net::ListenerKind;
 
 use super::settings::Settings;
-use super::{local_node, peer_tls};
+use super::{contact, local_node, peer_tls};
 use kv_gateway::config::{Config, resolve};
 use kv_gateway::server::{Endpoint, EtcdTls, ListenerTls, Security};
 use kv_gateway::service::{Attributes, LocalMember, ServiceConfig};
@@ -21,13 +22,13 @@ use kv_gateway::url::Url;
 /// Reads the peer certificates, and returns the node's configuration. [`start::open`](super::start::open) completes
 /// it with what depends on the data directory: the id, the advertised address and the peers.
 pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConfig> {
-    let also_listen = settings.listen_peer_urls[1..].iter().map(listen_address).collect();
-    let embedding =
-        Embedding { handle, also_listen, peer_tls: peer_tls::open(settings)?, ..Embedding::default() };
     Ok(ServerConfig {
         node: NodeId::MIN,
         listen: listen_address(&settings.listen_peer_urls[0]),
+        also_listen: settings.listen_peer_urls[1..].iter().map(listen_address).collect(),
+        role: ListenerRole::Peers,
         advertise: settings.advertise_peer_urls[0].address(),
+        contact_of: Some(contact::of_member),
         peers: Vec::new(),
         join: false,
         outdated: None,
@@ -44,13 +45,18 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
         tls: None,
         insecure: false,
         fsync: settings.fsync,
-        embedded: Some(embedding),
+        peer_tls: peer_tls::open(settings)?,
+        handle: Some(handle),
+        new_cluster: None,
+        restored_state: None,
     })
 }
 
 /// Reads the certificates for clients, and returns the configuration of a gateway for `node`.
 pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
     let member = local_member(settings);
+    let peer_address = settings.advertise_peer_urls[0].address();
+    let client_url = contact::client_url(&settings.advertise_client_urls, &peer_address).cloned();
     Ok(Config {
         listen_tls: listener_tls(settings)?,
         listen: endpoints(settings)?,
@@ -66,7 +72,7 @@ pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
             limits: Limits::for_memory(settings.memory_bytes),
             tuning: settings.tuning,
         },
-        node: Some(Box::new(local_node::Node(node))),
+        node: Some(Box::new(local_node::Node { handle: node, client_url })),
     })
 }
 

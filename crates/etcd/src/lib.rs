@@ -10,7 +10,8 @@
 //! | `config` | the configurations of the node and the gateway that follow from them |
 //! | `start` | the data directory, and whether to restart, bootstrap, join or import |
 //! | `peer_tls` | TLS between members, with ordinary certificates |
-//! | `local_node` | the gateway's connections to the node |
+//! | `local_node` | the gateway's connections to the node, and those that it hands over |
+//! | `contact` | the name and the address by which native clients and browsers know a member |
 //!
 //! This library exists for the `kv_etcd` binary and its tests. It is not a stable API.
 
@@ -18,6 +19,7 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod config;
+mod contact;
 mod local_node;
 mod peer_tls;
 pub mod settings;

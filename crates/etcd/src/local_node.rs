@@ -6,32 +6,49 @@ use std::sync::Arc;
 
 use kvstore::server::NodeHandle;
 use kvstore_client::nonblocking::{ClientSocket, Network};
+use kvstore_net::HandedOver;
 use mio::net::UnixStream;
 use mio::{Registry, Token};
 
 use kv_gateway::server::LocalNode;
+use kv_gateway::url::Url;
 
 /// The endpoint to give to a driver of the local node. A driver needs one, but it is never dialled.
 pub(super) const ENDPOINT: &str = "0.0.0.0:1";
 
 /// The node as the gateway sees it.
 #[derive(Debug)]
-pub(super) struct Node(pub(super) NodeHandle);
+pub(super) struct Node {
+    pub(super) handle: NodeHandle,
+    /// The URL to which native clients are sent for this member, if it has one.
+    pub(super) client_url: Option<Url>,
+}
 
 impl LocalNode for Node {
     fn network(&self, registry: Registry) -> Arc<dyn Network> {
-        Arc::new(LocalNetwork { registry, node: self.0.clone() })
+        Arc::new(LocalNetwork { registry, node: self.handle.clone() })
+    }
+
+    fn is_running(&self) -> bool {
+        self.handle.is_running()
+    }
+
+    fn adopt(&self, connection: HandedOver) {
+        // A client dials all members alike, so one that uses a plain loopback URL cannot follow to `https` URLs.
+        let has_tls = connection.stream.tls().is_some();
+        let is_confined = self.client_url.as_ref().is_some_and(|url| url.is_https() != has_tls);
+        self.handle.adopt(connection, is_confined);
     }
 
     fn metrics(&self) -> String {
         // The page ends with the metrics of the process, which the gateway reports too.
-        let mut page = self.0.metrics();
+        let mut page = self.handle.metrics();
         page.truncate(page.find("# HELP process_").unwrap_or(page.len()));
         page
     }
 
     fn restart_reason(&self) -> Option<&'static str> {
-        self.0.restart_reason()
+        self.handle.restart_reason()
     }
 }
 

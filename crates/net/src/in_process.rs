@@ -1,16 +1,17 @@
-//! Connections between two event loops of one process.
+//! Connections between two event loops of one process, and connections that one of them hands over to the other.
 //!
-//! Such a connection has no address, so no other process can dial it. It consists of two pipes. A socket pair would
+//! A connection within the process has no address, so no other process can dial it. It consists of two pipes. A socket pair would
 //! wake the sender's poll whenever the receiver reads, whereas a Linux pipe does so only if it was full.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use kvstore_core::time::Duration;
 use mio::unix::pipe::{self, Receiver, Sender};
 use mio::{Interest, Registry, Token};
 
-use super::{ConnectionId, ListenerKind, Socket, SocketIo, TcpDriver, TcpSocket};
+use super::{ConnectionId, ListenerKind, Socket, SocketIo, Stream, TcpDriver, TcpSocket};
 
 /// The capacity of each pipe. With the default of 64 KiB, a large response would take dozens of turns. The kernel
 /// allocates memory only for the bytes that wait. Only Linux can resize a pipe.
@@ -64,12 +65,21 @@ impl SocketIo for PipeSocket {
     }
 }
 
+/// A client's connection that one event loop has accepted, and that another one serves from now on.
+#[derive(Debug)]
+pub struct HandedOver {
+    /// The connection, which is registered with no poll. Its input holds a whole hello or HTTP request.
+    pub stream: Stream<TcpSocket>,
+    /// The receiver keeps this while the connection is open, so that the sender can count such connections.
+    pub slot: Arc<()>,
+}
+
 /// Any connection of a real node.
 #[derive(Debug)]
 pub enum NodeSocket {
-    /// A connection that the node has dialled or accepted.
+    /// A connection that the node has dialled or accepted, or that was handed over to it.
     Tcp(TcpSocket),
-    /// A connection from the program that embeds the node.
+    /// A connection from another thread of this process.
     Pipe(PipeSocket),
 }
 

@@ -170,6 +170,23 @@ impl TcpSocket {
         })
     }
 
+    /// Stops the socket's events in `registry`, so that another event loop can serve it.
+    ///
+    /// # Errors
+    /// Fails if the socket is not registered there.
+    pub fn deregister(mut self, registry: &Registry) -> io::Result<Self> {
+        registry.deregister(&mut self.stream)?;
+        Ok(self)
+    }
+
+    /// Registers a socket that has been [deregistered](Self::deregister) for events under `token`.
+    ///
+    /// # Errors
+    /// Fails if mio cannot register the socket.
+    pub fn register_again(self, registry: &Registry, token: Token) -> io::Result<Self> {
+        Self::register(registry, token, self.stream)
+    }
+
     fn register(registry: &Registry, token: Token, mut stream: TcpStream) -> io::Result<Self> {
         let options = SockRef::from(&stream);
         ignore_if_reset(options.set_tcp_nodelay(true))?;

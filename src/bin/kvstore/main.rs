@@ -207,7 +207,8 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
     let disk = FileDisk::open(&config.data_dir)?;
     let options = config.storage_options();
     let (storage, recovered) = Storage::open(disk, config.node, options, Incarnation(rand::random()))?;
-    let server = Server::open(config, ports, storage, recovered, rand::random())?;
+    let mut server = Server::open(config, ports, storage, recovered, rand::random())?;
+    server.stop_on_signals()?;
     // The event loop handles signals from here on, and transfers leadership before it exits.
     pid_one::stop_exiting_on_signal();
     let (node, listen, data) = (config.node, &config.listen, config.data_dir.display());

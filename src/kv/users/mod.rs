@@ -55,6 +55,10 @@ impl Users {
         Table::new(content).digest
     }
 
+    pub(crate) fn exists(&self, name: &str) -> bool {
+        self.table.content.users.contains_key(name)
+    }
+
     /// Returns the bcrypt hash of a user, or `None` if the user does not exist or has no password.
     pub(crate) fn hash_of(&self, name: &str) -> Option<&Secret> {
         self.table.content.users.get(name)?.hash.as_ref()

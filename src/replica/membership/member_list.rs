@@ -43,8 +43,10 @@ pub(super) fn member_list(
             Some((received, size, began)) => progress(received, size, now.since(began)),
             None => format!("lag {lag}"),
         });
+        let address =
+            members.contact(record).map_or_else(|| record.address.clone(), |contact| contact.address);
         MemberInfo {
-            record: record.clone(),
+            record: MemberRecord { address, ..record.clone() },
             state: state_of(configuration, facts, record, place),
             lag,
             version: member.map(|member| version_of(member, facts, members)).unwrap_or_default(),

@@ -9,6 +9,8 @@ use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{HighWaterMark, Member, MemberRecord};
 use kvstore_core::wire::hello::MemberAddress;
+
+use super::contact::{Contact, ContactOf};
 use kvstore_core::wire::peer::PeerStatus;
 
 /// What this node has learned about the members over its peer connections. This does not determine who is a
@@ -18,6 +20,8 @@ pub(super) struct Members {
     /// The addresses of this node and of connected members. A member's address is empty unless this node has
     /// reached the member at the address that it advertises.
     addresses: BTreeMap<Member, String>,
+    /// `None` if clients use the same addresses as the members.
+    pub(super) contact_of: Option<ContactOf>,
     seen: BTreeMap<Member, MemberSighting>,
     /// For each member, the peers that it is connected to and its program version, from its last status
     /// message.
@@ -54,6 +58,10 @@ impl Members {
             (id, MemberSighting { high_water_mark, ..MemberSighting::default() })
         });
         Self { addresses, seen: seen.collect(), ..Self::default() }
+    }
+
+    pub(super) fn with_contacts(self, contact_of: Option<ContactOf>) -> Self {
+        Self { contact_of, ..self }
     }
 
     /// Records a new link to `peer`, and notes in the peer's high-water mark that it has reached boot number
@@ -182,9 +190,17 @@ impl Members {
         news.collect()
     }
 
-    /// Returns the address to give to clients for a member: the address at which this node has reached it, or
-    /// else the one in the configuration.
+    /// Returns a member's name and client address, or `None` if clients use the same addresses as the members.
+    pub(super) fn contact(&self, record: &MemberRecord) -> Option<Contact> {
+        Some(self.contact_of?(record))
+    }
+
+    /// Returns the address to give to clients for a member: its client address, the address at which this node has
+    /// reached it, or else the one in the configuration.
     pub(super) fn address(&self, record: &MemberRecord) -> MemberAddress {
+        if let Some(Contact { address, .. }) = self.contact(record) {
+            return MemberAddress { id: record.id, address };
+        }
         let found = record.member().and_then(|member| self.found_address(member));
         MemberAddress { id: record.id, address: found.unwrap_or(&record.address).clone() }
     }
@@ -197,9 +213,12 @@ impl Members {
     }
 
     /// Returns the addresses of all members that have joined, including this node, ordered by id. Before
-    /// bootstrap, returns this node and its connected peers.
+    /// bootstrap, returns this node and its connected peers, unless clients use other addresses.
     pub(super) fn all_addresses(&self, raft: &Raft) -> Vec<MemberAddress> {
         let Some(configuration) = raft.configuration() else {
+            if self.contact_of.is_some() {
+                return Vec::new();
+            }
             let linked = self.addresses.iter();
             return linked
                 .map(|(member, address)| MemberAddress { id: member.id, address: address.clone() })

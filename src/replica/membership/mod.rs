@@ -9,6 +9,7 @@
 //!
 //! [`leadership_transfer`] moves leadership to another member, on request or at shutdown.
 
+mod contact;
 mod goals;
 mod join;
 mod leadership_transfer;
@@ -21,11 +22,12 @@ mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use contact::{Contact, ContactOf};
 use join::JoinState;
 pub(super) use join::Removal;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{BootNumber, LogIndex};
+use kvstore_core::types::{BootNumber, LogIndex, NodeId};
 use kvstore_core::wire::client::{MemberChange, MemberList, RequestError, Roster, SeenMembers};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member, MemberRole};
@@ -48,6 +50,7 @@ use super::transport::{ClientConnection, Transport, Waiter};
 pub(super) struct LocalNode {
     pub(super) member: Member,
     pub(super) address: String,
+    pub(super) contact_of: Option<ContactOf>,
     pub(super) boot: BootNumber,
     pub(super) versions: VersionRange,
 }
@@ -76,7 +79,7 @@ impl Membership {
     ) -> Self {
         Self {
             join: JoinState::new(join_record),
-            members: Members::new(local.member, local.address, peers),
+            members: Members::new(local.member, local.address, peers).with_contacts(local.contact_of),
             announcements: Announcements::new(local.boot),
             reconfiguration: Reconfiguration::new(now, local.versions, upgrade_after),
             listed: None,
@@ -274,6 +277,14 @@ impl Membership {
     /// Returns the addresses at which clients reach the members.
     pub(super) fn addresses(&self, raft: &Raft) -> Vec<MemberAddress> {
         self.members.all_addresses(raft)
+    }
+
+    /// Returns the name and the client address of the member `id`, or `None` if clients use the same addresses as the
+    /// members. Both are empty for an unknown member.
+    pub(super) fn contact(&self, id: NodeId, raft: &Raft) -> Option<Contact> {
+        let contact_of = self.members.contact_of?;
+        let record = self.join.known_members(raft).and_then(|configuration| configuration.record(id));
+        Some(record.map(contact_of).unwrap_or_default())
     }
 
     /// Returns the error that redirects a client to the leader.

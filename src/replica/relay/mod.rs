@@ -12,11 +12,12 @@
 //! A follower sends each request at most once. If it loses the link or the leader before the response arrives, it
 //! reports `LeadershipLost`, which the client treats as an attempt that may have been applied.
 //!
-//! A standalone node relays only if the client asks it to. An embedded node relays every request for the leader.
+//! A follower relays a request if its client asks for that, or could not follow a redirect: the client is *confined* to
+//! this node, or the leader has no client address.
 
 mod outbox;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::raft::Config;
 use kvstore_core::time::{Duration, Instant};
@@ -68,8 +69,8 @@ pub(super) struct Relay {
     max_sent: usize,
     received: BTreeMap<u64, Received>,
     outbox: Outbox,
-    /// Whether requests are relayed even if their clients have not asked for that.
-    pub(super) is_automatic: bool,
+    /// The open connections whose clients can reach no other member.
+    pub(super) confined: BTreeSet<ClientConnection>,
 }
 
 // The follower's side.
@@ -121,6 +122,7 @@ impl Relay {
     }
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
+        self.confined.remove(&client);
         self.abandon(
             self.sent.iter().filter(|(_, sent)| sent.waiter.client == client).map(|(id, _)| *id).collect(),
         );
@@ -178,7 +180,7 @@ impl Relay {
 
 impl Relay {
     /// Creates the state of the process with this boot number.
-    pub(super) fn new(boot: BootNumber, limit: QueueLimit, is_automatic: bool) -> Self {
+    pub(super) fn new(boot: BootNumber, limit: QueueLimit) -> Self {
         let (sent, received) = (BTreeMap::new(), BTreeMap::new());
         Self {
             boot,
@@ -188,7 +190,7 @@ impl Relay {
             max_sent: limit.requests,
             received,
             outbox: Outbox::new(limit.bytes),
-            is_automatic,
+            confined: BTreeSet::new(),
         }
     }
 

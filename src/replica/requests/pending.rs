@@ -36,6 +36,8 @@ pub(crate) struct PendingRequest {
     pub(crate) author: Author,
     /// Whether the request waits for a read index only so that its user can be checked. It is then routed again.
     pub(crate) awaits_authorization: bool,
+    /// Whether the request is the login of a browser, which gets a ticket instead of a token.
+    pub(crate) is_viewer: bool,
     /// The size above which the result of a read is replaced with an error, in bytes.
     pub(crate) max_result_bytes: usize,
     /// Invariant: the body does not wrap another request.
@@ -75,6 +77,7 @@ impl PendingRequest {
             requester,
             author,
             awaits_authorization: false,
+            is_viewer: false,
             max_result_bytes,
             request,
             trace,

@@ -19,6 +19,7 @@
 //! them only while the connection's `stream_window` is open, and half of the memory for output is free.
 
 mod claims;
+pub(super) mod confinement;
 mod permissions;
 mod shares;
 mod stream_window;

@@ -10,6 +10,8 @@ use kvstore_net::tls::TlsError;
 use kvstore_net::{self as net, ConnectionId, Socket, Stream};
 use thiserror::Error;
 
+use super::Adopted;
+
 /// How long an incomplete request may take to arrive, and how long queued output may make no progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time that the node waits for a leader's partly received frame, in heartbeat intervals.
@@ -56,6 +58,8 @@ pub(crate) enum Priority {
 pub(crate) struct ConnectionSlot<S> {
     pub(super) id: ConnectionId,
     pub(crate) stream: Stream<S>,
+    /// `None` if the node has dialled or accepted the connection itself.
+    pub(crate) adopted: Option<Adopted>,
     pub(super) kind: ConnectionKind,
     pub(super) rank: Priority,
     /// Whether the input buffer may hold frames that the last turn did not process. The poll reports no event
@@ -80,6 +84,7 @@ impl<S: Socket> ConnectionSlot<S> {
         Self {
             id,
             stream,
+            adopted: None,
             kind,
             rank: Priority::First,
             has_more: false,
@@ -95,6 +100,11 @@ impl<S: Socket> ConnectionSlot<S> {
 
     pub(crate) fn kind(&self) -> ConnectionKind {
         self.kind
+    }
+
+    /// Returns whether the remote end is a client that can reach no other member.
+    pub(crate) fn is_confined(&self) -> bool {
+        self.adopted.as_ref().is_some_and(|adopted| adopted.is_confined)
     }
 
     /// Returns when the incomplete frame or request in the input began to arrive.

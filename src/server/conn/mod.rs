@@ -13,6 +13,7 @@ mod connection_map;
 mod connections;
 mod decode;
 pub(super) mod handshakes;
+mod listener;
 
 pub(super) use self::connection::{CloseCause, ConnectionKind, ConnectionSlot, Priority};
 pub use self::connection_limits::Limits;
@@ -21,3 +22,5 @@ pub(super) use self::connection_map::ConnectionMap;
 pub(super) use self::connections::EVICTIONS_PER_TURN;
 pub(super) use self::connections::{ConnectionTimer, Connections, HANDSHAKE_TIMEOUT};
 pub(super) use self::decode::{decode_all, malformed};
+pub(super) use self::listener::Adopted;
+pub use self::listener::ListenerRole;

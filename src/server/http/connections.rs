@@ -4,6 +4,7 @@
 //! A *viewer* is a connection that receives the endless stream of server-sent events for the live view.
 
 use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::account::{Account, Caller};
 use kvstore_net::{ConnectionId, ListenerKind, Socket};
 use kvstore_support::http1::{MAX_HEAD_BYTES, Responder, Response};
 
@@ -25,6 +26,17 @@ const GAP: &str = "event: gap\ndata: {}\n\n";
 /// The most bytes read in one call from an event stream connection. Such input is discarded.
 const DISCARD_BYTES: usize = 1 << 10;
 
+/// What an HTTP connection has shown about its user.
+#[derive(Debug)]
+pub(crate) struct Visitor {
+    /// The user that its certificate names.
+    pub(crate) certified: Option<String>,
+    /// The ticket in its request for the event stream.
+    pub(crate) ticket: Option<String>,
+    /// The caller to which its logins are charged.
+    pub(crate) caller: Caller,
+}
+
 /// The state of one HTTP connection.
 #[derive(Debug)]
 struct HttpConnection {
@@ -37,6 +49,8 @@ struct HttpConnection {
     responded_at: Instant,
     /// The number of the next election step to send, or `None` if the connection is not an `/events` stream.
     next_step: Option<u64>,
+    /// See [`Visitor::ticket`].
+    ticket: Option<String>,
 }
 
 impl HttpConnection {
@@ -78,6 +92,7 @@ impl HttpConnections {
             then: AfterResponse::KeepAlive,
             responded_at,
             next_step: None,
+            ticket: None,
         };
         if let Some(connection) = connections.get_mut(id) {
             connection.has_more = true;
@@ -156,7 +171,15 @@ impl HttpConnections {
             let unauthenticated = rejection.as_ref().filter(|_| http.listener == ListenerKind::Main);
             let unauthenticated = unauthenticated.map(|rejection| rejection.message.as_str());
             let request_origin = RequestOrigin { listener: http.listener, is_loopback, unauthenticated };
-            if let Some(request) = protocol::cut(&mut stream.input, request_origin) {
+            if let Some(mut request) = protocol::cut(&mut stream.input, request_origin) {
+                // The next request may be one that only the listener of an adopted connection can serve.
+                if connection.adopted.is_some() && request.then == AfterResponse::KeepAlive {
+                    request.responder.closes = true;
+                    request.then = AfterResponse::Close;
+                }
+                if let Ok(HttpRoute::Events(viewer)) = &request.page {
+                    http.ticket.clone_from(&viewer.ticket);
+                }
                 // The buffer may hold another request, so check it again once the response has been sent.
                 connection.has_more = true;
                 (http.pending_response, http.then) = (Some(request.responder), request.then);
@@ -198,7 +221,7 @@ impl HttpConnections {
                 http.next_step = Some(from);
                 connections.add_viewer(id);
             }
-            HttpResponse::Whole(_) => {}
+            HttpResponse::Whole(_) | HttpResponse::AskForLogin => {}
         }
         connections.note_output(id);
     }
@@ -244,6 +267,22 @@ impl HttpConnections {
                 connections.note_output(id);
             }
         }
+    }
+
+    /// Returns what a connection has shown about its user, or `None` if it is closed.
+    pub(crate) fn visitor<S: Socket>(
+        &self,
+        connections: &Connections<S>,
+        id: ConnectionId,
+    ) -> Option<Visitor> {
+        let identity = connections.identify(id).ok().flatten();
+        // The address is unknown only if the connection has already been reset.
+        let address = connections.get(id)?.stream.socket().peer_address().unwrap_or(([0; 4], 0).into());
+        Some(Visitor {
+            certified: identity.map(|identity| identity.user().to_owned()),
+            ticket: self.states.get(id)?.ticket.clone(),
+            caller: Caller::new(Some(Account::of_machine(address)), address, id.to_u64()),
+        })
     }
 
     /// Returns when a connection times out. See [`HttpConnection::due`].

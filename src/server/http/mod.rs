@@ -9,7 +9,7 @@ mod overview;
 mod pages;
 mod protocol;
 
-pub(super) use self::connections::{HttpConnections, VIEWER_OUTPUT_BYTES, reject_plain_text};
-pub(super) use self::pages::{Pages, yes_or_no};
+pub(super) use self::connections::{HttpConnections, VIEWER_OUTPUT_BYTES, Visitor, reject_plain_text};
+pub(super) use self::pages::{Pages, view_page, yes_or_no};
 pub(super) use self::protocol::is_first_byte;
 pub use self::protocol::{AfterResponse, HttpRequest, HttpResponse, HttpRoute, RequestOrigin, Viewer, cut};

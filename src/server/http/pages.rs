@@ -46,7 +46,7 @@ impl Pages {
         may_watch: impl FnOnce() -> bool,
     ) -> HttpResponse {
         match page {
-            HttpRoute::View => HttpResponse::ok("text/html; charset=utf-8", VIEW),
+            HttpRoute::View(_) => view_page(""),
             HttpRoute::Alive => yes_or_no(node.replica.restart_reason(now)),
             HttpRoute::Ready => {
                 yes_or_no(node.replica.restart_reason(now).or(Self::not_ready_reason(node.replica)))
@@ -57,7 +57,7 @@ impl Pages {
                 yes_or_no((!is_leader || node.replica.raft().is_quarantined()).then_some("not leader"))
             }
             HttpRoute::Metrics => HttpResponse::ok(prometheus::CONTENT_TYPE, self.metrics(now, node)),
-            HttpRoute::Events(Viewer { origin, seen }) => {
+            HttpRoute::Events(Viewer { origin, seen, .. }) => {
                 let members = node.replica.status().members;
                 match () {
                     () if origin.as_ref().is_some_and(|origin| !is_of_member(origin, &members)) => {
@@ -150,6 +150,11 @@ impl Pages {
     }
 }
 
+/// Returns the page of the live view, which presents `ticket` to each member.
+pub(crate) fn view_page(ticket: &str) -> HttpResponse {
+    HttpResponse::ok("text/html; charset=utf-8", VIEW.replacen("{ticket of the login}", ticket, 1))
+}
+
 /// Returns whether an `Origin` header names a cluster member. For a loopback origin, only the port has to
 /// match.
 fn is_of_member(origin: &str, members: &[MemberAddress]) -> bool {
@@ -224,7 +229,7 @@ mod tests {
             memory_bytes: 8 << 30,
             max_data_bytes: u64::MAX,
             fsync: false,
-            always_relays: false,
+            contact_of: None,
             snapshots: SnapshotOptions::default(),
         };
         Replica::new(options, storage, recovered, || NOW).unwrap()

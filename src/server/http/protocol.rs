@@ -3,9 +3,12 @@
 //! `http1` parses and encodes the bytes, `connections` manages the connections, and `pages` builds the
 //! content. No page reveals a key, a value or a client name, and no request changes any state.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
 use kvstore_core::types::BootNumber;
 use kvstore_core::wire::Writer;
+use kvstore_core::wire::client::users::Secret;
 use kvstore_net::ListenerKind;
 use kvstore_support::http1::{Body, Head, Responder, Response};
 
@@ -18,8 +21,8 @@ const RECONNECT: &[u8] = b"retry: 500\n\n";
 /// The page that an HTTP request asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HttpRoute {
-    /// `/`: the live view of the cluster, for a browser.
-    View,
+    /// `/`: the live view of the cluster, for a browser. It carries the name and the password of a Basic login.
+    View(Option<(String, Secret)>),
     /// `/livez`: whether the event loop is running and the disk responds.
     Alive,
     /// `/readyz`: whether this node is ready to serve clients.
@@ -34,7 +37,7 @@ pub enum HttpRoute {
     Events(Viewer),
 }
 
-/// The headers of a request for the event stream.
+/// The parameters of a request for the event stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Viewer {
     /// The `Origin` header, which a browser sends if the page was served from another address.
@@ -42,6 +45,8 @@ pub struct Viewer {
     /// The last election step that the browser received, from `Last-Event-ID`: the number that identifies the
     /// node's process start, and the number of the step.
     pub seen: Option<(BootNumber, u64)>,
+    /// The query parameter `ticket`, which the page got from its login.
+    pub ticket: Option<String>,
 }
 
 /// A parsed HTTP request.
@@ -85,6 +90,8 @@ pub struct RequestOrigin<'a> {
 pub enum HttpResponse {
     /// A page or an error.
     Whole(Response),
+    /// The error that makes a browser ask for a name and a password.
+    AskForLogin,
     /// An event stream, which lasts until the connection closes.
     Events {
         /// The number of the first election step to send.
@@ -115,6 +122,11 @@ impl HttpResponse {
         let mut bytes = Vec::new();
         match self {
             Self::Whole(response) => responder.respond(response, &HEADERS, &mut bytes),
+            Self::AskForLogin => {
+                let challenge = ("WWW-Authenticate", r#"Basic realm="kvstore", charset="UTF-8""#);
+                let response = Response::line(401, "authentication is on: log in as any user");
+                responder.respond(&response, &[&HEADERS[..], &[challenge]].concat(), &mut bytes);
+            }
             Self::Events { reader, .. } => {
                 let mut headers = HEADERS.to_vec();
                 // Without this header nginx holds events back until its buffer is full.
@@ -179,12 +191,20 @@ fn authorise(page: HttpRoute, request_origin: RequestOrigin<'_>) -> Result<HttpR
     }
 }
 
+/// Returns the name and the password in the `Authorization` header.
+fn basic_login(head: &Head) -> Option<(String, Secret)> {
+    let (scheme, encoded) = head.header("authorization")?.split_once(' ')?;
+    let login = String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?;
+    let (name, password) = login.split_once(':')?;
+    scheme.eq_ignore_ascii_case("basic").then(|| (name.to_owned(), Secret::new(password)))
+}
+
 fn route(head: &Head, listener: ListenerKind) -> Result<HttpRoute, Response> {
     // Also accept `leader=...`, because some load balancers cannot send a query parameter without a value.
     let is_leader = |field: &str| field.split('=').next() == Some("leader");
     let not_found = |paths| Err(Response::line(404, &format!("not found; available paths: {paths}")));
     match (head.path.as_str(), listener) {
-        ("/", ListenerKind::Main) => Ok(HttpRoute::View),
+        ("/", ListenerKind::Main) => Ok(HttpRoute::View(basic_login(head))),
         ("/livez", _) => Ok(HttpRoute::Alive),
         ("/readyz", _) if head.query.split('&').any(is_leader) => Ok(HttpRoute::Leading),
         ("/readyz", _) => Ok(HttpRoute::Ready),
@@ -192,6 +212,7 @@ fn route(head: &Head, listener: ListenerKind) -> Result<HttpRoute, Response> {
         ("/status", ListenerKind::Main) => Ok(HttpRoute::Status),
         ("/events", ListenerKind::Main) => Ok(HttpRoute::Events(Viewer {
             origin: head.header("origin").map(str::to_owned),
+            ticket: head.query.split('&').find_map(|field| field.strip_prefix("ticket=")).map(str::to_owned),
             seen: head.header("last-event-id").and_then(|id| {
                 let (boot, number) = id.split_once('-')?;
                 Some((BootNumber(boot.parse().ok()?), number.parse().ok()?))
@@ -229,7 +250,7 @@ mod tests {
     #[test]
     fn paths_map_to_routes_and_unknown_query_parameters_are_ignored() {
         for (target, page) in [
-            ("/", HttpRoute::View),
+            ("/", HttpRoute::View(None)),
             ("/livez", HttpRoute::Alive),
             ("/readyz", HttpRoute::Ready),
             ("/readyz?leader", HttpRoute::Leading),

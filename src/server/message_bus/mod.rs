@@ -32,16 +32,17 @@ use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::survey::SurveyResponse;
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
 use kvstore_net::tls::{Credential, Tls};
-use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket};
+use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, Stream};
 
-use super::clients::Clients;
+use super::clients::{Clients, confinement};
 use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
 use super::conn::{
-    CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits, Priority, malformed,
+    Adopted, CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits, ListenerRole,
+    Priority, malformed,
 };
-use super::embedding::{NodeHandle, peers_only};
 pub use super::encryption::Encryption;
-use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES};
+use super::handle::NodeHandle;
+use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES, Visitor};
 pub use super::inbound::Inbound;
 use super::inbound::Inbox;
 use super::metrics::{
@@ -97,8 +98,8 @@ pub struct MessageBus<S: Socket> {
     handshakes: Handshakes,
     inbox: Inbox,
     steps: ElectionSteps,
-    /// The handle of an embedded node, whose main port rejects clients and HTTP requests.
-    embedded: Option<NodeHandle>,
+    /// The handle on whose behalf surveys get a response.
+    handle: Option<NodeHandle>,
     /// Bytes read from unidentified connections in this turn.
     unauthenticated_bytes: usize,
     /// A reusable buffer for the timers that have fired.
@@ -126,7 +127,7 @@ impl<S: Socket> MessageBus<S> {
             handshakes: Handshakes::default(),
             inbox: Inbox::new(),
             steps: ElectionSteps::default(),
-            embedded: None,
+            handle: None,
             unauthenticated_bytes: 0,
             fired: Vec::new(),
         };
@@ -139,14 +140,19 @@ impl<S: Socket> MessageBus<S> {
         Self { steps, ..self }
     }
 
-    /// Makes the main port reject clients and HTTP requests, whatever their certificates, and respond to surveys.
-    pub(super) fn serve_only_peers(&mut self, handle: NodeHandle) {
-        self.embedded = Some(handle);
+    /// Sets whom the main listeners serve. With a `handle`, they also respond to the surveys of peers.
+    pub(super) fn with_listener(mut self, role: ListenerRole, handle: Option<NodeHandle>) -> Self {
+        self.connections.port_role = role;
+        Self { handle, ..self }
     }
 
-    /// Adds a client connection from this process, which `register` registers for events under the given id.
-    pub(super) fn adopt(&mut self, register: impl FnOnce(ConnectionId) -> io::Result<S>) {
-        self.connections.adopt(register);
+    /// Adds a client's connection from elsewhere in this process, which `register` registers under the given id.
+    pub(super) fn adopt(
+        &mut self,
+        adopted: Adopted,
+        register: impl FnOnce(ConnectionId) -> io::Result<Stream<S>>,
+    ) {
+        self.connections.adopt(adopted, register);
     }
 
     /// Takes each `HOST:PORT` that needs a DNS lookup. The caller passes the results to
@@ -319,8 +325,17 @@ impl<S: Socket> MessageBus<S> {
 
     /// Queues the server's hello in response to a client's hello.
     pub fn server_hello(&mut self, client: ClientConnection, server_hello: &ServerHello) {
+        let mut hello = server_hello.clone();
+        if self.is_confined(client) {
+            confinement::hide_addresses(&mut hello.members);
+        }
         self.connections
-            .queue(ConnectionId::from_u64(client.0), FrameKind::ServerHello, |out| server_hello.encode(out));
+            .queue(ConnectionId::from_u64(client.0), FrameKind::ServerHello, |out| hello.encode(out));
+    }
+
+    /// Returns whether a client can reach no other member.
+    pub(super) fn is_confined(&self, client: ClientConnection) -> bool {
+        self.connections.get(ConnectionId::from_u64(client.0)).is_some_and(ConnectionSlot::is_confined)
     }
 
     /// Returns whether the connection to `node` has unread input, or a frame that is still arriving.
@@ -334,14 +349,14 @@ impl<S: Socket> MessageBus<S> {
         self.links.peers.may_be_clone(now)
     }
 
-    /// Returns what an embedded node responds to a survey.
+    /// Returns what this node responds to a survey.
     pub(super) fn survey_response(&self, raft: &Raft) -> SurveyResponse {
         SurveyResponse {
             configuration: raft.configuration().cloned(),
             last_entry: (raft.log().last().term, raft.log().last_index()),
             is_leader: raft.is_leader(),
             high_water_marks: self.links.peers.high_water_marks(),
-            note: self.embedded.as_ref().and_then(NodeHandle::survey_response).unwrap_or_default().note,
+            note: self.handle.as_ref().and_then(NodeHandle::survey_response).unwrap_or_default().note,
         }
     }
 
@@ -371,6 +386,20 @@ impl<S: Socket> MessageBus<S> {
         self.connections.may_watch(id)
     }
 
+    /// Returns what an HTTP connection has shown about its user, or `None` if it is closed.
+    pub(super) fn visitor(&self, id: ConnectionId) -> Option<Visitor> {
+        self.http.visitor(&self.connections, id)
+    }
+
+    /// Closes the event streams whose visitors `is_admitted` rejects.
+    pub(super) fn close_viewers_unless(&mut self, is_admitted: impl Fn(&Visitor) -> bool) {
+        for id in self.connections.viewers().to_vec() {
+            if self.visitor(id).is_some_and(|visitor| !is_admitted(&visitor)) {
+                self.end(id, CloseCause::Local("the viewer needs a new login"));
+            }
+        }
+    }
+
     pub(super) fn has_viewers(&self) -> bool {
         !self.connections.viewers().is_empty()
     }
@@ -395,7 +424,7 @@ impl<S: Socket> MessageBus<S> {
         self.connections.renew(credential);
     }
 
-    /// Lets an embedded node's TLS follow its files.
+    /// Lets the peers' TLS follow its files.
     pub(super) fn advance_peer_tls(&mut self) {
         self.connections.advance_peer_tls();
     }
@@ -518,16 +547,17 @@ impl<S: Socket> MessageBus<S> {
         }
         let Some(ConnectionSlot { stream, .. }) = self.connections.get(id) else { return Ok(false) };
         let Some(&first) = stream.input.first() else { return Ok(true) };
+        let role = self.connections.role(id);
         let is_allowed = stream.tls().is_some()
-            || stream.socket().is_in_process()
+            || self.connections.is_adopted(id)
             || !self.connections.encryption().rejects_plain();
         match (http::is_first_byte(first), is_allowed) {
             (false, true) => return Ok(true),
-            (true, _) if self.embedded.is_some() => self.end(id, peers_only().into()),
+            (true, _) if let Err(rejection) = role.admit(true) => self.end(id, rejection.into()),
             (true, true) => self.http.begin(&mut self.connections, id, ListenerKind::Main),
             (true, false) => http::reject_plain_text(&mut self.connections, id),
             (false, false) => {
-                let why = match self.embedded.is_some() {
+                let why = match role == ListenerRole::Peers {
                     true => "this port requires TLS: use it on all members or on none",
                     false => "this node requires TLS; pass a credential with --tls FILE",
                 };
@@ -541,6 +571,9 @@ impl<S: Socket> MessageBus<S> {
     fn on_frame(&mut self, id: ConnectionId, Frame { kind, payload }: Frame) -> Result<(), Reject> {
         let Self { connections, links, clients, inbox, steps, .. } = self;
         let Some(connection_kind) = connections.kind(id) else { return Ok(()) };
+        if connection_kind == ConnectionKind::Unknown {
+            connections.role(id).admit(kind == FrameKind::ClientHello)?;
+        }
         match (connection_kind, kind) {
             (ConnectionKind::Client, FrameKind::Request) => {
                 clients.on_request(connections, inbox, id, payload)?
@@ -549,9 +582,6 @@ impl<S: Socket> MessageBus<S> {
                 links.on_message(connections, inbox, steps, id, payload)?
             }
             (ConnectionKind::Unknown, FrameKind::ClientHello) => {
-                if self.embedded.is_some() && !connections.is_in_process(id) {
-                    return Err(peers_only());
-                }
                 clients.on_hello(connections, inbox, id, payload)?
             }
             (ConnectionKind::Unknown | ConnectionKind::Peer, FrameKind::PeerHello) => {
@@ -574,7 +604,7 @@ impl<S: Socket> MessageBus<S> {
             (ConnectionKind::Dialled(_) | ConnectionKind::Peer, FrameKind::Reject) => {
                 links.on_reject_frame(connections, inbox, id, payload)
             }
-            (ConnectionKind::Unknown, FrameKind::Survey) if let Some(handle) = &self.embedded => {
+            (ConnectionKind::Unknown, FrameKind::Survey) if let Some(handle) = &self.handle => {
                 handle.on_survey(payload);
                 inbox.push_back(Inbound::Survey(id))
             }
@@ -664,6 +694,8 @@ impl<S: Socket> Transport for MessageBus<S> {
     }
 
     fn reply(&mut self, client: ClientConnection, response: &Response) {
+        let hidden = if self.is_confined(client) { confinement::without_addresses(response) } else { None };
+        let response = hidden.as_ref().unwrap_or(response);
         self.clients.respond(&mut self.connections, ConnectionId::from_u64(client.0), response);
     }
 

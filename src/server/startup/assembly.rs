@@ -14,7 +14,7 @@ use super::config::{self, ServerConfig};
 use super::error::StartError;
 use super::listen_address::Ports;
 use crate::replica::{self, Budget, Replica};
-use crate::server::conn::Limits;
+use crate::server::conn::{Limits, ListenerRole};
 use crate::server::message_bus::MessageBus;
 use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
@@ -36,7 +36,7 @@ pub(in crate::server) fn create_node<D: Disk>(
     // Raise the limit on open files before listening, because the listener needs a higher file descriptor than
     // any connection.
     let descriptors = net::raise_descriptor_limit();
-    let state = config.embedded.as_ref().and_then(|embedding| embedding.restored_state.clone());
+    let state = config.restored_state.clone();
     let replica =
         Replica::with_state(replica_options(config, random.random()), storage, recovered, state, || {
             clock.now()
@@ -68,18 +68,19 @@ pub(in crate::server) fn create_node<D: Disk>(
         &high_water_mark,
         random.random(),
     );
-    if let Some(embedding) = &config.embedded {
+    if config.role == ListenerRole::Peers {
         peers.pin_addresses();
-        peers.plan_bootstrap(embedding.new_cluster);
+    }
+    if config.new_cluster.is_some() {
+        peers.plan_bootstrap(config.new_cluster);
     }
     if config.join {
         peers.forbid_bootstrap();
     }
     let steps = ElectionSteps::new(boot, clock.unix_origin());
-    let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now).with_steps(steps);
-    if let Some(embedding) = &config.embedded {
-        bus.serve_only_peers(embedding.handle.clone());
-    }
+    let bus = MessageBus::new(driver, peers, limits, ports.encryption, now)
+        .with_steps(steps)
+        .with_listener(config.role, config.handle.clone());
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
 }
 
@@ -106,7 +107,7 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
             heartbeat: config.timing.heartbeat,
             election_min: config.timing.election_min,
             election_max: config.timing.election_max,
-            resumes_leadership: config.embedded.is_some(),
+            resumes_leadership: true,
             ..raft::Config::new(kvstore_core::wire::entry::Member::default(), seed)
         },
         sessions: crate::kv::SessionLimits::STANDARD,
@@ -118,6 +119,6 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
         memory_bytes: config.memory_bytes,
         max_data_bytes: config.max_data_bytes,
         fsync: config.fsync,
-        always_relays: config.embedded.is_some(),
+        contact_of: config.contact_of,
     }
 }

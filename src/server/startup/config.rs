@@ -4,10 +4,11 @@
 //! plain values.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Args;
 use kvstore_core::time::Duration;
-use kvstore_core::types::NodeId;
+use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_core::wire::{MAX_MEMBERS, address};
 use kvstore_storage::StorageOptions;
 use kvstore_support::process::memory_limit_bytes;
@@ -15,9 +16,11 @@ use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
 use thiserror::Error;
 
 pub use super::user_flags::{UserFlags, UserFlagsError};
-use crate::replica::Budget;
-use crate::replica::UserOptions;
-use crate::server::embedding::Embedding;
+use crate::kv::StateMachine;
+use crate::replica::{Budget, ContactOf, UserOptions};
+use crate::server::conn::ListenerRole;
+use crate::server::encryption::PeerTls;
+use crate::server::handle::NodeHandle;
 use crate::server::peers::PeerEntry;
 
 /// The default address to listen on.
@@ -146,8 +149,14 @@ pub struct ServerConfig {
     pub node: NodeId,
     /// The `HOST:PORT` to listen on.
     pub listen: String,
-    /// The `HOST:PORT` that other nodes and clients use to reach this node.
+    /// Further `HOST:PORT` addresses to listen on, in the same way.
+    pub also_listen: Vec<String>,
+    /// Whom those listeners serve.
+    pub role: ListenerRole,
+    /// The `HOST:PORT` that other nodes use to reach this node.
     pub advertise: String,
+    /// Gives the members' names and client addresses, or is `None` if clients use the same addresses as the members.
+    pub contact_of: Option<ContactOf>,
     /// The other nodes listed in `--peers`, without duplicates.
     pub peers: Vec<PeerEntry>,
     /// Whether the node must never bootstrap a cluster.
@@ -184,8 +193,16 @@ pub struct ServerConfig {
     /// Whether writes are synced to disk. Disable this only for experiments, because a crash can then lose
     /// acknowledged writes.
     pub fsync: bool,
-    /// The settings of a node that runs inside another program, or `None` for a standalone node.
-    pub embedded: Option<Embedding>,
+    /// The TLS of a listener that serves only peers, in place of `tls`.
+    pub peer_tls: Option<Arc<dyn PeerTls>>,
+    /// The handle through which other threads use the node, if there are any.
+    pub handle: Option<NodeHandle>,
+    /// A unique id for the cluster, if the caller has ruled out that one exists already. A node with an empty log then
+    /// bootstraps as soon as its peers agree.
+    pub new_cluster: Option<ClusterId>,
+    /// The state in the node's snapshot, if the caller has just written that. The node then need not load it. Drop
+    /// this clone once the node exists, because it keeps replaced values in memory.
+    pub restored_state: Option<StateMachine>,
 }
 
 /// The timing settings that determine how quickly a failed leader is detected.
@@ -365,7 +382,13 @@ impl ServerConfig {
             tls: flags.tls,
             insecure: flags.insecure,
             fsync: !flags.unsafe_no_fsync,
-            embedded: None,
+            also_listen: Vec::new(),
+            role: ListenerRole::Both,
+            contact_of: None,
+            peer_tls: None,
+            handle: None,
+            new_cluster: None,
+            restored_state: None,
         })
     }
 

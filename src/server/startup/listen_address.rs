@@ -18,7 +18,7 @@ use crate::server::encryption::Encryption;
 #[derive(Debug)]
 pub struct Ports {
     pub(in crate::server) main: Port,
-    /// The other addresses of an embedded node, which are served like `main`.
+    /// Further ports, which are served like `main`.
     pub(in crate::server) further: Vec<Port>,
     pub(in crate::server) side: Option<Port>,
     pub(in crate::server) encryption: Encryption,
@@ -42,8 +42,7 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let main = take(&config.listen)?;
     let side = config.http.as_deref().map(take).transpose()?;
     let mut listeners = vec![(ListenerKind::Main, main.try_clone()?)];
-    let also_listen = config.embedded.iter().flat_map(|embedding| &embedding.also_listen);
-    let further = also_listen.map(|address| take(address)).collect::<Result<Vec<_>, _>>()?;
+    let further = config.also_listen.iter().map(|address| take(address)).collect::<Result<Vec<_>, _>>()?;
     for port in &further {
         listeners.push((ListenerKind::Main, port.try_clone()?));
     }
@@ -51,14 +50,19 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
         listeners.push((ListenerKind::Http, side.try_clone()?));
     }
     let limits = Limits::for_descriptors(net::raise_descriptor_limit(), config.peers.len());
-    let handle = config.embedded.as_ref().map(|embedding| embedding.handle.clone());
-    let responder = LoadingResponder::start(listeners, encryption.clone(), limits.unknown, handle)?;
+    let responder = LoadingResponder::start(
+        listeners,
+        encryption.clone(),
+        limits.unknown,
+        config.role,
+        config.handle.clone(),
+    )?;
     Ok(Ports { main, further, side, encryption, files, responder })
 }
 
 /// Loads this node's credential if `--tls` is given.
 fn encryption(config: &ServerConfig) -> Result<(Encryption, Option<CredentialFiles>), StartError> {
-    if let Some(peer_tls) = config.embedded.as_ref().and_then(|embedding| embedding.peer_tls.clone()) {
+    if let Some(peer_tls) = config.peer_tls.clone() {
         return Ok((Encryption::for_peers(peer_tls), None));
     }
     let Some(path) = &config.tls else { return Ok((Encryption::default(), None)) };

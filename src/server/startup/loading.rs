@@ -25,9 +25,9 @@ use log::warn;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use crate::server::conn::HANDSHAKE_TIMEOUT;
-use crate::server::embedding::NodeHandle;
+use crate::server::conn::{HANDSHAKE_TIMEOUT, ListenerRole};
 use crate::server::encryption::Encryption;
+use crate::server::handle::NodeHandle;
 use crate::server::http::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin, yes_or_no};
 
 /// Serves the node's ports on a worker thread while the data directory loads. Dropping this value makes the
@@ -39,8 +39,8 @@ pub(crate) struct LoadingResponder {
 }
 
 impl LoadingResponder {
-    /// Starts serving `listeners`, with at most `max_connections` open at a time. The port of an `embedded` node
-    /// serves surveys instead of pages.
+    /// Starts serving `listeners`, with at most `max_connections` open at a time. The main ones have this `role`,
+    /// and respond to surveys with what `handle` holds.
     ///
     /// # Errors
     /// The process cannot open another file or start another thread.
@@ -48,7 +48,8 @@ impl LoadingResponder {
         listeners: Vec<(ListenerKind, Port)>,
         encryption: Encryption,
         max_connections: usize,
-        embedded: Option<NodeHandle>,
+        role: ListenerRole,
+        handle: Option<NodeHandle>,
     ) -> io::Result<Self> {
         let (stop, stopped) = UnixStream::pair()?;
         let serve = |responder: ResponderThread| {
@@ -57,8 +58,15 @@ impl LoadingResponder {
             }
         };
         let (stop_signal, connections) = (Some(stopped), VecDeque::new());
-        let responder =
-            ResponderThread { listeners, stop_signal, encryption, connections, max_connections, embedded };
+        let responder = ResponderThread {
+            listeners,
+            stop_signal,
+            encryption,
+            connections,
+            max_connections,
+            role,
+            handle,
+        };
         let submitted = Worker::start("loading", 1, serve, || ())?.submit(responder);
         assert!(submitted.is_ok(), "a new worker accepts one job");
         Ok(Self { stop })
@@ -84,7 +92,8 @@ struct ResponderThread {
     encryption: Encryption,
     connections: VecDeque<EarlyConnection>,
     max_connections: usize,
-    embedded: Option<NodeHandle>,
+    role: ListenerRole,
+    handle: Option<NodeHandle>,
 }
 
 impl ResponderThread {
@@ -135,7 +144,8 @@ impl ResponderThread {
             self.connections.push_back(EarlyConnection {
                 stream,
                 listener: *listener,
-                embedded: self.embedded.clone(),
+                role: self.role,
+                handle: self.handle.clone(),
                 deadline,
                 responded: None,
             });
@@ -147,7 +157,8 @@ impl ResponderThread {
 struct EarlyConnection {
     stream: Stream<TcpSocket>,
     listener: ListenerKind,
-    embedded: Option<NodeHandle>,
+    role: ListenerRole,
+    handle: Option<NodeHandle>,
     deadline: Instant,
     /// What to do after the response, or `None` if no response has been queued yet.
     responded: Option<AfterResponse>,
@@ -180,8 +191,8 @@ impl EarlyConnection {
     fn respond(&mut self, encryption: &Encryption) -> Option<AfterResponse> {
         let stream = &mut self.stream;
         let (is_main, is_plain) = (self.listener == ListenerKind::Main, stream.tls().is_none());
-        if !(http::is_first_byte(*stream.input.first()?) && self.embedded.is_none()) && is_main {
-            if let Some(handle) = &self.embedded
+        if !(http::is_first_byte(*stream.input.first()?) && self.role != ListenerRole::Peers) && is_main {
+            if let Some(handle) = &self.handle
                 && !(is_plain && encryption.rejects_plain())
                 && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES).transpose()?
             {

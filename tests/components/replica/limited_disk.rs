@@ -33,8 +33,8 @@ pub(crate) struct FreeBytes {
     pub(crate) max_data_bytes: Cell<u64>,
     /// The memory of that node.
     pub(crate) memory_bytes: Cell<u64>,
-    /// Whether that node relays as an embedded one does.
-    pub(crate) always_relays: Cell<bool>,
+    /// Whether that node resumes its leadership after a restart.
+    pub(crate) resumes_leadership: Cell<bool>,
     /// That node's settings for passwords and tokens.
     pub(crate) users: RefCell<UserOptions>,
 }
@@ -48,7 +48,7 @@ impl Default for FreeBytes {
             rejections: Cell::new(0),
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
-            always_relays: Cell::new(false),
+            resumes_leadership: Cell::new(false),
             users: RefCell::default(),
             sync_ms: Cell::new(0),
             sync_left_ms: Cell::new(0),

@@ -27,7 +27,7 @@ use tempfile::TempDir;
 mod accounts;
 mod backups;
 mod catching_up;
-mod embedded;
+mod confined;
 mod full_disk;
 mod leadership_transfer;
 mod leases;
@@ -132,7 +132,7 @@ fn open_with(
 ) -> Replica<LimitedDisk> {
     let path: PathBuf = directory.join(node.to_string());
     let (max_data_bytes, memory_bytes) = (free.max_data_bytes.get(), free.memory_bytes.get());
-    let always_relays = free.always_relays.get();
+    let resumes_leadership = free.resumes_leadership.get();
     let users = free.users.borrow().clone();
     let disk = LimitedDisk::open(&path, free);
     let id = NodeId(node as u64 + 1);
@@ -143,7 +143,7 @@ fn open_with(
         Storage::open(disk, id, small, Incarnation(id.0 * 11 + drawn)).unwrap();
     let options = ReplicaOptions {
         address: format!("127.0.0.1:{}", 9001 + node),
-        raft: Config { resumes_leadership: always_relays, ..Config::new(Member::default(), id.0) },
+        raft: Config { resumes_leadership, ..Config::new(Member::default(), id.0) },
         sessions: SessionLimits::STANDARD,
         versions: VersionRange::SUPPORTED,
         upgrade_after: Duration::ZERO,
@@ -153,7 +153,7 @@ fn open_with(
         memory_bytes,
         max_data_bytes,
         fsync: true,
-        always_relays,
+        contact_of: None,
         snapshots,
     };
     Replica::new(options, storage, recovered, || now).unwrap()

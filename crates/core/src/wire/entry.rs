@@ -138,7 +138,7 @@ pub struct MemberRecord {
     /// The `HOST:PORT` to which an administrator has allowed the node to move, or an empty string. It replaces
     /// `address` once the leader has reached the node there, so a wrong value cannot lock the node out.
     pub next_address: String,
-    /// At most [`MAX_METADATA_BYTES`] that describe the member to the program that embeds it. Nodes do not interpret them.
+    /// At most [`MAX_METADATA_BYTES`] that describe the member to the program that runs it. Nodes do not interpret them.
     pub metadata: Bytes,
 }
 

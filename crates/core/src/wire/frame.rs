@@ -53,7 +53,7 @@ pub enum FrameKind {
     /// A [`super::hello::Confirmation`], in which a node confirms the connections that it opened, in response
     /// to a `DialBack` frame. The sender then closes the connection.
     Confirmation = 9,
-    /// Asks an embedded node to describe its log. The payload is ignored.
+    /// Asks a member of `kv_etcd` to describe its log. The payload is ignored.
     Survey = 10,
     /// A [`super::survey::SurveyResponse`], after which the sender closes the connection.
     SurveyResponse = 11,

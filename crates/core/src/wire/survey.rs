@@ -36,7 +36,7 @@ pub struct SurveyResponse {
     pub is_leader: bool,
     /// The furthest progress that the node knows of each other member.
     pub high_water_marks: Vec<(Member, HighWaterMark)>,
-    /// A message from the embedding program. Nodes do not interpret it.
+    /// A message from the program that runs the node. Nodes do not interpret it.
     pub note: Bytes,
 }
 

@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::server::config::ServerConfig;
 use kvstore::server::peers::PeerEntry;
-use kvstore::server::{Embedding, Server, take_ports};
+use kvstore::server::{Server, take_ports};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::MemberRecord;
 
@@ -64,7 +64,6 @@ struct Start<'a> {
     store: Option<Store>,
     surveyor: Surveyor,
     config: ServerConfig,
-    embedding: Embedding,
 }
 
 /// Binds the peer ports, prepares the data directory and creates the node. Blocks for as long as that needs other
@@ -75,19 +74,18 @@ struct Start<'a> {
 /// Fails if a port or the directory is unusable, or if starting could lose data or create a second cluster.
 pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<(Server, Watchdog)> {
     let ports = take_ports(&config).context("--listen-peer-urls")?;
-    let embedding = config.embedded.clone().context("the node is not embedded")?;
     let directory = Directory::lock(&settings.data_dir, config.storage_options())?;
-    let surveyor = Surveyor::new(&embedding);
-    let mut start = Start { settings, directory, store: None, surveyor, config, embedding };
+    let surveyor = Surveyor::new(&config);
+    let mut start = Start { settings, directory, store: None, surveyor, config };
     let local = start.read_directory()?;
     let local = start.prepare(local)?;
-    let Start { directory, store, surveyor, config, embedding, .. } = start;
+    let Start { directory, store, surveyor, config, .. } = start;
     let Store { storage, recovered, restored_state } = store.expect("a member that may run has a store");
     let config = ServerConfig {
         node: recovered.node,
         advertise: local.report.address.clone(),
         data_dir: directory.store_path(),
-        embedded: Some(Embedding { restored_state, ..embedding }),
+        restored_state,
         ..config
     };
     let server = Server::open(&config, ports, storage, recovered, rand::random())?;

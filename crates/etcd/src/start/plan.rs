@@ -164,7 +164,7 @@ impl Start<'_> {
         let Plan { local, mut lineage, .. } = plan;
         lineage.created_ms = proposals.iter().map(|proposal| proposal.created_ms).fold(0, u64::max);
         let Some(Import { state, revision, .. }) = plan.data else {
-            self.embedding.new_cluster = Some(new_cluster_id(plan.cluster));
+            self.config.new_cluster = Some(new_cluster_id(plan.cluster));
             let lineage = if proposals.len() > 1 { lineage.established() } else { lineage };
             return self.directory.write(Marker::Lineage, &lineage);
         };

@@ -10,7 +10,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use kvstore::server::{Embedding, NodeHandle, PeerTls};
+use kvstore::server::config::ServerConfig;
+use kvstore::server::{NodeHandle, PeerTls};
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
 use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_core::wire::survey::{SurveyRequest, SurveyResponse};
@@ -60,8 +61,9 @@ pub(super) struct Surveyor {
 }
 
 impl Surveyor {
-    pub(super) fn new(embedding: &Embedding) -> Self {
-        Self { node: embedding.handle.clone(), process: rand::random(), tls: embedding.peer_tls.clone() }
+    pub(super) fn new(config: &ServerConfig) -> Self {
+        let node = config.handle.clone().expect("the gateway has a handle of the node");
+        Self { node, process: rand::random(), tls: config.peer_tls.clone() }
     }
 
     /// Sets the response to surveys, and reloads the certificates. A running node does both itself.

@@ -18,7 +18,7 @@ use crate::harness::{KV_ETCD, Member, READY, new_cluster, start_all};
 use crate::start::{add_last, fails_with, file, follow_advice, restore, save, stop_etcd};
 
 /// The password of every user. It is distinctive, so that a search finds it in no other text.
-const PASSWORD: &str = "open-sesame";
+pub(crate) const PASSWORD: &str = "open-sesame";
 const FAST_HASHES: &str = "--bcrypt-cost=4";
 /// The name of a user, of its role, and of a key that the role may read and write.
 const APP: &str = "app";

@@ -7,13 +7,16 @@ use std::rc::Rc;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
+use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_net::tls::{FIRST_BYTE, Tls};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 
+use super::hand_over::{self, HandOvers};
 use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
 use super::metrics::Traffic;
 use super::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
-use super::tls::{Certified, ListenerTls};
+use super::tls::{Authentication, Certified, ListenerTls};
 
 /// The bytes after which a connection stops writing until the next turn.
 const WRITE_BYTES_PER_TURN: usize = 512 << 10;
@@ -26,6 +29,8 @@ enum Phase {
         until: Instant,
     },
     Open(Box<dyn Protocol>),
+    /// The connection goes to the node in this turn.
+    ForNode,
     /// The protocol has ended. The rest of the output is sent, and input is discarded until the caller closes.
     /// Closing with unread input would reset the connection, and the caller could lose the last response.
     Closing {
@@ -167,6 +172,11 @@ impl Connection {
             let address = self.peer.ok_or(io::ErrorKind::NotConnected)?;
             (self.is_authenticated, self.caller) =
                 (account.is_some(), Caller::new(account, address, self.id));
+            if let Some(hand_overs) = &shared.hand_overs
+                && hand_over::is_native(&self.stream.input)
+            {
+                return self.on_native_input(now, hand_overs, authentication);
+            }
             let Some(protocol) = protocol::detect(&self.stream.input, shared, self.caller, authentication)
             else {
                 return Ok(());
@@ -181,6 +191,40 @@ impl Connection {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Once a native client's hello is complete, marks the connection for the node or rejects it.
+    fn on_native_input(
+        &mut self,
+        now: Instant,
+        hand_overs: &HandOvers,
+        authentication: Authentication,
+    ) -> io::Result<()> {
+        if !hand_over::has_hello(&self.stream.input).map_err(io::Error::other)? {
+            return Ok(());
+        }
+        let accepted = authentication.map_err(|error| Reject::new(RejectReason::Certificate, error.message));
+        match accepted.and_then(|_| hand_overs.check()) {
+            Ok(()) => self.phase = Phase::ForNode,
+            Err(rejection) => {
+                frame::encode(FrameKind::Reject, self.stream.output(), |out| rejection.encode(out));
+                self.abort(now);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the node must serve the connection from now on, starting with its buffered input.
+    pub(super) fn is_for_node(&mut self) -> bool {
+        if let Some(input) = self.protocol().and_then(Protocol::take_input_for_node) {
+            self.stream.input = input;
+            self.phase = Phase::ForNode;
+        }
+        matches!(self.phase, Phase::ForNode)
+    }
+
+    pub(super) fn into_stream(self) -> Stream<TcpSocket> {
+        self.stream
     }
 
     fn wants_input(&self) -> bool {
@@ -239,7 +283,7 @@ impl Connection {
         match &mut self.phase {
             Phase::Detecting { until } => *until = (*until).min(now + LINGER_TIMEOUT),
             Phase::Open(protocol) => protocol.shut_down(now),
-            Phase::Closing { .. } => {}
+            Phase::ForNode | Phase::Closing { .. } => {}
         }
     }
 
@@ -247,6 +291,7 @@ impl Connection {
     pub(super) fn deadline(&self) -> Instant {
         match &self.phase {
             Phase::Open(protocol) => protocol.deadline(),
+            Phase::ForNode => Instant::MAX,
             Phase::Detecting { until } | Phase::Closing { until, quiet_since: None } => *until,
             Phase::Closing { until, quiet_since: Some(since) } => (*until).min(*since + LINGER_TIMEOUT),
         }

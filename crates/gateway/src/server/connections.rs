@@ -11,6 +11,7 @@ use kvstore_net::{Readiness, Stream, TcpSocket};
 use kvstore_support::RateLimitedLog;
 
 use super::connection::Connection;
+use super::hand_over::HandOvers;
 use super::limits::{
     CONNECTION_UNSENT_BYTES, HANDSHAKE_STEPS_PER_TURN, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
     OVER_BUDGET_GRACE, READING_BYTES, READING_TIME, STALL_TIMEOUT,
@@ -130,7 +131,8 @@ impl Connections {
             self.log_rejection(now, oldest, "too many connections have not shown an accepted certificate");
             self.close(now, oldest);
         }
-        if self.entries.len() >= self.quota.max() {
+        let handed_over = self.shared.hand_overs.as_ref().map_or(0, HandOvers::open);
+        if self.entries.len() + handed_over >= self.quota.max() {
             self.evicted += 1;
             let limit = self.quota.max();
             self.log.warn(
@@ -473,7 +475,16 @@ impl Connections {
     }
 
     fn close(&mut self, now: Instant, id: u64) {
-        let Some(mut entry) = self.entries.remove(&id) else { return };
+        self.remove(now, id);
+    }
+
+    /// Removes and returns a connection if the node must serve it from now on.
+    pub(super) fn take_for_node(&mut self, now: Instant, id: u64) -> Option<Connection> {
+        if self.entries.get_mut(&id)?.connection.is_for_node() { self.remove(now, id) } else { None }
+    }
+
+    fn remove(&mut self, now: Instant, id: u64) -> Option<Connection> {
+        let mut entry = self.entries.remove(&id)?;
         self.cancel(id, entry.connection.abort(now));
         self.held_bytes -= entry.held_bytes;
         self.unauthenticated.remove(&id);
@@ -483,6 +494,7 @@ impl Connections {
         if let Some((_, timer)) = entry.timer {
             self.timers.cancel(timer);
         }
+        Some(entry.connection)
     }
 
     fn cancel(&mut self, connection: u64, numbers: Vec<u64>) {

@@ -7,6 +7,7 @@
 mod connection;
 mod connections;
 mod grpc;
+mod hand_over;
 mod json;
 pub mod limits;
 mod listener;
@@ -30,13 +31,14 @@ use kvstore_client::nonblocking::{Network, Registration};
 use kvstore_core::time::{Clock, Instant};
 use kvstore_core::worker::Wake;
 use kvstore_net::tls::Credential;
-use kvstore_net::{self as net, LISTENER, ListenerKind, Stream};
+use kvstore_net::{self as net, HandedOver, LISTENER, ListenerKind, Stream};
 use kvstore_support::http1;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook_mio::v1_0::Signals;
 
 use self::connections::{Connections, TurnOutput};
+use self::hand_over::HandOvers;
 use self::limits::{REMOVAL_TIMEOUT, SHUTDOWN_TIMEOUT};
 use self::listener::Listener;
 pub use self::listener::{Endpoint, Security};
@@ -67,6 +69,12 @@ const NODE_DESCRIPTORS: u64 = 2_048;
 pub trait LocalNode {
     /// Returns a network in which every connection leads to the node, and has its events in `registry`.
     fn network(&self, registry: Registry) -> Arc<dyn Network>;
+
+    /// Returns whether the node's event loop has started.
+    fn is_running(&self) -> bool;
+
+    /// Lets the node serve a connection that speaks its protocol or requests the live view.
+    fn adopt(&self, connection: HandedOver);
 
     /// Returns the node's metrics, in Prometheus' text format.
     fn metrics(&self) -> String;
@@ -123,14 +131,15 @@ impl Server {
         poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
         config.log_exposure();
 
+        let max_connections = config.service.limits.get(Limit::Connections).min(for_callers as usize);
         let shared = Rc::new(Shared {
             hosts: config.hosts,
             no_unrequested_progress: config.no_unrequested_progress,
             max_streams: config.max_streams,
             is_starting: config.node.is_some().into(),
+            hand_overs: config.node.is_some().then(|| HandOvers::new(max_connections)),
             ..Shared::default()
         });
-        let max_connections = config.service.limits.get(Limit::Connections).min(for_callers as usize);
         let budget_bytes = config.service.limits.get(Limit::BufferBytes);
         let registry = match &config.node {
             Some(node) => node.network(poll.registry().try_clone()?),
@@ -236,11 +245,15 @@ impl Server {
     fn turn(&mut self, now: Instant) -> Instant {
         self.shared.metrics.begin_turn(now);
         self.metrics_page.take();
+        if let (Some(node), Some(hand_overs)) = (&self.node, &self.shared.hand_overs) {
+            hand_overs.is_node_running.update(|was_running| was_running || node.is_running());
+        }
         self.advance_tls(now);
         let accept_due = self.accept(now);
         for id in self.connections.begin_turn(now) {
             self.connections.read(now, id, self.tls.as_deref());
             self.deliver(now, id);
+            self.hand_over(now, id);
         }
         let out = &mut TurnOutput { connections: &mut self.connections, now };
         while let Some((call, input)) = out.connections.next_input() {
@@ -306,6 +319,16 @@ impl Server {
                     self.connections.with_protocol(connection, |protocol| protocol.send_page(reply));
                 }
             }
+        }
+    }
+
+    /// Gives a connection to the node, if that must serve it.
+    fn hand_over(&mut self, now: Instant, id: u64) {
+        let (Some(node), Some(hand_overs)) = (&self.node, &self.shared.hand_overs) else { return };
+        let Some(connection) = self.connections.take_for_node(now, id) else { return };
+        match connection.into_stream().map_socket(|socket| socket.deregister(self.poll.registry())) {
+            Ok(stream) => node.adopt(HandedOver { stream, slot: Arc::clone(&hand_overs.slots) }),
+            Err(error) => log::debug!("cannot hand over connection {id}: {error}"),
         }
     }
 

@@ -10,6 +10,7 @@ use kvstore_core::types::account::Caller;
 use kvstore_support::http1;
 
 use super::grpc::GrpcProtocol;
+use super::hand_over::HandOvers;
 use super::json::JsonProtocol;
 use super::metrics::CallMetrics;
 use super::pages::Page;
@@ -36,6 +37,8 @@ pub struct Shared {
     pub is_starting: Cell<bool>,
     /// Whether the gateway is shutting down, and so rejects new streaming calls.
     pub is_stopping: Cell<bool>,
+    /// The connections that have gone to the node in this process, or `None` if there is no such node.
+    pub hand_overs: Option<HandOvers>,
     /// The numbers and durations of calls.
     pub metrics: CallMetrics,
 }
@@ -89,6 +92,11 @@ pub trait Protocol {
 
     /// Exempts a call from any limit that it shares with other connections, because its caller has no credentials.
     fn exempt(&mut self, _call: u64) {}
+
+    /// Returns the unprocessed input if it begins with a request that the node must serve. The protocol has then ended.
+    fn take_input_for_node(&mut self) -> Option<BytesMut> {
+        None
+    }
 
     /// Responds to the last [`Event::Page`].
     fn send_page(&mut self, reply: http1::Response);

@@ -115,6 +115,26 @@ impl<S: SocketIo> Stream<S> {
         self.socket
     }
 
+    /// Replaces the socket with the result of `convert`, and keeps the buffers and the TLS session.
+    ///
+    /// # Errors
+    /// Returns the error of `convert`.
+    pub fn map_socket<T>(self, convert: impl FnOnce(S) -> io::Result<T>) -> io::Result<Stream<T>> {
+        Ok(Stream {
+            socket: convert(self.socket)?,
+            is_connected: self.is_connected,
+            readable: self.readable,
+            writable: self.writable,
+            read_closed: self.read_closed,
+            write_closed: self.write_closed,
+            input: self.input,
+            held: self.held,
+            output: self.output,
+            written: self.written,
+            secured: self.secured,
+        })
+    }
+
     /// Returns the underlying socket, for example to poll it.
     pub fn socket(&self) -> &S {
         &self.socket

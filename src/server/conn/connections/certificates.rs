@@ -59,7 +59,7 @@ impl<S: Socket> Connections<S> {
 
     /// Returns the certificate identity of a client or HTTP connection, or `None` if it does not use TLS.
     pub(crate) fn identify(&self, id: ConnectionId) -> Result<Option<Identity>, Reject> {
-        if self.is_in_process(id) {
+        if self.is_adopted(id) {
             return Ok(None);
         }
         let identity = self.encryption.identify(self.tls(id))?;
@@ -117,7 +117,7 @@ impl<S: Socket> Connections<S> {
         self.encryption.set_credential(credential);
     }
 
-    /// Lets an embedded node's TLS follow its files, and marks all TLS connections for closing if it now trusts less.
+    /// Lets the peers' TLS follow its files, and marks all TLS connections for closing if it now trusts less.
     /// That includes unfinished handshakes, which still apply the previous rules.
     pub(crate) fn advance_peer_tls(&mut self) {
         if self.encryption.peer_tls().is_some_and(|peer_tls| peer_tls.advance()) {

@@ -12,7 +12,9 @@ use kvstore_net::{self as net, ConnectionId, ListenerKind, Socket, Stream};
 use log::debug;
 
 use super::{ConnectionTimer, Connections};
-use crate::server::conn::{CloseCause, ConnectionKind, ConnectionSlot, Priority, malformed};
+use crate::server::conn::{
+    Adopted, CloseCause, ConnectionKind, ConnectionSlot, ListenerRole, Priority, malformed,
+};
 use crate::server::metrics::HandshakeEnd;
 
 /// How long a new connection has to complete its handshake.
@@ -49,16 +51,33 @@ impl<S: Socket> Connections<S> {
         Ok(self.insert(stream, kind))
     }
 
-    /// Adds a connection from this process, which `register` registers under the given ID. It does not count as
-    /// unidentified, so a flood on the node's port cannot evict it.
-    pub(crate) fn adopt(&mut self, register: impl FnOnce(ConnectionId) -> io::Result<S>) {
+    /// Adds a client's connection from elsewhere in this process, which `register` registers under the given ID. It does
+    /// not count as unidentified, so it neither evicts the connections to the node's port nor is evicted by them.
+    pub(crate) fn adopt(
+        &mut self,
+        adopted: Adopted,
+        register: impl FnOnce(ConnectionId) -> io::Result<Stream<S>>,
+    ) {
         match register(self.next_id()) {
-            Ok(socket) => {
-                let id = self.insert(Stream::connected(socket), ConnectionKind::Unknown);
+            Ok(stream) => {
+                let id = self.insert(stream, ConnectionKind::Unknown);
+                let connection = &mut self.slots[id.slot as usize];
+                connection.adopted = Some(adopted);
+                connection.has_more = true;
                 self.enlist(id);
             }
-            Err(error) => self.warn(format!("cannot accept a connection from this process: {error}")),
+            Err(error) => self.warn(format!("cannot take over a client's connection: {error}")),
         }
+    }
+
+    /// Returns whether a connection came from [`Connections::adopt`].
+    pub(crate) fn is_adopted(&self, id: ConnectionId) -> bool {
+        self.get(id).is_some_and(|connection| connection.adopted.is_some())
+    }
+
+    /// Returns whom the listener of an accepted connection serves.
+    pub(crate) fn role(&self, id: ConnectionId) -> ListenerRole {
+        if self.is_adopted(id) { ListenerRole::Clients } else { self.port_role }
     }
 
     /// Returns whether the remote end of a connection is another thread of this process.
@@ -256,7 +275,12 @@ impl<S: Socket> Connections<S> {
         self.set_timer(id, self.now + DRAIN_TIMEOUT);
         self.flush(id);
         self.enlist(id);
-        self.note_unknown(id, "evicted because too many connections are unidentified or closing");
+        // A client listener must not be a way to evict the handshakes of other nodes.
+        if self.is_adopted(id) {
+            self.limits.forget(id);
+        } else {
+            self.note_unknown(id, "evicted because too many connections are unidentified or closing");
+        }
         Some(kind)
     }
 

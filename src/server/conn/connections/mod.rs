@@ -25,6 +25,7 @@ use self::certificates::Unwanted;
 pub(crate) use self::lifecycle::HANDSHAKE_TIMEOUT;
 use super::connection::{CloseCause, ConnectionKind, ConnectionSlot, Priority};
 use super::connection_limits::{ConnectionLimits, Limits};
+use super::listener::ListenerRole;
 use crate::server::encryption::Encryption;
 use crate::server::metrics::{HandshakeCounts, HandshakeEnd};
 
@@ -60,6 +61,8 @@ pub(crate) enum ConnectionTimer {
 /// * A connection with new output is in a `dirty` list until the next flush.
 pub(crate) struct Connections<S: Socket> {
     driver: S::Driver,
+    /// Whom the main listeners of `driver` serve.
+    pub(crate) port_role: ListenerRole,
     /// The current time, as last passed in by the caller.
     now: Instant,
     slots: Slab<ConnectionSlot<S>>,
@@ -95,6 +98,7 @@ impl<S: Socket> Connections<S> {
     pub(crate) fn new(driver: S::Driver, limits: Limits, encryption: Encryption, now: Instant) -> Self {
         Self {
             driver,
+            port_role: ListenerRole::Both,
             now,
             slots: Slab::new(),
             next_generation: 0,

@@ -306,8 +306,7 @@ impl KnownNodes {
             (None, None) if self.is_proxy => return None,
             (None, Some(cluster)) => {
                 self.cluster = Some((cluster, address.clone()));
-                let mut arrived = server_hello.members.iter().filter(|member| !member.address.is_empty());
-                let is_alone = arrived.all(|member| member.id == server_hello.node);
+                let is_alone = server_hello.members.iter().all(|member| member.id == server_hello.node);
                 let leads_alone = is_alone && server_hello.leader == Some(server_hello.node);
                 self.lone_leader = leads_alone.then_some((server_hello.node, server_hello.term));
                 let is_member = |node: &KnownNode| {

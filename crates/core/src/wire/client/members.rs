@@ -98,7 +98,7 @@ pub struct MemberList {
 /// The leader's view of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// The member's id, address and role in the configuration.
+    /// The member's id and role in the configuration, with the address at which clients reach it.
     pub record: MemberRecord,
     /// A human-readable description of what the member is doing or waiting for.
     pub state: String,

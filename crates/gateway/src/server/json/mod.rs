@@ -13,6 +13,7 @@ use kvstore_core::wire::client::users::Secret;
 use kvstore_support::http1::{self, Body, Head, Responder};
 
 use self::splitter::Splitter;
+use super::hand_over;
 use super::limits::{
     CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, MAX_JSON_BYTES, REQUEST_TIMEOUT,
 };
@@ -83,6 +84,8 @@ pub(super) struct JsonProtocol {
     has_work: bool,
     is_closed: bool,
     rejection: Option<String>,
+    /// See [`Protocol::take_input_for_node`].
+    input_for_node: Option<BytesMut>,
 }
 
 impl JsonProtocol {
@@ -102,6 +105,7 @@ impl JsonProtocol {
             has_work: false,
             is_closed: false,
             rejection: None,
+            input_for_node: None,
         }
     }
 
@@ -111,9 +115,16 @@ impl JsonProtocol {
             self.input = BytesMut::new(); // An idle connection keeps no buffer.
             return Ok(None);
         }
+        let may_be_view = self.shared.hand_overs.is_some() && self.input.starts_with(b"GET /");
+        let whole_input = may_be_view.then(|| self.input.clone());
         let Some(head) = Head::take(&mut self.input)? else {
             return self.await_rest(now).map(|()| None).map_err(|_| http1::Response::plain(408));
         };
+        if whole_input.is_some() && self.may_hand_over(&head) {
+            self.input_for_node = whole_input;
+            self.is_closed = true;
+            return Ok(None);
+        }
         let target = self.route(&head).unwrap_or_else(|error| {
             self.shared.metrics.reject(routes::json_method(&head.path).and_then(Result::ok), error.code);
             self.rejection = Some(error.message.to_string());
@@ -158,10 +169,16 @@ impl JsonProtocol {
         Ok(call)
     }
 
-    fn route(&self, head: &Head) -> Result<Target, Status> {
-        if head.header("origin").is_some() {
-            return Err(routes::from_browser());
-        }
+    /// Returns whether the node can serve a request for the live view now. It checks the `Origin` and the login itself.
+    fn may_hand_over(&self, head: &Head) -> bool {
+        hand_over::is_for_view(head)
+            && self.output.is_empty()
+            && self.authentication.is_ok()
+            && self.check_host(head).is_ok()
+            && self.shared.hand_overs.as_ref().is_some_and(|hand_overs| hand_overs.check().is_ok())
+    }
+
+    fn check_host(&self, head: &Head) -> Result<(), Status> {
         if self.shared.hosts.as_ref().is_some_and(|names| head.check_host(names).is_err()) {
             let host = routes::shorten(head.header("host").unwrap_or_default());
             let message = format!(
@@ -169,6 +186,15 @@ impl JsonProtocol {
             );
             return Err(Status::new(Code::PERMISSION_DENIED, message));
         }
+        Ok(())
+    }
+
+    fn route(&self, head: &Head) -> Result<Target, Status> {
+        let is_for_view = self.shared.hand_overs.is_some() && hand_over::is_for_view(head);
+        if head.header("origin").is_some() && !is_for_view {
+            return Err(routes::from_browser());
+        }
+        self.check_host(head)?;
         let page = Page::at(head);
         if let Err(error) = &self.authentication
             && !page.is_some_and(Page::is_probe)
@@ -183,6 +209,7 @@ impl JsonProtocol {
                 Err(Status::STOPPED)
             }
             ("POST", _, Some(method)) => method.map(Target::Call),
+            _ if is_for_view => rejected(503),
             (_, None, None) => rejected(404),
             _ => rejected(405),
         }
@@ -471,6 +498,10 @@ impl Protocol for JsonProtocol {
         if let Some(exchange) = self.call(call) {
             exchange.slot = Some(Rc::default());
         }
+    }
+
+    fn take_input_for_node(&mut self) -> Option<BytesMut> {
+        self.input_for_node.take()
     }
 
     fn send_page(&mut self, reply: http1::Response) {

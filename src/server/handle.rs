@@ -1,15 +1,4 @@
-//! The interface between an *embedded* node and the program that runs it on one of its threads.
-//!
-//! That program is the node's only client, and decides which callers to serve. An embedded node therefore differs from
-//! a standalone one in these ways:
-//!
-//! * Its port serves only other nodes. The program connects with [`NodeHandle::connect`].
-//! * It relays every request for the leader, because its client cannot reach any other node.
-//! * It trusts another member only at that member's address in the configuration.
-//! * With an empty log, it bootstraps as soon as its peers agree. The program must first rule out that a cluster
-//!   already exists. [`NodeHandle::take_callers`] shows where to look for one.
-//! * If it was the leader before a restart, it campaigns soon after it has links to all members.
-//! * It handles no signals. The program calls [`NodeHandle::stop`].
+//! Lets another thread of the node's process give it clients, observe it and stop it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::mpsc::{self, Sender};
@@ -18,37 +7,19 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use kvstore_core::time::{Clock, Duration, Instant};
-use kvstore_core::types::ClusterId;
-use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_core::wire::survey::{SurveyRequest, SurveyResponse};
 use kvstore_core::wire::{MAX_MEMBERS, Reader};
 use kvstore_core::worker::Wake;
-use kvstore_net::PipeSocket;
+use kvstore_net::{HandedOver, PipeSocket};
 
 /// How often the node reports its metrics and its health to the handle.
 pub(super) const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// The event loop counts as hung if it has not reported for this long. The same limit applies to a disk write.
 const HUNG_AFTER: Duration = Duration::from_secs(20);
-/// The most connections that wait for the node. At the limit, the oldest is closed, as its dial has probably timed out.
+/// The most pipes that wait for the node. At the limit, the oldest is closed, as its dial has probably timed out.
 const MAX_WAITING: usize = 8;
 
-/// The settings of an embedded node.
-#[derive(Clone, Debug, Default)]
-pub struct Embedding {
-    /// The handle through which the program uses the node.
-    pub handle: NodeHandle,
-    /// Further `HOST:PORT` addresses on which the node listens for other nodes.
-    pub also_listen: Vec<String>,
-    /// The id that the cluster gets if this node bootstraps it, or `None` for a random one. It must be unique.
-    pub new_cluster: Option<ClusterId>,
-    /// The state in the node's snapshot, if the program has just written that. The node then need not load it. Drop
-    /// this clone once the node exists, because it keeps replaced values in memory.
-    pub restored_state: Option<crate::kv::StateMachine>,
-    /// The TLS of the connections to other nodes, or `None` for plain text.
-    pub peer_tls: Option<Arc<dyn super::PeerTls>>,
-}
-
-/// Controls an embedded node from any thread. All methods work before the node has started, and only
+/// Controls a node from any thread. All methods work before the node has started, and only
 /// [`NodeHandle::observe`] waits for it.
 #[derive(Clone, Default)]
 pub struct NodeHandle(Arc<Mutex<Shared>>);
@@ -59,6 +30,8 @@ struct Shared {
     /// Wakes the node's event loop, once that exists.
     wake: Option<Wake>,
     waiting: VecDeque<PipeSocket>,
+    /// The arguments of [`NodeHandle::adopt`], whose caller limits their number.
+    handed_over: VecDeque<(HandedOver, bool)>,
     is_stopping: bool,
     survey_response: Option<SurveyResponse>,
     /// At most [`MAX_MEMBERS`] addresses.
@@ -79,7 +52,8 @@ pub(super) struct Report {
 }
 
 impl NodeHandle {
-    /// Opens a client connection that has all permissions. The node starts to read it once it is in a cluster.
+    /// Opens a client connection that may speak for any user, and whose requests are relayed to the leader. The node
+    /// starts to read it once it is in a cluster.
     ///
     /// # Errors
     /// Fails if the process has no file descriptors left.
@@ -92,6 +66,20 @@ impl NodeHandle {
         shared.waiting.push_back(node_end);
         shared.wake.iter().for_each(|wake| wake());
         Ok(client_end)
+    }
+
+    /// Lets the node serve a connection that a listener for clients has accepted. The client gets only the permissions
+    /// of its certificate or its login. If it `is_confined`, it cannot use the members' client addresses, so it is told
+    /// none and its requests are relayed.
+    pub fn adopt(&self, connection: HandedOver, is_confined: bool) {
+        let mut shared = self.lock();
+        shared.handed_over.push_back((connection, is_confined));
+        shared.wake.iter().for_each(|wake| wake());
+    }
+
+    /// Returns whether the node's event loop has started.
+    pub fn is_running(&self) -> bool {
+        self.lock().report.is_some()
     }
 
     /// Makes the node transfer its leadership and leave its event loop.
@@ -173,6 +161,10 @@ impl NodeHandle {
         self.lock().waiting.pop_front()
     }
 
+    pub(super) fn next_handed_over(&self) -> Option<(HandedOver, bool)> {
+        self.lock().handed_over.pop_front()
+    }
+
     pub(super) fn publish(&self, report: Report) {
         self.lock().report = Some((report, Clock::start()));
     }
@@ -186,11 +178,6 @@ impl fmt::Debug for NodeHandle {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("NodeHandle").finish_non_exhaustive()
     }
-}
-
-/// Returns the rejection for a client that connects to the port of an embedded node.
-pub(super) fn peers_only() -> Reject {
-    Reject::new(RejectReason::Certificate, "this port serves only cluster members: use the client port")
 }
 
 #[cfg(test)]

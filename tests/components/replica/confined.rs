@@ -1,11 +1,13 @@
-//! Tests of replicas that relay every request for the leader. Node 0 leads, and the client uses only node 1.
+//! Tests of a client that can reach only node 1 while node 0 leads, and of a leader that restarts.
 
 use super::*;
 
-fn embedded_cluster() -> World {
+fn cluster() -> World {
     let disks: Vec<Free> = (0..3).map(|_| Free::default()).collect();
-    disks.iter().for_each(|disk| disk.always_relays.set(true));
-    World::bootstrapped_on(disks, SnapshotOptions::default())
+    disks.iter().for_each(|disk| disk.resumes_leadership.set(true));
+    let mut world = World::bootstrapped_on(disks, SnapshotOptions::default());
+    world.node(1).confine(CLIENT);
+    world
 }
 
 /// Sends a request to node 1, and returns its response if that arrives without time passing.
@@ -21,14 +23,14 @@ fn result(world: &mut World) -> Option<ResponseBody> {
 
 #[test]
 fn follower_relays_without_being_asked() {
-    let mut world = embedded_cluster();
+    let mut world = cluster();
     assert_eq!(call(&mut world, put(1, "key", "value")), Some(written(false)));
     assert_eq!(call(&mut world, RequestBody::LeaderWarnings), Some(ResponseBody::Warnings(Vec::new())));
 }
 
 #[test]
 fn request_waits_for_the_link_to_the_leader() {
-    let mut world = embedded_cluster();
+    let mut world = cluster();
     let now = world.now;
     world.node(1).on_link_down(now, member(1));
     assert_eq!(call(&mut world, put(1, "key", "value")), None);
@@ -38,7 +40,7 @@ fn request_waits_for_the_link_to_the_leader() {
 
 #[test]
 fn relayed_request_is_not_relayed_again() {
-    let mut world = embedded_cluster();
+    let mut world = cluster();
     world.ask(1, 1, put(1, "key", "value"));
     world.turn(1);
     let ((.., request), now) = (world.network.queue.pop_back().unwrap(), world.now);
@@ -51,7 +53,7 @@ fn relayed_request_is_not_relayed_again() {
 
 #[test]
 fn leader_flushes_a_relayed_response_together_with_the_next_entries() {
-    let mut world = embedded_cluster();
+    let mut world = cluster();
     world.ask(1, 1, put(1, "key", "value"));
     // The request, its entry and the acknowledgement each take one turn.
     for node in [1, 0, 1] {
@@ -71,7 +73,7 @@ fn leader_flushes_a_relayed_response_together_with_the_next_entries() {
 
 #[test]
 fn relayed_write_outlasts_syncs_of_five_seconds() {
-    let mut world = embedded_cluster();
+    let mut world = cluster();
     world.free.iter().for_each(|disk| disk.sync_ms.set(5_000));
     assert_eq!(call(&mut world, put(1, "key", "value")), None);
     (0..1_100).for_each(|_| world.step(10));
@@ -80,7 +82,7 @@ fn relayed_write_outlasts_syncs_of_five_seconds() {
 
 #[test]
 fn restarted_leader_campaigns_early_once_all_members_are_back() {
-    let mut world = embedded_cluster();
+    let mut world = cluster();
     (0..3).for_each(|node| world.kill(node));
     (0..2).for_each(|node| world.restart(node));
     world.pass(50);
@@ -92,7 +94,7 @@ fn restarted_leader_campaigns_early_once_all_members_are_back() {
 
 #[test]
 fn restarted_leader_follows_its_successor() {
-    let mut world = embedded_cluster();
+    let mut world = cluster();
     world.kill(0);
     world.pass(50);
     world.restart(0);
