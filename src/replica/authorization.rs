@@ -47,7 +47,7 @@ impl<D: Disk> Replica<D> {
             }
             Err(_) => "",
         };
-        pending.account = match (pending.connection_account(), &pending.request.body) {
+        pending.account = match (pending.connection_account, &pending.request.body) {
             (Account::ANONYMOUS, RequestBody::LogIn { caller, .. }) => caller.client,
             (Account::ANONYMOUS, _) => Account::of_user(name),
             (account, _) => account,

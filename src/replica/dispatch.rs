@@ -148,8 +148,8 @@ impl<D: Disk> Replica<D> {
             R::WatchProgress => return self.on_watch_progress(waiter),
             R::RenewLease { id } => return self.on_renewal(now, pending, id),
             R::LeaseInfo { id, ref keys_from } => {
-                let (time, caller) = (self.clock.read(now, self.state.cluster_time()), pending.identities());
-                leases::lease_info(self.state.leases(), id, keys_from.clone(), caller, time, work_bytes)
+                let time = self.clock.read(now, self.state.cluster_time());
+                leases::lease_info(self.state.leases(), id, keys_from.clone(), time, work_bytes)
             }
             R::ListLeases => {
                 *work_bytes += pending.work_bytes;
@@ -188,7 +188,7 @@ impl<D: Disk> Replica<D> {
             R::LogIn { .. } if !self.state.users().is_enabled() => return Err(AuthError::NotEnabled.into()),
             R::LogIn { .. } | R::HashPassword { .. } => return self.passwords.push(pending),
             R::Users(query) => ResponseBody::Users(self.state.users().report(&pending.author, &query)?),
-            R::AsUser { .. } | R::Forwarded { .. } | R::Limited { .. } => {
+            R::AsUser { .. } | R::Limited { .. } => {
                 unreachable!("a pending request has been unwrapped")
             }
         };
@@ -360,8 +360,7 @@ impl<D: Disk> Replica<D> {
         }
 
         let new_keys = if let Operation::Txn(txn) = &write.operation { txn.item_count() as u64 } else { 0 };
-        let command =
-            Command::write_from(waiter.account, pending.author.clone(), pending.identities(), write);
+        let command = Command::write_from(waiter.account, pending.author.clone(), write);
         let timestamp = self.clock.read(now, self.state.cluster_time());
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
         match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
@@ -500,7 +499,7 @@ impl<D: Disk> Replica<D> {
         // An export belongs to its account. A node that has restarted without a leader cannot check users, so it must
         // be impossible to get this account without the same token or certificate.
         let account = match &pending.author {
-            Author::Anonymous => pending.connection_account(),
+            Author::Anonymous => pending.connection_account,
             author => Account(digest_of(&to_bytes(author)) as u64),
         };
         let waiter = Waiter { account, ..pending.waiter() };

@@ -71,7 +71,7 @@ use event_log::EventLog;
 use integrity::Integrity;
 use kvstore_core::raft::{self, Envelope, Message, Raft};
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::identity::Identity;
+use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex, Term};
 use kvstore_core::wire::client::{Command, Request, ResponseBody};
 use kvstore_core::wire::cluster_version::VersionRange;
@@ -334,9 +334,9 @@ impl<D: Disk> Replica<D> {
         self.slowness.on_stalled(now, self.raft.member(), now.since(began));
     }
 
-    /// Records the identity of a new connection, which is `None` for a plain-text client.
-    pub fn on_client_hello(&mut self, client: ClientConnection, identity: Option<Identity>) {
-        self.requests.on_client_hello(client, identity);
+    /// Records the account of a new connection's certificate, which is anonymous if it has none.
+    pub fn on_client_hello(&mut self, client: ClientConnection, account: Account) {
+        self.requests.on_client_hello(client, account);
     }
 
     /// Records that a client can reach no other member, so that its requests for the leader are relayed.

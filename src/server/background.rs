@@ -1,14 +1,12 @@
-//! The work that a node leaves to the real world: DNS lookups, certificate reloads and measurements of memory.
+//! The work that a node leaves to the real world: DNS lookups and measurements of memory.
 
-use std::io;
 use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::tls::CredentialFiles;
+use kvstore_net::tls::RELOAD_PERIOD;
 use kvstore_net::{NodeSocket, Resolver};
 use kvstore_storage::Disk;
-use kvstore_support::Renewal;
 
 use super::node::Node;
 
@@ -20,16 +18,14 @@ pub(super) struct Background {
     /// Wakes the current poll or, if none is blocked, the next one.
     wake: Wake,
     names: Resolver,
-    /// Reloads the credential files. `None` without TLS.
-    renewal: Option<Renewal>,
+    /// With TLS, the time by which the node must have a turn, to close the connections that a reload has affected.
     next_wake: Option<Instant>,
     measure_at: Instant,
 }
 
 impl Background {
-    pub(super) fn start(wake: Wake, files: Option<CredentialFiles>, now: Instant) -> io::Result<Self> {
-        let renewal = files.map(|files| Renewal::start(files, &wake, now)).transpose()?;
-        Ok(Self { wake, names: Resolver::default(), renewal, next_wake: Some(now), measure_at: now })
+    pub(super) fn new(wake: Wake, has_tls: bool, now: Instant) -> Self {
+        Self { wake, names: Resolver::default(), next_wake: has_tls.then_some(now), measure_at: now }
     }
 
     /// Returns when [`start_work`](Self::start_work) is due even if nothing else happens.
@@ -37,7 +33,7 @@ impl Background {
         self.next_wake
     }
 
-    /// Starts the DNS lookups that the node has asked for, and the certificate reload if it is due.
+    /// Starts the DNS lookups that the node has asked for.
     pub(super) fn start_work<D: Disk>(&mut self, now: Instant, node: &mut Node<D, NodeSocket>) {
         let bus = node.bus_mut();
         for address in bus.take_look_ups() {
@@ -47,10 +43,9 @@ impl Background {
                 bus.on_looked_up(now, &address, &Err(error));
             }
         }
-        // This needs no timer, because heartbeats or dials cause turns whenever there are other members.
-        bus.advance_peer_tls();
-        let renewal = self.renewal.as_mut().zip(bus.credential());
-        self.next_wake = renewal.map(|(renewal, credential)| renewal.on_time(now, credential));
+        if let Some(next_wake) = &mut self.next_wake {
+            *next_wake = now + RELOAD_PERIOD;
+        }
     }
 
     /// Passes the results of the finished work to the node.
@@ -58,12 +53,6 @@ impl Background {
         let bus = node.bus_mut();
         for (address, found) in self.names.take_found() {
             bus.on_looked_up(now, &address, &found);
-        }
-        if let Some(renewal) = &mut self.renewal {
-            if let Some(credential) = renewal.take_changed(now) {
-                bus.renew(credential);
-            }
-            bus.set_renewal_error(renewal.last_error());
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use kvstore_core::types::identity::Identity;
+use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::client::Request;
 use kvstore_core::wire::cluster_version::VersionRange;
@@ -24,7 +24,7 @@ pub enum Inbound {
     /// A client sent a request.
     Request(ClientConnection, Request),
     /// A client sent its hello and waits for the server's hello. A plain-text client has no identity.
-    ClientHello(ClientConnection, Option<Identity>),
+    ClientHello(ClientConnection, Account),
     /// A client's connection can take streamed frames again, after it had too many unsent.
     ClientDrained(ClientConnection),
     /// A client's connection was closed.

@@ -29,7 +29,7 @@
 //! | `inbound` | the events that the message bus delivers to the node |
 //! | [`http`] | HTTP connections and the pages that they request |
 //! | [`conn`] | all sockets, with their queues, timers and limits |
-//! | `encryption` | the node's credential, and which certificates are accepted |
+//! | `encryption` | the node's credential, and which connections use TLS |
 //! | `handle` | the way in for other threads of the process, such as a gateway with a listener for clients |
 //! | `metrics` | counters, election steps, and the Prometheus text |
 //!
@@ -64,7 +64,6 @@ use signal_hook_mio::v1_0::Signals;
 use self::background::Background;
 use self::config::ServerConfig;
 use self::conn::Adopted;
-pub use self::encryption::PeerTls;
 pub use self::handle::NodeHandle;
 use self::node::Node;
 pub use self::startup::{
@@ -191,7 +190,7 @@ impl Server {
     /// See [`StartError`].
     pub fn open(
         config: &ServerConfig,
-        mut ports: Ports,
+        ports: Ports,
         mut storage: Storage<FileDisk>,
         recovered: Recovered,
         seed: [u8; 32],
@@ -207,7 +206,7 @@ impl Server {
             handle.set_wake(Arc::clone(&wake));
             (handle, clock.now())
         });
-        let background = Background::start(wake, ports.files.take(), clock.now())?;
+        let background = Background::new(wake, ports.encryption.credential().is_some(), clock.now());
         let node = startup::create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
         let events = Events::with_capacity(EVENTS_PER_POLL);
         let reactor = Reactor { poll, events, signals: None, background, is_leaving: false };

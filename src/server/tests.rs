@@ -36,7 +36,7 @@ fn open() -> (Server, String, TempDir) {
         max_watches: None,
         max_memory_bytes: 8 << 30,
         max_data_bytes: None,
-        tls: None,
+        tls: kvstore_support::terminal::ListenFlags::default(),
         insecure: false,
         unsafe_no_fsync: true,
     };

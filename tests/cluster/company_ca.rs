@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, Options};
-use kvstore_net::tls::Credential;
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
+use testkit::certificates::{credential, dial_options, listen_options, revoke};
 use testkit::require_program;
 use testkit::setup::{CALM, ProcessOutput, eventually, program, run};
 
@@ -37,9 +37,9 @@ sec1 root.key
 openssl req -x509 -key root.key -subj /CN=root -days 3650 -out root.crt
 issue ours sec1 root 10 basicConstraints=critical,CA:TRUE
 issue sibling pkcs8 root 900 basicConstraints=critical,CA:TRUE
-identity node sec1 ours DNS:node.kvstore,URI:kvstore://prod/node/1 ours
-identity alice pkcs1 ours 'URI:kvstore://prod/user/alice?can=admin' root
-identity bob pkcs8 sibling 'URI:kvstore://prod/user/bob?can=admin' root
+identity node sec1 ours IP:127.0.0.1 ours
+identity alice pkcs1 ours DNS:alice root
+identity bob pkcs8 sibling DNS:bob root
 "#;
 
 /// Runs [`SCRIPT`] and starts the node.
@@ -47,9 +47,10 @@ fn start() -> Result<(Cluster, TempDir)> {
     let files = TempDir::new()?;
     let made = Command::new("sh").args(["-ec", SCRIPT]).current_dir(files.path()).output()?;
     ensure!(made.status.success(), "{made:?}");
+    revoke(&files.path().join("node"), &[])?;
     let mut cluster = Cluster::new(program(), 1, |node, ports| {
         let mut arguments = list_of_others(node, ports);
-        arguments.extend(["--tls".to_owned(), files.path().join("node").display().to_string()]);
+        arguments.extend(listen_options(&files.path().join("node"), "tls"));
         arguments.extend(CALM.map(str::to_owned));
         arguments
     })?;
@@ -60,7 +61,7 @@ fn start() -> Result<(Cluster, TempDir)> {
 fn kv_as(cluster: &Cluster, files: &TempDir, user: &str, words: &str) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000"]);
-    command.args(words.split(' ')).env("KVSTORE_TLS", files.path().join(user));
+    command.args(words.split(' ')).args(dial_options(&files.path().join(user), "tls"));
     run(command, b"")
 }
 
@@ -69,16 +70,18 @@ fn sibling_intermediate_is_trusted_only_once_it_is_appended_to_ca_crt() -> Resul
     require_program("openssl");
     let since = Instant::now();
     let (mut cluster, files) = start()?;
-    cluster.wait_for_line(0, since, |line| line.contains("trusted CAs: \"CN=ours\""))?;
+    cluster.wait_for_line(0, since, |line| line.contains("trusting certificates from the CA \"CN=ours\""))?;
     let put = kv_as(&cluster, &files, "alice", "put key alice")?;
     ensure!(put.status == 0, "{put:?}");
     let put = kv_as(&cluster, &files, "bob", "put key bob")?;
     ensure!(put.status == 4 && put.stderr.contains("issued by \"CN=sibling\""), "{put:?}");
-    cluster.wait_for_line(0, since, |line| line.contains("the intermediate CA \"CN=sibling\""))?;
+    cluster.wait_for_line(0, since, |line| line.contains("CN=bob") && line.contains("an untrusted CA"))?;
 
     let append = "openssl x509 -in sibling.crt >>node/ca.crt";
     ensure!(Command::new("sh").args(["-ec", append]).current_dir(files.path()).status()?.success());
-    cluster.wait_for_line(0, since, |line| line.contains("trusted CAs") && line.contains("CN=sibling"))?;
+    cluster.wait_for_line(0, since, |line| {
+        line.contains("trusting certificates") && line.contains("CN=sibling")
+    })?;
     eventually("a write by bob", || {
         kv_as(&cluster, &files, "bob", "put key bob").ok().filter(|put| put.status == 0)
     })?;
@@ -90,7 +93,7 @@ fn intermediate_that_expires_soon_is_named_in_the_log_the_status_and_the_client(
     require_program("openssl");
     let since = Instant::now();
     let (mut cluster, files) = start()?;
-    let name = "the intermediate CA \"CN=ours\"";
+    let name = "the CA \"CN=ours\"";
     cluster.wait_for_line(0, since, |line| line.contains(name) && line.contains("is valid until"))?;
     let status = kv_as(&cluster, &files, "alice", "status")?;
     ensure!(status.text().contains(&format!("WARNING: {name}")), "{status:?}");
@@ -104,18 +107,17 @@ fn running_client_presents_its_new_certificate_when_it_reconnects() -> Result<()
     let (mut cluster, files) = start()?;
     let file = |name: &str| files.path().join(name);
     let options = Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT);
-    let client = Client::connect(options.with_tls(Credential::read(&file("alice"))?))?;
+    let client = Client::connect(options.with_tls(credential(&file("alice"), "tls")?))?;
     client.put("key", "before")?;
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;
     // The node rejects the old certificate after its restart, and accepts one from the sibling CA.
-    let serial = Credential::read(&file("alice"))?.certificate().serial.clone();
-    fs::write(file("node/revoked"), serial + "\n")?;
+    revoke(&file("node"), &["../alice/tls"])?;
     fs::copy(file("root.crt"), file("node/ca.crt"))?;
     for part in ["tls.key", "tls.crt"] {
         fs::copy(file("bob").join(part), file("alice").join(part))?;
     }
     cluster.start(0)?;
-    client.get("key")?;
+    eventually("a read with the new certificate", || client.get("key").ok())?;
     Ok(())
 }

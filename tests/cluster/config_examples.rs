@@ -9,9 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore_net::tls::Credential;
 use kvstore_support::local_cluster::{Cluster, Port, TIMEOUT, free_ports};
-use tempfile::TempDir;
 use testkit::require_program;
 use testkit::setup::{ChildGuard, bootstrapped, eventually};
 
@@ -34,7 +32,7 @@ fn adapted(marker: &str, cluster: &Cluster, files: &Path) -> Result<String> {
             "/etc/kvstore/alerts.yml",
             concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/monitoring/alerts.yml"),
         )
-        .replace("/etc/kvstore", &files.join("certs").display().to_string());
+        .replace("/etc/kvstore", &files.display().to_string());
     Ok((0..3)
         .fold(text, |text, node| text.replace(&format!("10.0.0.{}:9001", node + 1), &cluster.endpoint(node))))
 }
@@ -134,25 +132,5 @@ fn prometheus_scrapes_every_node_and_loads_the_alerts() -> Result<()> {
         (response["data"]["result"][0]["value"][1] == "3").then_some(())
     })?;
     ensure!(page(port.number(), "/api/v1/rules")?.1.contains("KvstoreClusterDown"));
-    Ok(())
-}
-
-/// The settings for a node are tested in `certs.rs`.
-#[test]
-fn openssl_settings_for_a_user_give_a_valid_certificate() -> Result<()> {
-    require_program("openssl");
-    let directory = TempDir::new()?;
-    fs::write(directory.path().join("alice.cnf"), example("URI = kvstore://prod/user/alice")?)?;
-    let mut script =
-        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout company.key \
-                      -out company.crt -subj /CN=company -addext keyUsage=keyCertSign"
-            .to_owned();
-    for line in GUIDE.lines().skip_while(|line| !line.starts_with("    openssl req -new")).take(3) {
-        script.extend(["\n", &line.replace("node-1", "alice")]);
-    }
-    let output = Command::new("sh").args(["-ec", &script]).current_dir(directory.path()).output()?;
-    ensure!(output.status.success(), "{output:?}");
-    let identity = Credential::read(&directory.path().join("alice.pem"))?.certificate().identity.to_string();
-    ensure!(identity.starts_with("kvstore://prod/user/alice?can="), "{identity}");
     Ok(())
 }

@@ -4,12 +4,11 @@ use anyhow::{Context, Result, ensure};
 use kvstore_support::local_cluster::Cluster;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run, running};
+use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, running};
 
-use crate::background::{Background, kv_command};
+use crate::background::Background;
 use crate::commands::check;
 use crate::coordination::wait_until_compacted_changes_are_freed;
-use crate::permissions::secured;
 
 /// Checks that `object` has all fields of `expected`.
 fn has_fields(object: &Value, expected: &Value) -> Result<()> {
@@ -148,24 +147,6 @@ fn each_bad_input_gets_a_specific_error_and_changes_nothing() -> Result<()> {
     }
     expect(&cluster, "scan|--count", 0, &json!({ "count": 0, "revision": 1 }))?;
     check(&cluster, "lease list => 0")
-}
-
-#[test]
-fn lease_with_keys_outside_the_permissions_cannot_be_revoked() -> Result<()> {
-    let (cluster, files) = secured(1)?;
-    let as_user = |user: &str, words: &str| {
-        let mut command = kv_command(&cluster, 0, &words.split(' ').collect::<Vec<_>>());
-        command.arg("--tls").arg(files.path().join(format!("certs/{user}.pem")));
-        run(command, b"")
-    };
-    let put = as_user("boss", "--json put secret v --ttl 1h")?.json();
-    let lease = put["lease"].as_str().context("no lease")?;
-    for words in [format!("--json lease revoke {lease}"), format!("--json put app/k v --lease {lease}")] {
-        let ended = as_user("writer", &words)?;
-        ensure!(ended.status == 4 && ended.json()["error"] == "forbidden", "{ended:?}");
-    }
-    ensure!(as_user("boss", "scan")?.text() == "secret\tv\n");
-    Ok(())
 }
 
 #[test]

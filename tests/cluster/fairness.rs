@@ -7,20 +7,20 @@ use std::path::Path;
 use anyhow::{Result, bail, ensure};
 use bytes::BytesMut;
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, Sequence};
+use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
 use kvstore_core::wire::client::{Operation, RequestBody, RequestError, Response, ResponseBody, Write};
 use kvstore_core::wire::frame::{self, Frame};
-use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
-use kvstore_net::tls::{Credential, Tls};
+use kvstore_net::tls::BlockingTls;
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
+use testkit::certificates::credential;
 
 use crate::permissions::{kv_as, secured};
 use crate::raw;
 
 /// A TLS connection that pipelines requests, which the client library does not.
 struct Attacker {
-    socket: TcpStream,
-    tls: Tls,
+    stream: BlockingTls<TcpStream>,
     received: BytesMut,
 }
 
@@ -28,36 +28,22 @@ impl Attacker {
     fn connect(cluster: &Cluster, files: &Path) -> Result<Self> {
         let socket = TcpStream::connect(("127.0.0.1", cluster.port(0)))?;
         socket.set_read_timeout(Some(TIMEOUT))?;
-        let tls = Credential::read(&files.join("certs/writer.pem"))?.dial();
-        let mut this = Self { socket, tls, received: BytesMut::new() };
-        while !this.tls.may_seal() {
-            this.send(&[])?;
-            this.read()?;
-        }
-        this.send(&raw::client_hello())?;
+        let stream = BlockingTls::new(socket, credential(files, "writer")?.dial(&cluster.endpoint(0))?)?;
+        let mut this = Self { stream, received: BytesMut::new() };
+        this.stream.write_all(&raw::client_hello())?;
         this.next_frame()?;
         Ok(this)
     }
 
-    fn send(&mut self, plain: &[u8]) -> Result<()> {
-        let mut records = Writer::new();
-        self.tls.seal(plain, &mut records);
-        Ok(self.socket.write_all(records.as_slice())?)
-    }
-
-    fn read(&mut self) -> Result<()> {
-        let mut buffer = [0; 16 << 10];
-        let count = self.socket.read(&mut buffer)?;
-        ensure!(count > 0, "the node closed the connection");
-        Ok(self.tls.open(&buffer[..count], &mut self.received)?)
-    }
-
     fn next_frame(&mut self) -> Result<Frame> {
+        let mut buffer = [0; 16 << 10];
         loop {
-            match frame::cut(&mut self.received, MAX_CLIENT_FRAME_BYTES)? {
-                Some(frame) => return Ok(frame),
-                None => self.read()?,
+            if let Some(frame) = frame::cut(&mut self.received, MAX_CLIENT_FRAME_BYTES)? {
+                return Ok(frame);
             }
+            let count = self.stream.read(&mut buffer)?;
+            ensure!(count > 0, "the node closed the connection");
+            self.received.extend_from_slice(&buffer[..count]);
         }
     }
 
@@ -74,7 +60,7 @@ impl Attacker {
         };
         let (mut sent, mut applied) = (0, 0);
         while applied == sent {
-            self.send(&(sent..sent + BATCH).flat_map(request).collect::<Vec<u8>>())?;
+            self.stream.write_all(&(sent..sent + BATCH).flat_map(request).collect::<Vec<u8>>())?;
             sent += BATCH;
             for _ in 0..BATCH {
                 match Response::decode(self.next_frame()?.payload)?.body {
@@ -102,13 +88,13 @@ fn user_who_floods_the_session_tables_does_not_block_an_admin_before_or_after_a_
 
     let admin_writes = |cluster: &Cluster, name: &str| {
         for words in ["put key 1", &format!("--client-id {name} --seq 1 put key 2")] {
-            let put = kv_as(cluster, files, "boss", words)?;
+            let put = kv_as(cluster, files, "root", words)?;
             ensure!(put.status == 0, "{words}: {put:?}");
         }
         Ok(())
     };
     admin_writes(&cluster, "before")?;
-    ensure!(kv_as(&cluster, files, "boss", "snapshot")?.status == 0);
+    ensure!(kv_as(&cluster, files, "root", "snapshot")?.status == 0);
     cluster.signal(0, Signal::KILL)?;
     cluster.wait_for_exit(0)?;
     cluster.start(0)?;

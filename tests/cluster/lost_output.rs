@@ -27,7 +27,7 @@ fn closed_stdout_pipe_is_ignored_and_a_full_disk_is_an_error() -> Result<()> {
         (&["inspect", &file], 0),
         (&["inspect", &file, "--json"], 0),
         (&["restore", &file, "--id", "1", "--port", "9001", "--data-dir", &new], 0),
-        (&["certs", "init", "prod", "127.0.0.1", "--dir", &new], 0),
+        (&["certs", &new, "node-1", "127.0.0.1"], 0),
         (&["--help"], 0),
         (&["--version"], 0),
     ];

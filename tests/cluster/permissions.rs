@@ -1,4 +1,4 @@
-//! Tests the permissions in client certificates, by running each `kv_client` command with each permission.
+//! Tests what a client may do without a certificate, or with a revoked one. `users.rs` tests the user that it names.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -14,36 +14,28 @@ use kvstore_core::types::{ClientId, ClusterTime};
 use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
 use kvstore_core::wire::client::{KeyRange, Range, RequestBody};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_net::tls::Credential;
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
+use testkit::certificates::{
+    REVOCATION_LIST, certify, credential, dial_options, issue, listen_options, revoke,
+};
 use testkit::require_program;
 use testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, program, run};
 
-use crate::certs::made;
 use crate::http::{exchange, page};
 use crate::raw;
 
-/// The test users and their permissions, from the least to the most privileged.
-const USERS: [(&str, &str); 4] = [
-    ("observer", ""),
-    ("reader", " --can read:app/"),
-    ("writer", " --can write:app/"),
-    ("boss", " --can admin"),
-];
-
-/// Starts `nodes` nodes with TLS. Returns the cluster and the directory that holds all certificates.
+/// Starts `nodes` nodes with TLS. Returns the cluster and the directory that holds all certificates, among them those
+/// of the clients `root`, `observer` and `writer`.
 pub(crate) fn secured(nodes: usize) -> Result<(Cluster, TempDir)> {
     let files = TempDir::new()?;
-    made(files.path(), &format!("init prod{}", " 127.0.0.1".repeat(nodes)))?;
-    for (name, permissions) in USERS {
-        made(files.path(), &format!("user {name}{permissions}"))?;
-    }
+    certify(files.path())?;
+    issue(files.path(), "observer")?;
+    issue(files.path(), "writer")?;
     let mut cluster = Cluster::new(program(), nodes, |node, ports| {
-        let own = files.path().join(format!("certs/node-{}.pem", node + 1)).display().to_string();
-        let own = ["--tls", &own].into_iter().chain(CALM).map(str::to_owned);
-        list_of_others(node, ports).into_iter().chain(own).collect()
+        let tls = listen_options(files.path(), &format!("node-{}", node + 1));
+        [list_of_others(node, ports), tls, CALM.map(str::to_owned).to_vec()].concat()
     })?;
     let since = Instant::now();
     (0..nodes).try_for_each(|node| cluster.start(node))?;
@@ -54,9 +46,7 @@ pub(crate) fn secured(nodes: usize) -> Result<(Cluster, TempDir)> {
 /// Starts `kv_client view` with the observer's certificate. Returns the process and the port for browsers.
 pub(crate) fn view_proxy(cluster: &Cluster, files: &Path) -> Result<(ChildGuard, u16)> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-    command
-        .args(["view", "--port", &cluster.port(0).to_string(), "--tls"])
-        .arg(files.join("certs/observer.pem"));
+    command.args(["view", "--port", &cluster.port(0).to_string()]).args(dial_options(files, "observer"));
     let mut view = ChildGuard(command.stdout(Stdio::piped()).spawn()?);
     let mut line = String::new();
     BufReader::new(view.0.stdout.take().context("no stdout")?).read_line(&mut line)?;
@@ -69,99 +59,30 @@ pub(crate) fn view_proxy(cluster: &Cluster, files: &Path) -> Result<(ChildGuard,
 pub(crate) fn kv_as(cluster: &Cluster, files: &Path, user: &str, words: &str) -> Result<ProcessOutput> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     command.args(["--port", &cluster.port(0).to_string(), "--timeout-ms", "20000"]);
-    command.env("KVSTORE_TLS", files.join(format!("certs/{user}.pem"))).args(words.split(' '));
+    command.args(dial_options(files, user)).args(words.split(' '));
     run(command, b"")
-}
-
-#[test]
-fn each_command_requires_its_permission() -> Result<()> {
-    let (cluster, files) = secured(1)?;
-    let (reader, writer, boss) = (1, 2, 3);
-    let backup = format!("backup {} --force", files.path().join("backup").display());
-    // Each command with the least privileged user who may run it, its exit code, and the permission that
-    // lesser users lack.
-    let commands = [
-        ("status", 0, 0, ""),
-        ("member list", 0, 0, ""),
-        ("put app/a 1", writer, 0, "write:app/a"),
-        ("get app/a", reader, 0, "read:app/a"),
-        ("get app/a --stale", reader, 0, "read:app/a"),
-        ("scan app/", reader, 0, "read:app/"),
-        ("cas app/a 1 1", writer, 0, "write:app/a"),
-        ("delete app/none", writer, 1, "write:app/none"),
-        ("put apple 1", boss, 0, "write:apple"),
-        ("get apple", boss, 0, "read:apple"),
-        ("scan app", boss, 0, "read:app"),
-        ("scan", boss, 0, "read"),
-        ("delete apple", boss, 0, "write:apple"),
-        ("transfer 1", boss, 0, "admin"),
-        ("session list", boss, 0, "admin"),
-        ("session close unknown", boss, 0, "admin"),
-        ("member add 2", boss, 0, "admin"),
-        ("member promote 2", boss, 0, "admin"),
-        ("member move 2 127.0.0.1:1", boss, 0, "admin"),
-        ("member replace 2 3", boss, 0, "admin"),
-        ("member remove 3", boss, 0, "admin"),
-        ("snapshot", boss, 0, "admin"),
-        (&backup, boss, 0, "admin"),
-        ("bench --clients 1 --seconds 1", boss, 0, "write:bench/"),
-    ];
-    // Start with the most privileged user, so that there is data that a forbidden command could leak.
-    for (words, least, status, lacking) in commands {
-        for (place, (user, _)) in USERS.iter().enumerate().rev() {
-            let ended = kv_as(&cluster, files.path(), user, words)?;
-            if place >= least {
-                ensure!(ended.status == status, "{user}: {words}: {ended:?}");
-                continue;
-            }
-            let reported = format!("lacks the permission {lacking}. ");
-            let is_rejected =
-                ended.status == 4 && ended.stdout.is_empty() && ended.stderr.contains(&reported);
-            ensure!(is_rejected, "{user}: {words}: {ended:?}");
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn write_in_another_users_session_is_forbidden_and_leaks_nothing() -> Result<()> {
-    let (cluster, files) = secured(1)?;
-    let kv = |user, words| kv_as(&cluster, files.path(), user, words);
-    ensure!(kv("boss", "put secret 1234")?.status == 0);
-    let named = "--client-id job --seq 1 cas secret 0 1";
-    let first = kv("boss", named)?;
-    ensure!(first.status == 1 && first.text().contains("1234"), "{first:?}");
-    // The second write targets a permitted key. Its response must not reveal the result that is cached under
-    // the admin's session.
-    for write in [named, "--client-id job --seq 1 put app/a 1"] {
-        let copy = kv("writer", write)?;
-        let all = format!("{}{}", copy.text(), copy.stderr);
-        ensure!(copy.status == 4 && all.contains("forbidden") && !all.contains("1234"), "{copy:?}");
-    }
-    let own = kv("writer", "--client-id app/job --seq 1 put app/a 1")?;
-    ensure!(own.status == 0, "{own:?}");
-    Ok(())
 }
 
 #[test]
 fn revocation_and_renewal_take_effect_without_a_restart() -> Result<()> {
     let (mut cluster, files) = secured(1)?;
     ensure!(kv_as(&cluster, files.path(), "writer", "put app/a 1")?.status == 0);
-    let kept = fs::read(files.path().join("certs/writer.pem"))?;
     let since = Instant::now();
-    made(files.path(), "renew node-1")?;
-    made(files.path(), "revoke writer")?;
-    cluster.wait_for_line(0, since, |line| line.contains("reloaded the certificate"))?;
-    fs::write(files.path().join("certs/writer.pem"), kept)?;
+    issue(files.path(), "node-1 127.0.0.1")?;
+    revoke(files.path(), &["writer"])?;
+    cluster.wait_for_line(0, since, |line| line.contains("reloaded ") && line.ends_with("node-1.key"))?;
     // The node may have reloaded its certificate before the revocation list was written, so retry.
     eventually("a rejection", || {
         kv_as(&cluster, files.path(), "writer", "get app/a").ok().filter(|get| get.status != 0)
     })?;
     for words in ["put app/a 2", "view"] {
         let rejected = kv_as(&cluster, files.path(), "writer", words)?;
-        ensure!(rejected.status == 4 && rejected.stderr.contains("of writer was revoked"), "{rejected:?}");
+        ensure!(
+            rejected.status == 4 && rejected.stderr.contains("this certificate was revoked"),
+            "{rejected:?}"
+        );
     }
-    let get = kv_as(&cluster, files.path(), "boss", "get app/a")?;
+    let get = kv_as(&cluster, files.path(), "root", "get app/a")?;
     ensure!(get.text() == "1\n", "{get:?}");
     Ok(())
 }
@@ -169,40 +90,34 @@ fn revocation_and_renewal_take_effect_without_a_restart() -> Result<()> {
 #[test]
 fn status_warns_while_the_revocation_list_is_unreadable() -> Result<()> {
     let (cluster, files) = secured(1)?;
-    // Copy the client's certificate to a directory without a revocation list.
-    let own = TempDir::new()?;
-    fs::create_dir(own.path().join("certs"))?;
-    fs::copy(files.path().join("certs/observer.pem"), own.path().join("certs/observer.pem"))?;
-    let warning = "WARNING: node 1: new revocations do not take effect until this is fixed: ";
+    let warning = "WARNING: node 1: cannot reload ";
     let status = |warns: bool| {
         eventually("a status", || {
-            let status = kv_as(&cluster, own.path(), "observer", "status").ok()?;
+            let status = kv_as(&cluster, files.path(), "observer", "status").ok()?;
             (status.text().contains(warning) == warns).then_some(())
         })
     };
     status(false)?;
-    let list = files.path().join("certs/revoked");
-    fs::create_dir(&list)?;
+    fs::remove_file(files.path().join(REVOCATION_LIST))?;
     status(true)?;
-    fs::remove_dir(&list)?;
+    revoke(files.path(), &[])?;
     status(false)
 }
 
 #[test]
 fn client_with_a_revoked_certificate_continues_with_a_new_one() -> Result<()> {
     let (cluster, files) = secured(1)?;
-    let file = files.path().join("certs/writer.pem");
     let options = Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT);
-    let client = Client::connect(options.with_tls(Credential::read(&file)?))?;
+    let client = Client::connect(options.with_tls(credential(files.path(), "writer")?))?;
     client.put("app/a", "1")?;
-    made(files.path(), "revoke writer")?;
+    revoke(files.path(), &["writer"])?;
     // Poll with reads, because a write that is in flight when the node closes the connection has an unknown
     // outcome.
     eventually("a rejection", || client.get("app/a").err())?;
     let rejected = client.put("app/a", "2");
     ensure!(matches!(rejected, Err(Error::Unauthenticated(_))), "{rejected:?}");
-    made(files.path(), "user writer --can write:app/")?;
-    client.set_tls(Credential::read(&file)?);
+    issue(files.path(), "writer")?;
+    client.set_tls(credential(files.path(), "writer")?);
     client.put("app/a", "3")?;
     Ok(())
 }
@@ -266,10 +181,10 @@ fn anonymous(port: u16, bytes: &[u8]) -> Result<Vec<u8>> {
 fn only_probes_work_without_a_certificate() -> Result<()> {
     require_program("openssl");
     let (cluster, files) = secured(1)?;
-    ensure!(kv_as(&cluster, files.path(), "boss", "put secret 1234")?.status == 0);
+    ensure!(kv_as(&cluster, files.path(), "root", "put secret 1234")?.status == 0);
     let port = cluster.port(0);
-    let (_, table) = include_str!("../../docs/operating/operations.md")
-        .split_once("### Without a certificate")
+    let (_, table) = include_str!("../../docs/operating/tls.md")
+        .split_once("## Without a certificate")
         .context("no table")?;
     for path in ["/livez", "/readyz", "/", "/metrics", "/status", "/events"] {
         let row = table.lines().find(|row| row.contains(&format!("`{path}`"))).context(path)?;
@@ -292,7 +207,7 @@ fn only_probes_work_without_a_certificate() -> Result<()> {
         ensure!(frame.kind == FrameKind::Reject && response.is_empty(), "{frame:?}, {response:?}");
         ensure!(frame.payload.windows(23).any(|words| words == b"certificate is required"), "{frame:?}");
     }
-    let get = kv_as(&cluster, files.path(), "boss", "get secret")?;
+    let get = kv_as(&cluster, files.path(), "root", "get secret")?;
     ensure!(get.text() == "1234\n", "{get:?}");
     Ok(())
 }

@@ -31,7 +31,7 @@ fn recipes_run_and_print_what_the_guide_shows() -> Result<()> {
         // `timeout` kills the script's whole process group if it hangs, including the background jobs.
         let mut shell = Command::new("timeout");
         shell.args(["--signal=KILL", "50", "bash", "-uc", script]).current_dir(&directory);
-        shell.env("PATH", &path).env("KVSTORE_ENDPOINTS", &endpoints).env_remove("KVSTORE_TLS");
+        shell.env("PATH", &path).env("KVSTORE_ENDPOINTS", &endpoints);
         let ended = run(shell, b"").with_context(|| (*script).to_owned())?;
         ensure!(
             ended.status == 0 && ended.text() == *expected,

@@ -6,15 +6,16 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, Options};
-use kvstore_net::tls::{Credential, Revoked};
+use kvstore_net::tls::Credential;
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::setup::{CALM, ChildGuard, ProcessOutput, certify, eventually, program, run};
+use testkit::certificates::{certify, credential, dial_options, issue, listen_options};
+use testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, program, run};
 use testkit::{require_program, skip};
 
 /// A cluster of three nodes with TLS, and the directory with its certificates.
@@ -26,11 +27,10 @@ pub(crate) struct Secured {
 impl Secured {
     fn prepared() -> Result<Self> {
         let directory = TempDir::new()?;
-        let files = certify(directory.path(), "prod")?;
+        certify(directory.path())?;
         let cluster = Cluster::new(program(), 3, |node, ports| {
             let mut arguments = list_of_others(node, ports);
-            let file = files.join(format!("node-{}.pem", node + 1));
-            arguments.extend(["--tls".to_owned(), file.display().to_string()]);
+            arguments.extend(listen_options(directory.path(), &format!("node-{}", node + 1)));
             arguments.extend(CALM.map(str::to_owned));
             arguments
         })?;
@@ -45,37 +45,51 @@ impl Secured {
         Ok(this)
     }
 
-    pub(crate) fn file(&self, name: &str) -> PathBuf {
-        self.directory.path().join("prod").join(name)
+    pub(crate) fn files(&self) -> &Path {
+        self.directory.path()
     }
 
-    /// Runs `kv_client` against `node` with the admin certificate.
+    fn file(&self, name: &str) -> PathBuf {
+        self.files().join(name)
+    }
+
+    /// Runs `kv_client` against `node` with the certificate of `root`.
     pub(crate) fn kv(&self, node: usize, words: &str) -> Result<ProcessOutput> {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-        command.args(["--port", &self.cluster.port(node).to_string(), "--timeout-ms", "20000"]);
-        run_with(command.args(words.split(' ')), Some(&self.file("admin.pem")))
+        let mut command = self.command(node, "20000", &dial_options(self.files(), "root"));
+        command.args(words.split(' '));
+        run(command, b"")
     }
 
-    /// Runs `kv_client` with the certificate `file`, checks that it is rejected without waiting for its
-    /// timeout, and returns the error message.
-    pub(crate) fn rejected(&self, file: Option<&Path>) -> Result<String> {
+    fn command(&self, node: usize, timeout_ms: &str, options: &[String]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+        command
+            .args(["--port", &self.cluster.port(node).to_string(), "--timeout-ms", timeout_ms])
+            .args(options);
+        command
+    }
+
+    /// Runs `kv_client` with `options`, checks that it is rejected without waiting for its timeout, and returns the
+    /// error message.
+    pub(crate) fn rejected(&self, options: &[String]) -> Result<String> {
         let rejection = |words: &[&str]| {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-            command.args(["--port", &self.cluster.port(0).to_string(), "--timeout-ms", "3600000"]);
-            let ended = run_with(command.args(words), file)?;
+            let mut command = self.command(0, "3600000", options);
+            command.args(words);
+            let ended = run(command, b"")?;
             ensure!(ended.status == 4, "{words:?}: {ended:?}");
             Ok(ended.stderr)
         };
         rejection(&["status"])?;
         rejection(&["put", "key", "stolen"])
     }
-}
 
-fn run_with(command: &mut Command, file: Option<&Path>) -> Result<ProcessOutput> {
-    let mut own = Command::new(command.get_program());
-    own.args(command.get_args()).envs(file.map(|file| ("KVSTORE_TLS", file)));
-    own.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    run(own, b"")
+    /// Waits until each node has reloaded a file whose name ends with `name`.
+    fn wait_for_reload(&mut self, since: Instant, name: &str) -> Result<()> {
+        for node in 0..3 {
+            self.cluster
+                .wait_for_line(node, since, |line| line.contains("reloaded ") && line.ends_with(name))?;
+        }
+        Ok(())
+    }
 }
 
 #[test]
@@ -104,42 +118,101 @@ fn cluster_with_certificates_serves_and_survives_the_death_of_its_leader() -> Re
 #[test]
 fn client_without_a_valid_certificate_is_rejected_with_a_reason() -> Result<()> {
     let this = Secured::bootstrapped()?;
-    let said = this.rejected(None)?;
-    ensure!(said.contains("this node requires TLS; pass a credential with --tls FILE"), "{said}");
-    // A certificate from another cluster with the same name is rejected.
-    let other = certify(&this.directory.path().join("other"), "prod")?;
-    let said = this.rejected(Some(&other.join("admin.pem")))?;
-    ensure!(said.contains("node 1 was signed by an untrusted CA"), "{said}");
-    // The client is still rejected if it trusts the node's CA.
-    let (unauthenticated, ca) =
-        (fs::read_to_string(other.join("admin.pem"))?, fs::read_to_string(this.file("node-1.pem"))?);
-    let mixed = this.file("mixed.pem");
-    fs::write(&mixed, unauthenticated + &ca[ca.rfind("-----BEGIN").context("no CA")?..])?;
-    let said = this.rejected(Some(&mixed))?;
-    ensure!(said.contains("does not trust the CA"), "{said}");
+    let other = this.file("other");
+    issue(&other, "root")?;
+    let (ours, foreign) = (dial_options(this.files(), "root"), dial_options(&other, "root"));
+    for (options, why) in [
+        (Vec::new(), "this node requires TLS"),
+        (ours[..1].to_vec(), "a client certificate is required"),
+        ([&ours[..1], &foreign[1..]].concat(), "does not trust the CA"),
+        (foreign, "was signed by an untrusted CA"),
+        (ours[1..].to_vec(), "was signed by an untrusted CA"),
+    ] {
+        let said = this.rejected(&options)?;
+        ensure!(said.contains(why), "{options:?}: {said}");
+    }
     let get = this.kv(0, "get key")?;
     ensure!(get.text() == "before\n", "{get:?}");
     Ok(())
 }
 
 #[test]
-fn node_with_the_wrong_certificate_file_does_not_start() -> Result<()> {
-    let this = Secured::prepared()?;
-    let start = |file: &str| {
-        let mut command = Command::new(program());
-        let port = this.cluster.port(0).to_string();
-        command.args(["--id", "1", "--port", &port, "--data-dir"]).arg(this.cluster.data(0));
-        command.arg("--tls").arg(this.file(file));
+fn client_takes_urls_and_variables_and_the_cas_of_the_system() -> Result<()> {
+    let this = Secured::bootstrapped()?;
+    let url = |host: &str| format!("https://{host}:{}/", this.cluster.port(0));
+    let get = |endpoint: &str, ca_variable: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+        command.args(["get", "key", "--endpoints", endpoint]).env(ca_variable, this.file("ca.crt"));
+        command.env("KVSTORE_CERT", this.file("root.crt")).arg("--key").arg(this.file("root.key"));
         run(command, b"")
     };
-    for (file, why) in
-        [("node-2.pem", "belongs to node 2"), ("admin.pem", "belongs to the user"), ("none", "No such file")]
-    {
-        let ended = start(file)?;
+    for variable in ["KVSTORE_CACERT", "SSL_CERT_FILE"] {
+        let found = get(&url("127.0.0.1"), variable)?;
+        ensure!(found.text() == "before\n", "{variable}: {found:?}");
+    }
+    for (endpoint, variable, why) in [
+        (url("localhost"), "KVSTORE_CACERT", "is not valid for localhost"),
+        (url("127.0.0.1").replace("https", "http"), "KVSTORE_CACERT", "an http:// URL is plain text"),
+        (url("127.0.0.1") + ",http://127.0.0.1:1", "KVSTORE_CACERT", "mixes http:// and https://"),
+        (url("127.0.0.1"), "KVSTORE_TLS", "KVSTORE_TLS was removed: use --cacert"),
+    ] {
+        let failed = get(&endpoint, variable)?;
+        ensure!(failed.status != 0 && failed.stderr.contains(why), "{endpoint}: {failed:?}");
+    }
+
+    let mut probe = Command::new(program());
+    probe.args(["probe", &(url("127.0.0.1") + "livez"), "--cacert"]).arg(this.file("ca.crt"));
+    let probed = run(probe, b"")?;
+    ensure!(probed.text() == "ok\n", "{probed:?}");
+    Ok(())
+}
+
+#[test]
+fn redirect_is_verified_against_the_host_that_it_names() -> Result<()> {
+    let mut this = Secured::bootstrapped()?;
+    let transferred = this.kv(0, "transfer 1")?;
+    ensure!(transferred.status == 0, "{transferred:?}");
+    // The links stay open, but the leader's certificate is now only for the host at which the client starts.
+    let since = Instant::now();
+    for words in ["node-1 localhost", "node-2 localhost", "node-3 localhost"] {
+        issue(this.files(), words)?;
+    }
+    this.wait_for_reload(since, ".key")?;
+    let client = |node| {
+        let options = Options::new([format!("localhost:{}", this.cluster.port(node))]);
+        let options =
+            options.with_timeout(Duration::from_secs(3)).with_tls(credential(this.files(), "root")?);
+        anyhow::Ok(Client::connect(options)?)
+    };
+    client(0)?.put("key", "direct")?;
+    let follower = client(1)?;
+    follower.get("key")?;
+    // The follower may relay the write, but the client must not connect to 127.0.0.1.
+    _ = follower.put("key", "redirected");
+    this.cluster
+        .wait_for_line(0, since, |line| line.contains("the peer does not accept this certificate"))?;
+    Ok(())
+}
+
+#[test]
+fn node_with_the_wrong_certificate_file_does_not_start() -> Result<()> {
+    let this = Secured::prepared()?;
+    issue(&this.file("other"), "node-1 127.0.0.1")?;
+    let options = |name| listen_options(this.files(), name);
+    for (options, status, why) in [
+        (options("root"), 1, "lacks serverAuth"),
+        (options("other/node-1"), 1, "the other members would reject this one"),
+        (options("none"), 1, "none.crt: No such file"),
+        (options("node-1")[1..3].to_vec(), 2, "--cert-file requires --trusted-ca-file"),
+        (vec!["--tls=node-1.pem".to_owned()], 2, "--tls was removed: use --cert-file"),
+    ] {
+        let mut command = Command::new(program());
+        let port = this.cluster.port(0).to_string();
+        command.args(["--id", "1", "--port", &port, "--data-dir"]).arg(this.cluster.data(0)).args(options);
+        let ended = run(command, b"")?;
         let last = ended.stderr.lines().last().unwrap_or_default();
-        ensure!(ended.status == 1 && last.contains(why) && last.contains(file), "{ended:?}");
-        // A failed start must not create a directory for node 1, because the id may have been the mistake.
-        ensure!(!this.cluster.data(0).exists(), "{file} has left a directory behind");
+        ensure!(ended.status == status && last.contains(why), "{ended:?}");
+        ensure!(!this.cluster.data(0).exists(), "a failed start has left a directory behind: {why}");
     }
     Ok(())
 }
@@ -148,7 +221,7 @@ fn node_with_the_wrong_certificate_file_does_not_start() -> Result<()> {
 struct Load(ChildGuard);
 
 impl Load {
-    fn begin(cluster: &Cluster, file: &Path) -> Result<Self> {
+    fn begin(cluster: &Cluster, files: &Path) -> Result<Self> {
         let ports = (0..3).map(|node| cluster.port(node).to_string()).collect::<Vec<_>>().join(",");
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
         command.args([
@@ -162,7 +235,7 @@ impl Load {
             "--seconds",
             "600",
         ]);
-        command.env("KVSTORE_TLS", file);
+        command.args(dial_options(files, "root"));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut load = command.spawn()?;
         let mut progress = BufReader::new(load.stderr.take().context("no stderr")?).lines();
@@ -184,28 +257,24 @@ impl Load {
 #[test]
 fn certificates_that_are_damaged_and_renewed_under_load_fail_no_request() -> Result<()> {
     let mut this = Secured::bootstrapped()?;
-    let load = Load::begin(&this.cluster, &this.file("admin.pem"))?;
-    let [first, second, third] = [1, 2, 3].map(|id| this.file(&format!("node-{id}.pem")));
-    let (one, two) = (fs::read_to_string(&first)?, fs::read_to_string(&second)?);
-    let certificate = |pem: &str| pem.find("-----BEGIN CERTIFICATE").context("no certificate");
+    let load = Load::begin(&this.cluster, this.files())?;
     let since = Instant::now();
-    fs::write(&first, &one[..one.len() / 2])?;
-    fs::write(&second, format!("{}{}", &one[..certificate(&one)?], &two[certificate(&two)?..]))?;
-    fs::remove_file(third)?;
+    let first = fs::read(this.file("node-1.crt"))?;
+    fs::write(this.file("node-1.crt"), &first[..first.len() / 2])?;
+    fs::copy(this.file("node-1.key"), this.file("node-2.key"))?;
+    fs::remove_file(this.file("node-3.crt"))?;
     for node in 0..3 {
-        this.cluster.wait_for_line(node, since, |line| line.contains("the previous one stays in use"))?;
+        this.cluster
+            .wait_for_line(node, since, |line| line.contains("the previous contents stay in force"))?;
         let put = this.kv(node, "put key meanwhile")?;
         ensure!(put.status == 0, "{put:?}");
     }
     let since = Instant::now();
     for id in 1..=3 {
-        let mut renew = Command::new(program());
-        renew.args(["certs", "renew", &format!("node-{id}"), "--dir"]).arg(this.file(""));
-        let renewed = run(renew, b"")?;
-        ensure!(renewed.status == 0, "{renewed:?}");
+        issue(this.files(), &format!("node-{id} 127.0.0.1"))?;
     }
+    this.wait_for_reload(since, ".key")?;
     for node in 0..3 {
-        this.cluster.wait_for_line(node, since, |line| line.contains("reloaded the certificate"))?;
         let get = this.kv(node, "get key")?;
         ensure!(get.text() == "meanwhile\n", "{get:?}");
     }
@@ -215,36 +284,36 @@ fn certificates_that_are_damaged_and_renewed_under_load_fail_no_request() -> Res
 #[test]
 fn ca_rotation_under_load_disconnects_clients_of_the_old_ca() -> Result<()> {
     let mut this = Secured::bootstrapped()?;
-    let new = certify(&this.directory.path().join("new"), "prod")?;
+    let new = this.file("new");
+    certify(&new)?;
     let read = |file: PathBuf| fs::read_to_string(file);
-    // The CA certificate is the last one in each file.
-    let ca = |file: &str| Some(file[file.rfind("-----BEGIN CERTIFICATE")?..].to_owned());
-    let (admin, new_admin) = (read(this.file("admin.pem"))?, read(new.join("admin.pem"))?);
-    let old_ca = ca(&admin).context("no certificate")?;
-    let new_ca = ca(&new_admin).context("no certificate")?;
-    let thief = Credential::from_pem((admin + &new_ca).as_bytes(), Revoked::default())?;
-    let thief = Options::new([this.cluster.endpoint(0)]).with_timeout(TIMEOUT).with_tls(thief);
-    let thief = Client::connect(thief)?;
-    fs::write(this.file("load.pem"), new_admin + &old_ca)?;
-    let mut load = None;
-    for (files, other) in [(this.file(""), &*new_ca), (new.clone(), &old_ca), (new.clone(), "")] {
-        thief.get("key")?;
-        let since = Instant::now();
-        for id in 1..=3 {
-            let name = format!("node-{id}.pem");
-            fs::write(this.file(&name), read(files.join(&name))? + other)?;
-        }
-        for node in 0..3 {
-            this.cluster.wait_for_line(node, since, |line| line.contains("reloaded the certificate"))?;
-        }
-        if load.is_none() {
-            load = Some(Load::begin(&this.cluster, &this.file("load.pem"))?);
-        }
+    let new_ca = read(new.join("ca.crt"))?;
+    let both = read(this.file("ca.crt"))? + &new_ca;
+    let stolen = (&*read(this.file("root.crt"))?, &*read(this.file("root.key"))?);
+    let thief = Options::new([this.cluster.endpoint(0)]).with_timeout(TIMEOUT);
+    let thief = Client::connect(thief.with_tls(Credential::from_pem(Some(&both), Some(stolen))?))?;
+
+    let since = Instant::now();
+    for directory in [this.files(), &new] {
+        fs::write(directory.join("ca.crt"), &both)?;
     }
+    this.wait_for_reload(since, "ca.crt")?;
+    let load = Load::begin(&this.cluster, &new)?;
+    let since = Instant::now();
+    for name in ["node-1.key", "node-1.crt", "node-2.key", "node-2.crt", "node-3.key", "node-3.crt"] {
+        fs::rename(new.join(name), this.file(name))?;
+    }
+    this.wait_for_reload(since, ".key")?;
+    thief.get("key")?;
+    let since = Instant::now();
+    fs::write(this.file("ca.crt"), new_ca)?;
+    this.wait_for_reload(since, "ca.crt")?;
+
+    eventually("a closed connection", || thief.get("key").err())?;
     let rejected =
         thief.get("key").err().context("a client with a certificate from the old CA is still connected")?;
     ensure!(matches!(rejected, Error::Unauthenticated(_)), "{rejected:?}");
-    load.context("no load")?.end()
+    load.end()
 }
 
 /// Returns the environment variables that shift a process's clock by `by`, such as `+2y`. Skips
@@ -271,13 +340,15 @@ fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_rene
         command.envs(later.clone());
         this.cluster.start_as(node, command)?;
     }
-    let said = this.rejected(Some(&this.file("admin.pem")))?;
-    ensure!(said.contains("has expired") && said.contains("kvstore certs renew"), "{said}");
+    let said = this.rejected(&dial_options(this.files(), "root"))?;
+    ensure!(said.contains("has expired") && said.contains("CN=root"), "{said}");
     let mut renew = Command::new(program());
-    renew.args(["certs", "renew", "admin", "--dir"]).arg(this.file("")).envs(later);
+    renew.arg("certs").arg(this.files()).args(["root", "--days", "30"]).envs(later.clone());
     let renewed = run(renew, b"")?;
     ensure!(renewed.status == 0, "{renewed:?}");
-    let get = this.kv(1, "get key")?;
+    let mut get = this.command(1, "20000", &dial_options(this.files(), "root"));
+    get.args(["get", "key"]).envs(later);
+    let get = run(get, b"")?;
     ensure!(get.text() == "before\n", "{get:?}");
     // The library removes its files in /dev/shm only if the process exits normally.
     for node in 0..3 {
@@ -290,13 +361,14 @@ fn cluster_restarts_with_clocks_two_years_ahead_and_names_the_user_who_must_rene
 #[test]
 fn status_warns_a_month_before_a_node_certificate_expires() -> Result<()> {
     let this = Secured::bootstrapped()?;
+    issue(this.files(), "root --days 3650")?;
     for (by, is_reported) in [("+3600d", false), ("+3640d", true)] {
         let later = later(by);
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
-        command.args(["--port", &this.cluster.port(0).to_string(), "--timeout-ms", "20000", "status"]);
-        let status = run_with(command.envs(later), Some(&this.file("admin.pem")))?;
+        let mut command = this.command(0, "20000", &dial_options(this.files(), "root"));
+        command.arg("status").envs(later);
+        let status = run(command, b"")?;
         let warnings = status.text().lines().filter(|line| line.starts_with("WARNING: ")).count();
-        let names = status.text().contains("`kvstore certs renew node-3`");
+        let names = status.text().contains("the certificate of node 3 expires on");
         ensure!(
             status.status == 0 && warnings == 3 * usize::from(is_reported) && names == is_reported,
             "{status:?}"
@@ -313,11 +385,10 @@ fn storm_of_handshakes_causes_no_election_and_fails_no_request() -> Result<()> {
         skip(&format!("the limit on open files is {descriptors}"));
     }
     let mut this = Secured::bootstrapped()?;
-    let load = Load::begin(&this.cluster, &this.file("admin.pem"))?;
+    let load = Load::begin(&this.cluster, this.files())?;
     let since = Instant::now();
-    let credential = Credential::read(&this.file("admin.pem"))?;
     let mut hello = Vec::new();
-    credential.dial().seal(b"", &mut hello);
+    credential(this.files(), "root")?.dial(&this.cluster.endpoint(0))?.seal(b"", &mut hello);
     // Every second connection sends only half of its hello. All of them stay open until the end.
     let crowd = (0..CROWD).map(|number| {
         let mut stream = TcpStream::connect(("127.0.0.1", this.cluster.port(0)))?;

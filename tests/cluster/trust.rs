@@ -7,13 +7,13 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
-use kvstore::client::{Client, Options};
 use kvstore_core::types::{BootNumber, LogIndex, NodeId};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::hello::{PeerHello, Reject, RejectReason};
 use kvstore_core::wire::{MAX_HELLO_BYTES, Reader};
-use kvstore_net::tls::{Credential, Tls};
+use kvstore_net::tls::{Credential, Policy, Role, Tls};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT, list_of_others};
+use testkit::certificates::{dial_options, files, revoke};
 use testkit::setup::{CALM, bootstrapped, eventually, kv, program, voters, with_options};
 
 use crate::raw::frame;
@@ -150,22 +150,13 @@ fn empty_node_with_an_older_program_cannot_stop_the_members() -> Result<()> {
 }
 
 #[test]
-fn key_of_a_removed_node_can_neither_stop_members_nor_act_as_a_client() -> Result<()> {
+fn key_of_a_removed_node_cannot_stop_members_and_is_no_client_once_it_is_revoked() -> Result<()> {
     let mut this = Secured::bootstrapped()?;
-    let file = this.file("node-3.pem");
-    let credential = Credential::read(&file)?;
-    let mut options = Options::new([this.cluster.endpoint(0)]).with_timeout(TIMEOUT);
-    options.tls = Some(credential.clone());
-    let connected = Client::connect(options)?;
-    connected.get(b"key")?;
-
+    let credential =
+        Credential::open(&files(this.files(), "node-3"), Policy { role: Role::Node, ..Policy::default() })?;
     let removed = this.kv(0, "member remove 3 --force --wait")?;
-    ensure!(removed.status == 0 && removed.text().contains("kvstore certs revoke node-3"), "{removed:?}");
+    ensure!(removed.status == 0, "{removed:?}");
     ensure!(this.cluster.wait_for_exit(2)?.success());
-    let put = connected.put(b"key", b"stolen");
-    ensure!(put.is_err(), "{put:?}");
-    let error = this.rejected(Some(&file))?;
-    ensure!(error.contains("node 3 is not a member"), "{error}");
 
     // Nodes dial a stale entry of `--peers` only while a member is missing, so run one at a time.
     let listener = TcpListener::bind(this.cluster.endpoint(2))?;
@@ -184,11 +175,10 @@ fn key_of_a_removed_node_can_neither_stop_members_nor_act_as_a_client() -> Resul
         this.cluster.wait_for_line(node, since, |line| line.contains("rejected this node: forged"))?;
         kill(&mut this.cluster, node)?;
     }
+    revoke(this.files(), &["node-3"])?;
     (0..2).try_for_each(|node| this.cluster.start(node))?;
     ensure!(this.kv(0, "get key")?.text() == "before\n");
-    let replaced = this.kv(0, "member replace 2 4")?;
-    ensure!(replaced.text().contains("kvstore certs revoke node-2"), "{replaced:?}");
-    let same_id = this.kv(0, "member replace 4")?;
-    ensure!(same_id.text().contains("can keep its certificate"), "{same_id:?}");
+    let error = this.rejected(&dial_options(this.files(), "node-3"))?;
+    ensure!(error.contains("this certificate was revoked"), "{error}");
     Ok(())
 }

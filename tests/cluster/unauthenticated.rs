@@ -12,6 +12,7 @@ use kvstore_core::types::{ClientId, ClusterTime};
 use kvstore_support::local_cluster::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use testkit::certificates::dial_options;
 use testkit::setup::{ChildGuard, bootstrapped, kv, run};
 use testkit::{require_program, skip};
 
@@ -27,8 +28,10 @@ struct Forger(TempDir);
 impl Forger {
     fn new(files: &Path) -> Result<Self> {
         let this = Self(TempDir::new()?);
-        fs::copy(files.join("certs/authority.pem"), this.0.path().join("own"))?;
-        this.openssl("x509 -in own -out own.crt")?;
+        fs::write(
+            this.0.path().join("own"),
+            [fs::read(files.join("ca.key"))?, fs::read(files.join("ca.crt"))?].concat(),
+        )?;
         this.openssl(&format!("req -x509 {NEW_KEY} -days 9 -subj /O=prod -keyout key -out certificate"))?;
         this.join(&["key", "certificate"], "other")?;
         Ok(this)
@@ -56,7 +59,7 @@ impl Forger {
         self.openssl(&format!(
             "x509 -req -in request -CA {ca} -CAkey {ca} -CAcreateserial -days 9 -extfile extensions -out certificate"
         ))?;
-        self.join(&["key", "certificate", "own.crt"], "issued")
+        self.join(&["key", "certificate"], "issued")
     }
 }
 
@@ -65,20 +68,17 @@ fn node_rejects_forged_client_certificates() -> Result<()> {
     require_program("openssl");
     let (mut cluster, files) = secured(1)?;
     let forger = Forger::new(files.path())?;
-    let good = forger.issue("own", "URI:kvstore://prod/user/eve?can=write", "clientAuth")?;
-    fs::copy(good, files.path().join("certs/eve.pem"))?;
+    let good = forger.issue("own", "DNS:eve", "clientAuth")?;
+    fs::copy(&good, files.path().join("eve.crt"))?;
+    fs::copy(&good, files.path().join("eve.key"))?;
     let put = kv_as(&cluster, files.path(), "eve", "put key good")?;
     ensure!(put.status == 0, "a valid certificate issued by openssl was rejected: {put:?}");
     let eve = ClientId::Ephemeral { born: ClusterTime(0), nonce: 1 };
     let words = [raw::client_hello(), raw::put(1, eve, "key", b"stolen")].concat();
-    let admin = "URI:kvstore://prod/user/eve?can=admin";
-    for (ca, names, uses, why) in [
-        ("own", "URI:kvstore://test/user/eve?can=admin", "clientAuth", "is for cluster \"test\""),
-        ("own", "DNS:node.kvstore", "clientAuth", "has 0 names of the form kvstore://"),
-        ("own", admin, "serverAuth", "lacks clientAuth"),
-        ("other", admin, "clientAuth", "an untrusted CA"),
-    ] {
-        let file = forger.issue(ca, names, uses)?;
+    for (ca, uses, why) in
+        [("own", "serverAuth", "lacks clientAuth"), ("other", "clientAuth", "an untrusted CA")]
+    {
+        let file = forger.issue(ca, "DNS:eve", uses)?;
         let since = Instant::now();
         let mut client = Command::new("openssl");
         client.args(["s_client", "-quiet", "-connect", &cluster.endpoint(0)]);
@@ -87,7 +87,7 @@ fn node_rejects_forged_client_certificates() -> Result<()> {
         cluster
             .wait_for_line(0, since, |line| line.contains("rejected a connection") && line.contains(why))?;
     }
-    let get = kv_as(&cluster, files.path(), "boss", "get key")?;
+    let get = kv_as(&cluster, files.path(), "root", "get key")?;
     ensure!(get.text() == "good\n", "{get:?}");
     Ok(())
 }
@@ -97,14 +97,12 @@ fn client_sends_no_data_to_a_node_with_a_forged_certificate() -> Result<()> {
     require_program("openssl");
     let (_cluster, files) = secured(1)?;
     let forger = Forger::new(files.path())?;
-    for (ca, names, why) in [
-        ("own", "DNS:node.kvstore,URI:kvstore://test/node/1", "is for another cluster, \"test\""),
-        ("own", "DNS:node.kvstore,URI:kvstore://prod/user/eve", "is a user certificate"),
-        ("own", "DNS:node.kvstore", "has 0 names of the form kvstore://"),
-        ("own", "URI:kvstore://prod/node/1", "lacks the DNS name node.kvstore"),
-        ("other", "DNS:node.kvstore,URI:kvstore://prod/node/1", "an untrusted CA"),
+    for (ca, names, uses, why) in [
+        ("own", "IP:127.0.0.2", "serverAuth", "is not valid for 127.0.0.1"),
+        ("own", "IP:127.0.0.1", "clientAuth", "lacks serverAuth"),
+        ("other", "IP:127.0.0.1", "serverAuth", "an untrusted CA"),
     ] {
-        let file = forger.issue(ca, names, "serverAuth,clientAuth")?;
+        let file = forger.issue(ca, names, uses)?;
         let mut server = Command::new("openssl");
         server.args(["s_server", "-accept", "127.0.0.1:0", "-cert"]).arg(&file);
         server.arg("-key").arg(&file).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -125,7 +123,7 @@ fn client_sends_no_data_to_a_node_with_a_forged_certificate() -> Result<()> {
             "key",
             "secret",
         ]);
-        client.env("KVSTORE_TLS", files.path().join("certs/boss.pem"));
+        client.args(dial_options(files.path(), "root"));
         let put = run(client, b"")?;
         ensure!(put.status == 4 && put.stderr.contains(why), "{names}: {put:?}");
         server.0.kill()?;
@@ -179,7 +177,7 @@ fn eavesdropper_sees_no_keys_or_values_with_tls() -> Result<()> {
     let (cluster, files) = secured(3)?;
     let talk = || {
         for words in [put, "get key_of_alice", "scan key"] {
-            let ended = kv_as(&cluster, files.path(), "boss", words)?;
+            let ended = kv_as(&cluster, files.path(), "root", words)?;
             ensure!(ended.status == 0, "{ended:?}");
         }
         Ok(())

@@ -12,11 +12,12 @@ use kvstore_core::types::{ClientId, Sequence};
 use kvstore_core::wire::client::users::*;
 use kvstore_core::wire::client::{Operation, Outcome, RequestBody, ResponseBody, Write};
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
+use tempfile::TempDir;
 use testkit::binary;
+use testkit::certificates::{certify, issue, listen_options};
 use testkit::setup::{CALM, ProcessOutput, eventually, kv, prepared, prepared_with, run};
 
-use crate::certs::made;
-use crate::permissions::{kv_as, secured};
+use crate::permissions::kv_as;
 use crate::raw::{self, Raw};
 use crate::restores::{kill, restore};
 
@@ -190,18 +191,94 @@ fn idle_client_logs_in_again_after_its_token_has_expired() -> Result<()> {
     Ok(())
 }
 
+/// Restarts the only node of [`closed`] with TLS. Returns the certificates, among them those of `root`, [`APP`] and
+/// `unknown`, which is no user.
+fn closed_with_tls(names_users: bool) -> Result<(Cluster, TempDir)> {
+    let (mut cluster, files) = (closed(1)?, TempDir::new()?);
+    certify(files.path())?;
+    issue(files.path(), APP)?;
+    issue(files.path(), "unknown")?;
+    kill(&mut cluster, 0)?;
+    let mut options = listen_options(files.path(), "node-1");
+    options.retain(|option| names_users || option != "--client-cert-auth");
+    let mut command = cluster.command(0);
+    command.args(options);
+    cluster.start_as(0, command)?;
+    Ok((cluster, files))
+}
+
 #[test]
-fn certificate_names_its_user_and_its_permissions_apply_too() -> Result<()> {
-    let (mut cluster, files) = secured(1)?;
-    made(files.path(), "user root --can write:app/")?;
-    reset_root_password(&mut cluster, 0, "secret")?;
-    let kv = |holder, words| kv_as(&cluster, files.path(), holder, words);
-    assert_verdict(&kv("root", "put app/a 1")?, None);
-    assert_verdict(&kv("boss", "get app/a")?, Some(AuthError::Denied));
-    assert_verdict(&kv("boss", "--user root:secret get app/a")?, None);
-    assert_verdict(&kv("root", "--user root:wrong get app/a")?, Some(AuthError::WrongPassword));
-    let outside = kv("root", "put other 1")?;
-    ensure!(outside.status != 0 && outside.stderr.contains("write:other"), "{outside:?}");
+fn each_command_needs_the_permission_of_the_user_in_the_certificate() -> Result<()> {
+    let (cluster, files) = closed_with_tls(true)?;
+    let backup = format!("backup {} --force", files.path().join("backup").display());
+    // A member's certificate names a user like any other.
+    let holders = ["root", APP, "unknown", "node-1"];
+    // Each command, and how many of the holders may run it. Root goes first, so that there is data to leak.
+    for (words, allowed) in [
+        ("put app/a 1", 2),
+        ("status", 4),
+        ("get app/a", 2),
+        ("get app/a --stale", 2),
+        ("scan app/", 2),
+        ("cas app/a 1 1", 2),
+        ("put apple 1", 1),
+        ("get apple", 1),
+        ("scan", 1),
+        ("delete apple", 1),
+        ("transfer 1", 1),
+        ("session list", 1),
+        ("member add 2", 1),
+        ("member promote 2", 1),
+        ("member replace 2 3", 1),
+        ("member remove 3", 1),
+        ("snapshot", 1),
+        (&backup, 1),
+    ] {
+        for (place, holder) in holders.iter().enumerate() {
+            let ended = kv_as(&cluster, files.path(), holder, words)?;
+            let is_denied = ended.stdout.is_empty() && ended.stderr.contains(&AuthError::Denied.to_string());
+            ensure!(
+                if place < allowed { ended.status == 0 } else { is_denied },
+                "{holder}: {words}: {ended:?}"
+            );
+        }
+    }
+    let kv = |holder, words: &str| kv_as(&cluster, files.path(), holder, words);
+    assert_verdict(&kv("unknown", &format!("--user root:{ROOT_PASSWORD} scan"))?, None);
+    assert_verdict(&kv("root", "--user root:wrong scan")?, Some(AuthError::WrongPassword));
+    Ok(())
+}
+
+#[test]
+fn common_name_is_no_user_without_client_cert_auth() -> Result<()> {
+    let (cluster, files) = closed_with_tls(false)?;
+    let kv = |words: &str| kv_as(&cluster, files.path(), "root", words);
+    assert_verdict(&kv("put app/a 1")?, Some(AuthError::Denied));
+    assert_verdict(&kv(&format!("--user {APP}:{APP_PASSWORD} put app/a 1"))?, None);
+    Ok(())
+}
+
+#[test]
+fn session_and_lease_of_another_user_cannot_be_used_and_leak_nothing() -> Result<()> {
+    let (cluster, files) = closed_with_tls(true)?;
+    let kv = |holder, words: &str| kv_as(&cluster, files.path(), holder, words);
+    let put = kv("root", "--json put secret 1234 --ttl 1h")?.json();
+    let lease = put["lease"].as_str().context("no lease")?;
+    let named = "--client-id job --seq 1 cas secret 0 1";
+    let first = kv("root", named)?;
+    ensure!(first.status == 1 && first.text().contains("1234"), "{first:?}");
+    for words in [
+        named,
+        "--client-id job --seq 1 put app/a 1",
+        &format!("lease revoke {lease}"),
+        &format!("put app/a 1 --lease {lease}"),
+    ] {
+        let denied = kv(APP, words)?;
+        assert_verdict(&denied, Some(AuthError::Denied));
+        ensure!(!denied.text().contains("1234") && !denied.stderr.contains("1234"), "{denied:?}");
+    }
+    assert_verdict(&kv(APP, "--client-id app/job --seq 1 put app/a 1")?, None);
+    ensure!(kv("root", "get secret")?.text() == "1234\n");
     Ok(())
 }
 

@@ -10,7 +10,8 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use kvstore_support::local_cluster::{TIMEOUT, free_ports};
-use testkit::setup::{ProcessOutput, as_another, certify, eventually, prepared, program, run};
+use testkit::certificates::{certify, dial_options};
+use testkit::setup::{ProcessOutput, as_another, eventually, prepared, program, run};
 
 use crate::guide::CLIENT_TIMEOUT;
 
@@ -75,14 +76,14 @@ fn wrong_variable_gets_one_line_that_names_it_and_nothing_is_created() -> Result
         ("kvstore", "KVSTORE_NODE_ID=kv", 2, &["KVSTORE_NODE_ID", "kv-0"]),
         ("kvstore", "KVSTORE_NODE_JOIN=no", 2, &["KVSTORE_NODE_JOIN", "true or false"]),
         ("kvstore", "KVSTORE_NODE_HOST=0.0.0.0", 2, &["KVSTORE_NODE_HOST", "KVSTORE_NODE_ADVERTISE"]),
-        ("kvstore", "KVSTORE_NODE_TLS=.", 1, &["KVSTORE_NODE_TLS", "node-1.pem", "Secret"]),
+        ("kvstore", "KVSTORE_NODE_TLS=.", 2, &["KVSTORE_NODE_TLS was removed", "--cert-file"]),
         ("kv_gateway", "KVSTORE_GATEWAY_ENDPOINT=1", 2, &["KVSTORE_GATEWAY_ENDPOINTS"]),
         ("kv_gateway", "KVSTORE_GATEWAY_LISTEN=", 2, &["KVSTORE_GATEWAY_LISTEN is empty"]),
         (
             "kv_gateway",
-            "KVSTORE_GATEWAY_TLS=missing KVSTORE_TLS=other",
+            "KVSTORE_GATEWAY_CACERT=missing KVSTORE_CACERT=other",
             1,
-            &["KVSTORE_GATEWAY_TLS", "missing"],
+            &["missing: No such file", "Secret"],
         ),
     ] {
         let valid = "KVSTORE_NODE_ID=1 KVSTORE_NODE_PORT=1 KVSTORE_GATEWAY_PORT=1";
@@ -113,15 +114,17 @@ fn volume_of_another_user_gets_one_line_that_says_what_to_do() -> Result<()> {
 #[test]
 fn pods_form_a_tls_cluster_from_one_directory_and_notify_before_they_have_a_leader() -> Result<()> {
     let (mut cluster, http) = (prepared(3)?, free_ports(3)?);
-    let secret = certify(cluster.directory(), "prod")?;
+    let secret = cluster.directory().join("secret");
+    certify(&secret)?;
     let socket = cluster.directory().join("notify");
     let systemd = UnixDatagram::bind(&socket)?;
     let peers = [0, 1, 2].map(|node| format!("{}={}", node + 1, cluster.endpoint(node))).join(",");
     let page = |node: usize| format!("127.0.0.1:{}/readyz", http[node].number());
     for (node, http) in http.iter().enumerate() {
         let environment = format!(
-            "KVSTORE_NODE_ID=kv-{node} KVSTORE_NODE_PORT=1 KVSTORE_NODE_PEERS={peers} KVSTORE_NODE_TLS={} \
-             KVSTORE_NODE_DATA_DIR={} KVSTORE_NODE_HTTP=127.0.0.1:{} KVSTORE_TLS=missing NOTIFY_SOCKET={}",
+            "KVSTORE_NODE_ID=kv-{node} KVSTORE_NODE_PORT=1 KVSTORE_NODE_PEERS={peers} KVSTORE_NODE_CERT_FILE={0}/node-1.crt \
+             KVSTORE_NODE_KEY_FILE={0}/node-1.key KVSTORE_NODE_TRUSTED_CA_FILE={0}/ca.crt \
+             KVSTORE_NODE_DATA_DIR={1} KVSTORE_NODE_HTTP=127.0.0.1:{2} KVSTORE_CERT=missing NOTIFY_SOCKET={3}",
             secret.display(),
             cluster.data(node).display(),
             http.number(),
@@ -137,9 +140,9 @@ fn pods_form_a_tls_cluster_from_one_directory_and_notify_before_they_have_a_lead
     for node in 0..3 {
         eventually("a ready node", || probe(&page(node)).ok().filter(|output| output.status == 0))?;
     }
-    let environment = format!("KVSTORE_TLS={}/admin.pem", secret.display());
-    let put = format!("--port {} {CLIENT_TIMEOUT} put colour blue", cluster.port(0));
-    let put = run(command("kv_client", &put, &environment), b"")?;
+    let tls = dial_options(&secret, "root").join(" ");
+    let put = format!("--port {} {CLIENT_TIMEOUT} {tls} put colour blue", cluster.port(0));
+    let put = run(command("kv_client", &put, ""), b"")?;
     ensure!(put.text() == "OK\n", "{put:?}");
     Ok(())
 }

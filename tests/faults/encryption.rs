@@ -6,7 +6,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use kvstore_net::tls::Credential;
 use tempfile::TempDir;
-use testkit::setup::certify;
+use testkit::certificates::{certify, credential, listen_options};
 
 use crate::deaths::leave;
 use crate::load::{Load, REST};
@@ -43,14 +43,13 @@ fn change_clients(scenario: &mut Scenario, tls: Option<Credential>) -> Result<()
 #[test]
 fn move_to_tls_and_back_under_load_fails_no_request_and_loses_nothing() -> Result<()> {
     let directory = TempDir::new()?;
-    let files = certify(directory.path(), "prod")?;
-    let secured = |node: usize| {
-        vec!["--tls".to_owned(), files.join(format!("node-{}.pem", node + 1)).display().to_string()]
-    };
+    let files = directory.path();
+    certify(files)?;
+    let secured = |node: usize| listen_options(files, &format!("node-{}", node + 1));
     let both = |node: usize| [secured(node), vec!["--insecure".to_owned()]].concat();
     ScenarioConfig { all_respond: true, ..ScenarioConfig::new("to-tls-and-back") }.play(|scenario| {
         restart_all(scenario, both)?;
-        change_clients(scenario, Some(Credential::read(&files.join("admin.pem"))?))?;
+        change_clients(scenario, Some(credential(files, "root")?))?;
         restart_all(scenario, secured)?;
         ensure!(scenario.cluster.status(0).is_err(), "it still takes plain text");
         restart_all(scenario, both)?;

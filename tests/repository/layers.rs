@@ -62,12 +62,12 @@ const WITHOUT_RAFT: &[&str] =
 const IO: &[(&str, &str)] = &[
     (
         "std::fs",
-        "local_cluster/ storage/src/disk/ tls/credential.rs server/startup/ support/src/process.rs terminal/generate.rs",
+        "local_cluster/ storage/src/disk/ tls/reload.rs server/startup/ support/src/process.rs terminal/generate.rs",
     ),
     ("std::net", "local_cluster/ crates/net/ server/ client/src/driver/ wire/address.rs types/account.rs"),
     (
         "std::thread",
-        "local_cluster/ core/src/worker.rs storage/src/disk/ tls/credential/source.rs client/src/driver/ \
+        "local_cluster/ core/src/worker.rs storage/src/disk/ tls/reload.rs client/src/driver/ \
          client/src/shared/ terminal/",
     ),
     (

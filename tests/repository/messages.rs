@@ -24,13 +24,6 @@ const NOT_YET: &[&str] = &[
     "crates/storage/src/backup.rs",
     "crates/gateway/src/service/discovery.rs",
     "crates/gateway/src/service/mod.rs",
-    "crates/net/src/tls/",
-    "crates/net/src/stream/mod.rs",
-    "crates/gateway/src/server/tls/",
-    "src/server/clients/permissions.rs",
-    "src/server/encryption.rs",
-    "src/server/message_bus/mod.rs",
-    "src/server/startup/error.rs",
 ];
 /// The flags that mean the same in each program that can print them.
 const COMMON_FLAGS: &str = "--data-dir --cert-file --key-file --trusted-ca-file --client-cert-auth --client-crl-file \

@@ -12,6 +12,7 @@ use crate::layers::sources;
 /// The types and variants that callers may build and match exhaustively, each with the reason.
 const COMPLETE: &[(&str, &str)] = &[
     ("WriteId", "the protocol identifies a write by these two fields"),
+    ("CredentialFiles", "TLS has these four kinds of file"),
     ("Comparison", "a value matches or it does not"),
 ];
 
@@ -106,8 +107,7 @@ fn documented_types_can_grow_and_expose_no_internal_type() {
     let protocol = code_in(&["crates/core/src/types", "crates/core/src/wire"]);
     let mut found = violations(EXPORTS, &code, &protocol);
     // The documentation of `Credential` says that the methods with these types are not stable.
-    let unstable =
-        ["Certificate", "Expiry", "Identity", "Tls"].map(|name| format!("Credential exposes {name}"));
+    let unstable = ["Certificate", "Policy", "Role", "Tls"].map(|name| format!("Credential exposes {name}"));
     found.retain(|violation| !unstable.contains(violation));
     assert_eq!(found, [""; 0], "add #[non_exhaustive], or move the item to the module `unstable`");
     let exhaustive = code.replace("#[non_exhaustive]", "");

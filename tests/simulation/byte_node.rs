@@ -108,7 +108,7 @@ impl ByteNode {
         let peers = Peers::new(identity, heartbeat, entries, membership, &recovered.peers, seed);
         let driver = Driver::new(pipes.clone(), site);
         let encryption = match pipes.state().plan.is_secured {
-            true => Encryption::new(open_tls::of_node(recovered.node), false),
+            true => Encryption::new(open_tls::of_node(&pipes.book().advertise(site)), false),
             false => Encryption::default(),
         };
         let bus = MessageBus::new(driver, peers, limits, encryption, now);

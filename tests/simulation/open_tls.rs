@@ -7,9 +7,8 @@
 use std::sync::LazyLock;
 
 use bytes::{Buf, BytesMut};
-use kvstore_core::types::NodeId;
 use kvstore_net::test_util::TestCa;
-use kvstore_net::tls::{Credential, Revoked};
+use kvstore_net::tls::{Credential, Role, Tls};
 use rustls::crypto::cipher::{
     AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter, MessageEncrypter,
     OutboundOpaqueMessage, OutboundPlainMessage, PrefixedPayload, Tls13AeadAlgorithm,
@@ -21,39 +20,33 @@ use rustls::{
     Tls13CipherSuite,
 };
 
-/// The most nodes that a simulated cluster ever has.
-const NODES: u64 = 16;
+/// An address whose host is in every node's certificate. It is the host of the addresses that nodes start with.
+const ANY_NODE: &str = "node:1";
 /// The size of a TLS record header: type, version and length.
 const HEADER_BYTES: usize = 5;
 const TAG_BYTES: usize = 16;
 
-/// The certificates and keys of the simulated processes.
-struct Credentials {
-    nodes: Vec<Credential>,
-    operator: Credential,
-}
-
-static CREDENTIALS: LazyLock<Credentials> = LazyLock::new(|| {
+static CA: LazyLock<TestCa> = LazyLock::new(|| {
     open_provider().install_default().expect("nothing else in this process speaks TLS");
-    let ca = TestCa::new();
-    let credential = |name: &str| {
-        let pem = ca.issue(&format!("kvstore://simulated/{name}"));
-        Credential::from_pem(pem.as_bytes(), Revoked::default()).expect("it was just made")
-    };
-    Credentials {
-        nodes: (1..=NODES).map(|node| credential(&format!("node/{node}"))).collect(),
-        operator: credential("user/operator?can=admin"),
-    }
+    TestCa::new()
 });
 
-/// Returns a node's credential.
-pub(crate) fn of_node(node: NodeId) -> Credential {
-    CREDENTIALS.nodes[node.0 as usize - 1].clone()
+/// Returns the credential of a node that advertises this `HOST:PORT`.
+pub(crate) fn of_node(advertise: &str) -> Credential {
+    let hosts = [advertise, ANY_NODE].map(|address| address.rsplit_once(':').expect("it has a port").0);
+    // A message may quote the serial number, so it must not depend on other runs.
+    CA.credential(Role::Node, &CA.issue_with("node", &hosts, |params| params.serial_number = Some(1.into())))
 }
 
 /// Returns the credential that all clients and operators use.
 pub(crate) fn of_operator() -> &'static Credential {
-    &CREDENTIALS.operator
+    static OPERATOR: LazyLock<Credential> = LazyLock::new(|| CA.client("operator"));
+    &OPERATOR
+}
+
+/// Starts TLS on a connection of a client or an operator, to any node.
+pub(crate) fn dial() -> Tls {
+    of_operator().dial(ANY_NODE).expect("the host is valid")
 }
 
 /// Removes the first record from `written` and returns its application data, which may be empty. Returns

@@ -91,7 +91,7 @@ pub use futures_core::Stream;
 pub use kvstore_core::{
     types::{
         ClientId, ClientName, ClusterId, ClusterTime, LeaseId, LogIndex, NodeId, ParseLeaseIdError, Revision,
-        Sequence, Term, identity::IdentityError,
+        Sequence, Term,
     },
     wire::client::{
         Compare, CompareTarget, DeleteRange, Event, EventKind, HistoryInfo, KeyRange, KeyValue, LeaseInfo,
@@ -102,7 +102,7 @@ pub use kvstore_core::{
     wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES},
 };
 #[doc(inline)]
-pub use kvstore_net::tls::{CertificateError, Credential, CredentialError, PemError, Revoked};
+pub use kvstore_net::tls::{Credential, CredentialError, CredentialFiles};
 
 pub use self::blocking::{Client, Lease, Lock, Observer, Scan, Watcher};
 pub use self::core::{

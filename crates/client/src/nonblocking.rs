@@ -52,7 +52,6 @@
 #[doc(inline)]
 pub use kvstore_core::{
     time::{Clock, Instant},
-    types::identity::{Identity, IdentityError, Permission, Principal},
     wire::client::{
         ExportId, ExportStep, Operation, Outcome, RequestBody, RequestError, ResponseBody,
         users::{Proof, Requester},

@@ -10,11 +10,13 @@ use kvstore::server::config::{DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SE
 use kvstore::server::conn::ListenerRole;
 use kvstore_core::types::NodeId;
 use kvstore_net::ListenerKind;
+use kvstore_net::tls::{Credential, Policy, Role};
+use kvstore_support::terminal::ListenFlags;
 
 use super::settings::Settings;
 use super::{contact, local_node, peer_tls};
 use kv_gateway::config::{Config, resolve};
-use kv_gateway::server::{Endpoint, EtcdTls, ListenerTls, Security};
+use kv_gateway::server::{Endpoint, Security};
 use kv_gateway::service::{Attributes, LocalMember, ServiceConfig};
 use kv_gateway::shares::Limits;
 use kv_gateway::url::Url;
@@ -42,7 +44,7 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
         max_watches: Budget::for_memory(settings.memory_bytes).watches,
         memory_bytes: settings.memory_bytes,
         max_data_bytes: settings.max_data_bytes,
-        tls: None,
+        tls: ListenFlags::default(),
         insecure: false,
         fsync: settings.fsync,
         peer_tls: peer_tls::open(settings)?,
@@ -122,13 +124,13 @@ fn listen_address(url: &Url) -> String {
     }
 }
 
-fn listener_tls(settings: &Settings) -> Result<Option<Box<dyn ListenerTls>>> {
-    if let Some(tls) = settings.client_tls.open(settings.client_allowed_hostnames.clone())? {
-        return Ok(Some(Box::new(tls)));
+fn listener_tls(settings: &Settings) -> Result<Option<Credential>> {
+    if let Some(tls) = settings.client_tls.open(Role::Gateway, settings.client_allowed_hostnames.clone())? {
+        return Ok(Some(tls));
     }
     if !settings.auto_tls {
         return Ok(None);
     }
     let hosts = settings.advertise_client_urls.iter().map(|url| url.host().to_owned());
-    Ok(Some(Box::new(EtcdTls::self_signed(hosts.collect())?)))
+    peer_tls::self_signed(hosts.collect(), Policy { role: Role::Gateway, ..Policy::default() }).map(Some)
 }

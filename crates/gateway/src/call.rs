@@ -11,7 +11,6 @@ use std::sync::Arc;
 use kvstore_client::KeyRange;
 use kvstore_client::nonblocking::Instant;
 use kvstore_core::types::account::Caller;
-use kvstore_core::types::identity::Identity;
 use kvstore_core::wire::client::users::{Proof, Requester, Secret, is_valid_name};
 
 use crate::api::{Event, EventType, Method, Request, Response, Status, WatchResponse};
@@ -42,8 +41,6 @@ pub struct CallHead {
     pub method: Method,
     /// The protocol of the call.
     pub encoding: Encoding,
-    /// The caller's certificate under `--listen-tls`, to whose permissions the nodes limit the call.
-    pub identity: Option<Arc<Identity>>,
     /// The common name in the caller's verified certificate, under `--client-cert-auth`. It is never empty.
     pub common_name: Option<Arc<str>>,
     /// The caller's address, for the log. It is set before the call reaches the service.
@@ -63,7 +60,7 @@ pub struct CallHead {
 impl CallHead {
     /// Returns the caller's token or, only if it has none, the name in its certificate.
     pub(crate) fn proof(&self) -> Proof {
-        match (&self.token, self.common_name.as_deref().or(self.identity.as_deref().map(Identity::user))) {
+        match (&self.token, self.common_name.as_deref()) {
             (Some(token), _) => Proof::Token(token.clone()),
             (None, Some(name)) if is_valid_name(name) => Proof::Certificate(name.to_owned()),
             (None, _) => Proof::Missing,
@@ -78,7 +75,7 @@ impl CallHead {
     /// Returns the party for which the gateway sends this call's requests.
     pub(crate) fn requester(&self) -> Requester {
         let proof = (!self.is_public()).then(|| self.proof());
-        Requester { identity: self.identity.clone(), proof, needs_root: self.method.needs_root() }
+        Requester { proof, needs_root: self.method.needs_root() }
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::env;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -11,13 +10,13 @@ use http::Uri;
 use jiff::SignedDuration;
 use kvstore_core::wire::address;
 use kvstore_core::wire::client::{MAX_ANNOUNCEMENT_BYTES, MAX_TXN_ITEMS};
-use kvstore_net::tls::Credential;
+use kvstore_net::tls::{Credential, CredentialError, Role};
 use kvstore_net::{self as net, ListenerKind};
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
-use kvstore_support::terminal::{ENDPOINTS_VARIABLE, TLS_VARIABLE, VariableError, find_nodes};
+use kvstore_support::terminal::{DialFlags, ENDPOINTS_VARIABLE, ListenFlags, Nodes, find_nodes};
 use thiserror::Error;
 
-use crate::server::{ClusterTls, Endpoint, EtcdTlsFlags, ListenerTls, LocalNode, Security};
+use crate::server::{Endpoint, LocalNode, Security};
 use crate::service::{ServiceConfig, Tuning};
 use crate::shares::Limits;
 
@@ -32,20 +31,16 @@ pub struct Flags {
     /// The host that --port refers to [default: 127.0.0.1]
     #[arg(long)]
     host: Option<String>,
-    /// Node addresses, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
-    #[arg(long, value_name = "HOST:PORT[,...]")]
+    /// Node addresses or URLs, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
+    #[arg(long, value_name = "URL[,...]")]
     endpoints: Vec<String>,
-    /// The gateway's key and certificate, for a cluster that uses TLS [default: $KVSTORE_TLS]
-    #[arg(long, value_name = "FILE|DIR")]
-    tls: Option<PathBuf>,
+    #[command(flatten)]
+    dial: DialFlags,
     /// The address on which to serve etcd's clients
     #[arg(long, value_name = "[HOST:]PORT", default_value = "127.0.0.1:2379")]
     listen: String,
-    /// Serve TLS with this file from `kvstore certs gateway`, and require a certificate from every caller
-    #[arg(long, value_name = "FILE|DIR", conflicts_with = "insecure")]
-    listen_tls: Option<PathBuf>,
     #[command(flatten)]
-    etcd_tls: EtcdTlsFlags,
+    listen_tls: ListenFlags,
     /// This gateway's URL in the member list, which some clients use instead of their configured endpoints
     /// [default: the URL of --listen]
     #[arg(long, value_name = "URL[,...]")]
@@ -54,7 +49,7 @@ pub struct Flags {
     #[arg(long)]
     no_discovery: bool,
     /// Serve plain text on an address other than loopback. Anyone who can connect can then read and write keys
-    #[arg(long)]
+    #[arg(long, conflicts_with = "cert_file")]
     insecure: bool,
     /// An extra plain-text address for probes and Prometheus that serves only /health, /livez, /readyz and /metrics
     #[arg(long, value_name = "ADDR:PORT")]
@@ -84,7 +79,7 @@ pub struct Config {
     /// Where to listen. The first endpoint serves callers. An endpoint with TLS requires `listen_tls`.
     pub listen: Vec<Endpoint>,
     /// The listener's certificate, or `None` to serve plain text.
-    pub listen_tls: Option<Box<dyn ListenerTls>>,
+    pub listen_tls: Option<Credential>,
     /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
     /// Whether only the watches that ask for progress notifications get them.
@@ -101,7 +96,9 @@ pub struct Config {
 impl Config {
     /// Logs which callers are accepted, and warns of each way to get in without authentication.
     pub(crate) fn log_exposure(&self) {
-        self.listen_tls.iter().for_each(|tls| tls.log_trust());
+        if let Some(tls) = &self.listen_tls {
+            tls.log_cas();
+        }
         for &Endpoint { address, kind, security, option } in &self.listen {
             let exposure = match (kind, &self.listen_tls) {
                 (ListenerKind::Http, _)
@@ -110,7 +107,7 @@ impl Config {
                     continue;
                 }
                 (ListenerKind::Http, _) => "may read this gateway's /metrics, in plain text",
-                (_, Some(tls)) if !tls.requires_certificate() => {
+                (_, Some(tls)) if tls.cas().is_empty() => {
                     "has all of this gateway's permissions unless authentication is on: run `etcdctl auth enable`, or \
                      add --trusted-ca-file"
                 }
@@ -129,41 +126,22 @@ impl Config {
 pub struct Unavailable(String);
 
 impl Flags {
-    /// Returns the `HOST:PORT` addresses of the nodes.
-    fn endpoints(&self) -> anyhow::Result<Vec<String>> {
-        find_nodes(&self.port, self.host.as_deref(), &self.endpoints, env::var_os(ENDPOINTS_VARIABLE))
-            .map_err(anyhow::Error::msg)
-    }
-
-    /// Reads the credential for the nodes, or returns `None` if they use plain text.
-    fn credential(&self) -> anyhow::Result<Option<Credential>> {
-        let (source, path) = match (&self.tls, env::var_os(TLS_VARIABLE)) {
-            (Some(path), _) => ("--tls", path.clone()),
-            (None, Some(path)) => {
-                ensure!(!path.is_empty(), VariableError::Empty(TLS_VARIABLE.to_owned()));
-                (TLS_VARIABLE, path.into())
-            }
-            (None, None) => return Ok(None),
-        };
-        match Credential::read(&path) {
-            Ok(credential) => Ok(Some(credential)),
-            Err(error) => Err(Unavailable(format!("{source} {}: {error}", path.display())).into()),
-        }
-    }
-
-    /// Checks the options, completes them from the environment, and reads the credential.
+    /// Checks the options, completes them from the environment, and reads the certificates.
     ///
     /// # Errors
     /// Returns a one-line description of the first option that is wrong, or an [`Unavailable`].
     pub fn into_config(self) -> anyhow::Result<Config> {
-        let endpoints = self.endpoints()?;
+        let nodes =
+            find_nodes(&self.port, self.host.as_deref(), &self.endpoints, env::var_os(ENDPOINTS_VARIABLE));
+        let Nodes { addresses: endpoints, scheme } = nodes.map_err(anyhow::Error::msg)?;
+        let dial_files = self.dial.files(scheme).map_err(anyhow::Error::msg)?;
         let listen = self.listen_address()?;
         let is_loopback = listen.ip().to_canonical().is_loopback();
-        let serves_tls = self.etcd_tls.check()? || self.listen_tls.is_some();
+        let serves_tls = self.listen_tls.check().map_err(anyhow::Error::msg)?;
         ensure!(
             is_loopback || self.insecure || serves_tls,
             "--listen {listen} is not a loopback address, so anyone who can connect could read and write keys: \
-             add --cert-file or --listen-tls, or --insecure to allow that"
+             add --cert-file, or --insecure to allow that"
         );
         let http = self.http.as_deref().map(|text| http_endpoint(text, listen)).transpose()?;
         let advertise = self.advertised_urls(listen, serves_tls)?;
@@ -181,7 +159,8 @@ impl Flags {
             progress_interval: self.watch_progress_notify_interval.unwrap_or(default.progress_interval),
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };
-        let tls = self.credential()?;
+        let unavailable = |error: CredentialError| Unavailable(error.to_string());
+        let tls = dial_files.as_ref().map(Credential::read).transpose().map_err(unavailable)?;
         let service = ServiceConfig { endpoints, tls, advertise, discovers, member: None, limits, tuning };
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
@@ -189,23 +168,13 @@ impl Flags {
         let listen = Endpoint { address: listen, kind: ListenerKind::Main, security, option: "--listen" };
         Ok(Config {
             listen: [listen].into_iter().chain(http).collect(),
-            listen_tls: self.listener_tls()?,
+            listen_tls: self.listen_tls.open(Role::Gateway, Vec::new()).map_err(unavailable)?,
             hosts,
             no_unrequested_progress: self.no_unrequested_progress,
             max_streams: None,
             service,
             node: None,
         })
-    }
-
-    fn listener_tls(&self) -> anyhow::Result<Option<Box<dyn ListenerTls>>> {
-        if let Some(path) = &self.listen_tls {
-            let tls = ClusterTls::open(path)
-                .with_context(|| Unavailable(format!("--listen-tls {}", path.display())))?;
-            return Ok(Some(Box::new(tls)));
-        }
-        let tls = self.etcd_tls.open(Vec::new()).map_err(|error| Unavailable(format!("{error:#}")))?;
-        Ok(tls.map(|tls| Box::new(tls) as _))
     }
 
     fn listen_address(&self) -> anyhow::Result<SocketAddr> {

@@ -12,7 +12,6 @@
 pub mod api;
 pub mod call;
 pub mod config;
-pub mod reload;
 pub mod server;
 pub mod service;
 pub mod shares;

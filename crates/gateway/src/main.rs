@@ -16,7 +16,7 @@ use kvstore_support::terminal::allocator::{self, Allocator};
 use kvstore_support::terminal::log_writer::{self, write_with_timeout};
 use kvstore_support::terminal::{
     GenerateFlags, Variables, announce_ready, chain_with_hint, ignore_file_size_signal, one_line, pid_one,
-    print_error, print_help, stderr,
+    print_error, print_help, removed_tls_setting, stderr,
 };
 
 #[global_allocator]
@@ -47,6 +47,13 @@ fn main() -> ExitCode {
     pid_one::exit_on_signal();
     ignore_file_size_signal();
     if let Some(message) = removed_setting() {
+        return wrong_usage(message);
+    }
+    let dialling =
+        removed_tls_setting("--tls", &["KVSTORE_GATEWAY_TLS", "KVSTORE_TLS"], "--cacert, --cert and --key");
+    let replacement = "--cert-file, --key-file, --trusted-ca-file and --client-cert-auth";
+    let listening = removed_tls_setting("--listen-tls", &["KVSTORE_GATEWAY_LISTEN_TLS"], replacement);
+    if let Some(message) = dialling.or(listening) {
         return wrong_usage(message);
     }
     let command = VARIABLES.document(Cli::command());

@@ -1,5 +1,5 @@
-//! What the programs `kvstore`, `kv_client` and `kv_gateway` have in common: command lines and logging, metrics
-//! and HTTP/1.1, and the reloading of certificates.
+//! What the programs `kvstore`, `kv_client` and `kv_gateway` have in common: command lines, logging, metrics
+//! and HTTP/1.1.
 //!
 //! This crate is not a stable API.
 
@@ -15,13 +15,9 @@ pub mod http1;
 pub mod local_cluster;
 pub mod process;
 mod rate_limited_log;
-mod reloader;
-mod renewal;
 pub mod slow_log;
 pub mod status_json;
 pub mod terminal;
 
 pub use exposition::Exposition;
 pub use rate_limited_log::RateLimitedLog;
-pub use reloader::{REMINDER_PERIOD, Reloader};
-pub use renewal::Renewal;

@@ -6,6 +6,7 @@
 #![expect(missing_docs, reason = "this crate is not published")]
 
 pub mod bit_flips;
+pub mod certificates;
 pub mod checker;
 #[cfg(target_os = "linux")]
 pub mod exits;

@@ -166,16 +166,6 @@ pub fn voters(cluster: &Cluster, node: usize) -> Result<Vec<u64>> {
         .collect())
 }
 
-/// Creates certificates for a three-node cluster in `directory/name`, and returns that path.
-pub fn certify(directory: &Path, name: &str) -> Result<PathBuf> {
-    let files = directory.join(name);
-    let mut command = Command::new(program());
-    command.args(["certs", "init", name, "127.0.0.1", "127.0.0.1", "127.0.0.1", "--dir"]).arg(&files);
-    let ended = run(command, b"")?;
-    ensure!(ended.status == 0, "{ended:?}");
-    Ok(files)
-}
-
 /// Runs a program to completion, and kills it after `TIMEOUT`. Its stdin and stdout are non-blocking, as when
 /// inherited from an event loop, so it must handle `WouldBlock`.
 pub fn run(mut command: Command, stdin: &[u8]) -> Result<ProcessOutput> {

@@ -50,24 +50,6 @@ impl MemberCommand {
     }
 }
 
-/// Returns the commands that revoke the certificates of the nodes that `change` removes, if it removes any.
-pub(crate) fn revocation_advice(change: &MemberChange) -> Option<String> {
-    let revoke = |id: &NodeId| format!("\n    kvstore certs revoke node-{id}");
-    let (when, commands) = match change {
-        MemberChange::Remove { ids, .. } => ("Once a node has left", ids.iter().map(revoke).collect()),
-        MemberChange::Replace { old, new: Some(_) } => ("Once the old node has left", revoke(old)),
-        // The replacement keeps the node id, and revoking by name covers every certificate of that id. So the
-        // old certificate must be revoked before the new one is issued. Often only the data was lost, and the node
-        // still uses that certificate.
-        MemberChange::Replace { old, new: None } => (
-            "The node can keep its certificate, unless its key was lost too. In that case, before you issue a new one",
-            revoke(old),
-        ),
-        _ => return None,
-    };
-    Some(format!("{when}, revoke the old certificate:{commands}"))
-}
-
 /// Makes the failure of a `member` command more specific. If there was no leader, queries the nodes for up to
 /// `limit` to report which members are missing.
 pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) -> Failure {

@@ -80,15 +80,15 @@ impl<'a> ClusterStatus<'a> {
             let expires = security.certificate_expires.and_then(|expires| expires.try_into().ok());
             if let Some(expires) = expires.filter(|expires| seconds_left(*expires) < NOTICE_SECONDS) {
                 let ends = if seconds_left(expires) > 0 { "expires on" } else { "expired on" };
-                let (day, hint) = (day(expires), format!("`kvstore certs renew node-{id}`"));
-                match security.expiring_ca.replace(char::is_control, " ").as_str() {
-                    "" => writeln!(out, "WARNING: the certificate of node {id} {ends} {day}: {hint}")?,
-                    ca => writeln!(
-                        out,
-                        "WARNING: {ca} in the chain of node {id} {ends} {day}: replace it with a renewed one (if \
-                         kvstore made it: `kvstore certs renew authority`, then {hint})"
-                    )?,
-                }
+                let certificate = match security.expiring_ca.replace(char::is_control, " ").as_str() {
+                    "" => format!("the certificate of node {id}"),
+                    ca => format!("{ca} in the chain of node {id}"),
+                };
+                writeln!(
+                    out,
+                    "WARNING: {certificate} {ends} {}: replace it with a renewed one",
+                    day(expires)
+                )?;
             }
         }
         Ok(())

@@ -9,14 +9,14 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use kvstore_net::tls::{Credential, Tls};
+use kvstore_net::tls::{BlockingTls, Credential, Tls};
 use kvstore_support::http1::{self, Head, Responder, Response};
 use kvstore_support::terminal::{ignore_broken_pipe, stdout};
 
@@ -44,7 +44,7 @@ struct ViewProxy {
 /// Starts the proxy, prints its URL, and serves browsers until a signal kills the process.
 pub(crate) fn open(credential: Option<Credential>, nodes: Vec<String>) -> Result<Infallible, Failure> {
     let Some(credential) = credential else {
-        let plain = format!("`view` is only needed with --tls: open http://{}/ in a browser", nodes[0]);
+        let plain = format!("`view` is only needed with TLS: open http://{}/ in a browser", nodes[0]);
         return Err(Failure::Usage(plain));
     };
     let listen_error = |error| Failure::Place(format!("cannot listen on 127.0.0.1: {error}"));
@@ -171,9 +171,8 @@ fn request(head: &Head) -> Result<(String, Option<String>), Response> {
 
 /// A node's HTTP response, streamed over TLS.
 struct NodeResponse {
-    node: TcpStream,
-    tls: Tls,
-    plain: BytesMut,
+    status_line: Vec<u8>,
+    rest: BufReader<BlockingTls<TcpStream>>,
 }
 
 impl NodeResponse {
@@ -181,7 +180,7 @@ impl NodeResponse {
     fn begin(node: &str, credential: &Credential, request: &str) -> io::Result<Self> {
         let mut response = Err(io::Error::other("the name has no address"));
         for address in node.to_socket_addrs()? {
-            response = Self::from(&address, credential, request);
+            response = Self::from(&address, credential.dial(node)?, request);
             if response.is_ok() {
                 break;
             }
@@ -191,50 +190,29 @@ impl NodeResponse {
 
     /// Sends `request` to `address`, and waits for the status line. Until that arrives, the caller can still
     /// try another address.
-    fn from(address: &SocketAddr, credential: &Credential, request: &str) -> io::Result<Self> {
-        let node = TcpStream::connect_timeout(address, TIMEOUT)?;
-        node.set_read_timeout(Some(TIMEOUT))?;
-        let mut response = Self { node, tls: credential.dial(), plain: BytesMut::new() };
-        response.send("")?;
-        while !response.tls.may_seal() {
-            response.receive()?;
-            response.send("")?;
-        }
-        response.send(request)?;
-        while !response.plain.contains(&b'\n') {
-            response.receive()?;
+    fn from(address: &SocketAddr, tls: Tls, request: &str) -> io::Result<Self> {
+        let socket = TcpStream::connect_timeout(address, TIMEOUT)?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        let mut node = BlockingTls::new(socket, tls)?;
+        node.write_all(request.as_bytes())?;
+        let mut response = Self { status_line: Vec::new(), rest: BufReader::new(node) };
+        response
+            .rest
+            .by_ref()
+            .take(http1::MAX_HEAD_BYTES as u64)
+            .read_until(b'\n', &mut response.status_line)?;
+        if !response.status_line.ends_with(b"\n") {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
         Ok(response)
-    }
-
-    fn send(&mut self, text: &str) -> io::Result<()> {
-        let mut cipher = Vec::new();
-        self.tls.seal(text.as_bytes(), &mut cipher);
-        self.node.write_all(&cipher)
-    }
-
-    fn receive(&mut self) -> io::Result<()> {
-        let mut buffer = [0; 16 << 10];
-        match self.node.read(&mut buffer)? {
-            0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            count => self.tls.open(&buffer[..count], &mut self.plain).map_err(io::Error::other),
-        }
     }
 
     /// Relays the node's response to the browser. Adds a CORS header that lets the origin `reader` (the
     /// proxy's page) read it, because the node does not know that origin.
     fn pass_on(mut self, reader: &str, browser: &mut TcpStream) -> io::Result<()> {
-        let status = self.plain.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        browser.write_all(&self.plain.split_to(status))?;
+        browser.write_all(&self.status_line)?;
         write!(browser, "Access-Control-Allow-Origin: {reader}\r\n")?;
-        loop {
-            browser.write_all(&self.plain)?;
-            self.plain.clear();
-            if self.tls.has_ended() {
-                return Ok(());
-            }
-            self.receive()?;
-        }
+        io::copy(&mut self.rest, browser).map(drop)
     }
 }
 

@@ -30,7 +30,7 @@ use kvstore_support::terminal::allocator::{self, Allocator};
 use kvstore_support::terminal::log_writer::{self, write_with_timeout};
 use kvstore_support::terminal::{
     GenerateFlags, Invocation, Variables, announce_ready, ignore_broken_pipe, ignore_file_size_signal,
-    one_line, pid_one, print_error, print_help, stderr, stdout,
+    one_line, pid_one, print_error, print_help, removed_tls_setting, stderr, stdout,
 };
 
 use self::advice::with_advice;
@@ -68,7 +68,7 @@ enum ServerCommand {
     Inspect(inspect::InspectFlags),
     /// Creates the data directory for the first node of a new cluster from a backup.
     Restore(Box<restore::RestoreFlags>),
-    /// Issues, lists, renews and revokes the TLS certificates of nodes and users.
+    /// Creates a TLS certificate for a node or a client, and a CA if there is none.
     Certs(certs::CertsFlags),
     /// Requests a health check over HTTP, and exits with 0 if the status is 200.
     Probe(probe::ProbeFlags),
@@ -79,6 +79,10 @@ enum ServerCommand {
 fn main() -> ExitCode {
     pid_one::exit_on_signal();
     ignore_file_size_signal();
+    let replacement = "--cert-file, --key-file, --trusted-ca-file and --client-cert-auth";
+    if let Some(message) = removed_tls_setting("--tls", &["KVSTORE_NODE_TLS"], replacement) {
+        return wrong_usage(&message);
+    }
     let command = VARIABLES.document(Cli::command());
     let invocation = match VARIABLES.apply(&command, env::args_os().collect(), env::vars_os()) {
         Ok(invocation) => invocation,

@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use kvstore_net as net;
+use kvstore_net::tls::{BlockingTls, Credential};
 use kvstore_support::http1;
-use kvstore_support::terminal::{print_error, stdout};
+use kvstore_support::terminal::{DialFlags, Scheme, print_error, stdout};
 
 use crate::after_printing;
 
@@ -19,17 +20,20 @@ const MAX_RESPONSE_BYTES: u64 = 4096;
 /// The arguments of `kvstore probe`.
 #[derive(Debug, Args)]
 pub(crate) struct ProbeFlags {
-    /// The page to request in plain text, such as 127.0.0.1:9101/readyz
-    #[arg(value_name = "HOST:PORT/PATH", value_parser = parse_page)]
+    /// The page to request, such as 127.0.0.1:9101/readyz. The options for TLS apply only to an https:// URL
+    #[arg(value_name = "URL", value_parser = parse_page)]
     page: Page,
     /// How long to wait for the connection, and then for each part of the response
     #[arg(long, value_name = "T", default_value_t = 5000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400_000))]
     timeout_ms: u64,
+    #[command(flatten)]
+    tls: DialFlags,
 }
 
 #[derive(Clone, Debug)]
 struct Page {
+    scheme: Option<Scheme>,
     /// The server's `HOST:PORT`.
     address: String,
     /// The path, without its leading slash.
@@ -37,12 +41,12 @@ struct Page {
 }
 
 fn parse_page(text: &str) -> Result<Page, &'static str> {
-    match text.strip_prefix("http://").unwrap_or(text).split_once('/') {
-        Some(("https:", _)) => Err("TLS is not supported: probe the address in the server's --http"),
+    let (scheme, rest) = Scheme::split(text);
+    match rest.split_once('/') {
         Some((address, path))
             if address.contains(':') && text.bytes().all(|byte| byte.is_ascii_graphic()) =>
         {
-            Ok(Page { address: address.to_owned(), path: path.to_owned() })
+            Ok(Page { scheme, address: address.to_owned(), path: path.to_owned() })
         }
         _ => Err("give an address and a path, such as 127.0.0.1:9101/readyz"),
     }
@@ -50,7 +54,7 @@ fn parse_page(text: &str) -> Result<Page, &'static str> {
 
 /// Requests the page. Succeeds if its status is 200, and otherwise prints the reason.
 pub(crate) fn run(flags: &ProbeFlags) -> ExitCode {
-    match check(&flags.page, Duration::from_millis(flags.timeout_ms)) {
+    match check(flags) {
         Ok(()) => after_printing(writeln!(stdout(), "ok"), ExitCode::SUCCESS),
         Err(error) => {
             print_error(format_args!("kvstore: {}/{}: {error:#}", flags.page.address, flags.page.path));
@@ -59,23 +63,40 @@ pub(crate) fn run(flags: &ProbeFlags) -> ExitCode {
     }
 }
 
-fn check(page: &Page, timeout: Duration) -> anyhow::Result<()> {
-    let mut stream = connect(&page.address, timeout).context("cannot connect")?;
+fn check(flags: &ProbeFlags) -> anyhow::Result<()> {
+    let page = &flags.page;
+    let timeout = Duration::from_millis(flags.timeout_ms);
+    // A container may have the variables for `kv_client`, and still serve its probes in plain text.
+    let files = match page.scheme {
+        Some(Scheme::Https) => flags.tls.files(page.scheme).map_err(anyhow::Error::msg)?,
+        _ => None,
+    };
+    let credential = files.as_ref().map(Credential::read).transpose()?;
+    let stream = connect(&page.address, timeout).context("cannot connect")?;
     stream.set_read_timeout(Some(timeout))?;
-    let request = http1::get(&page.address, &format!("/{}", page.path), None);
-    let mut bytes = Vec::new();
-    match stream
-        .write_all(request.as_bytes())
-        .and_then(|()| stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut bytes))
-    {
+    let result = match credential {
+        Some(credential) => {
+            BlockingTls::new(stream, credential.dial(&page.address)?).and_then(|tls| get(tls, page))
+        }
+        None => get(stream, page),
+    };
+    let bytes = match result {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => bail!("no response within {timeout:?}"),
         result => result.context("no response")?,
     };
     let (status, body) = http1::split_response(&bytes)
-        .context("the response is not plain HTTP: probe the address in the server's --http")?;
+        .context("the response is not HTTP: if the server uses TLS, give an https:// URL")?;
     let body = String::from_utf8_lossy(body);
     ensure!(status == 200, "status {status}: {}", body.lines().next().unwrap_or_default().escape_debug());
     Ok(())
+}
+
+/// Requests `page`, and returns the response.
+fn get(mut stream: impl Read + Write, page: &Page) -> io::Result<Vec<u8>> {
+    stream.write_all(http1::get(&page.address, &format!("/{}", page.path), None).as_bytes())?;
+    let mut bytes = Vec::new();
+    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// Connects to the first of the addresses of `name` that accepts.

@@ -242,7 +242,8 @@ fn start_command(reported: &ArgMatches, data_dir: &Path) -> String {
         let name = format!(" --{}", option.get_long().unwrap_or_default());
         let values = reported.get_raw(option.get_id().as_str()).into_iter().flatten();
         let values = values.filter(|_| option.get_action().takes_values()).map(|value| value.as_bytes());
-        name + &values.map(|value| format!(" {}", shell_word(value))).collect::<String>()
+        let separator = if option.is_require_equals_set() { '=' } else { ' ' };
+        name + &values.map(|value| format!("{separator}{}", shell_word(value))).collect::<String>()
     });
     let data_dir = shell_word(data_dir.as_os_str().as_bytes());
     format!("kvstore{} --data-dir {data_dir}", words.collect::<String>())
@@ -256,7 +257,8 @@ mod tests {
     fn start_command_repeats_all_restore_options() {
         let line = "kvstore --id 2 --port 9002 --peers 9001 --host 10.0.0.2 --advertise db2:9002 --heartbeat-ms 50 \
                     --election-ms 500-900 --snapshot-log-kib 64 --http 10.0.0.2:9102 --upgrade-after-secs 86400 \
-                    --tls certs --insecure --unsafe-no-fsync --data-dir data/node-2";
+                    --cert-file a --key-file b --trusted-ca-file c --client-cert-auth=true \
+                    --insecure --unsafe-no-fsync --data-dir data/node-2";
         let reported = Cli::command().get_matches_from(line.split(' '));
         assert_eq!(
             start_command(&reported, Path::new("data/node-2")),

@@ -73,7 +73,7 @@ impl Driver {
     }
 
     fn write_as(&mut self, author: Author, write: &Write) -> Applied {
-        self.command(Command::write_from(Account::ANONYMOUS, author, [], write.clone()))
+        self.command(Command::write_from(Account::ANONYMOUS, author, write.clone()))
     }
 
     fn run_as_root(&mut self, operation: Operation) -> Verdict {
@@ -483,7 +483,7 @@ fn named_session_from_before_authentication_belongs_to_its_next_user() {
     driver.change(Disable).unwrap();
     let numbered = |sequence| write(&named("w/job"), sequence, Operation::Delete { key: "w/k".into() });
     let certificate = Account::of_user("gateway");
-    verdict(driver.command(Command::write_from(certificate, Author::Anonymous, [], numbered(1)))).unwrap();
+    verdict(driver.command(Command::write_from(certificate, Author::Anonymous, numbered(1)))).unwrap();
     driver.change(Enable).unwrap();
     assert_eq!(verdict(driver.write_as(user("alice"), &numbered(2))), Ok(()));
     assert_eq!(verdict(driver.write_as(user("bob"), &numbered(2))), Err(Denied));

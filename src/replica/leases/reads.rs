@@ -1,20 +1,18 @@
 //! The responses to `LeaseInfo` and `ListLeases`.
 
 use bytes::Bytes;
-use kvstore_core::types::identity::Identity;
 use kvstore_core::types::{ClusterTime, LeaseId};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
-use kvstore_core::wire::client::{LeaseInfo, RequestError, ResponseBody, StoreError};
+use kvstore_core::wire::client::{LeaseInfo, RequestError, ResponseBody};
 
 use crate::kv::Leases;
 
-/// Describes a lease at the cluster time `now`, with one page of its keys if `keys_from` is set. Each identity in
-/// `caller` must then be permitted to read all keys of the lease. Adds the size of the listed keys to `work_bytes`.
-pub(crate) fn lease_info<'a>(
+/// Describes a lease at the cluster time `now`, with one page of its keys if `keys_from` is set. Adds
+/// the size of the listed keys to `work_bytes`.
+pub(crate) fn lease_info(
     leases: &Leases,
     id: LeaseId,
     keys_from: Option<Bytes>,
-    caller: impl Iterator<Item = &'a Identity>,
     now: ClusterTime,
     work_bytes: &mut u64,
 ) -> ResponseBody {
@@ -22,12 +20,6 @@ pub(crate) fn lease_info<'a>(
     let remaining_ms = lease.deadline.0.saturating_sub(now.0);
     let mut info = LeaseInfo { id, ttl_ms: lease.ttl_ms, remaining_ms, keys: Vec::new(), more: false };
     let Some(start) = keys_from else { return ResponseBody::Lease(Some(info)) };
-    if !caller
-        .filter_map(Identity::readable_prefixes)
-        .all(|readable| leases.has_keys_only_within(id, &readable))
-    {
-        return ResponseBody::Error(RequestError::Store(StoreError::LeaseForbidden(id)));
-    }
     let mut bytes = 0;
     for key in leases.keys_from(id, start) {
         bytes += size_of::<Bytes>() + key.len();

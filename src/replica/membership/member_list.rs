@@ -258,7 +258,7 @@ fn start_line(
     };
     Some(format!(
         "It joins as soon as its service or container runs with an empty data directory.\n\
-         If you start nodes by hand, run this on its machine, adding --host, --advertise and --tls as needed:\n    \
+         If you start nodes by hand, run this on its machine, adding --host, --advertise and the options for TLS as needed:\n    \
          kvstore --id {id} --port {} --peers {} --join{alone}",
         port.unwrap_or("PORT"),
         peers.join(",")

@@ -83,12 +83,11 @@ impl Relay {
         pending: PendingRequest,
     ) -> Result<(), RequestError> {
         let (waiter, id) = (pending.waiter(), self.take_id());
-        let (identity, request) = pending.into_original();
+        let (account, request) = pending.into_original();
         // A report of an unresponsive leader would ask the receiver to relay the request again.
         let mut request = Request { id, unresponsive_leader: None, ..request };
         request.body.detach();
-        let message =
-            PeerMessage::RelayRequest(Box::new(RelayRequest { boot: self.boot, identity, request }));
+        let message = PeerMessage::RelayRequest(Box::new(RelayRequest { boot: self.boot, account, request }));
         if !(self.usage.allows(waiter.account, 1, self.max_sent)
             && self.outbox.push(leader, waiter.account, message))
         {
@@ -150,11 +149,11 @@ impl Relay {
 impl Relay {
     /// Records where the response to a relayed request must go, and returns the request to serve.
     pub(super) fn on_request(&mut self, now: Instant, from: Member, relayed: RelayRequest) -> PendingRequest {
-        let RelayRequest { boot, identity, request } = relayed;
-        let (id, account) = (self.take_id(), Account::of(identity.as_deref()));
+        let RelayRequest { boot, account, request } = relayed;
+        let id = self.take_id();
         self.received.insert(id, Received { follower: from, boot, request: request.id, account });
         let request = Request { id, unresponsive_leader: None, ..request };
-        PendingRequest::new(now, ClientConnection::RELAY, account, identity, request)
+        PendingRequest::new(now, ClientConnection::RELAY, account, request)
     }
 
     /// Returns whether a follower awaits a response from this node.

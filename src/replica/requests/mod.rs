@@ -18,13 +18,11 @@ mod reads;
 mod writes;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use back_pressure::BackPressure;
 use kvstore_core::raft::{Log, ProposeError, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::identity::Identity;
 use kvstore_core::types::{ClusterTime, LogIndex, Revision, Term};
 use kvstore_core::wire::client::{Command, Request, RequestError, ResponseBody};
 use kvstore_core::wire::entry::Member;
@@ -45,9 +43,8 @@ const MAX_COPIED_BYTES: usize = 1 << 10;
 /// The waiting requests of all clients.
 #[derive(Debug)]
 pub(super) struct Requests {
-    /// The account and identity of each connection that presented a certificate. Other connections are
-    /// anonymous.
-    identities: BTreeMap<ClientConnection, (Account, Arc<Identity>)>,
+    /// The account of each connection that has a certificate.
+    accounts: BTreeMap<ClientConnection, Account>,
     pub(super) parking: Parking,
     pub(super) reads: Reads,
     pub(super) writes: Writes,
@@ -60,7 +57,7 @@ pub(super) struct Requests {
 impl Requests {
     pub(super) fn new(budget: &Budget) -> Self {
         Self {
-            identities: BTreeMap::new(),
+            accounts: BTreeMap::new(),
             parking: Parking::new(budget.parked),
             reads: Reads::new(budget.reads),
             writes: Writes::new(budget.waiting_writes),
@@ -69,23 +66,27 @@ impl Requests {
         }
     }
 
-    /// Records the identity of a new connection. Its requests count towards that identity's limits.
-    pub(super) fn on_client_hello(&mut self, client: ClientConnection, identity: Option<Identity>) {
-        if let Some(identity) = identity {
-            self.identities.insert(client, (Account::of(Some(&identity)), Arc::new(identity)));
+    /// Records the account of a new connection. Its requests count towards that account's limits.
+    pub(super) fn on_client_hello(&mut self, client: ClientConnection, account: Account) {
+        if account != Account::ANONYMOUS {
+            self.accounts.insert(client, account);
         }
     }
 
-    /// Wraps a new request with its connection's identity and its time of arrival.
+    /// Wraps a new request with its connection's account and its time of arrival.
     pub(super) fn accept(&self, now: Instant, client: ClientConnection, request: Request) -> PendingRequest {
-        let (account, identity) = self.identities.get(&client).cloned().unzip();
-        PendingRequest::new(now, client, account.unwrap_or(Account::ANONYMOUS), identity, request)
+        PendingRequest::new(
+            now,
+            client,
+            self.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS),
+            request,
+        )
     }
 
     /// Drops a closed connection's reads and its requests that were waiting for a leader. Its writes are
     /// already in the log, so they are kept.
     pub(super) fn on_client_gone(&mut self, client: ClientConnection, timers: &mut Timers) {
-        self.identities.remove(&client);
+        self.accounts.remove(&client);
         self.reads.on_client_gone(client);
         for timer in self.parking.take_of(client) {
             timers.cancel_parked(timer);

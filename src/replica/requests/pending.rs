@@ -1,11 +1,8 @@
 //! A request that has no response yet, and the counters that limit how many such requests can wait.
 
-use std::sync::Arc;
-
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_core::types::account::{Account, Usage};
-use kvstore_core::types::identity::Identity;
 use kvstore_core::wire::client::properties::Subject;
 use kvstore_core::wire::client::users::{Author, Proof, Requester};
 use kvstore_core::wire::client::{Operation, RangeEnd, Request, RequestBody};
@@ -28,8 +25,8 @@ const PACING_TIME: Duration = Duration::from_millis(750);
 pub(crate) struct PendingRequest {
     pub(crate) client: ClientConnection,
     pub(crate) account: Account,
-    /// The sender's identity, or `None` for a plain-text client.
-    identity: Option<Arc<Identity>>,
+    /// The account of the request's connection, whichever user the request has.
+    pub(crate) connection_account: Account,
     /// The party for which the sender made the request.
     pub(crate) requester: Requester,
     /// The user that `requester` claims to be.
@@ -49,13 +46,7 @@ pub(crate) struct PendingRequest {
 }
 
 impl PendingRequest {
-    pub(crate) fn new(
-        now: Instant,
-        client: ClientConnection,
-        account: Account,
-        identity: Option<Arc<Identity>>,
-        request: Request,
-    ) -> Self {
+    pub(crate) fn new(now: Instant, client: ClientConnection, account: Account, request: Request) -> Self {
         let (requester, body) = Requester::split(request.body);
         let request = Request { body, ..request };
         let author = match &requester.proof {
@@ -73,7 +64,7 @@ impl PendingRequest {
         Self {
             client,
             account,
-            identity,
+            connection_account: account,
             requester,
             author,
             awaits_authorization: false,
@@ -115,24 +106,14 @@ impl PendingRequest {
         now.since(self.trace.arrived_at) > self.time_left()
     }
 
-    /// Returns the account of the request's connection, whichever user the request has.
-    pub(crate) fn connection_account(&self) -> Account {
-        Account::of(self.identity.as_deref())
-    }
-
-    /// Returns the sender's identity, and the request as the sender sent it.
-    pub(crate) fn into_original(self) -> (Option<Arc<Identity>>, Request) {
-        let Self { identity, requester, max_result_bytes, mut request, .. } = self;
+    /// Returns the connection's account, and the request as the sender sent it.
+    pub(crate) fn into_original(self) -> (Account, Request) {
+        let Self { connection_account, requester, max_result_bytes, mut request, .. } = self;
         if let Ok(max_bytes) = u32::try_from(max_result_bytes) {
             request.body = RequestBody::Limited { max_bytes, body: Box::new(request.body) };
         }
         request.body = requester.wrap(request.body);
-        (identity, request)
-    }
-
-    /// Returns the identities that must each permit the request.
-    pub(crate) fn identities(&self) -> impl Iterator<Item = &Identity> {
-        self.identity.as_deref().into_iter().chain(self.requester.identity.as_deref())
+        (connection_account, request)
     }
 
     /// Returns whether serving this request as a read may examine many keys. A write is served as a read if it

@@ -3,15 +3,14 @@
 
 use std::net::SocketAddr;
 
-use kvstore_core::types::account::{Account, Caller};
-use kvstore_core::types::identity::Identity;
+use kvstore_core::types::account::{Account, Caller, Certified};
 use kvstore_core::wire::client::RequestBody;
 use kvstore_core::wire::client::users::{Proof, ROOT};
 
-/// Replaces the claims in a request from another process that its sender is not entitled to make. `identity` is from
-/// the sender's certificate. The user [`ROOT`] and the nodes may speak for any caller.
-pub(super) fn restrict(body: &mut RequestBody, identity: Option<&Identity>, address: Option<SocketAddr>) {
-    let sender = identity.map(Identity::user);
+/// Replaces the claims in a request from another process that its sender is not entitled to make. `certified` is from
+/// the sender's certificate. The user [`ROOT`] may speak for any caller.
+pub(super) fn restrict(body: &mut RequestBody, certified: &Certified, address: Option<SocketAddr>) {
+    let sender = certified.user.as_deref();
     match body {
         RequestBody::AsUser { proof, body, .. } => {
             // A rejection here would be wrong while authentication is off. While it is on, the empty name is denied.
@@ -21,14 +20,13 @@ pub(super) fn restrict(body: &mut RequestBody, identity: Option<&Identity>, addr
             {
                 name.clear();
             }
-            restrict(body, identity, address);
+            restrict(body, certified, address);
         }
-        RequestBody::Forwarded { body, .. } => restrict(body, identity, address),
         // A client could otherwise avoid the pause after a wrong password by inventing hosts.
         RequestBody::LogIn { caller, .. } => {
             // The address is unknown only if the connection has already been reset.
             let address = address.unwrap_or(([0; 4], 0).into());
-            let host = if identity.is_some() { Account::of(identity) } else { Account::of_machine(address) };
+            let host = certified.holder().unwrap_or_else(|| Account::of_machine(address));
             if *caller == Caller::NONE {
                 *caller = Caller::new(Some(host), address, 0);
             } else if sender != Some(ROOT) {
@@ -45,34 +43,33 @@ mod tests {
 
     use super::*;
 
-    fn identity(holder: &str) -> Identity {
-        format!("kvstore://prod/{holder}").parse().unwrap()
+    fn certified(user: Option<&str>) -> Certified {
+        Certified { account: user.map_or(Account::ANONYMOUS, Account::of_user), user: user.map(Into::into) }
     }
 
-    /// Returns the caller that remains of the one `claimed` in a login. The login is wrapped, with a forwarded
-    /// identity that must not count.
+    /// Returns the caller that remains of the one `claimed` in a login. The login is wrapped, with a claim to be root
+    /// that must not count.
     fn caller_of_login(claimed: Caller, sender: Option<&str>, address: &str) -> Caller {
         let (password, token) = (Secret::default(), Secret::default());
         let login = RequestBody::LogIn { name: ROOT.into(), password, token, caller: claimed };
-        let forwarded = Some(identity("user/root").into());
-        let mut body = Requester { identity: forwarded, ..Requester::user(Proof::Missing) }.wrap(login);
-        restrict(&mut body, sender.map(identity).as_ref(), Some(address.parse().unwrap()));
+        let mut body = Requester::user(Proof::Certificate(ROOT.into())).wrap(login);
+        restrict(&mut body, &certified(sender), Some(address.parse().unwrap()));
         let (_, RequestBody::LogIn { caller, .. }) = Requester::split(body) else { panic!("not a login") };
         caller
     }
 
     #[test]
-    fn certified_name_is_accepted_only_from_its_holder_from_root_and_from_nodes() {
+    fn certified_name_is_accepted_only_from_its_holder_and_from_root() {
         let as_user = |name: &str| Requester::user(Proof::Certificate(name.into())).wrap(RequestBody::Status);
         for (sender, remaining) in [
             (None, ""),
-            (Some("user/bob?can=admin"), ""),
-            (Some("user/alice"), "alice"),
-            (Some("user/root"), "alice"),
-            (Some("node/1"), "alice"),
+            (Some("bob"), ""),
+            (Some("alice"), "alice"),
+            (Some("root"), "alice"),
+            (Some("node-1"), ""),
         ] {
             let mut body = as_user("alice");
-            restrict(&mut body, sender.map(identity).as_ref(), None);
+            restrict(&mut body, &certified(sender), None);
             assert_eq!(body, as_user(remaining), "{sender:?}");
         }
     }
@@ -80,8 +77,8 @@ mod tests {
     #[test]
     fn only_root_chooses_the_host_of_a_login() {
         let invented = Caller { client: Account(1), connection: Account(2) };
-        assert_eq!(caller_of_login(invented, Some("user/root"), "10.0.0.1:1"), invented);
-        for sender in [None, Some("user/alice")] {
+        assert_eq!(caller_of_login(invented, Some("root"), "10.0.0.1:1"), invented);
+        for sender in [None, Some("alice")] {
             let client = caller_of_login(Caller::NONE, sender, "10.0.0.1:1").client;
             assert_eq!(caller_of_login(invented, sender, "10.0.0.1:1"), Caller { client, ..invented });
         }
@@ -95,7 +92,7 @@ mod tests {
             (None, ["[2001:db8::1]:1", "[2001:db8::2]:1"], true),
             (None, ["[2001:db8::1]:1", "[2001:db8:0:1::1]:1"], false),
             (None, ["10.0.0.1:1", "10.0.0.2:1"], false),
-            (Some("user/alice"), ["10.0.0.1:1", "10.0.0.2:1"], true),
+            (Some("alice"), ["10.0.0.1:1", "10.0.0.2:1"], true),
         ] {
             let [first, second] = addresses.map(|address| caller_of_login(Caller::NONE, sender, address));
             assert_eq!(first.client == second.client, is_one_host, "{addresses:?}");

@@ -20,7 +20,6 @@
 
 mod claims;
 pub(super) mod confinement;
-mod permissions;
 mod shares;
 mod stream_window;
 mod wait_queue;
@@ -30,8 +29,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::account::Account;
-use kvstore_core::types::identity::Identity;
+use kvstore_core::types::account::{Account, Certified};
 use kvstore_core::types::{LogIndex, Revision, Term};
 use kvstore_core::wire::client::properties::Flag;
 use kvstore_core::wire::client::{
@@ -96,8 +94,8 @@ const FIRST_ID: ConnectionId = ConnectionId { generation: 0, slot: 0 };
 /// The state of a client connection that has completed the protocol handshake.
 #[derive(Debug, Default)]
 struct ClientState {
-    /// The identity in the client's certificate, or `None` on a plain-text connection.
-    identity: Option<Identity>,
+    /// What the client's certificate has proven.
+    certified: Certified,
     address: Option<SocketAddr>,
     account: Account,
     /// When the client last sent a request or was sent a frame of a watch.
@@ -120,18 +118,12 @@ struct ClientState {
 
 impl ClientState {
     /// Creates the state of a client that was accepted at `now`.
-    fn new(identity: Option<Identity>, now: Instant) -> Self {
-        Self {
-            account: Account::of(identity.as_ref()),
-            identity,
-            active_at: now,
-            input_since: now,
-            ..Self::default()
-        }
+    fn new(certified: Certified, now: Instant) -> Self {
+        Self { account: certified.account, certified, active_at: now, input_since: now, ..Self::default() }
     }
 
     fn describe(&self) -> String {
-        describe_caller(self.identity.as_ref().map(Identity::who), self.address)
+        describe_caller(self.certified.user.as_deref(), self.address)
     }
 
     /// Returns how many more requests may be read from the client, or 0 if it has too much unsent output.
@@ -357,22 +349,21 @@ impl Clients {
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Reject> {
-        let identity = connections.identify(id)?;
+        let certified = connections.identify(id)?;
         decode_all("client hello", payload, ClientHello::decode)?;
         let address = connections.get(id).and_then(|connection| connection.stream.socket().peer_address());
-        let client = ClientState { address, ..ClientState::new(identity.clone(), connections.now()) };
+        let client = ClientState { address, ..ClientState::new(certified, connections.now()) };
         let account = client.account;
         connections.recognise_client(id, account)?;
         self.clients.insert(id, client);
-        inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), identity));
+        inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
         Ok(())
     }
 
-    /// Decodes a request and queues it in `inbox`. Responds with an error if it is malformed or the client
-    /// lacks permission.
+    /// Decodes a request and queues it in `inbox`. Responds with an error if it is malformed.
     ///
     /// # Errors
-    /// The request has no id to respond to, or the client's certificate is that of a removed node.
+    /// The request has no id to respond to.
     pub(super) fn on_request<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
@@ -381,9 +372,6 @@ impl Clients {
         payload: Bytes,
     ) -> Result<(), Reject> {
         let Some(client) = self.clients.get_mut(id) else { return Ok(()) };
-        // Check the certificate on every request: closing a removed node's connections takes several event
-        // loop turns, and its requests must not be served meanwhile.
-        connections.encryption().check_client(client.identity.as_ref())?;
         client.active_at = connections.now();
         self.input_turn.take_if(|turn| turn.id == id);
         self.in_flight.set(client, client.unanswered + 1);
@@ -391,18 +379,14 @@ impl Clients {
             Ok(mut request) => {
                 self.counts.on_request(&request.body);
                 if !connections.is_in_process(id) {
-                    claims::restrict(&mut request.body, client.identity.as_ref(), client.address);
+                    claims::restrict(&mut request.body, &client.certified, client.address);
                 }
-                // Check permissions before the session lookup, because a cached result may contain a value.
-                let Err(rejected) = permissions::check(client.identity.as_ref(), &request.body) else {
-                    if request.body.has(Flag::OneWay) {
-                        // These requests get no response, so they are finished once they are read.
-                        self.in_flight.set(client, client.unanswered - 1);
-                    }
-                    inbox.push_back(Inbound::Request(ClientConnection(id.to_u64()), request));
-                    return Ok(());
-                };
-                (request.id, rejected)
+                if request.body.has(Flag::OneWay) {
+                    // These requests get no response, so they are finished once they are read.
+                    self.in_flight.set(client, client.unanswered - 1);
+                }
+                inbox.push_back(Inbound::Request(ClientConnection(id.to_u64()), request));
+                return Ok(());
             }
             Err(RequestDecodeError { id: Some(request), error }) => (request, undecodable(&error)),
             Err(RequestDecodeError { id: None, error }) => {

@@ -275,11 +275,11 @@ impl HttpConnections {
         connections: &Connections<S>,
         id: ConnectionId,
     ) -> Option<Visitor> {
-        let identity = connections.identify(id).ok().flatten();
+        let user = connections.identify(id).unwrap_or_default().user;
         // The address is unknown only if the connection has already been reset.
         let address = connections.get(id)?.stream.socket().peer_address().unwrap_or(([0; 4], 0).into());
         Some(Visitor {
-            certified: identity.map(|identity| identity.user().to_owned()),
+            certified: user.as_deref().map(str::to_owned),
             ticket: self.states.get(id)?.ticket.clone(),
             caller: Caller::new(Some(Account::of_machine(address)), address, id.to_u64()),
         })

@@ -31,7 +31,7 @@ use kvstore_core::wire::hello::{Reject, RejectReason, ServerHello};
 use kvstore_core::wire::peer::PeerMessage;
 use kvstore_core::wire::survey::SurveyResponse;
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
-use kvstore_net::tls::{Credential, Tls};
+use kvstore_net::tls::Tls;
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, Stream};
 
 use super::clients::{Clients, confinement};
@@ -173,7 +173,7 @@ impl<S: Socket> MessageBus<S> {
         self.inbox.pop_front()
     }
 
-    /// Applies a change of the cluster's membership to the links and to the accepted certificates.
+    /// Applies a change of the cluster's membership to the links.
     pub fn set_membership(&mut self, membership: MembershipView) {
         self.links.set_membership(&mut self.connections, membership);
         self.settle();
@@ -414,26 +414,6 @@ impl<S: Socket> MessageBus<S> {
         &mut self.steps
     }
 
-    /// Returns the credential in use, or `None` without TLS.
-    pub(super) fn credential(&self) -> Option<&Credential> {
-        self.connections.encryption().credential()
-    }
-
-    /// Replaces the credential. Connections that it no longer accepts are closed over the next turns.
-    pub(super) fn renew(&mut self, credential: Credential) {
-        self.connections.renew(credential);
-    }
-
-    /// Lets the peers' TLS follow its files.
-    pub(super) fn advance_peer_tls(&mut self) {
-        self.connections.advance_peer_tls();
-    }
-
-    /// Records why the credential files cannot be reloaded, for `status`. An empty string clears the error.
-    pub(super) fn set_renewal_error(&mut self, error: &str) {
-        self.connections.set_renewal_error(error);
-    }
-
     /// Closes connections whose certificate is no longer accepted and releases closed sockets, up to the
     /// per-turn limits. Call this at the end of each turn.
     pub fn reap(&mut self) {
@@ -559,7 +539,7 @@ impl<S: Socket> MessageBus<S> {
             (false, false) => {
                 let why = match role == ListenerRole::Peers {
                     true => "this port requires TLS: use it on all members or on none",
-                    false => "this node requires TLS; pass a credential with --tls FILE",
+                    false => "this node requires TLS: connect with its CA, and a client certificate",
                 };
                 self.end(id, Reject::new(RejectReason::Certificate, why).into());
             }

@@ -17,7 +17,7 @@ use kvstore_core::wire::hello::{DialNumber, PeerHello, Reject, RejectReason};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader};
 use kvstore_net::SocketIo;
 use kvstore_net::test_util::TestCa;
-use kvstore_net::tls::{Credential, Revoked};
+use kvstore_net::tls::Credential;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use testkit::memory_network::{Host, MemorySocket, Network};
@@ -63,6 +63,8 @@ struct World {
     nodes: Vec<TestNode>,
     /// The CA that signs the nodes' certificates, or `None` if the nodes do not use TLS.
     ca: Option<TestCa>,
+    /// The credential of node 1, if a test needs to change it.
+    first_credential: Option<Credential>,
     takes_plain: bool,
     limits: Limits,
 }
@@ -77,16 +79,25 @@ struct TestNode {
 impl World {
     fn new() -> Self {
         let (network, nodes) = (Network::default(), Vec::new());
-        Self { network, now: Instant::ZERO, nodes, ca: None, takes_plain: false, limits: LIMITS }
+        Self {
+            network,
+            now: Instant::ZERO,
+            nodes,
+            ca: None,
+            first_credential: None,
+            takes_plain: false,
+            limits: LIMITS,
+        }
     }
 
-    fn encryption(&self, id: u64) -> Encryption {
-        let issue = |ca: &TestCa| ca.issue(&format!("kvstore://prod/node/{id}"));
-        let credential = self.ca.as_ref().map(issue);
-        credential.map_or_else(Encryption::default, |pem| {
-            let credential = Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap();
-            Encryption::new(credential, self.takes_plain)
-        })
+    /// Returns the TLS policy of a node at the address of node `place`.
+    fn encryption(&self, place: u64) -> Encryption {
+        let Some(ca) = &self.ca else { return Encryption::default() };
+        let credential = match &self.first_credential {
+            Some(credential) if place == 1 => credential.clone(),
+            _ => ca.node(&address(place).ip().to_string()),
+        };
+        Encryption::new(credential, self.takes_plain)
     }
 
     /// Returns a bootstrapped cluster of nodes 1 to `count`, all connected to each other.
@@ -140,7 +151,7 @@ impl World {
             [(id + 16 * boot) as u8; 32],
         );
         let host: Host = self.network.listen(address(place));
-        let bus = MessageBus::new(host, peers, self.limits, self.encryption(id), self.now);
+        let bus = MessageBus::new(host, peers, self.limits, self.encryption(place), self.now);
         self.nodes.push(TestNode { id, at: address(place), bus, inbound: Vec::new() });
     }
 

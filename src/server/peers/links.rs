@@ -60,7 +60,6 @@ impl Links {
     /// Creates the set of links, initially empty, and starts dialling every address in `peers`.
     pub(crate) fn start<S: Socket>(connections: &mut Connections<S>, peers: Peers) -> Self {
         let now = connections.now();
-        connections.set_members(peers.member_ids());
         let mut links = Self {
             peers,
             look_ups: Vec::new(),
@@ -80,14 +79,13 @@ impl Links {
         std::mem::take(&mut self.look_ups)
     }
 
-    /// Applies a change of the members to the links, and to the certificates that are accepted.
+    /// Applies a change of the members to the links.
     pub(crate) fn set_membership<S: Socket>(
         &mut self,
         connections: &mut Connections<S>,
         membership: MembershipView,
     ) {
         self.peers.set_membership(connections.now(), membership);
-        connections.set_members(self.peers.member_ids());
         self.drive_bootstrap(connections);
     }
 
@@ -328,7 +326,7 @@ impl Links {
         payload: Bytes,
     ) -> Result<(), Reject> {
         let hello = decode_all("peer hello", payload, PeerHello::decode)?;
-        connections.identify_node(id, Some(hello.node))?;
+        connections.identify_node(id, Some(&hello.advertise))?;
         let result = self.peers.on_hello(connections.now(), id, entry, hello);
         result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
         // If the connection is neither verified nor awaiting verification, it is a duplicate or leads back to
@@ -392,8 +390,7 @@ impl Links {
         };
         let (reason, message) = match decode_all("rejection", payload, Reject::decode) {
             Ok(rejection) => {
-                let sender = rejection.sender.as_ref().map(|sender| sender.node);
-                if connections.identify_node(id, sender).is_ok() {
+                if connections.identify_node(id, None).is_ok() {
                     let removal = self.peers.on_rejection(connections.now(), id, entry, &rejection);
                     inbox.extend(removal.map(Inbound::Removed));
                 }

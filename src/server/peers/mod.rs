@@ -178,12 +178,6 @@ impl Peers {
         self.book.heartbeat()
     }
 
-    /// Returns the IDs of the members in the latest configuration, or `None` if this node has no
-    /// configuration.
-    pub fn member_ids(&self) -> Option<BTreeSet<NodeId>> {
-        Some(self.view.membership().configurations.last()?.members().map(|member| member.id).collect())
-    }
-
     /// Returns whether this node belongs to a cluster and has at least one log entry.
     pub fn is_member(&self) -> bool {
         self.view.is_member()

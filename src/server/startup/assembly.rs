@@ -55,7 +55,7 @@ pub(in crate::server) fn create_node<D: Disk>(
         driver.listen_for_http(side)?;
     }
     let limits = Limits::for_descriptors(descriptors, entries.len())
-        .within(Budget::for_memory(config.memory_bytes), config.tls.is_some());
+        .within(Budget::for_memory(config.memory_bytes), config.tls.cert_file.is_some());
     let last_index = replica.durable_index();
     let advertise = config.advertise.clone();
     let identity =

@@ -4,22 +4,22 @@
 //! plain values.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use clap::Args;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_core::wire::{MAX_MEMBERS, address};
+use kvstore_net::tls::Credential;
 use kvstore_storage::StorageOptions;
 use kvstore_support::process::memory_limit_bytes;
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
+use kvstore_support::terminal::ListenFlags;
 use thiserror::Error;
 
 pub use super::user_flags::{UserFlags, UserFlagsError};
 use crate::kv::StateMachine;
 use crate::replica::{Budget, ContactOf, UserOptions};
 use crate::server::conn::ListenerRole;
-use crate::server::encryption::PeerTls;
 use crate::server::handle::NodeHandle;
 use crate::server::peers::PeerEntry;
 
@@ -116,12 +116,11 @@ pub struct Flags {
     /// [default: 30% of the memory beyond 64 MiB].
     #[arg(long, value_name = "BYTES")]
     pub max_data_bytes: Option<u64>,
-    /// Enable TLS with this node's private key, certificate and CA, given as one PEM file or a directory.
-    /// A directory holds either node-N.pem, where N is the id, or tls.key, tls.crt and ca.crt.
-    #[arg(long, value_name = "FILE|DIR")]
-    pub tls: Option<PathBuf>,
-    /// Accept plain-text connections even on a non-loopback address or with --tls. Any client that can reach
-    /// the port then has full access.
+    /// The options for TLS, which apply to both clients and other nodes
+    #[command(flatten)]
+    pub tls: ListenFlags,
+    /// Accept plain-text connections even on a non-loopback address or with --cert-file. Unless authentication is on,
+    /// any client that can reach the port then has full access.
     #[arg(long)]
     pub insecure: bool,
     /// Do not sync writes to disk (for experiments only). A machine crash can lose acknowledged writes.
@@ -186,15 +185,15 @@ pub struct ServerConfig {
     pub memory_bytes: u64,
     /// The most live data that the node can store, in bytes.
     pub max_data_bytes: u64,
-    /// The file or directory with this node's key and certificates. `None` disables TLS.
-    pub tls: Option<PathBuf>,
+    /// The files for TLS. The default disables it.
+    pub tls: ListenFlags,
     /// Whether plain-text connections are accepted even with TLS or on a non-loopback address.
     pub insecure: bool,
     /// Whether writes are synced to disk. Disable this only for experiments, because a crash can then lose
     /// acknowledged writes.
     pub fsync: bool,
     /// The TLS of a listener that serves only peers, in place of `tls`.
-    pub peer_tls: Option<Arc<dyn PeerTls>>,
+    pub peer_tls: Option<Credential>,
     /// The handle through which other threads use the node, if there are any.
     pub handle: Option<NodeHandle>,
     /// A unique id for the cluster, if the caller has ruled out that one exists already. A node with an empty log then
@@ -271,12 +270,20 @@ pub enum ConfigError {
          nodes can connect to"
     )]
     Wildcard(String),
-    /// `--host` is not a loopback address, and neither `--tls` nor `--insecure` is given.
+    /// `--host` is not a loopback address, and neither `--cert-file` nor `--insecure` is given.
     #[error(
-        "--host {0} would let the whole network read and write: add --tls FILE (create one with \
-         `kvstore certs init`), or allow it with --insecure"
+        "--host {0} would let the whole network read and write: add --cert-file, --key-file and --trusted-ca-file \
+         (`kvstore certs` creates the files), or allow it with --insecure"
     )]
     Exposed(String),
+    /// An option for TLS lacks another that it needs.
+    #[error("{0}")]
+    Tls(String),
+    /// `--cert-file` is given without `--trusted-ca-file`, so any process could connect.
+    #[error(
+        "--cert-file requires --trusted-ca-file, with which this node verifies its clients and the other nodes"
+    )]
+    NoCa,
     /// `--http` is not an address with a port.
     #[error("--http {0:?} is not ADDR:PORT")]
     Http(String),
@@ -343,7 +350,11 @@ impl ServerConfig {
         let listen = address::join(&flags.host, flags.port);
         let listen = listen.ok_or_else(|| ConfigError::Host(flags.host.clone()))?;
         let advertise = advertise(&flags, &listen)?;
-        if !address::is_loopback(&flags.host) && flags.tls.is_none() && !flags.insecure {
+        let has_tls = flags.tls.check().map_err(ConfigError::Tls)?;
+        if has_tls && flags.tls.trusted_ca_file.is_none() {
+            return Err(ConfigError::NoCa);
+        }
+        if !address::is_loopback(&flags.host) && !has_tls && !flags.insecure {
             return Err(ConfigError::Exposed(flags.host));
         }
         let list =
@@ -562,7 +573,7 @@ mod tests {
             max_watches: None,
             max_memory_bytes: 8 << 30,
             max_data_bytes: None,
-            tls: None,
+            tls: ListenFlags::default(),
             insecure: false,
             unsafe_no_fsync: false,
         }
@@ -699,14 +710,27 @@ mod tests {
         assert!(matches!(ServerConfig::check(bare), Err(ConfigError::Advertise(_))));
     }
 
+    fn tls_flags() -> ListenFlags {
+        let [cert_file, key_file, trusted_ca_file] = ["crt", "key", "ca"].map(|name| Some(name.into()));
+        ListenFlags { cert_file, key_file, trusted_ca_file, ..ListenFlags::default() }
+    }
+
+    #[test]
+    fn tls_that_would_accept_any_caller_is_rejected() {
+        let tls = ListenFlags { trusted_ca_file: None, ..tls_flags() };
+        assert_eq!(ServerConfig::check(Flags { tls, ..flags() }).unwrap_err(), ConfigError::NoCa);
+        let tls = ListenFlags { cert_file: None, key_file: None, ..tls_flags() };
+        assert!(matches!(ServerConfig::check(Flags { tls, ..flags() }), Err(ConfigError::Tls(_))));
+    }
+
     #[test]
     fn non_loopback_host_requires_tls_or_insecure() {
         let check = |host: &str, tls: bool, insecure| {
-            let tls = tls.then(|| PathBuf::from("node-1.pem"));
+            let tls = if tls { tls_flags() } else { ListenFlags::default() };
             let advertise = Some("db1:9001".to_owned());
             let result =
                 ServerConfig::check(Flags { host: host.to_owned(), advertise, tls, insecure, ..flags() });
-            result.map(|config| (config.tls.is_some(), config.is_exposed()))
+            result.map(|config| (config.tls.cert_file.is_some(), config.is_exposed()))
         };
         for host in ["127.0.0.1", "127.0.3.1", "localhost", "LOCALHOST", "::1", "[::1]", "::ffff:127.0.0.1"] {
             assert_eq!(check(host, false, false), Ok((false, false)), "{host}");
@@ -714,7 +738,7 @@ mod tests {
         for host in ["0.0.0.0", "0", "::", "10.0.0.1", "db1", "localhost.example.org"] {
             let error = check(host, false, false).unwrap_err();
             assert_eq!(error, ConfigError::Exposed(host.to_owned()));
-            assert!(error.to_string().contains("--tls") && error.to_string().contains("--insecure"));
+            assert!(error.to_string().contains("--cert-file") && error.to_string().contains("--insecure"));
             for (tls, insecure) in [(true, false), (false, true), (true, true)] {
                 assert_eq!(check(host, tls, insecure), Ok((tls, insecure)), "{host}");
             }

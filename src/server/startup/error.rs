@@ -47,14 +47,9 @@ pub enum StartError {
         /// The operating system's error.
         cause: io::Error,
     },
-    /// The files given with `--tls` are unusable or belong to another node or user.
-    #[error("--tls {path}: {cause}")]
-    Tls {
-        /// The file or directory given with `--tls`.
-        path: String,
-        /// Why the files cannot be used.
-        cause: CredentialError,
-    },
+    /// The files for TLS are unusable.
+    #[error(transparent)]
+    Tls(#[from] CredentialError),
     /// The limit on open files is too low, so the node could run out of file descriptors while running.
     #[error(
         "the limit on open files is {allowed}, but the node needs {needed}: raise it with `ulimit \

@@ -2,10 +2,8 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 
-use kvstore_core::types::NodeId;
-use kvstore_net::tls::{CredentialFiles, is_split_credential};
+use kvstore_net::tls::Role;
 use kvstore_net::{self as net, ListenerKind, Port, resolve};
 
 use super::config::ServerConfig;
@@ -22,8 +20,6 @@ pub struct Ports {
     pub(in crate::server) further: Vec<Port>,
     pub(in crate::server) side: Option<Port>,
     pub(in crate::server) encryption: Encryption,
-    /// The key and certificate files, kept so that they can be reloaded. `None` without TLS.
-    pub(in crate::server) files: Option<CredentialFiles>,
     /// Serves both ports until the event loop takes over.
     pub(in crate::server) responder: LoadingResponder,
 }
@@ -37,8 +33,7 @@ pub struct Ports {
 /// Fails if the credential is unusable, a port is in use, or an address cannot be bound.
 /// [`StartError::may_pass`] returns whether a retry may succeed.
 pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
-    let (encryption, files) = encryption(config)?;
-    let encryption = encryption.with_exposure(config.is_exposed());
+    let encryption = encryption(config)?.with_exposure(config.is_exposed());
     let main = take(&config.listen)?;
     let side = config.http.as_deref().map(take).transpose()?;
     let mut listeners = vec![(ListenerKind::Main, main.try_clone()?)];
@@ -57,29 +52,18 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
         config.role,
         config.handle.clone(),
     )?;
-    Ok(Ports { main, further, side, encryption, files, responder })
+    Ok(Ports { main, further, side, encryption, responder })
 }
 
-/// Loads this node's credential if `--tls` is given.
-fn encryption(config: &ServerConfig) -> Result<(Encryption, Option<CredentialFiles>), StartError> {
-    if let Some(peer_tls) = config.peer_tls.clone() {
-        return Ok((Encryption::for_peers(peer_tls), None));
-    }
-    let Some(path) = &config.tls else { return Ok((Encryption::default(), None)) };
-    let path = credential_path(path, config.node);
-    let (files, credential) = CredentialFiles::open(path.clone(), config.node)
-        .map_err(|cause| StartError::Tls { path: path.display().to_string(), cause })?;
-    log::info!("{}", credential.trust_summary());
-    Ok((Encryption::new(credential, config.insecure), Some(files)))
-}
-
-/// Returns the path of the credential that `--tls` selects. All pods of a StatefulSet mount the same Secret, so
-/// a node picks its file from a directory by its id.
-fn credential_path(path: &Path, node: NodeId) -> PathBuf {
-    match path.is_dir() && !is_split_credential(path) {
-        true => path.join(format!("node-{node}.pem")),
-        false => path.to_owned(),
-    }
+/// Loads this node's credential, if it uses TLS.
+fn encryption(config: &ServerConfig) -> Result<Encryption, StartError> {
+    let credential = match &config.peer_tls {
+        Some(credential) => Some(credential.clone()),
+        None => config.tls.open(Role::Node, Vec::new())?,
+    };
+    let Some(credential) = credential else { return Ok(Encryption::default()) };
+    credential.log_cas();
+    Ok(Encryption::new(credential, config.insecure))
 }
 
 fn take(address: &str) -> Result<Port, StartError> {

@@ -14,7 +14,8 @@ use rand::{RngExt, SeedableRng};
 
 /// The number of generated inputs per target.
 const MADE_INPUTS: usize = 40_000;
-/// The number of generated inputs for a slow target that opens a directory or a database for each input.
+/// The number of generated inputs for a slow target that opens a directory or a database, or verifies a signature, for each
+/// input.
 const FEWER_INPUTS: usize = 4_000;
 /// The approximate maximum length of a generated input.
 const MADE_BYTES: usize = 600;
@@ -113,6 +114,11 @@ fn raft_corpus_reaches_every_role() {
     for role in [RoleName::Follower, RoleName::PreCandidate, RoleName::Candidate, RoleName::Leader] {
         assert!(roles.contains(&role), "no kept input makes the core a {role:?}");
     }
+}
+
+#[test]
+fn changed_certificate_is_rejected() {
+    try_target("certificates", targets::certificates, FEWER_INPUTS);
 }
 
 #[test]

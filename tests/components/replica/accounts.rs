@@ -31,8 +31,8 @@ fn leaderless() -> (World, usize) {
 /// Sends `count` requests as one identity, which must be too many, and then one as another, which must be
 /// accepted.
 fn assert_shared((mut world, node): (World, usize), count: u64, body: impl Fn(u64) -> RequestBody) -> World {
-    world.node(node).on_client_hello(CLIENT, Some("kvstore://prod/user/mallory".parse().unwrap()));
-    world.node(node).on_client_hello(OTHER, Some("kvstore://prod/user/alice".parse().unwrap()));
+    world.node(node).on_client_hello(CLIENT, Account::of_user("mallory"));
+    world.node(node).on_client_hello(OTHER, Account::of_user("alice"));
     (1..=count).for_each(|id| world.ask(node, id, body(id)));
     let request =
         Request { id: OTHER_REQUEST, time_left_ms: 5_000, unresponsive_leader: None, body: body(count + 1) };

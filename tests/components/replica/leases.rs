@@ -87,11 +87,6 @@ impl World {
         self.nodes[node].as_mut().unwrap().process_ready(began, || now, &mut self.network).unwrap();
         self.settle();
     }
-
-    fn log_in_as(&mut self, user: &str) {
-        let identity = format!("kvstore://prod/user/{user}").parse().unwrap();
-        self.node(0).on_client_hello(CLIENT, Some(identity));
-    }
 }
 
 #[test]
@@ -358,25 +353,6 @@ fn lease_info_has_the_remaining_time_and_keys() {
     let unknown = RequestBody::LeaseInfo { id: LeaseId(8), keys_from: Some(Bytes::new()) };
     assert_eq!(world.exchange(0, unknown), ResponseBody::Lease(None));
     assert_eq!(world.exchange(2, RequestBody::ListLeases), ResponseBody::Leases(vec![LEASE]));
-}
-
-#[test]
-fn lease_with_keys_outside_the_permissions_cannot_be_used_revoked_or_listed() {
-    let mut world = World::leased(3, 900);
-    let (forbidden, list) = (
-        StoreError::LeaseForbidden(LEASE),
-        RequestBody::LeaseInfo { id: LEASE, keys_from: Some(Bytes::new()) },
-    );
-    world.log_in_as("mallory?can=write:other/");
-    assert_eq!(world.commit(attach(LEASE, ["other/key".to_owned()])), Outcome::Failed(forbidden));
-    assert_eq!(world.exchange(0, list.clone()), store_error(forbidden));
-    world.log_in_as("bob?can=write:other/,read:app/");
-    assert_eq!(world.commit(Operation::RevokeLease { id: LEASE }), Outcome::Failed(forbidden));
-    assert!(matches!(world.exchange(0, list), ResponseBody::Lease(Some(_))));
-    world.pass(50);
-    assert!(world.has_leased_key(), "every node makes the same decision");
-    world.log_in_as("alice?can=write:app/");
-    assert_eq!(world.commit(Operation::RevokeLease { id: LEASE }), Outcome::Done);
 }
 
 /// Kubernetes issue 110210 needs the keys to go in one revision.

@@ -1,10 +1,8 @@
 //! Tests of the requests that a follower, node 1, relays to the leader, node 0.
 
-use std::sync::Arc;
-
 use kvstore_core::raft::{AppendEntriesResponse, AppendResult};
 use kvstore_core::types::{BootNumber, LeaseId};
-use kvstore_core::wire::client::{KeyRange, Put, Range, StoreError, Txn};
+use kvstore_core::wire::client::{KeyRange, Put, Range, Txn};
 use kvstore_core::wire::peer::RelayRequest;
 
 use super::*;
@@ -125,30 +123,11 @@ fn leader_ignores_a_request_that_a_non_member_relays() {
 }
 
 #[test]
-fn leader_applies_the_permissions_of_the_client_and_of_its_caller() {
-    let mut world = World::bootstrapped(3);
-    let id = LeaseId(7);
-    world.relayed(write(1, Operation::grant_lease(id, 500)));
-    world.relayed(write(2, Operation::Txn(Txn::default().then(Put::new("app/key", "").with_lease(id)))));
-    let revoke = |sequence| write(sequence, Operation::RevokeLease { id });
-    let limited = || "kvstore://prod/user/bob?can=write:bob/".parse().unwrap();
-    let forbidden = Outcome::Failed(StoreError::LeaseForbidden(id));
-    let forbidden = ResponseBody::Written { outcome: forbidden, cached: false };
-
-    let forwarded = RequestBody::Forwarded { caller: Arc::new(limited()), body: Box::new(revoke(3)) };
-    assert_eq!(world.relayed(forwarded), forbidden);
-    world.node(1).on_client_hello(CLIENT, Some(limited()));
-    let RequestBody::Write(other) = revoke(1) else { unreachable!() };
-    let client = ClientId::Ephemeral { born: ClusterTime(0), nonce: 8 };
-    assert_eq!(world.relayed(RequestBody::Write(Write { client, ..other })), forbidden);
-}
-
-#[test]
 fn large_requests_wait_for_the_link_within_a_share_and_small_ones_pass() {
     let mut world = World::bootstrapped(3);
     let other = ClientConnection(2);
-    world.node(1).on_client_hello(CLIENT, Some("kvstore://prod/user/mallory".parse().unwrap()));
-    world.node(1).on_client_hello(other, Some("kvstore://prod/user/alice".parse().unwrap()));
+    world.node(1).on_client_hello(CLIENT, Account::of_user("mallory"));
+    world.node(1).on_client_hello(other, Account::of_user("alice"));
     world.network.congested.insert(NodeId(1));
     let large = "x".repeat(1 << 20);
     (1..=16).for_each(|id| world.relay(CLIENT, id, ephemeral_put(id, "key", &large)));
@@ -177,7 +156,7 @@ fn relayed_write_does_not_overtake_clients_that_wait_for_the_log() {
     world.node(0).on_message(now, member(2), PeerMessage::Raft(Message::AppendEntriesResponse(ack)));
     let request =
         Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body: ephemeral_put(1, "k", "v") };
-    let relayed = RelayRequest { boot: BootNumber(1), identity: None, request };
+    let relayed = RelayRequest { boot: BootNumber(1), account: Account::ANONYMOUS, request };
     world.node(0).on_message(now, member(2), PeerMessage::RelayRequest(Box::new(relayed)));
     assert_eq!(world.node(0).raft().log().last_index(), last);
 }

@@ -702,8 +702,8 @@ fn watch_catches_up_while_the_log_is_full() {
 #[test]
 fn one_identity_cannot_use_up_the_limit_and_a_closed_connection_releases_its_share() {
     let mut world = World::bootstrapped(1);
-    world.node(0).on_client_hello(CLIENT, Some("kvstore://prod/user/mallory".parse().unwrap()));
-    world.node(0).on_client_hello(OTHER, Some("kvstore://prod/user/alice".parse().unwrap()));
+    world.node(0).on_client_hello(CLIENT, Account::of_user("mallory"));
+    world.node(0).on_client_hello(OTHER, Account::of_user("alice"));
     let prefix = "k".repeat(4_000);
     for id in 1..=4_200 {
         world.ask(0, id, watch(&prefix, 0));
@@ -723,7 +723,7 @@ fn one_identity_cannot_use_up_the_limit_and_a_closed_connection_releases_its_sha
     world.node(0).on_client_gone(CLIENT);
     world.settle();
     assert_eq!((world.usage(0, "watches"), world.usage(0, "watch_key_bytes")), (1, 8_000));
-    world.node(0).on_client_hello(CLIENT, Some("kvstore://prod/user/mallory".parse().unwrap()));
+    world.node(0).on_client_hello(CLIENT, Account::of_user("mallory"));
     for id in 1..=3_900 {
         world.ask(0, id, watch(&prefix, 0));
         if id % 100 == 0 {

@@ -170,16 +170,18 @@ fn snapshot_chunk_and_its_response() {
 #[test]
 fn relayed_request_and_its_response() {
     let relayed = |body| {
-        let identity = Some(std::sync::Arc::new("kvstore://p/node/4".parse().unwrap()));
         let request = Request { id: 7, time_left_ms: 5000, unresponsive_leader: None, body };
-        PeerMessage::RelayRequest(Box::new(RelayRequest { boot: BootNumber(2), identity, request }))
+        PeerMessage::RelayRequest(Box::new(RelayRequest {
+            boot: BootNumber(2),
+            account: Account(4),
+            request,
+        }))
     };
     assert_bytes(
         &relayed(RequestBody::Members),
         "11  type: relay request
          02 00 00 00 00 00 00 00  boot: 2
-         01 12 00 00 00  an identity of 18 bytes
-         6B 76 73 74 6F 72 65 3A 2F 2F 70 2F 6E 6F 64 65 2F 34  kvstore://p/node/4
+         04 00 00 00 00 00 00 00  account: 4
          07 00 00 00 00 00 00 00  request id: 7
          88 13 00 00  time left: 5000 ms
          00  no unresponsive leader

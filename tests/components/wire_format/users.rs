@@ -2,8 +2,6 @@
 //!
 //! The property tests draw from the same samples, so they too cover every variant.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LogIndex, Revision, Term};
@@ -183,9 +181,8 @@ fn commands_match_their_listings() {
 }
 
 /// The requests that wrap another one, from the outermost to the innermost.
-const WRAPPERS: [fn(Box<RequestBody>) -> RequestBody; 3] = [
+const WRAPPERS: [fn(Box<RequestBody>) -> RequestBody; 2] = [
     |body| RequestBody::AsUser { proof: Proof::Missing, needs_root: false, body },
-    |body| RequestBody::Forwarded { caller: Arc::new("kvstore://p/node/1".parse().unwrap()), body },
     |body| RequestBody::Limited { max_bytes: 1, body },
 ];
 
@@ -197,9 +194,9 @@ fn wrapped(order: &[usize]) -> Bytes {
 
 #[test]
 fn wrappers_nest_only_once_each_and_in_one_order() {
-    for number in 0..27 {
+    for number in 0..8 {
         for length in 1..=3 {
-            let order = &[number % 3, number / 3 % 3, number / 9][..length];
+            let order = &[number % 2, number / 2 % 2, number / 4][..length];
             let is_valid = order.is_sorted_by(|outer, inner| outer < inner);
             assert_eq!(Request::read(wrapped(order)).is_ok(), is_valid, "{order:?}");
         }
@@ -209,8 +206,8 @@ fn wrappers_nest_only_once_each_and_in_one_order() {
 #[test]
 fn frame_full_of_wrappers_does_not_overflow_the_stack() {
     let head_bytes = wrapped(&[]).len() - 1;
-    for number in 0..9 {
-        let bytes = wrapped(&[number % 3, number / 3]);
+    for number in 0..4 {
+        let bytes = wrapped(&[number % 2, number / 2]);
         let (head, pair) = bytes[..bytes.len() - 1].split_at(head_bytes);
         let nested = [head, &pair.repeat(MAX_CLIENT_FRAME_BYTES as usize / pair.len())].concat();
         assert!(Request::read(nested.into()).is_err());

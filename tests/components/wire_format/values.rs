@@ -1,7 +1,5 @@
 //! Proptest strategies for each wire type. The values are small enough to flip every bit.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use kvstore_core::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse, InstallResult,
@@ -276,11 +274,10 @@ pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
 }
 
 fn relay_request() -> impl Strategy<Value = RelayRequest> {
-    let identity = Arc::new("kvstore://prod/user/alice?can=read".parse().expect("a valid identity"));
     let request = request().prop_filter("any node serves it", |request| request.body.is_for_leader());
-    (any::<u64>(), option::of(Just(identity)), request).prop_map(|(boot, identity, request)| RelayRequest {
+    (any::<u64>(), any::<u64>(), request).prop_map(|(boot, account, request)| RelayRequest {
         boot: BootNumber(boot),
-        identity,
+        account: Account(account),
         request,
     })
 }

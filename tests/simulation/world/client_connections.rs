@@ -43,7 +43,7 @@ impl ClientStream {
     fn new(owner: Owner, socket: SimSocket, is_secured: bool) -> Self {
         let mut stream = Stream::dialled(socket);
         if is_secured {
-            stream.secure(open_tls::of_operator().dial()).expect("nothing has arrived yet");
+            stream.secure(open_tls::dial()).expect("nothing has arrived yet");
         }
         Self { owner, talk: Talk::new(stream), asked: BTreeSet::new(), watches: BTreeSet::new() }
     }

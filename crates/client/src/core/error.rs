@@ -203,8 +203,8 @@ pub enum Rejection {
     NoSpace,
     /// A node could not decode the request, or found it invalid.
     Malformed,
-    /// The client's certificate lacks the permission for this request. Ask the cluster's operator for one
-    /// that has it.
+    /// A node of release 0.1 found that the client's certificate lacks the permission for this request. Later
+    /// releases check the client's user instead, and report a [`StoreError::Auth`].
     Forbidden,
     /// A leadership transfer was rejected or aborted.
     TransferFailed,

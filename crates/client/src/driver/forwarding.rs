@@ -17,13 +17,10 @@ pub struct Forwarder<'a> {
 }
 
 impl Driver {
-    /// Returns a handle that starts a call or watch with only those permissions that both `caller` and this
-    /// driver's certificate have. If `caller` has a user, the roles of that user apply too.
+    /// Returns a handle that starts a call or watch as the user of `caller`.
     ///
-    /// The nodes enforce this, for every retry and every resumed watch, and also on a plain-text connection. A
-    /// missing permission is reported as [`Forbidden`](crate::Rejection::Forbidden), or as
-    /// [`StoreError::LeaseForbidden`](crate::StoreError::LeaseForbidden) for the keys of a lease.
-    /// Authenticating the caller is the task of the driver's owner.
+    /// The nodes check that user's roles, for every retry and every resumed watch. They accept the name in a caller's
+    /// certificate only from a driver whose own certificate is for the user `root`.
     pub fn on_behalf_of(&mut self, caller: Requester) -> Forwarder<'_> {
         Forwarder { driver: self, caller }
     }

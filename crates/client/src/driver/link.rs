@@ -61,6 +61,8 @@ pub(super) struct Dialler {
 /// A dial, or the connection that it opened. Dropping it closes the connection.
 #[derive(Debug)]
 pub(super) struct Link {
+    /// The dialled `HOST:PORT`. The node's certificate must be valid for this host, whichever address it resolves to.
+    name: String,
     token: Token,
     /// Whether a poll event has arrived since the link was last advanced.
     has_event: bool,
@@ -96,27 +98,30 @@ impl Dialler {
     /// Starts dialling a `HOST:PORT`.
     pub(super) fn dial(&mut self, name: String, now: Instant) -> io::Result<Link> {
         if let Ok(address) = name.parse() {
-            return self.connect(&[address], now);
+            return self.connect(name, &[address], now);
         }
         let (token, (mut signal, other_end)) = (self.take_token(), UnixStream::pair()?);
         self.registration.registry.register_lookup(token, &mut signal)?;
         let (found, addresses) = mpsc::channel();
+        let stage = Stage::Resolving { addresses, _signal: signal };
+        let link = Link { name: name.clone(), token, has_event: false, stage };
         thread::Builder::new().name("kv-client-name".to_owned()).spawn(move || {
             // Sending fails only if the dial has been abandoned.
             let _ = found.send(LOOKUPS.resolve(&name, DIAL_LIMIT, resolve));
             drop(other_end);
         })?;
-        Ok(Link { token, has_event: false, stage: Stage::Resolving { addresses, _signal: signal } })
+        Ok(link)
     }
 
     /// Starts trying `addresses` in order. They share [`DIAL_LIMIT`], so an unresponsive one cannot use up the
     /// time for the rest.
-    fn connect(&mut self, addresses: &[SocketAddr], now: Instant) -> io::Result<Link> {
-        self.connect_to_next(addresses.iter().copied().zip(shares(addresses.len())).collect(), now)
+    fn connect(&mut self, name: String, addresses: &[SocketAddr], now: Instant) -> io::Result<Link> {
+        self.connect_to_next(name, addresses.iter().copied().zip(shares(addresses.len())).collect(), now)
     }
 
     fn connect_to_next(
         &mut self,
+        name: String,
         mut untried: VecDeque<(SocketAddr, Duration)>,
         now: Instant,
     ) -> io::Result<Link> {
@@ -127,7 +132,7 @@ impl Dialler {
                 Ok(socket) => {
                     let connection = NodeConnection::new(Stream::dialled(socket));
                     let open = Open { connection, untried, give_up_at: now + limit };
-                    return Ok(Link { token, has_event: false, stage: Stage::Open(Box::new(open)) });
+                    return Ok(Link { name, token, has_event: false, stage: Stage::Open(Box::new(open)) });
                 }
                 Err(error) => last_error = Some(error),
             }
@@ -172,9 +177,9 @@ impl Link {
     }
 
     /// Returns the TLS session, if one has been started.
-    pub(super) fn tls(&mut self) -> Option<&mut Tls> {
-        match &mut self.stage {
-            Stage::Open(open) => open.connection.stream.tls_mut(),
+    pub(super) fn tls(&self) -> Option<&Tls> {
+        match &self.stage {
+            Stage::Open(open) => open.connection.stream.tls(),
             Stage::Resolving { .. } => None,
         }
     }
@@ -214,13 +219,14 @@ impl Link {
                     io::Error::new(cause.kind(), format!("the name cannot be resolved: {cause}"))
                 };
                 if let Ok(found) = addresses.try_recv() {
-                    *self = dialler.connect(&found.map_err(unresolved)?, now)?;
+                    *self = dialler.connect(self.name.clone(), &found.map_err(unresolved)?, now)?;
                 }
             }
             Stage::Open(open) => {
-                let result = open.exchange(dialler.tls.as_ref(), &mut report);
+                let result = open.exchange(&self.name, dialler.tls.as_ref(), &mut report);
                 if !open.untried.is_empty() && (result.is_err() || open.give_up_at <= now) {
-                    *self = dialler.connect_to_next(std::mem::take(&mut open.untried), now)?;
+                    *self =
+                        dialler.connect_to_next(self.name.clone(), std::mem::take(&mut open.untried), now)?;
                 } else if result.is_err() {
                     open.connection.take_unsent().into_iter().map(LinkEvent::NotSent).for_each(report);
                     return result;
@@ -239,14 +245,21 @@ impl Open {
     }
 
     /// Completes the connect, writes blocked output, and reads once.
-    fn exchange(&mut self, tls: Option<&Credential>, report: &mut impl FnMut(LinkEvent)) -> io::Result<()> {
+    fn exchange(
+        &mut self,
+        name: &str,
+        tls: Option<&Credential>,
+        report: &mut impl FnMut(LinkEvent),
+    ) -> io::Result<()> {
         let stream = &mut self.connection.stream;
         if !stream.is_connected() {
             if !stream.finish_connect()? {
                 return Ok(());
             }
             // Start TLS only now: computing its hello is expensive, and would be wasted on a refused dial.
-            tls.map_or(Ok(()), |tls| stream.secure(tls.dial()))?;
+            if let Some(credential) = tls {
+                stream.secure(credential.dial(name)?)?;
+            }
         }
         match self.connection.flush() {
             Ok(true) => report(LinkEvent::Progress(None)),
@@ -300,7 +313,7 @@ mod tests {
         let (mut poll, mut events, clock) = (Poll::new().unwrap(), Events::with_capacity(8), Clock::start());
         let registry = Arc::new(poll.registry().try_clone().unwrap());
         let mut dialler = Dialler::new(Registration { registry, first_token: Token(0) }, None);
-        let mut link = dialler.connect(addresses, clock.now()).unwrap();
+        let mut link = dialler.connect(String::new(), addresses, clock.now()).unwrap();
         loop {
             if let Stage::Open(open) = &link.stage
                 && open.connection.stream.arriving() > 0

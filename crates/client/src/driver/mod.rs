@@ -12,7 +12,7 @@ mod lookups;
 mod network;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
@@ -109,9 +109,7 @@ impl Driver {
     /// Creates a driver for `dispatcher`. It uses plain TCP if `tls` is `None`.
     #[must_use]
     pub fn new(mut dispatcher: Dispatcher, tls: Option<Credential>, registration: Registration) -> Self {
-        if let Some(credential) = &tls {
-            dispatcher.set_certified_name(user_of(credential));
-        }
+        dispatcher.set_certified_name(tls.as_ref().and_then(user_of));
         let dialler = Dialler::new(registration, tls);
         Self {
             dispatcher,
@@ -139,8 +137,7 @@ impl Driver {
         self.dialler.tls.as_ref()
     }
 
-    /// Uses `credential` from now on. Connections with another certificate are replaced once their calls have
-    /// finished, and those to nodes that `credential` does not trust are closed.
+    /// Uses `credential` from now on. The open connections are replaced once their calls have finished.
     pub fn set_tls(&mut self, credential: Credential) {
         self.dispatcher.set_certified_name(user_of(&credential));
         self.dialler.tls = Some(credential);
@@ -194,18 +191,19 @@ impl Driver {
     }
 
     /// Closes the connections to nodes that are no longer trusted, and starts to replace those that were opened
-    /// with an earlier certificate, whose permissions may differ.
+    /// with an earlier certificate, whose user may differ.
     fn check_certificates(&mut self, now: Instant) {
         self.next_certificate_check = now + CERTIFICATE_CHECK;
-        let Some(credential) = self.dialler.tls.as_ref().map(Credential::latest) else { return };
+        let Some(credential) = &self.dialler.tls else { return };
+        self.dispatcher.set_certified_name(user_of(credential));
         self.links.retain(|&id, link| {
             let Some(tls) = link.tls() else { return true };
-            if let Err(error) = tls.recheck_node(&credential) {
+            if let Err(error) = tls.recheck() {
                 log::warn!("closing a connection to a node: {error}");
-                self.dispatcher.on_lost(now, id, &io::Error::new(ErrorKind::InvalidData, error));
+                self.dispatcher.on_lost(now, id, &io::Error::other(error));
                 return false;
             }
-            if tls.presents_other_than(&credential) {
+            if tls.is_outdated(credential) {
                 self.dispatcher.replace_connection(id, "the client's certificate was replaced");
             }
             true
@@ -264,6 +262,6 @@ impl Driver {
 }
 
 /// Returns the user that the holder of `credential` is without a password.
-fn user_of(credential: &Credential) -> String {
-    credential.certificate().identity.user().to_owned()
+fn user_of(credential: &Credential) -> Option<String> {
+    Some(credential.certificate()?.common_name?.to_string())
 }

@@ -55,7 +55,7 @@ pub struct Options {
     pub endpoints: Vec<String>,
     /// The time limit for each call, including retries and failover.
     pub timeout: Duration,
-    /// The client's TLS key and certificate. `None` means plain TCP.
+    /// The CAs that the client trusts, and its certificate. `None` means plain TCP.
     pub tls: Option<Credential>,
     /// The name and the password of the client's user. See [`with_user`](Self::with_user).
     pub user: Option<(String, Secret)>,
@@ -85,7 +85,8 @@ impl Options {
         Self { user: Some((name.into(), Secret::new(password))), ..self }
     }
 
-    /// Enables TLS, and authenticates the client with `credential`. `None` means plain TCP.
+    /// Enables TLS with `credential`. Each node's certificate must be valid for the host at which the client dials it.
+    /// `None` means plain TCP.
     #[must_use]
     pub fn with_tls(self, credential: impl Into<Option<Credential>>) -> Self {
         Self { tls: credential.into(), ..self }
@@ -128,8 +129,7 @@ const LONG_WAIT: Duration = Duration::from_secs(1);
 /// their connections. Calls that overlap may take effect in any order, and a slow or failed call does not
 /// affect the others. Connections are opened on demand and reused, and a long-lived client gradually connects
 /// to all members. One background thread polls the connections, wakes the futures, renews the leases and keeps
-/// the member list current. The futures are `Send`, and polling one never waits for the network. The only
-/// file I/O is that opening a TLS connection rereads the files of a [`Credential::read`].
+/// the member list current. The futures are `Send`, and polling one never waits for the network.
 ///
 /// The client opens a session with its first write, so that retried writes are applied only once. Dropping
 /// the last clone closes its sessions if that is safe.
@@ -225,7 +225,7 @@ impl AsyncClient {
         self.timeout = timeout;
     }
 
-    /// Uses `credential` from now on, also for clones. Connections with another certificate are replaced once
+    /// Uses `credential` from now on, also for clones. The open connections are replaced once
     /// their calls have finished. A credential from [`Credential::read`] reloads its files, so this call is not
     /// needed after those files are overwritten with renewed ones.
     pub fn set_tls(&self, credential: Credential) {

@@ -10,8 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-
-use super::identity::{Identity, Principal};
+use std::sync::Arc;
 
 /// An identity may hold at most this many units of a limited resource for each unit that remains free. Every
 /// node applies this rule to sessions when it applies the log, so changing the value changes the log format.
@@ -19,28 +18,16 @@ const HELD_PER_FREE: u64 = 15;
 /// The accounts that own named sessions are below this number, which distinguishes them from those of certificates and hosts.
 const OWNERS_END: u64 = 1 << 44;
 
-/// The identity whose share of the resource limits a request counts against: a hash of the user name or node
-/// id in the client's certificate.
-///
-/// Permissions are not hashed, so all certificates of one user share an account. A hash collision would make
-/// two users share their limits, but not their permissions.
+/// The identity whose share of the resource limits a request counts against: a hash of its user's name, or of the
+/// common name in its client's certificate. A hash collision would make two users share their limits, but not their
+/// permissions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Account(pub u64);
 
 impl Account {
-    /// The account shared by all plain-text clients. They have every permission and cannot be told apart, so
+    /// The account shared by all clients without a certificate or a user. They cannot be told apart, so
     /// fair sharing does not apply and they may use all of a resource.
     pub const ANONYMOUS: Self = Self(0);
-
-    /// Returns the account of a client with this certificate, or [`Account::ANONYMOUS`] without one.
-    #[must_use]
-    pub fn of(identity: Option<&Identity>) -> Self {
-        match identity.map(Identity::who) {
-            None => Self::ANONYMOUS,
-            Some(Principal::Node(id)) => Self::named(&format!("node/{id}")),
-            Some(Principal::User { name, .. }) => Self::of_user(name),
-        }
-    }
 
     /// Returns the account of the user `name`.
     #[must_use]
@@ -112,6 +99,23 @@ impl Account {
         let (total, held) =
             holders.fold((0, 0), |(total, held), holder| (total + 1, held + usize::from(holder == self)));
         self.may_take(1, held, limit.saturating_sub(total))
+    }
+}
+
+/// What a client's verified certificate has proven. The default is a client without one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Certified {
+    /// The account of the certificate's holder, or [`Account::ANONYMOUS`] without a certificate.
+    pub account: Account,
+    /// The certificate's common name, if the listener takes that as the client's user. It is never empty.
+    pub user: Option<Arc<str>>,
+}
+
+impl Certified {
+    /// Returns the account of the certificate's holder, or `None` without a certificate.
+    #[must_use]
+    pub fn holder(&self) -> Option<Account> {
+        (self.account != Account::ANONYMOUS).then_some(self.account)
     }
 }
 
@@ -243,22 +247,11 @@ mod tests {
 
     #[test]
     fn client_of_a_caller_is_its_identity_or_else_its_host() {
-        let alice = "kvstore://prod/user/alice?can=read".parse().unwrap();
-        let caller = |identity: Option<&Identity>, address: &str| {
-            Caller::new(identity.map(|_| Account::of(identity)), address.parse().unwrap(), 0)
-        };
+        let caller = |account, address: &str| Caller::new(account, address.parse().unwrap(), 0);
         let first = caller(None, "10.0.0.1:1");
         assert_eq!(first.client, caller(None, "[::ffff:10.0.0.1]:2").client);
         assert_ne!(first.connection, caller(None, "10.0.0.1:2").connection);
         assert_ne!(first.client, caller(None, "10.0.0.2:1").client);
-        assert_eq!(caller(Some(&alice), "10.0.0.1:1").client, Account::of(Some(&alice)));
-    }
-
-    #[test]
-    fn account_depends_on_the_name_and_not_on_the_permissions() {
-        let of = |name: &str| Account::of(Some(&format!("kvstore://prod/{name}").parse().unwrap()));
-        assert_eq!(of("user/alice?can=read"), of("user/alice?can=admin"));
-        assert_ne!(of("user/alice"), of("user/bob"));
-        assert_ne!(of("user/1"), of("node/1"));
+        assert_eq!(caller(Some(Account(7)), "10.0.0.1:1").client, Account(7));
     }
 }

@@ -4,7 +4,6 @@
 //! an index. Their encodings are defined in [`crate::wire`].
 
 pub mod account;
-pub mod identity;
 
 use std::fmt;
 use std::num::ParseIntError;

@@ -18,12 +18,12 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use kvstore::replica::UserOptions;
 use kvstore::server::config::Timing;
+use kvstore_support::terminal::ListenFlags;
 use kvstore_support::terminal::log_writer::Format;
 use log::LevelFilter;
 use rustls::SupportedCipherSuite;
 
 use self::values::{Values, items};
-use kv_gateway::server::EtcdTlsFlags;
 use kv_gateway::service::Tuning;
 use kv_gateway::url::Url;
 
@@ -71,7 +71,7 @@ pub struct Settings {
     /// Whether etcd served its v2 API with these settings, in which case a conversion must not drop its v2 keys.
     pub enable_v2: bool,
     /// The files for `https` client and metrics URLs. Each option has the others that it requires.
-    pub client_tls: EtcdTlsFlags,
+    pub client_tls: ListenFlags,
     /// Whether `https` client URLs use a self-signed certificate if `client_tls` has none.
     pub auto_tls: bool,
     /// Unless it is empty, a client's certificate must be valid for one of these hosts.

@@ -3,22 +3,22 @@
 use anyhow::{Result, ensure};
 use kvstore::replica::UserOptions;
 use kvstore::server::config::UserFlags;
+use kvstore_support::terminal::ListenFlags;
 use rustls::SupportedCipherSuite;
 
 use super::PeerTlsSettings;
 use super::values::Values;
-use kv_gateway::server::EtcdTlsFlags;
 
 /// Returns the files for client TLS. The flags say whether any listener for clients, or for metrics, uses them.
-pub(super) fn client_tls(values: &Values, has_https: bool, has_https_metrics: bool) -> Result<EtcdTlsFlags> {
-    let tls = EtcdTlsFlags {
+pub(super) fn client_tls(values: &Values, has_https: bool, has_https_metrics: bool) -> Result<ListenFlags> {
+    let tls = ListenFlags {
         cert_file: values.path("cert-file"),
         key_file: values.path("key-file"),
         trusted_ca_file: values.path("trusted-ca-file"),
         client_cert_auth: Some(values.is_on("client-cert-auth")),
         client_crl_file: values.path("client-crl-file"),
     };
-    let has_certificate = tls.check()? || values.is_on("auto-tls");
+    let has_certificate = tls.check().map_err(anyhow::Error::msg)? || values.is_on("auto-tls");
     ensure!(has_certificate || !has_https, "an https URL requires --cert-file and --key-file, or --auto-tls");
     // etcd exports this error as `ErrMissingClientTLSInfoForMetricsURL`, so programs can look for its text.
     ensure!(

@@ -5,17 +5,18 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use kvstore::server::NodeHandle;
 use kvstore::server::config::ServerConfig;
-use kvstore::server::{NodeHandle, PeerTls};
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
 use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_core::wire::survey::{SurveyRequest, SurveyResponse};
 use kvstore_core::wire::{MAX_MEMBERS, MAX_PEER_FRAME_BYTES, Reader};
+use kvstore_net::tls::Credential;
 use kvstore_net::{Stream, TcpSocket, readiness, resolve};
 use mio::{Events, Poll, Token};
 
@@ -57,7 +58,7 @@ pub(super) struct Surveyor {
     pub(super) node: NodeHandle,
     /// The random number that identifies this process.
     pub(super) process: u64,
-    tls: Option<Arc<dyn PeerTls>>,
+    tls: Option<Credential>,
 }
 
 impl Surveyor {
@@ -66,14 +67,12 @@ impl Surveyor {
         Self { node, process: rand::random(), tls: config.peer_tls.clone() }
     }
 
-    /// Sets the response to surveys, and reloads the certificates. A running node does both itself.
+    /// Sets the response to surveys. A running node does that itself.
     pub(super) fn prepare(&self, local: &Local) {
         // The others must not count on a log that the node cannot use.
         let response =
             (local.defect.is_none() && local.yielded_to.is_none()).then(|| local.report.to_response());
         self.node.set_survey_response(response.unwrap_or_default());
-        // The member may be waiting because of a wrong certificate. It has no links to close yet.
-        _ = self.tls.as_deref().map(PeerTls::advance);
     }
 
     /// Asks all addresses that concern `local` except those in `linked`, and then the members that the responses list.
@@ -110,7 +109,7 @@ impl Surveyor {
             let (sender, tls, request) =
                 (sender.clone(), self.tls.clone(), SurveyRequest { sender: from.to_owned() });
             // Sending fails if the survey has timed out.
-            thread::spawn(move || _ = sender.send((ask(&address, &request, tls.as_deref()), address)));
+            thread::spawn(move || _ = sender.send((ask(&address, &request, tls.as_ref()), address)));
         }
         drop(sender);
         while let Ok((result, address)) = results.recv_timeout(timeout.saturating_sub(began.elapsed())) {
@@ -138,7 +137,7 @@ fn is_http(error: &anyhow::Error) -> bool {
 }
 
 /// Tries each IP address of `address` until one responds.
-fn ask(address: &str, request: &SurveyRequest, tls: Option<&dyn PeerTls>) -> Result<SurveyResponse> {
+fn ask(address: &str, request: &SurveyRequest, tls: Option<&Credential>) -> Result<SurveyResponse> {
     let mut result = Err(anyhow!("the host has no address"));
     for target in resolve(address)? {
         if result.as_ref().is_err_and(|error| !is_http(error)) {
@@ -152,7 +151,7 @@ fn exchange(
     target: SocketAddr,
     address: &str,
     request: &SurveyRequest,
-    tls: Option<&dyn PeerTls>,
+    tls: Option<&Credential>,
 ) -> Result<SurveyResponse> {
     let (mut poll, mut events, began) = (Poll::new()?, Events::with_capacity(1), Instant::now());
     let mut stream = Stream::dialled(TcpSocket::connect(poll.registry(), Token(0), target)?);

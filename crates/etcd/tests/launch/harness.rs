@@ -301,7 +301,7 @@ pub(crate) fn http_get(port: u16, path: &str) -> Result<(u16, String)> {
     Ok((head.split(' ').nth(1).context("no status")?.parse()?, body.to_owned()))
 }
 
-/// A CA whose certificates hold no kvstore identity. Dropping it deletes their files.
+/// A CA. Dropping it deletes the files of its certificates.
 pub(crate) struct Ca {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: TempDir,

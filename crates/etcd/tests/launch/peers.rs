@@ -226,6 +226,30 @@ fn auto_tls_replicates_and_rejects_plain_text() -> Result<()> {
 }
 
 #[test]
+fn members_without_a_ca_file_verify_each_other_with_the_cas_of_the_system() -> Result<()> {
+    let (ca, other_ca) = (Ca::new()?, Ca::new()?);
+    let mut members = new_cluster(2, |member| {
+        present(member, &ca.issue("peer", &["127.0.0.1"])?);
+        member.peer_scheme = "https";
+        Ok(())
+    })?;
+    let spawn_all = |members: &mut [Member], trusted: &Ca| {
+        for member in members {
+            member.spawn_command(member.command().env("SSL_CERT_FILE", trusted.path()))?;
+        }
+        anyhow::Ok(())
+    };
+    spawn_all(&mut members, &other_ca)?;
+    for member in &mut members {
+        member.wait_for_log("untrusted CA")?;
+    }
+    members.iter_mut().try_for_each(Member::kill)?;
+    spawn_all(&mut members, &ca)?;
+    members.iter().try_for_each(|member| member.wait_for_log(READY).map(drop))?;
+    assert_replicates(&members)
+}
+
+#[test]
 fn member_dials_with_its_client_certificate_and_within_its_tls_versions() -> Result<()> {
     let ca = Ca::new()?;
     let mut members = new_cluster(2, |member| ca.secure_peers(member))?;
@@ -258,7 +282,7 @@ fn member_with_a_wrong_certificate_gets_no_link_in_either_direction() -> Result<
     for (file, reason, rejection) in [
         (
             ca.issue("client", &["127.0.0.1"])?,
-            "not in --peer-cert-allowed-cn",
+            "does not have an allowed common name",
             "does not accept this certificate",
         ),
         (ca.issue("peer", &["192.0.2.1"])?, "is not valid for 127.0.0.1", "cannot verify a connection"),
@@ -367,7 +391,7 @@ fn member_that_waits_for_its_first_start_picks_up_a_corrected_certificate() -> R
     members[0].add_options(&["--peer-cert-allowed-cn=peer"]);
     present(&mut members[1], &file);
     members.iter_mut().try_for_each(Member::spawn)?;
-    members[0].wait_for_log("not in --peer-cert-allowed-cn")?;
+    members[0].wait_for_log("does not have an allowed common name")?;
     fs::rename(ca.issue("peer", &["127.0.0.1"])?, &file)?;
     members.iter().try_for_each(|member| member.wait_for_log(READY).map(drop))
 }

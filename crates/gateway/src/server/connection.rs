@@ -9,14 +9,14 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::hello::{Reject, RejectReason};
-use kvstore_net::tls::{FIRST_BYTE, Tls};
+use kvstore_net::tls::{Credential, FIRST_BYTE, Tls};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 
 use super::hand_over::{self, HandOvers};
 use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
 use super::metrics::Traffic;
 use super::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
-use super::tls::{Authentication, Certified, ListenerTls};
+use super::tls::{self, Authentication};
 
 /// The bytes after which a connection stops writing until the next turn.
 const WRITE_BYTES_PER_TURN: usize = 512 << 10;
@@ -108,9 +108,9 @@ impl Connection {
         self.is_accepted
     }
 
-    /// Returns whether the caller was authenticated, but `listener` now rejects its certificate.
-    pub(super) fn is_revoked(&self, listener: &dyn ListenerTls) -> bool {
-        self.is_authenticated && self.stream.tls().is_some_and(|tls| listener.authenticate(tls).is_err())
+    /// Returns whether the caller's certificate is no longer accepted.
+    pub(super) fn is_untrusted(&self) -> bool {
+        self.stream.tls().is_some_and(|tls| tls.recheck().is_err())
     }
 
     /// Returns whether the next `read` is an expensive step of the TLS handshake.
@@ -135,7 +135,7 @@ impl Connection {
         now: Instant,
         buffer: &mut [u8],
         shared: &Rc<Shared>,
-        listener: Option<&dyn ListenerTls>,
+        listener: Option<&Credential>,
     ) -> io::Result<()> {
         if self.stream.tls().is_some_and(Tls::is_greeted) {
             return self.stream.respond_to_hello();
@@ -163,12 +163,9 @@ impl Connection {
             if self.is_held {
                 return Ok(());
             }
-            let authentication = match listener.zip(self.stream.tls()) {
-                Some((listener, tls)) => listener.authenticate(tls),
-                None => Ok(Certified::default()),
-            };
+            let authentication = tls::authenticate(self.stream.tls());
             self.is_accepted = authentication.is_ok();
-            let account = authentication.as_ref().ok().and_then(|certified| certified.account);
+            let account = authentication.as_ref().ok().and_then(|certified| certified.holder());
             let address = self.peer.ok_or(io::ErrorKind::NotConnected)?;
             (self.is_authenticated, self.caller) =
                 (account.is_some(), Caller::new(account, address, self.id));

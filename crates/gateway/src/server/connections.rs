@@ -7,6 +7,7 @@ use std::rc::Rc;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::types::account::{Account, Caller};
+use kvstore_net::tls::Credential;
 use kvstore_net::{Readiness, Stream, TcpSocket};
 use kvstore_support::RateLimitedLog;
 
@@ -19,7 +20,7 @@ use super::limits::{
 use super::listener::Security;
 use super::metrics::{ConnectionMetrics, Traffic};
 use super::protocol::{Protocol, Shared};
-use super::tls::{self, ListenerTls, TrustChange};
+use super::tls;
 use crate::api::{Method, Response, Status};
 use crate::call::{CallKey, Input, Output, SharedResponse};
 use crate::shares::{Limit, Permit, Quota};
@@ -206,22 +207,19 @@ impl Connections {
     }
 
     /// Runs a few of the waiting handshake steps. Anyone who can connect can cause them, so they must not fill a turn.
-    pub(super) fn continue_handshakes(&mut self, now: Instant, tls: &dyn ListenerTls) {
+    pub(super) fn continue_handshakes(&mut self, now: Instant) {
         for _ in 0..HANDSHAKE_STEPS_PER_TURN {
             let Some(id) = self.handshakes.pop_front() else { return };
             if let Some(entry) = self.schedule(id) {
                 entry.is_queued = false;
-                self.read_now(now, id, Some(tls));
+                self.read_now(now, id, None);
             }
         }
     }
 
-    /// Closes the connections that `tls` no longer accepts after `change`. If a CA is no longer trusted, that is all of
-    /// them, because the CA of each is not recorded.
-    pub(super) fn close_untrusted(&mut self, now: Instant, change: TrustChange, tls: &dyn ListenerTls) {
-        let has_lost_ca = change == TrustChange::LostCa;
-        let untrusted =
-            self.entries.iter().filter(|(_, entry)| has_lost_ca || entry.connection.is_revoked(tls));
+    /// Closes the connections whose certificates are no longer accepted.
+    pub(super) fn close_untrusted(&mut self, now: Instant) {
+        let untrusted = self.entries.iter().filter(|(_, entry)| entry.connection.is_untrusted());
         let untrusted: Vec<u64> = untrusted.map(|(id, _)| *id).collect();
         if !untrusted.is_empty() {
             log::info!("closing {} connections after a revocation or the removal of a CA", untrusted.len());
@@ -230,13 +228,13 @@ impl Connections {
     }
 
     /// Reads from a connection, unless it must wait for a step of its handshake.
-    pub(super) fn read(&mut self, now: Instant, id: u64, tls: Option<&dyn ListenerTls>) {
+    pub(super) fn read(&mut self, now: Instant, id: u64, tls: Option<&Credential>) {
         if self.entries.get(&id).is_some_and(|entry| !entry.connection.awaits_handshake_step()) {
             self.read_now(now, id, tls);
         }
     }
 
-    fn read_now(&mut self, now: Instant, id: u64, tls: Option<&dyn ListenerTls>) {
+    fn read_now(&mut self, now: Instant, id: u64, tls: Option<&Credential>) {
         if let Some(entry) = self.entries.get_mut(&id) {
             let result = entry.connection.read(now, &mut self.read_buffer, &self.shared, tls);
             self.close_after_error(now, id, result);

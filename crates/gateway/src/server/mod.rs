@@ -30,7 +30,7 @@ use bytes::Bytes;
 use kvstore_client::nonblocking::{Network, Registration};
 use kvstore_core::time::{Clock, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::tls::Credential;
+use kvstore_net::tls::{Credential, generation};
 use kvstore_net::{self as net, HandedOver, LISTENER, ListenerKind, Stream};
 use kvstore_support::http1;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
@@ -46,9 +46,7 @@ pub use self::metrics::CallMetrics;
 pub use self::pages::Page;
 use self::probes::Probes;
 use self::protocol::{Event, Shared};
-pub use self::tls::{
-    Authentication, Certified, ClusterTls, EtcdTls, EtcdTlsFlags, Expiries, ListenerTls, TrustChange,
-};
+pub use self::tls::Authentication;
 use crate::call::{CallKey, Input, Output};
 use crate::config::Config;
 use crate::service::Service;
@@ -98,8 +96,10 @@ pub struct Server {
     ids: RangeFrom<u64>,
     node: Option<Box<dyn LocalNode>>,
     /// The listener's certificate, or `None` if it serves plain text.
-    tls: Option<Box<dyn ListenerTls>>,
-    /// The credential for the nodes. Its clones in the service keep it up to date.
+    tls: Option<Credential>,
+    /// The [`generation`] at which the certificates of the open connections were last checked.
+    tls_generation: u64,
+    /// The credential for the nodes.
     credential: Option<Credential>,
     shared: Rc<Shared>,
     connections: Connections,
@@ -148,6 +148,7 @@ impl Server {
         let registration = Registration { registry, first_token: SERVICE_TOKENS };
         Ok(Self {
             tls: config.listen_tls,
+            tls_generation: generation(),
             credential: config.service.tls.clone(),
             service: Service::new(config.service, registration, rand::random(), clock.now())?,
             connections: Connections::new(clock.now(), Rc::clone(&shared), max_connections, budget_bytes),
@@ -251,7 +252,7 @@ impl Server {
         self.advance_tls(now);
         let accept_due = self.accept(now);
         for id in self.connections.begin_turn(now) {
-            self.connections.read(now, id, self.tls.as_deref());
+            self.connections.read(now, id, self.tls.as_ref());
             self.deliver(now, id);
             self.hand_over(now, id);
         }
@@ -275,11 +276,11 @@ impl Server {
 
     /// Applies changes to the listener's certificates, and continues handshakes.
     fn advance_tls(&mut self, now: Instant) {
-        let Some(tls) = self.tls.as_deref_mut() else { return };
-        if let Some(change) = tls.advance(now) {
-            self.connections.close_untrusted(now, change, tls);
+        let generation = generation();
+        if std::mem::replace(&mut self.tls_generation, generation) != generation {
+            self.connections.close_untrusted(now);
         }
-        self.connections.continue_handshakes(now, tls);
+        self.connections.continue_handshakes(now);
     }
 
     /// Accepts waiting connections, and returns the time at which to do so again even without an event.
@@ -335,7 +336,7 @@ impl Server {
     /// Serves the `--http` listener, and returns when that is due again.
     fn serve_probes(&mut self, now: Instant) -> Instant {
         let mut probes = std::mem::take(&mut self.probes);
-        let due = probes.turn(now, self.tls.as_deref(), |page| self.render(page, now));
+        let due = probes.turn(now, |page| self.render(page, now));
         self.probes = probes;
         due
     }
@@ -354,11 +355,11 @@ impl Server {
 
     /// Returns the `/metrics` page.
     fn metrics(&self, now: Instant) -> String {
-        let listener = self.tls.as_deref().map(ListenerTls::expiries);
+        let expiry = |credential: &Option<Credential>| Some(credential.as_ref()?.first_to_expire()?.expires);
         let certificates = [
-            ("client", self.credential.as_ref().map(|credential| credential.latest().expiry().at)),
-            ("listener", listener.as_ref().map(|listener| listener.serving)),
-            ("ca", listener.iter().flat_map(|listener| &listener.cas).map(|(_, at)| *at).min()),
+            ("client", expiry(&self.credential)),
+            ("listener", expiry(&self.tls)),
+            ("ca", self.tls.iter().flat_map(Credential::cas).map(|ca| ca.expires).min()),
         ];
         let page = metrics::render(
             &self.shared.metrics,

@@ -12,7 +12,6 @@ use kvstore_support::http1::{Head, MAX_HEAD_BYTES, Responder, Response};
 
 use super::limits::{MAX_PROBE_CONNECTIONS, PROBE_TIMEOUT};
 use super::pages::Page;
-use super::tls::ListenerTls;
 
 struct Probe {
     stream: Stream<TcpSocket>,
@@ -27,18 +26,13 @@ impl Probe {
     }
 
     /// Reads at most once, and writes the response. Returns whether the connection must stay open.
-    fn advance(
-        &mut self,
-        tls: Option<&dyn ListenerTls>,
-        render: impl FnOnce(Page) -> Response,
-    ) -> io::Result<bool> {
+    fn advance(&mut self, render: impl FnOnce(Page) -> Response) -> io::Result<bool> {
         if self.has_input() {
             self.stream.read(&mut [0; MAX_HEAD_BYTES])?;
             self.stream.respond_to_hello()?;
             if let Some(head) = Head::take(&mut self.stream.input).transpose() {
                 let omits_body = head.as_ref().is_ok_and(|head| head.responder.omits_body);
-                let response =
-                    head.and_then(|head| self.route(&head, tls)).map_or_else(|error| error, render);
+                let response = head.and_then(|head| self.route(&head)).map_or_else(|error| error, render);
                 let mut bytes = Vec::new();
                 Responder { omits_body, ..Responder::LAST }.respond(&response, &[], &mut bytes);
                 self.stream.output().put(&bytes);
@@ -49,9 +43,9 @@ impl Probe {
         Ok(!self.has_responded || self.stream.has_output())
     }
 
-    fn route(&self, head: &Head, listener: Option<&dyn ListenerTls>) -> Result<Page, Response> {
-        if let Some((listener, tls)) = listener.zip(self.stream.tls()) {
-            listener.authenticate(tls).map_err(|_| Response::plain(403))?;
+    fn route(&self, head: &Head) -> Result<Page, Response> {
+        if let Some(tls) = self.stream.tls() {
+            tls.identify().map_err(|_| Response::plain(403))?;
         } else if self.stream.socket().is_at_loopback() {
             head.check_host(&[])?;
         }
@@ -88,13 +82,8 @@ impl Probes {
     }
 
     /// Serves the requests that have arrived, and returns the time at which the next turn is due.
-    pub(super) fn turn(
-        &mut self,
-        now: Instant,
-        tls: Option<&dyn ListenerTls>,
-        render: impl Fn(Page) -> Response,
-    ) -> Instant {
-        self.0.retain(|_, probe| probe.advance(tls, &render).unwrap_or(false) && now < probe.closes_at);
+    pub(super) fn turn(&mut self, now: Instant, render: impl Fn(Page) -> Response) -> Instant {
+        self.0.retain(|_, probe| probe.advance(&render).unwrap_or(false) && now < probe.closes_at);
         if self.0.values().any(Probe::has_input) {
             return now;
         }

@@ -46,9 +46,7 @@ impl Callers {
         cluster: &mut Cluster,
     ) -> bool {
         // One machine must not get more turns at guessing passwords by using several of its addresses.
-        if let (true, None, None, Some(address)) =
-            (head.method.is_public(), &head.identity, &head.common_name, head.address)
-        {
+        if let (true, None, Some(address)) = (head.method.is_public(), &head.common_name, head.address) {
             head.caller = head.caller.with_client(Account::of_machine(address));
         }
         let proof = head.proof();

@@ -542,8 +542,7 @@ impl UnaryCalls {
             return;
         }
         self.slow_log.record(now, || {
-            let certified = head.identity.as_ref().map(|identity| identity.who().to_string());
-            let caller = describe_caller(head.common_name.as_deref().or(certified.as_deref()), head.address);
+            let caller = describe_caller(head.common_name.as_deref(), head.address);
             let total = now.since(*arrived_at).as_millis();
             let at_nodes = (call.at_nodes + now.since(*started_at)).as_millis().min(total);
             let (method, queue, took) = (head.method, total - at_nodes, if is_ok { "took" } else { "failed after" });

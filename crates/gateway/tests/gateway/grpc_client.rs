@@ -5,7 +5,6 @@ use std::fs;
 use anyhow::{Context, Result};
 use kv_gateway::api::{Code, PutRequest, RangeRequest, Status, WatchCreateRequest, WatchRequest};
 use kvstore_net::test_util::TestCa;
-use rcgen::SanType;
 use tempfile::TempDir;
 use testkit::grpc_client::{GrpcClient, TlsFiles};
 
@@ -45,10 +44,8 @@ fn tls_verifies_etcd_and_shows_a_client_certificate() -> Result<()> {
         fs::write(&path, pem)?;
         Ok(path.display().to_string())
     };
-    let address = SanType::IpAddress([127, 0, 0, 1].into());
-    let server =
-        save("server", ca.issue_with("test://etcd/node/1", |params| params.subject_alt_names.push(address)))?;
-    let client = save("client", ca.issue("test://etcd/client"))?;
+    let server = save("server", ca.issue("etcd", &["127.0.0.1"]))?;
+    let client = save("client", ca.issue("client", &[]))?;
     let (ca, other_ca) = (save("ca", ca.pem())?, save("other-ca", TestCa::new().pem())?);
     let options =
         ["--cert-file", &server, "--key-file", &server, "--trusted-ca-file", &ca, "--client-cert-auth"];

@@ -138,7 +138,6 @@ impl Script {
             accepts_progress: false,
             method,
             encoding: Encoding::Grpc,
-            identity: None,
             common_name: None,
             address: None,
             token: None,

@@ -97,11 +97,6 @@ impl<S: SocketIo> Stream<S> {
         self.secured.as_ref().map(|secured| &secured.tls)
     }
 
-    /// Returns the TLS state, or `None` if the stream is not encrypted.
-    pub fn tls_mut(&mut self) -> Option<&mut Tls> {
-        self.secured.as_mut().map(|secured| &mut secured.tls)
-    }
-
     /// Returns the underlying socket. With TLS and no pending output, first sends a `close_notify` alert to
     /// signal a clean shutdown.
     pub fn into_socket(mut self) -> S {
@@ -191,8 +186,7 @@ impl<S: SocketIo> Stream<S> {
         }
         match self.socket.read(buffer) {
             Ok(0) if self.tls().is_some_and(|tls| !tls.may_seal()) => {
-                let why = "the peer closed the connection during the TLS handshake: is it a node that was \
-                     started with --tls?";
+                let why = "the peer closed the connection during the TLS handshake: does it use TLS?";
                 Err(io::Error::new(ErrorKind::UnexpectedEof, why))
             }
             Ok(0) => Err(end()),

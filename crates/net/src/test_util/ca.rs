@@ -2,11 +2,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rcgen::string::Ia5String;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-    PKCS_ED25519, SanType, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
+    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, PKCS_ED25519, RevokedCertParams, SerialNumber,
+    date_time_ymd,
 };
+
+use crate::tls::{Credential, Policy, Role};
 
 /// Generates an Ed25519 key. Its signatures have a fixed length, so certificates do too.
 fn new_key() -> KeyPair {
@@ -52,31 +54,72 @@ impl TestCa {
         self.0.pem()
     }
 
-    /// Returns a PEM file with a new key, a certificate for `name`, and the CA's certificate.
-    pub fn issue(&self, name: &str) -> String {
-        self.issue_until(name, 2099)
-    }
-
-    /// Like `issue`, but the certificate expires on 1 January of `year`.
-    pub fn issue_until(&self, name: &str, year: i32) -> String {
-        self.issue_with(name, |params| params.not_after = date_time_ymd(year, 1, 1))
+    /// Returns a PEM file with a new key, and a certificate with the common name `name`. With `hosts`, it is a
+    /// member's, and otherwise a client's.
+    pub fn issue(&self, name: &str, hosts: &[&str]) -> String {
+        self.issue_with(name, hosts, |_| {})
     }
 
     /// Like `issue`, but `change` modifies the certificate's parameters before it is signed.
-    pub fn issue_with(&self, name: &str, change: impl FnOnce(&mut CertificateParams)) -> String {
-        let is_node = name.contains("/node/");
-        let dns = if is_node { vec!["node.kvstore".to_owned()] } else { Vec::new() };
-        let mut params = CertificateParams::new(dns).unwrap();
-        params.subject_alt_names.push(SanType::URI(Ia5String::try_from(name).unwrap()));
+    pub fn issue_with(
+        &self,
+        name: &str,
+        hosts: &[&str],
+        change: impl FnOnce(&mut CertificateParams),
+    ) -> String {
+        let mut params =
+            CertificateParams::new(Vec::from_iter(hosts.iter().map(|host| (*host).to_owned()))).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
-        if is_node {
+        if !hosts.is_empty() {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2099, 1, 1));
+        (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2098, 1, 1));
         params.serial_number = Some(new_serial());
         change(&mut params);
         let key = new_key();
-        let certificate = params.signed_by(&key, &self.0).unwrap();
-        format!("{}{}{}", key.serialize_pem(), certificate.pem(), self.pem())
+        key.serialize_pem() + &params.signed_by(&key, &self.0).unwrap().pem()
+    }
+
+    /// Returns the credential for `role` that trusts this CA, and has the key and the certificates in `pem`. Common
+    /// names are users.
+    pub fn credential(&self, role: Role, pem: &str) -> Credential {
+        let policy = Policy { role, names_users: true, ..Policy::default() };
+        Credential::parse(Some(&self.pem()), Some((pem, pem)), policy).unwrap()
+    }
+
+    /// Returns the credential of a new client.
+    pub fn client(&self, name: &str) -> Credential {
+        self.credential(Role::Client, &self.issue(name, &[]))
+    }
+
+    /// Returns the credential of a new node at `host`.
+    pub fn node(&self, host: &str) -> Credential {
+        self.credential(Role::Node, &self.issue("node", &[host]))
+    }
+
+    /// Returns a revocation list in PEM format, with these hexadecimal serial numbers.
+    pub fn revocation_list(&self, serials: &[&str]) -> String {
+        let this_update = date_time_ymd(2020, 1, 1);
+        let revoke = |serial: &&str| {
+            let digits = format!("{serial:0>40}");
+            let bytes = (0..40).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
+            let serial_number = Vec::from_iter(bytes).into();
+            RevokedCertParams {
+                serial_number,
+                revocation_time: this_update,
+                reason_code: None,
+                invalidity_date: None,
+            }
+        };
+        let list = CertificateRevocationListParams {
+            this_update,
+            next_update: date_time_ymd(2090, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: serials.iter().map(revoke).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        list.signed_by(&self.0).unwrap().pem().unwrap()
     }
 }

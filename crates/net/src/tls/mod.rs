@@ -1,50 +1,45 @@
-//! TLS for one connection, as a state machine that converts bytes and does no socket I/O. Nodes, clients
-//! and the load generator share it.
+//! TLS with ordinary X.509 certificates, for nodes, gateways and clients.
 //!
-//! Both sides present a certificate. A node also completes the handshake with a client that has none, because
-//! health probes cannot present one. [`Tls::peer`] returns the peer's certificate; permissions are checked
-//! elsewhere.
+//! A [`Credential`] holds a process's certificate and the CAs that it trusts, and follows their files. It starts a
+//! [`Tls`] for each connection, which is a state machine that converts bytes and does no socket I/O.
 //!
-//! Nodes use only TLS 1.3. A gateway's listener also accepts TLS 1.2. The gateway has its own rules for
-//! certificates without a kvstore identity, which it builds from the public submodules.
+//! A certificate proves only names: a server's hosts, and a client's common name. It grants no permissions.
 
-pub mod certificate;
-pub mod chain;
+mod blocking;
+mod certificate;
 mod credential;
-pub mod pem;
+mod local;
+mod peer;
+mod pem;
 mod records;
-pub mod rejection;
+mod reload;
 mod revoked;
-pub mod signers;
-pub mod verifier;
+mod trust;
+mod verifier;
 
 use std::fmt;
 use std::io::{self, BufRead, Write};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::BytesMut;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::pki_types::{ServerName, UnixTime};
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::UnixTime;
 use rustls::server::{Accepted, AcceptedAlert, Acceptor, ServerConfig};
-use rustls::{AlertDescription, ClientConfig, ClientConnection, Connection, InvalidMessage, IoState};
+use rustls::{AlertDescription, ClientConnection, Connection, InvalidMessage, IoState};
 use thiserror::Error;
 
-pub use self::certificate::{Certificate, CertificateError, ClientChain, NOTICE_SECONDS, day};
-use self::chain::Chain;
-pub use self::credential::{
-    Credential, CredentialError, CredentialFiles, Expiry, RELOAD_PERIOD, gateway_config, is_split_credential,
-    provider,
-};
-pub use self::pem::PemError;
+pub use self::blocking::BlockingTls;
+use self::certificate::Side;
+pub use self::certificate::{Certificate, NOTICE_SECONDS, day};
+use self::credential::Loaded;
+pub use self::credential::{Credential, CredentialError, CredentialFiles, Policy, Role};
+use self::peer::PeerNames;
 pub use self::records::MAX_RECORD_BYTES;
 use self::records::Records;
-pub use self::revoked::Revoked;
+pub use self::reload::{RELOAD_PERIOD, generation};
 
 /// The first byte of every TLS connection: the content type of a handshake record.
 pub const FIRST_BYTE: u8 = 0x16;
-/// The DNS name that every node's certificate contains, and that clients verify in place of the host name.
-/// Certificates therefore stay valid when a node's address changes.
-pub const NODE_NAME: &str = "node.kvstore";
 /// The ALPN protocol name that a node sends when it connects to another node.
 const NODE_PROTOCOL: &[u8] = b"kvstore-node";
 
@@ -58,12 +53,10 @@ pub enum TlsError {
     #[error("{0}")]
     Rejected(String),
     /// The peer sent data that is not TLS.
-    #[error(
-        "the peer does not use TLS: use it on both sides or on neither (for `kvstore`, see --tls and KVSTORE_TLS)"
-    )]
+    #[error("the peer does not use TLS: use it on both sides or on neither")]
     Plain,
     /// The two sides have no TLS version, cipher suite or key exchange in common.
-    #[error("the peer must support TLS 1.3 with X25519 or P-256 ({0:?})")]
+    #[error("the peer must support TLS 1.2 or 1.3 with X25519 or P-256, and AES-GCM or ChaCha20 ({0:?})")]
     Incompatible(rustls::PeerIncompatible),
     /// The peer violated the TLS protocol.
     #[error("TLS failed: {0}")]
@@ -84,12 +77,34 @@ impl From<rustls::Error> for TlsError {
 
 /// Returns the time by which certificates are checked, in seconds since 1970.
 pub fn unix_now() -> i64 {
-    rejection::seconds(UnixTime::now())
+    seconds(UnixTime::now())
 }
 
-/// Returns the server name that every outgoing connection expects.
-fn node_name() -> ServerName<'static> {
-    ServerName::try_from(NODE_NAME).expect("NODE_NAME is a valid DNS name")
+fn seconds(time: UnixTime) -> i64 {
+    0_i64.saturating_add_unsigned(time.as_secs())
+}
+
+/// Returns the host of a `HOST:PORT`, without the brackets and the zone of an IPv6 address.
+fn host_of(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host.split_once('%').map_or(host, |(host, _)| host)
+}
+
+/// Returns the process-wide `rustls` crypto provider if one is installed, and otherwise `ring`. An
+/// application that embeds the client may be required to use a certified provider.
+pub fn provider() -> Arc<CryptoProvider> {
+    static RING: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring_provider()));
+    CryptoProvider::get_default().unwrap_or_else(|| &RING).clone()
+}
+
+/// Returns the `ring` provider. It is deprecated because it has no post-quantum key exchange, but the
+/// alternative takes several times as long to build as the rest of the project.
+#[expect(deprecated)]
+fn ring_provider() -> CryptoProvider {
+    // Omit P-384 from the default key exchange groups. It is ten times slower than X25519 and P-256, and adds
+    // no security when the certificates provide only 128 bits.
+    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
+    CryptoProvider { kx_groups, ..ring::default_provider() }
 }
 
 /// Returns a message that explains a TLS alert from the peer and what to do about it.
@@ -98,65 +113,27 @@ fn describe_alert(alert: AlertDescription) -> &'static str {
         AlertDescription::CertificateExpired => {
             "the peer reports that a certificate has expired or is not valid yet"
         }
-        AlertDescription::UnknownCA => {
-            "the peer does not trust the CA that signed this certificate: use a certificate for this \
-             cluster"
-        }
+        AlertDescription::UnknownCA => "the peer does not trust the CA that signed this certificate",
         AlertDescription::DecryptError => {
             "the peer does not trust the CA or signature algorithm of this certificate, or the \
              private key does not match: see the peer's log"
         }
         AlertDescription::UnsupportedCertificate => {
             "the peer does not accept this certificate for this purpose: a client needs clientAuth \
-             in its extended key usage, and a server needs a node certificate"
+             in its extended key usage, and a server needs serverAuth"
         }
         AlertDescription::CertificateRevoked => {
             "the peer reports that this certificate was revoked: request a new one"
         }
-        AlertDescription::CertificateRequired => "the peer requires a certificate: pass one with --tls FILE",
-        AlertDescription::AccessDenied => "the peer reports that this certificate belongs to another cluster",
+        AlertDescription::CertificateRequired => "the peer requires a certificate: pass one, with its key",
         AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
             "the peer does not accept this certificate: see the peer's log for the reason"
         }
         AlertDescription::ProtocolVersion | AlertDescription::HandshakeFailure => {
-            "the peer has no TLS version, cipher or key type in common with this side: use TLS 1.3, and \
+            "the peer has no TLS version, cipher or key type in common with this side: use TLS 1.2 or 1.3, and \
              P-256, P-384, Ed25519 or RSA keys"
         }
         _ => "the peer closed the connection with a TLS alert",
-    }
-}
-
-/// The local certificate chain, kept to explain why a peer rejected it. The peer's TLS alert is only a
-/// one-byte code and carries no details.
-#[derive(Debug)]
-struct Local {
-    chain: Arc<Chain>,
-    /// The verifier that has last accepted the peer of a dialled connection.
-    nodes: Arc<dyn ServerCertVerifier>,
-    /// Why the credential files could not be reloaded, if that failed.
-    reload_error: Option<Arc<str>>,
-}
-
-impl Local {
-    /// Explains `alert` and names the local certificate that it is about. Returns `None` if it is not about a
-    /// certificate.
-    fn explain(&self, alert: AlertDescription) -> Option<String> {
-        let leaf = self.chain.leaf();
-        let details = match alert {
-            AlertDescription::CertificateExpired => self.chain.explain_expiry_alert(unix_now()),
-            AlertDescription::UnknownCA
-            | AlertDescription::DecryptError
-            | AlertDescription::UnsupportedCertificate
-            | AlertDescription::CertificateRevoked
-            | AlertDescription::AccessDenied
-            | AlertDescription::BadCertificate
-            | AlertDescription::CertificateUnknown => {
-                format!("presented {leaf}, serial {}, issued by {:?}", leaf.serial, leaf.issuer)
-            }
-            _ => return None,
-        };
-        let reload = self.reload_error.as_ref().map(|error| format!("; {error}")).unwrap_or_default();
-        Some(format!("{} ({details}){reload}", describe_alert(alert)))
     }
 }
 
@@ -164,14 +141,15 @@ impl Local {
 #[derive(Debug)]
 pub struct Tls {
     state: HandshakeState,
-    /// The peer's certificate, available once the handshake is complete.
-    peer: Option<Result<Certificate, CertificateError>>,
-    /// The result of [`Tls::client_chain`], which is parsed only on demand.
-    client_chain: OnceLock<Option<Box<ClientChain>>>,
+    side: Side,
+    credential: Credential,
+    /// The contents of `credential` with which the handshake started.
+    loaded: Arc<Loaded>,
+    /// The names in the peer's certificates, which are parsed only on demand.
+    peer_names: OnceLock<Option<PeerNames>>,
     has_ended: bool,
     claims_to_be_node: bool,
     records: Records,
-    local: Option<Local>,
 }
 
 enum HandshakeState {
@@ -187,51 +165,48 @@ enum HandshakeState {
 }
 
 impl Tls {
-    fn new(state: HandshakeState) -> Self {
+    fn dialled(connection: ClientConnection, credential: Credential, loaded: Arc<Loaded>) -> Self {
+        Self::new(HandshakeState::open(connection.into()), Side::Client, credential, loaded)
+    }
+
+    fn accepted(config: ServerConfig, credential: Credential, loaded: Arc<Loaded>) -> Self {
+        Self::new(
+            HandshakeState::Greeting(Acceptor::default(), Arc::new(config)),
+            Side::Server,
+            credential,
+            loaded,
+        )
+    }
+
+    fn new(state: HandshakeState, side: Side, credential: Credential, loaded: Arc<Loaded>) -> Self {
         Self {
             state,
-            peer: None,
-            client_chain: OnceLock::new(),
+            side,
+            credential,
+            loaded,
+            peer_names: OnceLock::new(),
             has_ended: false,
             claims_to_be_node: false,
             records: Records::default(),
-            local: None,
         }
     }
 
-    fn presenting(self, local: Local) -> Self {
-        Self { local: Some(local), ..self }
-    }
-
-    /// Converts a `rustls` error, and names the local certificate if the peer rejected it.
+    /// Converts a `rustls` error. An alert is only a one-byte code, so this adds which certificate was presented.
     fn explain(&self, error: rustls::Error) -> TlsError {
-        let explained = match (&error, &self.local) {
-            (rustls::Error::AlertReceived(alert), Some(local)) => local.explain(*alert),
-            _ => None,
-        };
-        explained.map_or_else(|| error.into(), TlsError::Rejected)
-    }
-
-    /// Starts TLS with `config` on a connection from one node to another, whose certificate names its `host`.
-    pub fn dial_host(config: &Arc<ClientConfig>, host: ServerName<'static>) -> Self {
-        // An HTTP server would otherwise abort the handshake, and the caller could not report what runs at the address.
-        Self::connect(config, host, vec![NODE_PROTOCOL.to_vec(), b"http/1.1".to_vec()])
-    }
-
-    fn dial(config: &Arc<ClientConfig>, protocols: Vec<Vec<u8>>) -> Self {
-        Self::connect(config, node_name(), protocols)
-    }
-
-    fn connect(config: &Arc<ClientConfig>, name: ServerName<'static>, protocols: Vec<Vec<u8>>) -> Self {
-        let connection = ClientConnection::new_with_alpn(config.clone(), name, protocols);
-        Self::new(HandshakeState::open(
-            connection.expect("the configuration was validated when it was built").into(),
-        ))
-    }
-
-    /// Starts TLS with `config` on an accepted connection.
-    pub fn accept(config: &Arc<ServerConfig>) -> Self {
-        Self::new(HandshakeState::Greeting(Acceptor::default(), config.clone()))
+        match (error.into(), self.loaded.presented_by(self.side)) {
+            (TlsError::Rejected(alert), Some(local)) => {
+                let leaf = local.leaf();
+                let invalid = local.chain.iter().find_map(|one| Some((one, one.validity_error(unix_now())?)));
+                let details = match invalid {
+                    Some((certificate, why)) => format!("{certificate} {why}"),
+                    None => format!("presented {leaf}, issued by {:?}", leaf.issuer),
+                };
+                let reload_error = self.credential.last_error();
+                let separator = if reload_error.is_empty() { "" } else { "; " };
+                TlsError::Rejected(format!("{alert} ({details}){separator}{reload_error}"))
+            }
+            (error, _) => error,
+        }
     }
 
     /// Decrypts the bytes in `cipher` and appends the plaintext to `plain`. All decrypted data is returned by
@@ -290,13 +265,6 @@ impl Tls {
         {
             // An empty read makes rustls shrink the buffer that it grew for a large record.
             let _ = connection.read_tls(&mut io::empty());
-        }
-        if let HandshakeState::Open(connection) = &self.state
-            && self.peer.is_none()
-            && !connection.is_handshaking()
-        {
-            let shown = connection.peer_certificates().and_then(|chain| chain.first());
-            self.peer = shown.map(|certificate| Certificate::read(certificate));
         }
         Ok(())
     }
@@ -402,49 +370,6 @@ impl Tls {
         if let HandshakeState::Open(connection) = &mut self.state {
             connection.send_close_notify();
         }
-    }
-
-    /// Returns the peer's certificate, or `None` if the handshake is incomplete or the peer presented none.
-    pub fn peer(&self) -> Option<&Result<Certificate, CertificateError>> {
-        self.peer.as_ref()
-    }
-
-    /// Returns the certificates with which the peer has completed the handshake, or `None` if the handshake is
-    /// incomplete or the peer presented none.
-    pub fn client_chain(&self) -> Option<&ClientChain> {
-        let HandshakeState::Open(connection) = &self.state else { return None };
-        let shown = connection.peer_certificates().filter(|_| !connection.is_handshaking())?;
-        self.client_chain.get_or_init(|| ClientChain::read(shown).map(Box::new)).as_deref()
-    }
-
-    /// Checks that `credential` would still accept the node at the other end of this dialled connection. The
-    /// chain is verified again only if the credential has changed or the node's certificate has expired.
-    ///
-    /// # Errors
-    /// Returns the error that a new handshake would have.
-    pub fn recheck_node(&mut self, credential: &Credential) -> Result<(), TlsError> {
-        self.recheck_node_at(credential, UnixTime::now())
-    }
-
-    fn recheck_node_at(&mut self, credential: &Credential, now: UnixTime) -> Result<(), TlsError> {
-        let (HandshakeState::Open(connection), Some(Ok(peer)), Some(local)) =
-            (&self.state, &self.peer, &mut self.local)
-        else {
-            return Ok(());
-        };
-        let nodes = credential.local(None).nodes;
-        if (!Arc::ptr_eq(&nodes, &local.nodes) || peer.expires < rejection::seconds(now))
-            && let Some([leaf, between @ ..]) = connection.peer_certificates()
-        {
-            nodes.verify_server_cert(leaf, between, &node_name(), &[], now)?;
-            local.nodes = nodes;
-        }
-        Ok(())
-    }
-
-    /// Returns whether this side has presented another certificate than that of `credential`.
-    pub fn presents_other_than(&self, credential: &Credential) -> bool {
-        self.local.as_ref().is_some_and(|local| local.chain.leaf() != credential.local(None).chain.leaf())
     }
 }
 

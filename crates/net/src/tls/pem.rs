@@ -9,22 +9,24 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use thiserror::Error;
 
+use super::certificate::Certificate;
+
 const BEGIN: &str = "-----BEGIN ";
 const DASHES: &str = "-----";
 
 /// The keys and certificates in a file, in order.
 #[derive(Debug, Default)]
-pub struct Blocks {
+pub(super) struct Blocks {
     /// The private keys, in the order of the file.
-    pub keys: Vec<PrivateKeyDer<'static>>,
+    pub(super) keys: Vec<PrivateKeyDer<'static>>,
     /// The certificates, in the order of the file.
-    pub certificates: Vec<CertificateDer<'static>>,
+    certificates: Vec<CertificateDer<'static>>,
 }
 
 /// A part of a PEM file that cannot be used.
 #[derive(Debug, Error)]
 #[error("line {line}: {reason}")]
-pub struct PemError {
+pub(super) struct PemError {
     line: usize,
     reason: String,
 }
@@ -44,7 +46,7 @@ pub(super) fn decode_text(bytes: &[u8]) -> String {
 
 /// Returns every key and certificate in the PEM text `bytes`. Lines that start with `#`, and text between PEM
 /// blocks, are treated as comments.
-pub fn parse(bytes: &[u8]) -> Result<Blocks, PemError> {
+pub(super) fn parse(bytes: &[u8]) -> Result<Blocks, PemError> {
     let text = decode_text(bytes);
     let lines = text.lines().map(|line| if line.trim_start().starts_with('#') { "" } else { line });
     let text = lines.collect::<Vec<_>>().join("\n");
@@ -62,6 +64,18 @@ pub fn parse(bytes: &[u8]) -> Result<Blocks, PemError> {
         let rest = blocks.read_block(&text[begin + BEGIN.len()..]).map_err(|reason| error(begin, reason))?;
         offset = text.len() - rest.len();
     }
+}
+
+/// Returns the certificates in the PEM text `bytes`, of which there is at least one.
+pub(super) fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, String> {
+    let blocks = parse(bytes).map_err(|error| error.to_string())?;
+    if blocks.certificates.is_empty() {
+        return Err("it has no certificate in PEM format".to_owned());
+    }
+    let read = |(number, der)| {
+        Certificate::read(der).ok_or_else(|| format!("certificate {number} is damaged: copy the file again"))
+    };
+    (1..).zip(&blocks.certificates).map(read).collect()
 }
 
 /// Returns an error if a line outside any PEM block looks like part of a damaged key or certificate.
@@ -108,7 +122,7 @@ impl Blocks {
             // Ignore these block types. Tools write them next to keys, and they have no effect on identity or
             // trust.
             "EC PARAMETERS" | "DH PARAMETERS" | "PUBLIC KEY" | "CERTIFICATE REQUEST" => {}
-            "X509 CRL" => return unsupported("Remove it, and list its serial numbers in the file `revoked`"),
+            "X509 CRL" => return unsupported("Move it to a file of its own"),
             "TRUSTED CERTIFICATE" => {
                 return unsupported("Remove its trust settings with `openssl x509 -in FILE`");
             }

@@ -1,31 +1,26 @@
-//! Verifies the peer's certificate. The verifiers here wrap those of `rustls`, and add kvstore's checks of
-//! the cluster name and the revocation list. They also record why a certificate was rejected, because
-//! `rustls` errors do not say which certificate is at fault.
+//! Decides whether a peer's certificate is accepted, on behalf of `rustls`.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use kvstore_core::types::identity::Principal;
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
-    SignatureScheme,
-};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme, crypto};
+use x509_parser::prelude::{X509Certificate, X509Version};
 
-use super::certificate::{Certificate, check_intermediate};
-use super::chain::ChainCertificate;
-use super::signers::{self, Side};
-use super::{Revoked, node_name, rejection};
+use super::certificate::{Certificate, Side, parse};
+use super::trust::{Rejection, TrustedCas};
+use super::{Policy, Role, provider, seconds};
+
+/// The most intermediate CAs that a client may present, besides a root. This limits the cost of verification, which
+/// tries every order of the CAs that share a name: 2 CAs need 5 signature checks, 3 need 16, and 5 need 100.
+const MAX_INTERMEDIATES: usize = 2;
 
 thread_local! {
-    /// The explanation of the last certificate rejection on this thread. It cannot be stored in the `rustls`
-    /// error, because changing the error's variant would change the TLS alert sent to the peer.
+    /// The explanation of the last rejection on this thread. It cannot be stored in the `rustls` error, because the
+    /// error's variant selects the alert that the peer gets.
     static REJECTION: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
@@ -34,196 +29,199 @@ pub(super) fn take_reason(error: &CertificateError) -> String {
     REJECTION.take().unwrap_or_else(|| format!("the peer's certificate was rejected: {error}"))
 }
 
-/// Records the explanation for `take_reason` if `result` rejects a certificate.
-pub fn record<T>(
-    result: Result<T, Error>,
-    explain: impl FnOnce(&CertificateError) -> String,
-) -> Result<T, Error> {
-    if let Err(Error::InvalidCertificate(error)) = &result {
-        REJECTION.set(Some(explain(error)));
+impl From<Rejection> for Error {
+    /// Also records the explanation for [`take_reason`].
+    fn from(rejection: Rejection) -> Self {
+        REJECTION.set(Some(rejection.message));
+        rejection.error.into()
     }
-    result
 }
 
-/// Wraps a `rustls` verifier and records why it rejects a certificate. `rustls` has separate traits for
-/// verifying clients and servers, so there are two similar implementations.
-#[derive(Debug)]
-struct RecordingVerifier<V: ?Sized> {
-    inner: Arc<V>,
-    /// The kvstore rules that are checked in addition to those of `inner`.
-    rules: Arc<PolicyVerifier>,
+/// The rules for a peer's certificate.
+///
+/// They apply in both directions. Members use a dialled connection like an accepted one, so a check of only the
+/// accepted connections would keep no process out.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Verifier {
+    pub(super) policy: Policy,
+    pub(super) cas: Arc<TrustedCas>,
+    /// The names in the CA file, from which a client selects its certificate. Empty if there is no such file.
+    pub(super) subjects: Vec<DistinguishedName>,
+    /// The revoked serial numbers.
+    pub(super) revoked: Arc<BTreeSet<String>>,
 }
 
-/// The kvstore rules for a server's certificate: it must belong to a node of this cluster and must not be
-/// revoked. Incoming connections are checked after the handshake instead, when the node can send a detailed
-/// rejection.
-#[derive(Debug)]
-pub(super) struct PolicyVerifier {
-    /// The cluster that the server must belong to. One CA may sign certificates for several clusters.
-    pub(super) cluster: String,
-    pub(super) revoked: Arc<Revoked>,
-    pub(super) trusted_cas: Vec<ChainCertificate>,
-    /// The CAs that would be trusted if they were not revoked.
-    pub(super) revoked_cas: Vec<ChainCertificate>,
-}
+impl Verifier {
+    /// Returns whether the CAs come from a file. Only then does a listener ask for certificates.
+    pub(super) fn has_ca_file(&self) -> bool {
+        !self.subjects.is_empty()
+    }
 
-impl PolicyVerifier {
-    fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), CertificateError> {
-        let Certificate { identity, serial, .. } = Certificate::read(certificate).map_err(rejection)?;
-        match identity.who() {
-            _ if self.revoked.has(&serial) => Err(CertificateError::Revoked),
-            _ if identity.cluster() != self.cluster => Err(CertificateError::ApplicationVerificationFailure),
-            Principal::Node(_) => Ok(()),
-            Principal::User { .. } => Err(CertificateError::InvalidPurpose),
+    /// Verifies the chain that `side` has presented. If there is a `host`, the certificate must be valid for it.
+    pub(super) fn verify(
+        &self,
+        side: Side,
+        leaf: &CertificateDer<'_>,
+        shown: &[CertificateDer<'_>],
+        host: Option<&str>,
+        now: i64,
+    ) -> Result<(), Rejection> {
+        let count = shown.len();
+        let too_long = || {
+            Rejection::other(format!(
+                "the chain has {count} intermediate CAs, but the limit is {MAX_INTERMEDIATES}: omit the CAs that the \
+                 server already trusts"
+            ))
+        };
+        if side == Side::Client && count > MAX_INTERMEDIATES + 1 {
+            return Err(too_long());
+        }
+        let chain: Option<Vec<_>> = [leaf].into_iter().chain(shown).map(Certificate::read).collect();
+        let Some([leaf, presented @ ..]) = chain.as_deref() else { return Err(unreadable()) };
+        let between = match presented {
+            _ if side == Side::Server || count <= MAX_INTERMEDIATES => presented,
+            [between @ .., root] if root.subject == root.issuer => between,
+            _ => return Err(too_long()),
+        };
+        self.cas.verify(side, leaf, between, now)?;
+        if let Some(revoked) =
+            [leaf].into_iter().chain(presented).find(|one| self.revoked.contains(&one.serial))
+        {
+            let message = format!("{revoked} was revoked: use another certificate");
+            return Err(Rejection { error: CertificateError::Revoked, message });
+        }
+        self.check_names(leaf, host).map_err(|why| Rejection::other(format!("{leaf} {why}")))
+    }
+
+    fn check_names(&self, leaf: &Certificate, host: Option<&str>) -> Result<(), String> {
+        let Policy { allowed_names: names, allowed_hosts: hosts, .. } = &self.policy;
+        let common_name = leaf.common_name.as_deref().unwrap_or_default();
+        if !names.is_empty() && !names.iter().any(|name| name == common_name) {
+            return Err(format!("does not have an allowed common name ({})", names.join(", ")));
+        }
+        if !hosts.is_empty() && !hosts.iter().any(|host| leaf.is_valid_for(host)) {
+            return Err(format!("is not valid for an allowed host ({})", hosts.join(", ")));
+        }
+        match host {
+            Some(host) if !leaf.is_valid_for(host) => {
+                Err(format!("is not valid for {host}: add that host to its alternative names"))
+            }
+            _ => Ok(()),
         }
     }
 }
 
-/// Checks the presented intermediate CAs, runs the `inner` verification, and records the reason for any
-/// rejection.
-fn check<'a, T>(
+fn unreadable() -> Rejection {
+    Rejection::other("the peer's certificate is not valid X.509: replace it".to_owned())
+}
+
+/// Verifies that the peer has the private key of `certificate`, in TLS 1.2.
+fn verify_tls12_signature(
+    message: &[u8],
     certificate: &CertificateDer<'_>,
-    shown: &'a [CertificateDer<'a>],
-    rules: &PolicyVerifier,
-    inner: impl FnOnce(&'a [CertificateDer<'a>]) -> Result<T, Error>,
-) -> Result<T, Error> {
-    let result =
-        check_intermediate(shown, &rules.revoked).map_err(|error| rejection(error).into()).and_then(inner);
-    record(result, |error| rejection::explain(error, certificate, shown, &rules.revoked_cas))
-}
-
-/// Wraps `error` in the type that a `rustls` verifier returns.
-pub fn rejection(error: super::CertificateError) -> CertificateError {
-    CertificateError::Other(OtherError(Arc::new(error)))
-}
-
-/// Verifies this node's certificate chain, both as a client and as a server, as a peer with the `trusted` CAs
-/// would. The check uses the time `at` (seconds since 1970) instead of the local clock, which may be wrong.
-pub(super) fn check_local(
-    at: i64,
-    shown: &[CertificateDer<'_>],
-    trusted: &Arc<RootCertStore>,
-    provider: &Arc<CryptoProvider>,
-) -> Result<(), Error> {
-    let unfit = |error: VerifierBuilderError| Error::General(error.to_string());
-    let [local, between @ ..] = shown else { return Err(Error::NoCertificatesPresented) };
-    let now = UnixTime::since_unix_epoch(Duration::from_secs(at.unsigned_abs()));
-    let clients = WebPkiClientVerifier::builder_with_provider(trusted.clone(), provider.clone());
-    clients.build().map_err(unfit)?.verify_client_cert(local, between, now)?;
-    let nodes = WebPkiServerVerifier::builder_with_provider(trusted.clone(), provider.clone());
-    nodes.build().map_err(unfit)?.verify_server_cert(local, between, &node_name(), &[], now).map(drop)
-}
-
-/// Returns the verifier for outgoing connections, which requires the server to be a node of this cluster.
-pub(super) fn of_nodes(
-    trusted: Arc<RootCertStore>,
-    rules: Arc<PolicyVerifier>,
-    provider: &Arc<CryptoProvider>,
-) -> Result<Arc<dyn ServerCertVerifier>, VerifierBuilderError> {
-    let verifier = WebPkiServerVerifier::builder_with_provider(trusted, provider.clone()).build()?;
-    Ok(Arc::new(RecordingVerifier { inner: verifier, rules }))
-}
-
-/// Returns the verifier for incoming connections. It allows clients without a certificate; the server
-/// restricts their access later.
-pub(super) fn of_clients(
-    trusted: Arc<RootCertStore>,
-    rules: Arc<PolicyVerifier>,
-    provider: &Arc<CryptoProvider>,
-) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(trusted, provider.clone());
-    let inner = verifier.allow_unauthenticated().build()?;
-    Ok(Arc::new(RecordingVerifier { inner, rules }))
-}
-
-impl ServerCertVerifier for RecordingVerifier<WebPkiServerVerifier> {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        check(certificate, between, &self.rules, |between| {
-            let fine = self.inner.verify_server_cert(certificate, between, name, ocsp_response, now)?;
-            signers::check(Side::Server, certificate, between, self.rules.trusted_cas.iter(), now)?;
-            self.rules.check(certificate)?;
-            Ok(fine)
-        })
+    signature: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let supported = &provider().signature_verification_algorithms;
+    let parsed = parse(certificate).ok_or_else(unreadable)?;
+    if parsed.version() != X509Version::V1 {
+        let result = crypto::verify_tls12_signature(message, certificate, signature, supported);
+        return result.map_err(|error| explain_signature(error, &parsed));
     }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
+    // `rustls` cannot read the certificate, and takes a bare key only in TLS 1.3.
+    let key = &parsed.public_key().subject_public_key.data;
+    let schemes = supported.mapping.iter().filter(|(scheme, _)| *scheme == signature.scheme);
+    let mut algorithms = schemes.flat_map(|(_, algorithms)| *algorithms);
+    if algorithms.any(|one| one.verify_signature(key, message, signature.signature()).is_ok()) {
+        return Ok(HandshakeSignatureValid::assertion());
     }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let signed_by_server = self.inner.verify_tls13_signature(message, certificate, signature);
-        record(signed_by_server, |error| rejection::explain_signature(error, certificate))
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
+    Err(explain_signature(CertificateError::BadSignature.into(), &parsed))
 }
 
-impl ClientCertVerifier for RecordingVerifier<dyn ClientCertVerifier> {
+/// Verifies that the peer has the private key of `certificate`, in TLS 1.3.
+fn verify_tls13_signature(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signature: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let supported = &provider().signature_verification_algorithms;
+    let parsed = parse(certificate).ok_or_else(unreadable)?;
+    let key = parsed.public_key().raw.into();
+    let result = crypto::verify_tls13_signature_with_raw_key(message, &key, signature, supported);
+    result.map_err(|error| explain_signature(error, &parsed))
+}
+
+fn explain_signature(error: Error, certificate: &X509Certificate<'_>) -> Error {
+    let Error::InvalidCertificate(error) = error else { return error };
+    let why = match error {
+        CertificateError::BadSignature => "was presented without its private key",
+        _ => "has an unsupported key type: use P-256, P-384, Ed25519 or RSA (2048 bits or more)",
+    };
+    let message = format!("the certificate {:?} {why}", certificate.subject().to_string());
+    Rejection { error, message }.into()
+}
+
+/// Implements the methods that both verifier traits of `rustls` declare.
+macro_rules! verify_signatures {
+    () => {
+        verify_signatures!(verify_tls12_signature);
+        verify_signatures!(verify_tls13_signature);
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            provider().signature_verification_algorithms.supported_schemes()
+        }
+    };
+    ($method:ident) => {
+        fn $method(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            $method(message, certificate, signature)
+        }
+    };
+}
+
+impl ClientCertVerifier for Verifier {
     fn offer_client_auth(&self) -> bool {
-        self.inner.offer_client_auth()
+        self.has_ca_file()
     }
 
     fn client_auth_mandatory(&self) -> bool {
-        self.inner.client_auth_mandatory()
+        self.has_ca_file() && self.policy.role != Role::Node
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
+        &self.subjects
     }
 
     fn verify_client_cert(
         &self,
-        certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        leaf: &CertificateDer<'_>,
+        shown: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        check(certificate, between, &self.rules, |between| {
-            let fine = self.inner.verify_client_cert(certificate, between, now)?;
-            signers::check(Side::Client, certificate, between, self.rules.trusted_cas.iter(), now)?;
-            Ok(fine)
-        })
+        self.verify(Side::Client, leaf, shown, None, seconds(now))?;
+        Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
+    verify_signatures!();
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
         &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let result = self.inner.verify_tls12_signature(message, certificate, signature);
-        record(result, |error| rejection::explain_signature(error, certificate))
+        leaf: &CertificateDer<'_>,
+        shown: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if !self.policy.trusts_any_server {
+            self.verify(Side::Server, leaf, shown, Some(&host.to_str()), seconds(now))?;
+        }
+        Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let signed_by_client = self.inner.verify_tls13_signature(message, certificate, signature);
-        record(signed_by_client, |error| rejection::explain_signature(error, certificate))
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
+    verify_signatures!();
 }

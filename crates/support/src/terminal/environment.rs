@@ -13,7 +13,8 @@ use kvstore_core::wire::address::split_list;
 use strsim::damerau_levenshtein;
 use thiserror::Error;
 
-use super::{ENDPOINTS_VARIABLE, TLS_VARIABLE};
+use super::ENDPOINTS_VARIABLE;
+use super::tls::DIAL_VARIABLES;
 
 /// The start of the name of every variable that this project reads.
 const PROJECT_PREFIX: &str = "KVSTORE";
@@ -149,7 +150,7 @@ impl Variables {
             };
             let nearest = names.max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
             nearest.filter(|nearest| similarity(nearest) >= MIN_SIMILARITY)
-        } else if [ENDPOINTS_VARIABLE, TLS_VARIABLE].contains(&name) {
+        } else if name == ENDPOINTS_VARIABLE || DIAL_VARIABLES.contains(&name) {
             return None;
         } else {
             // Other programs may own names such as KVSTORE_PORT, so object only if the option is missing.
@@ -267,7 +268,7 @@ mod tests {
         let option = |name: &'static str| Arg::new(name).long(name);
         Command::new("node")
             .args([option("id").required(true), option("port"), option("peers"), option("data-dir")])
-            .args([option("tls"), option("join").action(ArgAction::SetTrue), option("secret").hide(true)])
+            .args([option("cert"), option("join").action(ArgAction::SetTrue), option("secret").hide(true)])
             .subcommand(Command::new("inspect"))
     }
 
@@ -337,9 +338,9 @@ mod tests {
     #[test]
     fn variables_of_other_programs_are_ignored() {
         let environment = [
-            "KVSTORE_TLS=admin.pem",
+            "KVSTORE_CERT=root.crt",
             "KVSTORE_ENDPOINTS=1",
-            "KVSTORE_GATEWAY_TLS=gateway.pem",
+            "KVSTORE_GATEWAY_CERT=gateway.crt",
             "KVSTORE_LOCK_TOKEN=7",
             "KVSTORE_PORT=2",
             "KVSTORE_NODES=3",
@@ -393,11 +394,11 @@ mod tests {
 
     #[test]
     fn message_names_variables_only_if_some_are_used() {
-        let message = "--port 0 is wrong: change --port or --id, or add --tls";
+        let message = "--port 0 is wrong: change --port or --id, or add --cert";
         assert_eq!(invocation("node --id 1", &[]).unwrap().explain(message), message);
         assert_eq!(
             invocation("node --id 1", &["KVSTORE_NODE_PORT=0"]).unwrap().explain(message),
-            format!("{message} (--port is KVSTORE_NODE_PORT, --tls is KVSTORE_NODE_TLS)")
+            format!("{message} (--port is KVSTORE_NODE_PORT, --cert is KVSTORE_NODE_CERT)")
         );
     }
 }

@@ -9,6 +9,7 @@ pub mod log_writer;
 pub mod pid_one;
 mod progress;
 mod streams;
+mod tls;
 
 use std::env;
 use std::ffi::OsString;
@@ -17,7 +18,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-pub use endpoints::{ENDPOINTS_VARIABLE, TLS_VARIABLE, find_nodes};
+pub use endpoints::{ENDPOINTS_VARIABLE, Nodes, Scheme, find_nodes};
 pub use environment::{Invocation, VariableError, Variables};
 pub use errors::{chain_with_hint, with_hint};
 pub use generate::GenerateFlags;
@@ -26,6 +27,7 @@ use sd_notify::NotifyState;
 use signal_hook::consts::SIGXFSZ;
 use signal_hook::flag;
 pub use streams::{stderr, stdin, stdout};
+pub use tls::{DialFlags, ListenFlags, removed_tls_setting};
 
 /// Handles `SIGXFSZ`, so that exceeding the file size limit makes the write fail with an error. By default
 /// the signal would kill the process without a message.

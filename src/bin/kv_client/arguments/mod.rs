@@ -10,20 +10,20 @@ use std::env;
 use std::ffi::OsString;
 use std::num::NonZeroUsize;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::error::ErrorKind;
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Arg, Args, CommandFactory, Parser, Subcommand};
 use coordination::{ElectArguments, LeaseCommand, LockArguments, PutLease, TxnArguments, WatchArguments};
 use kvstore::client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore::client::{Error, Options, Rejection, WriteId};
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, NodeId, Sequence};
 use kvstore_core::wire::client::Txn;
 use kvstore_core::wire::client::users::Secret;
-use kvstore_net::tls::{Credential, Expiry, NOTICE_SECONDS, day, unix_now};
+use kvstore_net::tls::{Credential, unix_now};
 use kvstore_support::terminal::{
-    ENDPOINTS_VARIABLE, GenerateFlags, Part, TLS_VARIABLE, find_nodes, part_of_list, print_error,
+    DialFlags, ENDPOINTS_VARIABLE, GenerateFlags, Nodes, Part, find_nodes, part_of_list, print_error,
+    removed_tls_setting,
 };
 
 use crate::bench::arguments::BenchArguments;
@@ -50,16 +50,22 @@ ten minutes after its last write. Any other id names a session that is kept unti
 
 Arguments after `--` are taken literally: kv_client --port 9001 put -- -k - stores a dash.
 KVSTORE_ENDPOINTS=9001,9002 replaces --port in every command; it has the format of --endpoints.
-KVSTORE_TLS=FILE replaces --tls, and KVSTORE_USER=NAME:PASSWORD replaces --user.";
+KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options of those names.";
 
 const USAGE: &str = "kv_client --port P[,P...] [OPTIONS] COMMAND";
 /// The help heading that separates the global options from those of a subcommand.
 const COMMON: &str = "Global options";
 
+/// Makes an option available after the subcommand too.
+fn global(option: Arg) -> Arg {
+    option.global(true).help_heading(COMMON)
+}
+
 /// Sends one request to a kvstore cluster.
 #[derive(Debug, Parser)]
 #[command(name = "kv_client", version, after_help = AFTER_HELP, override_usage = USAGE)]
 #[command(arg_required_else_help = false)]
+#[command(mut_arg("cacert", global), mut_arg("cert", global), mut_arg("key_of_cert", global))]
 pub(crate) struct Arguments {
     /// Ports of nodes on --host. One live node is enough; list more to tolerate failures. Reads go to the
     /// first reachable node
@@ -68,12 +74,11 @@ pub(crate) struct Arguments {
     /// The host that --port refers to [default: 127.0.0.1]
     #[arg(long, global = true, help_heading = COMMON)]
     host: Option<String>,
-    /// Node addresses, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
-    #[arg(long, value_name = "HOST:PORT[,...]", global = true, help_heading = COMMON)]
+    /// Node addresses or URLs, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
+    #[arg(long, value_name = "URL[,...]", global = true, help_heading = COMMON)]
     endpoints: Vec<String>,
-    /// Your key and certificate, for a cluster that uses TLS [default: $KVSTORE_TLS]
-    #[arg(long, value_name = "FILE|DIR", global = true, help_heading = COMMON)]
-    tls: Option<PathBuf>,
+    #[command(flatten)]
+    tls: DialFlags,
     /// Your user, for a cluster that has authentication on. Without a password, asks for it [default: $KVSTORE_USER]
     #[arg(long, value_name = "NAME[:PASSWORD]", global = true, help_heading = COMMON)]
     user: Option<String>,
@@ -101,8 +106,8 @@ pub(crate) struct Arguments {
     /// The node addresses from `--port`, `--endpoints` or the environment, as `HOST:PORT` and without
     /// duplicates
     #[arg(skip)]
-    nodes: Vec<String>,
-    /// The credential loaded from `--tls` or the environment
+    nodes: Nodes,
+    /// The credential from the options for TLS or the environment
     #[arg(skip)]
     credential: Option<Credential>,
     /// The name and the password from `--user`, the environment or the terminal
@@ -396,12 +401,16 @@ impl Arguments {
     /// Parses the command line and the environment. Returns an error for invalid usage, and also for `--help`
     /// and `--version`.
     pub(crate) fn from_command_line() -> Result<Self, clap::Error> {
+        let invalid = |message| Self::command().error(ErrorKind::InvalidValue, message);
+        if let Some(message) = removed_tls_setting("--tls", &["KVSTORE_TLS"], "--cacert, --cert and --key") {
+            return Err(invalid(message));
+        }
         let mut arguments = Self::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
         arguments.login = user::read(arguments.user.take()).map_err(|error| {
-            let message = format!("cannot ask for the password ({error}): pass --user NAME:PASSWORD");
-            Self::command().error(ErrorKind::InvalidValue, message)
+            invalid(format!("cannot ask for the password ({error}): pass --user NAME:PASSWORD"))
         })?;
-        arguments.with_credential(env::var_os(TLS_VARIABLE))
+        arguments.credential = arguments.read_credential().map_err(invalid)?;
+        Ok(arguments)
     }
 
     fn read(words: Vec<OsString>, environment: Option<OsString>) -> Result<Self, clap::Error> {
@@ -416,26 +425,22 @@ impl Arguments {
         Ok(Self { nodes, last_is_literal, ..arguments })
     }
 
-    /// Loads the credential from `--tls`, or else from the path in `environment`.
-    fn with_credential(self, environment: Option<OsString>) -> Result<Self, clap::Error> {
-        let environment = environment.filter(|path| !path.is_empty()).map(PathBuf::from);
-        let named = self.tls.clone().map(|path| ("--tls", path));
-        let Some((source, path)) = named.or(environment.map(|path| (TLS_VARIABLE, path))) else {
-            return Ok(self);
-        };
-        let wrong = |error| {
-            let message = format!("{source} {}: {error}", path.display());
-            Self::command().error(ErrorKind::InvalidValue, message)
-        };
-        let credential = Credential::read(&path).map_err(wrong)?;
-        note_expiry(&path, &credential.expiry());
-        Ok(Self { credential: Some(credential), ..self })
+    /// Reads the files for TLS, if the nodes use it.
+    fn read_credential(&self) -> Result<Option<Credential>, String> {
+        let Some(files) = self.tls.files(self.nodes.scheme)? else { return Ok(None) };
+        let credential = Credential::read(&files).map_err(|error| error.to_string())?;
+        if let Some(warning) = credential.first_to_expire().and_then(|first| first.expiry_warning(unix_now()))
+        {
+            print_error(format_args!("kv_client: note: {warning}"));
+        }
+        Ok(Some(credential))
     }
 
     /// Returns the client options: endpoints, timeout and credential.
     pub(crate) fn options(&self) -> Options {
         let timeout = self.limit().unwrap_or(self.command.default_timeout());
-        let mut options = Options::new(&self.nodes).with_timeout(timeout).with_tls(self.credential.clone());
+        let mut options =
+            Options::new(&self.nodes.addresses).with_timeout(timeout).with_tls(self.credential.clone());
         options.user.clone_from(&self.login);
         options
     }
@@ -535,17 +540,6 @@ impl Cas {
 /// Returns the seconds from now to the Unix time `until`. The result is negative if that time has passed.
 pub(crate) fn seconds_left(until: i64) -> i64 {
     until.saturating_sub(unix_now())
-}
-
-/// Warns on stderr if the certificate expires soon, since the user may not notice otherwise.
-fn note_expiry(path: &Path, expiry: &Expiry) {
-    let left = seconds_left(expiry.at);
-    if left < NOTICE_SECONDS {
-        let (path, day) = (path.display(), day(expiry.at));
-        let ends = if left > 0 { "expires" } else { "expired" };
-        let name = expiry.ca.as_deref().unwrap_or("your certificate");
-        print_error(format_args!("kv_client: note: {name} in {path} {ends} on {day}: ask for a new one"));
-    }
 }
 
 /// Returns whether `--json` is on the command line, even if the rest of it cannot be parsed.

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arguments::{BenchArguments, Op};
 use clients::{Clients, Concurrency, Load};
-use kvstore::client::{Client, Error, Options, Rejection};
+use kvstore::client::{Client, Error, Options};
 use kvstore_core::time::Duration;
 use kvstore_net as net;
 use kvstore_support::terminal::{ignore_broken_pipe, pid_one, print_error, stdout};
@@ -191,14 +191,7 @@ impl Bench<'_> {
 /// Returns an error if any request of the warm-up or fill phase failed, since the measurement would then be
 /// misleading.
 fn all_answered(measurements: Measurements) -> Result<(), Failure> {
-    match measurements.first_error {
-        None => Ok(()),
-        Some(Error::Rejected { reason: Rejection::Forbidden, .. }) => {
-            let needed = "your certificate lacks the permission write:bench/. The benchmark needs it";
-            Err(Rejection::Forbidden.error(needed).into())
-        }
-        Some(error) => Err(error.into()),
-    }
+    measurements.first_error.map_or(Ok(()), |error| Err(error.into()))
 }
 
 fn cannot_run(error: io::Error) -> Failure {

@@ -203,12 +203,7 @@ impl Runner<'_> {
     /// `--timeout-ms` is given.
     fn change_members(&mut self, change: &MemberChange, waits: bool) -> Result<u8, Failure> {
         let deadline = self.arguments.limit().map(|limit| Instant::now() + limit);
-        let mut reply = self.client.change_members(change)?;
-        if self.arguments.options().tls.is_some()
-            && let Some(advice) = members::revocation_advice(change)
-        {
-            reply.value = format!("{}\n{advice}", reply.value);
-        }
+        let reply = self.client.change_members(change)?;
         // Print the text result before waiting, because it may name a step that the operator must take for
         // the change to complete. JSON output is a single object, printed after the wait.
         if !self.arguments.json {

@@ -350,7 +350,7 @@ impl<S: Socket> Connections<S> {
             Some(_) => {}
         }
         let line = match error {
-            _ if self.encryption.peer_tls().is_some() => {
+            _ if !self.encryption.is_shared_with_clients() => {
                 format!("rejected connection on peer endpoint{from}: {error}")
             }
             TlsError::Rejected(why) => {

@@ -21,7 +21,6 @@ use slab::Slab;
 
 #[cfg(test)]
 pub(crate) use self::certificates::EVICTIONS_PER_TURN;
-use self::certificates::Unwanted;
 pub(crate) use self::lifecycle::HANDSHAKE_TIMEOUT;
 use super::connection::{CloseCause, ConnectionKind, ConnectionSlot, Priority};
 use super::connection_limits::{ConnectionLimits, Limits};
@@ -87,7 +86,9 @@ pub(crate) struct Connections<S: Socket> {
     limits: ConnectionLimits,
     encryption: Encryption,
     /// Connections that must still be closed because their certificate or its CA is no longer accepted.
-    unwanted: Vec<(ConnectionId, Unwanted)>,
+    unwanted: Vec<(ConnectionId, &'static str)>,
+    /// The [generation](kvstore_net::tls::generation) for which `unwanted` was collected.
+    tls_generation: u64,
     handshake_counts: HandshakeCounts,
     log: RateLimitedLog,
 }
@@ -114,6 +115,7 @@ impl<S: Socket> Connections<S> {
             limits: ConnectionLimits::new(limits),
             encryption,
             unwanted: Vec::new(),
+            tls_generation: 0,
             handshake_counts: HandshakeCounts::default(),
             log: RateLimitedLog::default(),
         }

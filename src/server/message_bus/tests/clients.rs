@@ -793,15 +793,15 @@ fn closing_a_client_releases_its_withheld_responses_once() {
 fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower() {
     let mut world = World { ca: Some(TestCa::new()), ..World::new() }.bootstrap(1);
     let mut connect = |name: &str, partial_frame: &[u8]| {
-        let mut client = world.tls_client(1, &format!("kvstore://prod/user/{name}"));
+        let mut client = world.tls_client(1, name);
         client.send(FrameKind::ClientHello, |_| {});
         client.stream.output().put(partial_frame);
         world.talk(&mut client);
         world.pass(1);
-        let Some(Inbound::ClientHello(name, identity)) = world.inbound(1).pop() else {
+        let Some(Inbound::ClientHello(name, account)) = world.inbound(1).pop() else {
             panic!("expected a client hello")
         };
-        (client, name, kvstore_core::types::account::Account::of(identity.as_ref()))
+        (client, name, account)
     };
     let (mut alice, ..) = connect("alice", b"K");
     let (_mallory, name, account) = connect("mallory", b"K");
@@ -816,7 +816,7 @@ fn one_identity_cannot_take_the_last_client_connection() {
     let mut world = World { ca: Some(TestCa::new()), ..World::new() }.bootstrap(1);
     let mut clients = Vec::new();
     for (name, is_accepted) in [("mallory", true), ("mallory", false), ("alice", true)] {
-        let mut client = world.tls_client(1, &format!("kvstore://prod/user/{name}"));
+        let mut client = world.tls_client(1, name);
         client.send(FrameKind::ClientHello, |_| {});
         world.talk(&mut client);
         assert_eq!(matches!(world.inbound(1)[..], [Inbound::ClientHello(..)]), is_accepted, "{name}");

@@ -3,12 +3,13 @@
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::FrameError;
 use kvstore_net::Stream;
-use kvstore_net::tls::Tls;
+use kvstore_net::tls::{CredentialFiles, Policy, Role};
+use tempfile::TempDir;
 
 use super::*;
 use crate::server::conn::EVICTIONS_PER_TURN;
 
-const ALICE: &str = "kvstore://prod/user/alice?can=read";
+const ALICE: &str = "alice";
 
 fn secured(takes_plain: bool) -> World {
     World { ca: Some(TestCa::new()), takes_plain, ..World::new() }
@@ -18,6 +19,38 @@ fn with_high_connection_limit() -> World {
     World { limits: Limits { unknown: 100, clients: 100, ..LIMITS }, ..secured(false) }.bootstrap(1)
 }
 
+/// The files that node 1 follows: `ca`, `pem` and `crl`.
+struct Files {
+    directory: TempDir,
+    credential: Credential,
+}
+
+impl Files {
+    /// Replaces a file, and lets the credential see the change.
+    fn replace(&self, name: &str, text: &str) {
+        std::fs::write(self.directory.path().join(name), text).unwrap();
+        self.credential.reload();
+        self.credential.reload();
+    }
+}
+
+/// Returns a cluster whose node 1 follows its files, and trusts a second CA besides that of the cluster.
+fn with_files(nodes: u64) -> (World, Files) {
+    let world = World { limits: Limits { unknown: 100, clients: 100, ..LIMITS }, ..secured(false) };
+    let directory = TempDir::new().unwrap();
+    let file = |name: &str, text: String| {
+        std::fs::write(directory.path().join(name), text).unwrap();
+        Some(directory.path().join(name))
+    };
+    let cert = file("pem", world.ca().issue("node", &["10.0.0.1"]));
+    let ca = file("ca", world.ca().pem() + &TestCa::new().pem());
+    let files =
+        CredentialFiles { ca, key: cert.clone(), cert, crl: file("crl", world.ca().revocation_list(&[])) };
+    let credential = Credential::open(&files, Policy { role: Role::Node, ..Policy::default() }).unwrap();
+    let world = World { first_credential: Some(credential.clone()), ..world };
+    (world.bootstrap(nodes), Files { directory, credential })
+}
+
 /// The client end of a TLS connection, driven by the test.
 pub(super) struct TlsClient {
     pub(super) stream: Stream<MemorySocket>,
@@ -25,18 +58,21 @@ pub(super) struct TlsClient {
 }
 
 impl World {
+    fn ca(&self) -> &TestCa {
+        self.ca.as_ref().unwrap()
+    }
+
     fn credential(&self, name: &str) -> Credential {
-        let pem = self.ca.as_ref().unwrap().issue(name);
-        Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap()
+        self.ca().client(name)
     }
 
     pub(super) fn tls_client(&self, node: u64, name: &str) -> TlsClient {
-        self.begin_tls(node, self.credential(name).dial())
+        self.begin_tls(node, &self.credential(name))
     }
 
-    fn begin_tls(&self, node: u64, tls: Tls) -> TlsClient {
+    fn begin_tls(&self, node: u64, credential: &Credential) -> TlsClient {
         let mut stream = Stream::connected(self.network.connect(address(node)).unwrap());
-        stream.secure(tls).unwrap();
+        stream.secure(credential.dial(&address(node).to_string()).unwrap()).unwrap();
         stream.flush().unwrap();
         TlsClient { stream, end: None }
     }
@@ -44,7 +80,7 @@ impl World {
     /// Returns `count` accepted clients whose TLS hello the node has not responded to yet.
     fn crowd(&mut self, count: usize) -> Vec<TlsClient> {
         let alice = self.credential(ALICE);
-        let crowd = (0..count).map(|_| self.begin_tls(1, alice.dial())).collect();
+        let crowd = (0..count).map(|_| self.begin_tls(1, &alice)).collect();
         self.turn_of(0); // This turn accepts the connections.
         crowd
     }
@@ -208,13 +244,18 @@ fn node_without_tls_rejects_a_tls_client_in_plain_text() {
 }
 
 #[test]
-fn peer_hello_with_another_nodes_or_a_users_certificate_is_rejected() {
+fn peer_hello_with_the_certificate_of_a_client_or_of_another_host_is_rejected() {
     let mut world = secured(false).bootstrap(1);
-    for (name, why) in [
-        ("kvstore://prod/node/3", "claims to be node 2, but its certificate is for node 3"),
-        (ALICE, "is a user certificate"),
+    let ca = world.ca();
+    let for_clients = ca.issue_with(ALICE, &["10.0.0.2"], |params| params.extended_key_usages.truncate(1));
+    let anonymous = Credential::from_pem(Some(&ca.pem()), None).unwrap();
+    for (credential, why) in [
+        (ca.node("10.0.0.3"), "needs a certificate with serverAuth for that host"),
+        (ca.client("10.0.0.2"), "needs a certificate with serverAuth for that host"),
+        (ca.credential(Role::Client, &for_clients), "needs a certificate with serverAuth for that host"),
+        (anonymous, "certificate is required"),
     ] {
-        let mut client = world.tls_client(1, name);
+        let mut client = world.begin_tls(1, &credential);
         client.send(FrameKind::PeerHello, |out| {
             let hello = PeerHello {
                 cluster: None,
@@ -235,7 +276,7 @@ fn peer_hello_with_another_nodes_or_a_users_certificate_is_rejected() {
         world.talk(&mut client);
         let rejection = client.rejection();
         assert_eq!(rejection.reason, RejectReason::Certificate);
-        assert!(rejection.message.contains(why), "{name}: {}", rejection.message);
+        assert!(rejection.message.contains(why), "{}", rejection.message);
     }
 }
 
@@ -251,22 +292,18 @@ fn tls_handshake_completes_without_application_data_and_then_times_out() {
 }
 
 #[test]
-fn https_metrics_require_a_certificate_that_is_not_revoked() {
+fn https_metrics_require_a_certificate() {
     let mut world = secured(false).bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
     world.talk(&mut client);
     assert!(matches!(world.inbound(1)[..], [Inbound::Http(_, crate::server::http::HttpRoute::Metrics)]));
 
-    let alice = world.credential(ALICE);
-    let revoked = Revoked::parse(&format!("{}\n", alice.certificate().serial)).unwrap();
-    let local = world.ca.as_ref().unwrap().issue("kvstore://prod/node/1");
-    world.node(1).bus.renew(Credential::from_pem(local.as_bytes(), revoked).unwrap());
-    let mut client = world.begin_tls(1, alice.dial());
+    let mut client = world.begin_tls(1, &Credential::from_pem(Some(&world.ca().pem()), None).unwrap());
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
     world.talk(&mut client);
     let response = String::from_utf8_lossy(&client.stream.input);
-    assert!(response.contains("403 Forbidden") && response.contains("of alice was revoked"), "{response}");
+    assert!(response.contains("403 Forbidden") && response.contains("certificate is required"), "{response}");
 }
 
 #[test]
@@ -282,69 +319,56 @@ fn request_that_arrives_with_the_last_handshake_step_and_a_close_is_read() {
 }
 
 #[test]
-fn request_without_permission_is_rejected_before_it_reaches_the_replica() {
-    let mut world = secured(false).bootstrap(1);
-    let mut client = world.tls_client(1, "kvstore://prod/user/alice?can=write:app/");
-    client.send(FrameKind::ClientHello, |_| {});
-    world.talk(&mut client);
-    world.inbound(1);
-    for (id, key) in [(1, "app"), (2, "app/x")] {
-        let body = RequestBody::Get { key: key.into(), stale: false };
-        client.send(FrameKind::Request, |out| Request { body, ..request(id) }.encode(out));
-    }
-    world.talk(&mut client);
-    assert!(matches!(&world.inbound(1)[..], [Inbound::Request(_, Request { id: 2, .. })]));
-    let response =
-        Response::decode(client.next_frame().unwrap().expect("a response has arrived").payload).unwrap();
-    let ResponseBody::Error(RequestError::Forbidden(why)) = response.body else { panic!("{response:?}") };
-    assert!(response.id == 1 && why.contains("alice lacks the permission read:app"), "{why}");
-}
-
-#[test]
 fn revocation_closes_only_connections_with_that_certificate() {
-    const BOB: &str = "kvstore://prod/user/bob";
-    let mut world = secured(false).bootstrap(2);
-    let mut clients = [ALICE, BOB].map(|name| world.tls_client(1, name));
+    let (mut world, files) = with_files(2);
+    let holders = [ALICE, "bob"].map(|name| world.credential(name));
+    let mut clients = holders.each_ref().map(|holder| world.begin_tls(1, holder));
     for client in &mut clients {
         client.send(FrameKind::ClientHello, |_| {});
         world.talk(client);
     }
     world.inbound(1);
-    let shown =
-        world.node(1).bus.connections.iter().filter_map(|(_, connection)| connection.stream.tls()?.peer());
-    let shown = shown.flatten().find(|certificate| certificate.identity.to_string() == ALICE);
-    let revoked = Revoked::parse(&format!("{}\n", shown.unwrap().serial)).unwrap();
-    let local = world.ca.as_ref().unwrap().issue("kvstore://prod/node/1");
-    world.node(1).bus.renew(Credential::from_pem(local.as_bytes(), revoked).unwrap());
+    files.replace("crl", &world.ca().revocation_list(&[&holders[0].certificate().unwrap().serial]));
     let [mut alice, mut bob] = clients;
+    world.turn_of(0);
     world.talk(&mut alice);
     world.talk(&mut bob);
-    let rejection = alice.rejection();
-    assert!(rejection.message.contains("of alice was revoked"), "{}", rejection.message);
-    assert!(matches!(world.inbound(1)[..], [Inbound::ClientGone(_)]));
+    assert!(alice.end.is_some() && matches!(world.inbound(1)[..], [Inbound::ClientGone(_)]));
     assert!(bob.end.is_none() && world.node(1).bus.link(member(2)).is_some());
+
+    let mut again = world.begin_tls(1, &holders[0]);
+    world.talk(&mut again);
+    assert!(again.end.unwrap().to_string().contains("this certificate was revoked"));
+}
+
+#[test]
+fn revocation_of_a_node_closes_its_link_and_prevents_another() {
+    let (mut world, files) = with_files(3);
+    let stolen = world.node(2).bus.connections.encryption().credential().unwrap().certificate().unwrap();
+    files.replace("crl", &world.ca().revocation_list(&[&stolen.serial]));
+    world.pass(2_000);
+    assert!(world.node(1).bus.link(member(2)).is_none() && world.node(2).bus.link(member(1)).is_none());
+    assert!(world.node(1).bus.link(member(3)).is_some());
 }
 
 #[test]
 fn removing_a_ca_closes_existing_tls_connections() {
-    let mut world = secured(false).bootstrap(1);
+    let (mut world, files) = with_files(1);
     let mut connected = world.tls_client(1, ALICE);
     connected.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut connected);
     let mut shaking_hands = world.tls_client(1, ALICE);
-    world.settle(); // The node responds to the TLS hello while it still trusts the old CA.
+    world.settle(); // The node responds to the TLS hello while it still trusts both CAs.
     world.inbound(1);
-    let successor = TestCa::new();
-    let local = successor.issue("kvstore://prod/node/1");
-    let renew = |world: &mut World, pem: String| {
-        let credential = Credential::from_pem(pem.as_bytes(), Revoked::default()).unwrap();
-        world.node(1).bus.renew(credential);
+    let trust = |world: &mut World, cas: String| {
+        files.replace("ca", &cas);
         world.settle();
         world.inbound(1).len()
     };
-    let both = local.clone() + &world.ca.as_ref().unwrap().pem();
-    assert_eq!(renew(&mut world, both), 0, "adding a CA closes no connection");
-    assert_eq!(renew(&mut world, local), 1);
+    let more = std::fs::read_to_string(files.directory.path().join("ca")).unwrap() + &TestCa::new().pem();
+    assert_eq!(trust(&mut world, more), 0, "adding a CA closes no connection");
+    let fewer = world.ca().pem();
+    assert_eq!(trust(&mut world, fewer), 1);
     for client in [&mut connected, &mut shaking_hands] {
         world.talk(client);
         assert!(client.end.is_some());
@@ -353,19 +377,18 @@ fn removing_a_ca_closes_existing_tls_connections() {
 
 #[test]
 fn evictions_after_removing_a_ca_are_spread_over_several_turns() {
-    let mut world = with_high_connection_limit();
+    let (mut world, files) = with_files(1);
     let mut crowd: Vec<TlsClient> = (0..90).map(|_| world.tls_client(1, ALICE)).collect();
     for client in &mut crowd {
         client.send(FrameKind::ClientHello, |_| {});
         world.talk(client);
     }
     assert_eq!(world.inbound(1).len(), 90);
-    let local = TestCa::new().issue("kvstore://prod/node/1");
-    world.node(1).bus.renew(Credential::from_pem(local.as_bytes(), Revoked::default()).unwrap());
+    files.replace("ca", &world.ca().pem());
     for left in [90 - EVICTIONS_PER_TURN, 0] {
-        assert!(world.node(1).bus.has_work(), "the remaining evictions count as pending work");
         world.turn_of(0);
         assert_eq!(world.node(1).bus.connections.len(), left);
+        assert!(left == 0 || world.node(1).bus.has_work(), "the remaining evictions count as pending work");
     }
     world.settle();
     assert!(world.inbound(1).iter().all(|inbound| matches!(inbound, Inbound::ClientGone(_))));
@@ -388,7 +411,7 @@ fn tls_handshake_on_the_http_listener_times_out_after_two_seconds() {
 fn turn_serves_the_newest_eight_handshakes_plus_those_of_nodes() {
     let mut world = with_high_connection_limit();
     let mut crowd = world.crowd(30);
-    let mut node = world.begin_tls(1, world.credential("kvstore://prod/node/2").dial_as_node());
+    let mut node = world.begin_tls(1, &world.ca().node("10.0.0.2"));
     world.turn_of(0);
     let answered: Vec<bool> = crowd.iter_mut().map(TlsClient::is_answered).collect();
     assert!(
@@ -428,14 +451,14 @@ fn handshakes_get_as_much_time_as_the_rest_of_the_turn() {
 fn second_handshake_step_of_a_node_also_has_priority() {
     let mut world = with_high_connection_limit();
     let alice = world.credential(ALICE);
-    let mut node = world.begin_tls(1, world.credential("kvstore://prod/node/2").dial_as_node());
+    let mut node = world.begin_tls(1, &world.ca().node("10.0.0.2"));
     world.settle();
     let mut crowd: Vec<_> = (0..20).map(|_| world.network.connect(address(1)).unwrap()).collect();
     world.settle();
     node.turn(); // The node sends its certificate just before the others send their TLS hellos.
     for unauthenticated in &mut crowd {
         let mut hello = Vec::new();
-        alice.dial().seal(b"", &mut hello);
+        alice.dial("10.0.0.1:9000").unwrap().seal(b"", &mut hello);
         unauthenticated.write(&hello).unwrap();
     }
     world.turn_of(0);
@@ -458,8 +481,7 @@ fn idle_connections_do_not_evict_a_tls_handshake_in_progress() {
 #[test]
 fn abandoned_handshakes_are_skipped_and_queued_ones_time_out_after_a_second() {
     let mut world = with_high_connection_limit();
-    let unauthenticated =
-        Credential::from_pem(TestCa::new().issue(ALICE).as_bytes(), Revoked::default()).unwrap();
+    let unauthenticated = TestCa::new().client(ALICE);
     let mut crowd = world.crowd(30);
     crowd.truncate(20); // The ten newest clients disconnect.
     world.turn_of(0);
@@ -471,7 +493,7 @@ fn abandoned_handshakes_are_skipped_and_queued_ones_time_out_after_a_second() {
         client.end.is_some().then_some(())
     });
     assert_eq!(waited.count(), 12);
-    let mut unauthenticated = world.begin_tls(1, unauthenticated.dial());
+    let mut unauthenticated = world.begin_tls(1, &unauthenticated);
     world.talk(&mut unauthenticated);
     let ends: Vec<_> = world.node(1).bus.handshake_counts().iter().collect();
     assert_eq!(ends, [("ok", 8), ("failed", 1), ("given up", 12)]);
@@ -527,43 +549,4 @@ fn one_byte_tls_record_costs_more_than_one_byte_of_read_budget() {
     let (now, bus) = (world.now, &mut world.node(1).bus);
     events.into_iter().for_each(|(id, readiness)| bus.on_event(id, readiness));
     assert_eq!(bus.read_next_client(now).bytes, 512);
-}
-
-#[test]
-fn certificate_of_a_node_has_client_permissions_only_while_it_is_a_member() {
-    const NODE_2: &str = "kvstore://prod/node/2";
-    let mut world = secured(false).bootstrap(2);
-    let mut client = world.tls_client(1, NODE_2);
-    client.send(FrameKind::ClientHello, |_| {});
-    world.talk(&mut client);
-    assert!(world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(..))));
-
-    world.node(1).bus.set_membership(membership_of(&cluster_of(&[1])));
-    world.talk(&mut client);
-    assert!(client.end.is_some(), "the removed node's client connection is closed");
-    let mut client = world.tls_client(1, NODE_2);
-    client.send(FrameKind::ClientHello, |_| {});
-    world.talk(&mut client);
-    assert!(client.rejection().message.contains("node 2 is not a member"));
-}
-
-#[test]
-fn certificate_of_another_cluster_is_rejected_though_it_has_the_same_ca() {
-    let world = secured(false);
-    let node = world.credential("kvstore://prod/node/1");
-    // The client would abort a handshake with a node of another cluster. So complete the handshake within the
-    // `test` cluster, and then let the `prod` node check the client's certificate.
-    let mut client = world.credential("kvstore://test/user/alice?can=admin").dial();
-    let mut server = world.credential("kvstore://test/node/1").accept();
-    let mut plain = bytes::BytesMut::new();
-    while client.has_output() || server.has_output() {
-        let (mut to_server, mut to_client) = (Vec::new(), Vec::new());
-        client.seal(b"", &mut to_server);
-        server.open(&to_server, &mut plain).unwrap();
-        server.respond(&mut plain).unwrap();
-        server.seal(b"", &mut to_client);
-        client.open(&to_client, &mut plain).unwrap();
-    }
-    let rejection = Encryption::new(node, false).identify(Some(&server)).unwrap_err();
-    assert!(rejection.message.contains("cluster \"test\""), "{}", rejection.message);
 }

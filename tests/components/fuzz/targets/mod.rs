@@ -3,6 +3,7 @@
 //! `cargo fuzz` runs each as a separate target. On a stable toolchain, `tests/components/fuzz` runs them
 //! all on the checked-in corpora and on mutations of those.
 
+mod certificates;
 mod etcd_snapshot;
 mod frame_decoder;
 mod handshake;
@@ -14,6 +15,7 @@ mod snapshot_reader;
 mod source;
 mod timer_wheel;
 
+pub use certificates::certificates;
 pub use etcd_snapshot::etcd_snapshot;
 pub use frame_decoder::frame_decoder;
 pub use handshake::handshake;

@@ -296,7 +296,6 @@ impl Run<'_> {
         let head = CallHead {
             method,
             encoding: Encoding::Grpc,
-            identity: None,
             common_name: None,
             address: None,
             token: None,

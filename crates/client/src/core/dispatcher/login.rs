@@ -71,10 +71,12 @@ impl Dispatcher {
         self.login.user = Some((name, password, StdRng::from_seed(seed)));
     }
 
-    /// Sets the name in the client's certificate.
-    pub(crate) fn set_certified_name(&mut self, name: String) {
-        self.login.certified = Some(name);
-        self.login.proof.take_if(|proof| matches!(proof, Proof::Certificate(_)));
+    /// Sets the common name in the client's certificate, if it has one.
+    pub(crate) fn set_certified_name(&mut self, name: Option<String>) {
+        if self.login.certified != name {
+            self.login.certified = name;
+            self.login.proof.take_if(|proof| matches!(proof, Proof::Certificate(_)));
+        }
     }
 
     /// Handles the rejection of the attempt `request` for lack of a valid user. Returns whether the call is retried.

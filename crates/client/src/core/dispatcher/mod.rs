@@ -330,7 +330,7 @@ impl Dispatcher {
     /// Starts a request other than a write.
     ///
     /// # Panics
-    /// Panics if `body` is [`RequestBody::Write`] or [`RequestBody::Forwarded`].
+    /// Panics if `body` is [`RequestBody::Write`] or [`RequestBody::AsUser`].
     pub fn begin(&mut self, now: Instant, deadline: Instant, body: RequestBody) -> CallId {
         assert!(
             !matches!(body, RequestBody::Write(_)),

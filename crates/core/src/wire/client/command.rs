@@ -6,20 +6,20 @@
 use bytes::Bytes;
 
 use super::legacy_move::FollowStep;
-use super::properties::Effect;
 use super::range::detach;
 use super::store_error::StoreError;
 use super::txn::{Txn, TxnResult};
 use super::users::{Author, Grant, UserChange, UserCommand};
 use crate::time::Duration;
 use crate::types::account::{Account, Caller};
-use crate::types::identity::Identity;
 use crate::types::{ClientId, ClusterTime, LeaseId, Revision, Sequence};
 use crate::wire::codec::Writer;
 use crate::wire::layout::{Key, UpTo, Value, formats, layout, to_bytes};
 
 /// The maximum number of bytes of the current value that a failed compare-and-set returns.
 pub const MAX_MISMATCH_BYTES: usize = 1 << 10;
+/// The longest prefix in a [`Command::RestrictedWrite`], in bytes.
+const MAX_PREFIX_BYTES: usize = 4096;
 
 /// The number of write results that a session keeps. A client must not send a sequence number that is this far
 /// or further above one whose result it still needs.
@@ -166,9 +166,10 @@ pub enum Command {
     AuthenticatedWrite(Account, Write),
     /// A write that attaches a key to a lease or revokes a lease, from a client that may write
     /// only keys with these prefixes. Every node checks the lease's keys against them when it applies the write.
+    /// Only old logs have this command, from the time when certificates carried permissions.
     RestrictedWrite(Account, Vec<Bytes>, Write),
     /// A write that names its user, whose permissions every node checks when it applies the write. The prefixes are
-    /// those of a `RestrictedWrite`.
+    /// those of a `RestrictedWrite`, so new entries have none.
     UserWrite(Account, Author, Option<Vec<Bytes>>, Write),
     /// Changes the tokens, or the root password.
     Users(UserCommand),
@@ -310,21 +311,12 @@ impl Command {
         }
     }
 
-    /// Returns the command for a write by `author` that is limited to the permissions of each of `identities`. It carries
-    /// those permissions only if applying the write depends on them.
+    /// Returns the command for a write by `author` that `account` sent.
     #[must_use]
-    pub fn write_from<'a>(
-        account: Account,
-        author: Author,
-        identities: impl IntoIterator<Item = &'a Identity>,
-        write: Write,
-    ) -> Self {
-        match Identity::prefixes_writable_by_all(
-            identities.into_iter().filter(|_| write.operation.has(Effect::UsesLease)),
-        ) {
-            prefixes if author != Author::Anonymous => Self::UserWrite(account, author, prefixes, write),
-            Some(prefixes) => Self::RestrictedWrite(account, prefixes, write),
-            None => Self::write(account, write),
+    pub fn write_from(account: Account, author: Author, write: Write) -> Self {
+        match author {
+            Author::Anonymous => Self::write(account, write),
+            _ => Self::UserWrite(account, author, None, write),
         }
     }
 
@@ -362,10 +354,10 @@ layout! {
         5 => AuthenticatedWrite(account, write),
         6 => RenewLeases(ids),
         7 => ExpireLeases,
-        8 => RestrictedWrite(account, prefixes: Vec<UpTo<{ Identity::MAX_BYTES }>>, write),
+        8 => RestrictedWrite(account, prefixes: Vec<UpTo<MAX_PREFIX_BYTES>>, write),
         9 => SetStorageLimits(limits),
         10 => ExpireLeasesBefore(time),
-        11 => UserWrite(account, author, prefixes: Option<Vec<UpTo<{ Identity::MAX_BYTES }>>>, write),
+        11 => UserWrite(account, author, prefixes: Option<Vec<UpTo<MAX_PREFIX_BYTES>>>, write),
         12 => Users(command),
     }
 }

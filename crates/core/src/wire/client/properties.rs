@@ -163,7 +163,7 @@ impl RequestBody {
             R::LogIn { .. }                           => (Leader, Read,  &[NeedsUsers],       Status),
             R::HashPassword { .. }                    => (Leader, Read,  &[NeedsUsers],       Admin),
             R::Users(query)                           => (Any,    Read,  &[NeedsUsers],       Users(query)),
-            R::AsUser { body, .. } | R::Forwarded { body, .. } | R::Limited { body, .. } => return body.properties(),
+            R::AsUser { body, .. } | R::Limited { body, .. } => return body.properties(),
         };
         Properties { route, timing, flags, subject }
     }
@@ -203,9 +203,7 @@ impl RequestBody {
             Self::Export(ExportStep::End { .. }) => matches!(response, ExportEnded),
             Self::Export(_) => matches!(response, ExportChunk { .. }),
             Self::RecordBackup => matches!(response, BackupRecorded),
-            Self::AsUser { body, .. } | Self::Forwarded { body, .. } | Self::Limited { body, .. } => {
-                body.is_answered_by(response)
-            }
+            Self::AsUser { body, .. } | Self::Limited { body, .. } => body.is_answered_by(response),
         }
     }
 }
@@ -221,8 +219,6 @@ pub enum Effect {
     OnlyRemoves,
     /// It grants or revokes a lease.
     ManagesLease,
-    /// It revokes a lease or can attach a key to one, which needs the permission to write the lease's keys.
-    UsesLease,
     /// It starts the TTL of a lease.
     StartsTtl,
     /// It acts on the users and roles.
@@ -237,7 +233,7 @@ impl Operation {
             Self::Put { .. } | Self::CompareAndSet { .. } => &[ChangesData, AddsData],
             Self::Delete { .. } | Self::Compact { .. } => &[ChangesData, OnlyRemoves],
             Self::GrantLease { .. } => &[ChangesData, AddsData, ManagesLease, StartsTtl],
-            Self::RevokeLease { .. } => &[ChangesData, OnlyRemoves, ManagesLease, UsesLease],
+            Self::RevokeLease { .. } => &[ChangesData, OnlyRemoves, ManagesLease],
             Self::CloseSession { .. } | Self::SetLeaseLimit { .. } | Self::Follow { .. } => &[],
             Self::SetHistoryLimit { .. } | Self::SetHistoryAge { .. } => &[],
             Self::ChangeUsers(_) => &[OnUsers],
@@ -246,7 +242,6 @@ impl Operation {
                 ChangesData => return true,
                 AddsData => return txn.has_put(),
                 OnlyRemoves => return !txn.has_put() && !txn.is_read_only(),
-                UsesLease => return txn.attaches_lease(),
                 ManagesLease | StartsTtl | OnUsers => return false,
             },
         };

@@ -1,7 +1,5 @@
 //! The requests that clients send to nodes.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 use super::command::{Operation, Write};
@@ -11,7 +9,6 @@ use super::txn::{Op, Txn};
 use super::users::{Proof, Secret, UserQuery};
 use super::{ExportStep, MAX_ANNOUNCEMENT_BYTES, MemberChange, SeenMembers};
 use crate::types::account::Caller;
-use crate::types::identity::Identity;
 use crate::types::{LeaseId, NodeId, Revision, Term};
 use crate::wire::codec::{DecodeError, Reader, Writer};
 use crate::wire::entry::SnapshotId;
@@ -214,15 +211,6 @@ pub enum RequestBody {
         /// The user's request, which must not be another `AsUser`.
         body: Box<RequestBody>,
     },
-    /// A request that a proxy sends on behalf of its own client. The node allows it only if the connection and
-    /// `caller` both have the permissions for it, so forwarding never grants anything. It counts towards the
-    /// connection's limits, and gets the responses of `body`.
-    Forwarded {
-        /// The client on whose behalf a proxy, such as `kv_gateway`, sends this request.
-        caller: Arc<Identity>,
-        /// The caller's request, which must be neither an `AsUser` nor another `Forwarded`.
-        body: Box<RequestBody>,
-    },
     /// A read that fails with [`ResultTooLarge`](super::StoreError::ResultTooLarge) instead of returning a large
     /// result. Responses share a connection, so a client can use it to keep large ones from delaying small ones.
     Limited {
@@ -263,8 +251,7 @@ impl RequestBody {
     /// Returns whether this is a read of keys or leases, which a [`Limited`](Self::Limited) may contain.
     #[must_use]
     pub fn can_be_limited(&self) -> bool {
-        self.has(Flag::Limitable)
-            && !matches!(self, Self::AsUser { .. } | Self::Forwarded { .. } | Self::Limited { .. })
+        self.has(Flag::Limitable) && !matches!(self, Self::AsUser { .. } | Self::Limited { .. })
     }
 
     /// Returns whether only the leader can serve this request.
@@ -286,9 +273,7 @@ impl RequestBody {
             | RequestBody::Watch { keys, .. } => keys.detach(),
             RequestBody::Read { txn, .. } => txn.detach(),
             RequestBody::LeaseInfo { keys_from, .. } => keys_from.iter_mut().for_each(detach),
-            RequestBody::AsUser { body, .. }
-            | RequestBody::Forwarded { body, .. }
-            | RequestBody::Limited { body, .. } => body.detach(),
+            RequestBody::AsUser { body, .. } | RequestBody::Limited { body, .. } => body.detach(),
             RequestBody::Status
             | RequestBody::LogIn { .. }
             | RequestBody::HashPassword { .. }
@@ -346,7 +331,6 @@ layout! {
         19 => WatchCredit { watch, bytes },
         20 => CancelWatch { watch },
         21 => WatchProgress,
-        22 => Forwarded { caller, body: Inside<FORWARDED_TAG> },
         24 => ResultPage { range, stale },
         25 => Limited { max_bytes, body: LimitedRead },
         26 => Export(step),
@@ -356,7 +340,7 @@ layout! {
         30 => LeaderWarnings,
         31 => Announce { id, payload: UpTo<MAX_ANNOUNCEMENT_BYTES> },
         33 => Roster { stale },
-        34 => AsUser { proof, needs_root, body: Inside<AS_USER_TAG> },
+        34 => AsUser { proof, needs_root, body: UserRequest },
         35 => LogIn { name, password, token, caller },
         36 => HashPassword { name, password, salt },
         37 => Users(query),
@@ -365,25 +349,21 @@ layout! {
 
 /// The type of [`RequestBody::AsUser`] in the layout above.
 const AS_USER_TAG: u8 = 34;
-/// The type of [`RequestBody::Forwarded`] in the layout above.
-const FORWARDED_TAG: u8 = 22;
 /// The type of [`RequestBody::Limited`] in the layout above.
 const LIMITED_TAG: u8 = 25;
 
-/// The codec for the request inside one of type `OUTER`. It rejects nesting before it recurses, so that no input can
+/// The codec for the request inside an `AsUser`. It rejects nesting before it recurses, so that no input can
 /// overflow the stack.
-struct Inside<const OUTER: u8>;
+struct UserRequest;
 
-impl<const OUTER: u8> Field<Box<RequestBody>> for Inside<OUTER> {
+impl Field<Box<RequestBody>> for UserRequest {
     fn put(body: &Box<RequestBody>, out: &mut Writer) {
         put(body, out);
     }
 
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Box<RequestBody>, DecodeError> {
         match bytes.clone().u8()? {
-            tag if tag == OUTER || tag == AS_USER_TAG => {
-                Err(DecodeError::Invalid("forwarded request: it must not contain another one"))
-            }
+            AS_USER_TAG => Err(DecodeError::Invalid("request of a user: it must not contain another one")),
             _ => take(bytes, name),
         }
     }
@@ -399,23 +379,10 @@ impl Field<Box<RequestBody>> for LimitedRead {
 
     fn take(bytes: &mut Reader, name: &'static str) -> Result<Box<RequestBody>, DecodeError> {
         let body: Option<Box<RequestBody>> = match bytes.clone().u8()? {
-            AS_USER_TAG | FORWARDED_TAG | LIMITED_TAG => None,
+            AS_USER_TAG | LIMITED_TAG => None,
             _ => Some(take(bytes, name)?),
         };
         body.filter(|body| body.can_be_limited())
             .ok_or(DecodeError::Invalid("limited request: it must contain a read of keys or leases"))
-    }
-}
-
-impl Field for Arc<Identity> {
-    fn put(identity: &Self, out: &mut Writer) {
-        out.byte_string(identity.to_string().as_bytes());
-    }
-
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Self, DecodeError> {
-        let uri = bytes.string(name, Identity::MAX_BYTES)?;
-        // Accept only the canonical form, so that each request has one encoding.
-        let identity = uri.parse::<Identity>().ok().filter(|identity| identity.to_string() == uri);
-        identity.map(Arc::new).ok_or(DecodeError::Invalid(name))
     }
 }

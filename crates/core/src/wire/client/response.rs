@@ -239,7 +239,7 @@ pub enum RequestError {
     /// The membership has changed since the client listed it, or another change is pending. The client can
     /// list the members again and retry.
     MembersMoved,
-    /// The client's certificate lacks a permission, which the text names.
+    /// The client's certificate lacks a permission, which the text names. Only nodes of release 0.1 send this.
     Forbidden(String),
     /// The store rejected a read, a watch, or a write before it reached the log. A write that fails when it
     /// is applied gets [`Outcome::Failed`] instead.

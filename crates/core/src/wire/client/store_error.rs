@@ -46,7 +46,7 @@ pub enum StoreError {
     /// The TTL is below [`MIN_LEASE_TTL_MS`] or above [`MAX_LEASE_TTL_MS`].
     #[error("the TTL is out of range; it must be between {MIN_LEASE_TTL_MS} ms and {} s", MAX_LEASE_TTL_MS / 1000)]
     TtlOutOfRange,
-    /// The lease has a key that the client's permissions do not cover.
+    /// The lease has a key that the prefixes of a [`RestrictedWrite`](super::Command::RestrictedWrite) do not cover.
     #[error("lease {0} has keys outside this client's permissions")]
     LeaseForbidden(LeaseId),
     /// The request would examine too many keys and changes, and so delay all other requests.

@@ -96,15 +96,6 @@ impl Txn {
         })
     }
 
-    /// Returns whether any branch, at any level, can attach a key to a lease.
-    pub(super) fn attaches_lease(&self) -> bool {
-        self.ops().any(|op| match op {
-            Op::Put(put) => put.lease.is_some_and(|lease| lease != LeaseId::NONE),
-            Op::Range(_) | Op::Delete(_) => false,
-            Op::Txn(nested) => nested.attaches_lease(),
-        })
-    }
-
     /// Returns the total size of the keys and values, in bytes. [`MAX_REQUEST_BYTES`] limits it.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {

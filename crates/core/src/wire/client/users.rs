@@ -6,7 +6,6 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use super::{KeyRange, RequestBody};
-use crate::types::identity::Identity;
 use crate::wire::layout::{Field, UpTo, layout};
 use crate::wire::{DecodeError, MAX_ADDRESS_BYTES, Reader, Writer};
 
@@ -81,8 +80,6 @@ layout! { enum Proof "proof" { 0 => Missing, 1 => Token(token), 2 => Certificate
 /// The party for which a request is made. The default is the connection itself, without a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requester {
-    /// The certificate of a proxy's caller, whose permissions limit the request.
-    pub identity: Option<Arc<Identity>>,
     /// The user. If this is set, even a request for the status needs a valid user.
     pub proof: Option<Proof>,
     /// Whether that user needs the role [`ROOT`], whatever the request is.
@@ -98,10 +95,7 @@ impl Requester {
 
     /// Returns the request that makes `body` for this requester.
     #[must_use]
-    pub fn wrap(self, mut body: RequestBody) -> RequestBody {
-        if let Some(caller) = self.identity {
-            body = RequestBody::Forwarded { caller, body: Box::new(body) };
-        }
+    pub fn wrap(self, body: RequestBody) -> RequestBody {
         match self.proof {
             Some(proof) => RequestBody::AsUser { proof, needs_root: self.needs_root, body: Box::new(body) },
             None => body,
@@ -111,15 +105,12 @@ impl Requester {
     /// Reverses [`wrap`](Self::wrap).
     #[must_use]
     pub fn split(body: RequestBody) -> (Self, RequestBody) {
-        let (proof, needs_root, body) = match body {
-            RequestBody::AsUser { proof, needs_root, body } => (Some(proof), needs_root, *body),
-            body => (None, false, body),
-        };
-        let (identity, body) = match body {
-            RequestBody::Forwarded { caller, body } => (Some(caller), *body),
-            body => (None, body),
-        };
-        (Self { identity, proof, needs_root }, body)
+        match body {
+            RequestBody::AsUser { proof, needs_root, body } => {
+                (Self { proof: Some(proof), needs_root }, *body)
+            }
+            body => (Self::default(), body),
+        }
     }
 }
 

@@ -1,20 +1,18 @@
 //! The messages that carry a client's request from a follower to the leader, and its response back.
 
-use std::sync::Arc;
-
 use crate::types::BootNumber;
-use crate::types::identity::Identity;
+use crate::types::account::Account;
 use crate::wire::client::{Request, Response};
 use crate::wire::layout::layout;
 
-/// A request from a client that cannot reach the leader. The sender has checked the client's permissions, and
-/// never sends this message twice.
+/// A request from a client that cannot reach the leader. The sender has checked what it claims about its
+/// caller, and never sends this message twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelayRequest {
     /// The sender's boot number. The response repeats it, because request ids start again after a restart.
     pub boot: BootNumber,
-    /// The identity in the client's certificate, or `None` for a plain-text client.
-    pub identity: Option<Arc<Identity>>,
+    /// The account of the client's certificate, or [`Account::ANONYMOUS`] if it has none.
+    pub account: Account,
     /// The client's request, under an id that the sender chose. It must be one that only the leader serves.
     pub request: Request,
 }
@@ -35,7 +33,7 @@ impl RelayRequest {
 }
 
 layout! {
-    struct RelayRequest { boot, identity, request }
+    struct RelayRequest { boot, account, request }
     if RelayRequest::is_for_leader, "relayed request: any node can serve it"
 }
 layout! { struct RelayResponse { boot, response } }

@@ -21,7 +21,7 @@ use h2::server::{Builder, Connection, Handshake, SendResponse};
 use h2::{Reason, RecvStream};
 use http::StatusCode;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::account::Caller;
+use kvstore_core::types::account::{Caller, Certified};
 use kvstore_support::http1;
 
 use self::authority::AuthorityFilter;
@@ -31,7 +31,7 @@ use self::pipe::{Buffers, CountedBuffer, Pipe};
 use super::limits::{MAX_HEAD_BYTES, MAX_RESETS_PER_SECOND, MAX_STREAMS};
 use super::protocol::{Event, Protocol, Shared};
 use super::routes;
-use super::tls::{Authentication, Certified};
+use super::tls::Authentication;
 use crate::api::{Method, Response, Status};
 use crate::call::SharedResponse;
 

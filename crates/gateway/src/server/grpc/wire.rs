@@ -9,7 +9,7 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use kvstore_core::time::Instant;
-use kvstore_core::types::account::Caller;
+use kvstore_core::types::account::{Caller, Certified};
 use prost::Message;
 use prost::encoding::message;
 
@@ -17,7 +17,7 @@ use crate::api::{Code, Method, Request, Response, Status};
 use crate::call::{CallHead, Encoding, SharedResponse};
 use crate::server::limits::{MAX_MESSAGE_BYTES, MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS};
 use crate::server::pieces::Pieces;
-use crate::server::{Certified, routes};
+use crate::server::routes;
 
 /// The length of a message's prefix: one byte that says whether it is compressed, and four for its length.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -50,7 +50,7 @@ pub(super) fn read_head(
     now: Instant,
     request: &Parts,
     caller: Caller,
-    Certified { identity, common_name, .. }: Certified,
+    certified: Certified,
 ) -> Result<CallHead, Status> {
     let headers = &request.headers;
     if headers.contains_key(ORIGIN) {
@@ -72,8 +72,7 @@ pub(super) fn read_head(
     Ok(CallHead {
         method,
         encoding: Encoding::Grpc,
-        identity,
-        common_name,
+        common_name: certified.user,
         address: None,
         token: token.map(|token| routes::token(token.as_bytes())),
         caller,

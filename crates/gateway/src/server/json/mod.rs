@@ -135,8 +135,7 @@ impl JsonProtocol {
             (&Target::Call(method), Ok(certified)) => Some(CallHead {
                 method,
                 encoding: Encoding::Json,
-                identity: certified.identity.clone(),
-                common_name: certified.common_name.clone(),
+                common_name: certified.user.clone(),
                 address: None,
                 token: token(&head),
                 caller: self.caller,

@@ -246,7 +246,6 @@ mod tests {
         let head = CallHead {
             method: Method::Watch,
             encoding: Encoding::Grpc,
-            identity: None,
             common_name: None,
             address: None,
             token: None,

@@ -1,14 +1,12 @@
 //! Runs handshakes in memory, with a client that may misbehave.
 
-use std::fs;
 use std::sync::Arc;
 
 use anyhow::Result;
 use bytes::BytesMut;
 use clap::{Args, Command, FromArgMatches};
-use kv_gateway::server::{ClusterTls, EtcdTls, EtcdTlsFlags, ListenerTls};
-use kvstore_net::test_util::TestCa;
-use kvstore_net::tls::{Credential, Tls, TlsError};
+use kvstore_net::tls::{Credential, Role, Tls, TlsError};
+use kvstore_support::terminal::ListenFlags;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -21,12 +19,12 @@ const VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS12, &TLS13];
 
 impl Files {
     /// Opens a listener with the certificate `name` and more `options`.
-    fn listener(&self, name: &str, options: &str) -> Result<EtcdTls> {
+    fn listener(&self, name: &str, options: &str) -> Result<Credential> {
         let words = self.options(&format!("test --cert-file @{name}.crt --key-file @{name}.key {options}"));
-        let others = ["listen_tls", "insecure"].map(clap::Arg::new);
-        let matches =
-            EtcdTlsFlags::augment_args(Command::new("test").args(others)).try_get_matches_from(words)?;
-        Ok(EtcdTlsFlags::from_arg_matches(&matches)?.open(Vec::new())?.expect("there is a certificate"))
+        let matches = ListenFlags::augment_args(Command::new("test")).try_get_matches_from(words)?;
+        Ok(ListenFlags::from_arg_matches(&matches)?
+            .open(Role::Gateway, Vec::new())?
+            .expect("there is a certificate"))
     }
 
     /// Configures a client that trusts `ca.crt`. It does not check that `key` belongs to `certificate`.
@@ -90,7 +88,7 @@ fn every_key_format_serves_both_versions_and_no_session_is_resumed() -> Result<(
 fn copied_certificate_is_useless_without_its_key() -> Result<()> {
     let files = Files::new();
     let listener = files.listener("sec1", "--trusted-ca-file @trusted.crt")?;
-    for name in ["alice", "v1", "ca-as-leaf", "pinned", "second-ca"] {
+    for name in ["alice", "v1", "pinned", "second-ca"] {
         for version in VERSIONS {
             handshake(listener.accept(), &files.config(version, name, name)?)?;
             let error = handshake(listener.accept(), &files.config(version, name, "bob")?).unwrap_err();
@@ -106,8 +104,8 @@ fn common_name_is_a_user_only_with_client_cert_auth_but_always_has_its_own_share
     let call = |options: &str, name| -> Result<_> {
         let listener = files.listener("sec1", options)?;
         let tls = handshake(listener.accept(), &files.config(&TLS13, name, name)?)?;
-        let certified = listener.authenticate(&tls)?;
-        Ok((certified.common_name, certified.account))
+        let certified = tls.identify().map_err(anyhow::Error::msg)?;
+        Ok((certified.user.clone(), certified.holder()))
     };
     let with_names = "--trusted-ca-file @trusted.crt --client-cert-auth";
     let (alice, bob, nameless) =
@@ -120,28 +118,5 @@ fn common_name_is_a_user_only_with_client_cert_auth_but_always_has_its_own_share
     assert_eq!(call("--trusted-ca-file @ca.crt", "alice")?, (None, alice.1));
     assert_eq!(call("--trusted-ca-file @ca.crt --client-cert-auth=false", "alice")?, (None, alice.1));
     assert_eq!(call("", "alice")?, (None, None));
-    Ok(())
-}
-
-/// This crate enables TLS 1.2 in `rustls`, and Cargo then enables it for the nodes too.
-#[test]
-fn listen_tls_accepts_version_1_2_and_a_node_does_not() -> Result<()> {
-    let files = Files::new();
-    let ca = TestCa::new();
-    let node = ca.issue_with("kvstore://prod/node/1", |params| {
-        params.subject_alt_names.push(rcgen::SanType::IpAddress([127, 0, 0, 1].into()));
-    });
-    let user = ca.issue("kvstore://prod/user/alice?can=read");
-    for (name, text) in
-        [("ca.crt", &ca.pem()), ("node.pem", &node), ("alice.crt", &user), ("alice.key", &user)]
-    {
-        fs::write(files.path(name), text)?;
-    }
-    let (node, listener) =
-        (Credential::read(&files.path("node.pem"))?, ClusterTls::open(&files.path("node.pem"))?);
-    let (old, new) = (files.config(&TLS12, "alice", "alice")?, files.config(&TLS13, "alice", "alice")?);
-    assert!(listener.authenticate(&handshake(listener.accept(), &old)?)?.identity.is_some());
-    handshake(node.accept(), &new)?;
-    assert!(matches!(handshake(node.accept(), &old), Err(TlsError::Incompatible(_))));
     Ok(())
 }

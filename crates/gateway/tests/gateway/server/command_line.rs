@@ -21,22 +21,27 @@ fn fail(options: &str, variables: &[(&str, &str)]) -> Result<(Option<i32>, Strin
 fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
     for (options, variables, expected) in [
         ("", &[][..], "no node given: use --port, or set KVSTORE_ENDPOINTS"),
-        ("", &[("KVSTORE_ENDPOINTS", "x")], "KVSTORE_ENDPOINTS: \"x\" is neither PORT nor HOST:PORT"),
+        ("", &[("KVSTORE_ENDPOINTS", "x")], "KVSTORE_ENDPOINTS: \"x\" is not PORT, HOST:PORT or a URL"),
         ("--host a", &[("KVSTORE_ENDPOINTS", "1")], "--host a has no port: add --port"),
-        ("--port 1", &[("KVSTORE_TLS", "")], "KVSTORE_TLS is empty"),
-        ("--port 1", &[("KV_GATEWAY_LISTEN_TLS", "x")], "rename it to KVSTORE_GATEWAY_LISTEN_TLS"),
+        ("--port 1", &[("KVSTORE_CACERT", "")], "KVSTORE_CACERT is empty"),
+        ("--port 1", &[("KVSTORE_TLS", "x")], "KVSTORE_TLS was removed: use --cacert"),
+        ("--port 1 --tls x", &[], "--tls was removed: use --cacert"),
+        ("--port 1", &[("KVSTORE_GATEWAY_LISTEN_TLS", "x")], "LISTEN_TLS was removed: use --cert-file"),
+        ("--port 1 --cert x", &[], "--cert and --key must be given together"),
+        ("--endpoints http://a:1 --cacert x", &[], "an http:// URL is plain text"),
+        ("--port 1", &[("KV_GATEWAY_CERT_FILE", "x")], "rename it to KVSTORE_GATEWAY_CERT_FILE"),
         ("--port 1 --listen x", &[], "--listen: \"x\" is neither PORT nor HOST:PORT"),
         ("--port 1 --listen 0.0.0.0:1", &[], "--insecure"),
         ("--port 1 --listen 0.0.0.0:1 --insecure", &[], "--advertise"),
         ("--port 1 --advertise a:1", &[], "--advertise: \"a:1\" is neither http://HOST:PORT"),
         ("--port 1 --advertise http://0.0.0.0:1", &[], "wildcard address in \"http://0.0.0.0:1\""),
         ("--port 1 --advertise http://a:1,http://[::]:1", &[], "wildcard address in \"http://[::]:1\""),
-        ("--port 1 --listen-tls x --advertise http://a:1", &[], "use https://"),
+        ("--port 1 --listen-tls x", &[], "--listen-tls was removed: use --cert-file"),
         ("--port 1 --cert-file x --key-file x --advertise http://a:1", &[], "use https://"),
-        ("--port 1 --cert-file x --key-file x --listen-tls x", &[], "cannot be used with"),
+        ("--port 1 --cert-file x --key-file x --insecure", &[], "cannot be used with"),
         ("--port 1 --cert-file x", &[], "--cert-file requires --key-file"),
         ("--port 1 --key-file x", &[], "--key-file requires --cert-file"),
-        ("--port 1 --listen-tls x --trusted-ca-file x", &[], "--trusted-ca-file requires --cert-file"),
+        ("--port 1 --trusted-ca-file x", &[], "--trusted-ca-file requires --cert-file"),
         ("--port 1 --client-crl-file x", &[], "--client-crl-file requires --trusted-ca-file"),
         ("--port 1 --cert-file x --key-file x --client-cert-auth", &[], "requires --trusted-ca-file"),
         ("--port 1", &[("KVSTORE_GATEWAY_CLIENT_CERT_AUTH", "true")], "requires --trusted-ca-file"),
@@ -61,8 +66,8 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
 #[test]
 fn missing_certificate_is_not_a_usage_error() -> Result<()> {
     for (options, variables, expected) in [
-        ("--port 1", &[("KVSTORE_TLS", "/missing")][..], "KVSTORE_TLS /missing: "),
-        ("--port 1 --listen-tls /missing", &[], "--listen-tls /missing: "),
+        ("--port 1", &[("KVSTORE_CACERT", "/missing")][..], "/missing: "),
+        ("--port 1 --cert-file /missing --key-file /missing", &[], "/missing: "),
     ] {
         let (code, error) = fail(options, variables)?;
         assert!(code == Some(1) && error.contains(expected), "{options}: {code:?} {error}");

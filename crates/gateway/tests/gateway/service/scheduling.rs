@@ -160,7 +160,6 @@ impl Fixture {
             accepts_progress: false,
             method: R::METHOD,
             encoding: Encoding::Grpc,
-            identity: None,
             common_name: None,
             address: None,
             token: None,

@@ -215,12 +215,11 @@ fn watch_without_a_valid_token_is_rejected_but_its_stream_stays_open() -> Result
 #[test]
 fn common_name_is_the_user_only_without_a_token_and_through_a_gateway_that_may_state_it() -> Result<()> {
     let (files, certificates) = (Files::new(), Certificates::new()?);
-    certificates.issue("user root --can admin")?;
-    certificates.issue("user bob --can admin")?;
+    certificates.issue("bob")?;
     let cluster = certificates.start_node_with(&[&CHEAP_HASHES[..], &["--insecure"]].concat())?;
     let start = |user: Option<&str>, more: &str| {
         let listener = "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt";
-        let tls = user.map(|user| format!("--tls {}", certificates.pem(user))).unwrap_or_default();
+        let tls = user.map(|user| certificates.dialling(user).join(" ")).unwrap_or_default();
         Gateway::start_with(&cluster, &words(&files.options(&format!("{listener} {tls} {more}"))))
     };
     let [of_root, of_bob, plain] =
@@ -283,11 +282,10 @@ fn calls_of_pigsty_work_and_can_be_repeated() -> Result<()> {
 #[test]
 fn calls_of_kamaji_add_and_remove_tenants() -> Result<()> {
     let (files, certificates) = (Files::new(), Certificates::new()?);
-    certificates.issue("user root --can admin")?;
     let cluster = certificates.start_node()?;
     let listener =
         "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt --client-cert-auth";
-    let options = files.options(&format!("{listener} --tls {}", certificates.pem("root")));
+    let options = files.options(&format!("{listener} {}", certificates.dialling("root").join(" ")));
     let gateway = Gateway::start_with(&cluster, &words(&options))?;
     let connect = |name| files.client(&gateway, Some(name)).map(Session::anonymous);
     let (mut root, mut alice, mut bob) = (connect("root")?, connect("alice")?, connect("bob")?);

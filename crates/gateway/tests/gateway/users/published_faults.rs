@@ -143,17 +143,18 @@ fn grant_of_one_key_does_not_allow_a_watch_from_that_key_on() -> Result<()> {
 #[test]
 fn json_call_does_not_run_as_the_user_in_a_certificate_of_the_gateway() -> Result<()> {
     let (files, certificates) = (Files::new(), Certificates::new()?);
-    certificates.issue("user root --can admin")?;
-    let (cluster, tls) = (certificates.start_node_with(&CHEAP_HASHES)?, certificates.pem("root"));
-    let mut store = Protected::new(cluster, &["--tls", &tls])?;
+    let (cluster, tls) = (certificates.start_node_with(&CHEAP_HASHES)?, certificates.dialling("root"));
+    let mut store = Protected::new(cluster, &words(&tls))?;
     let mut session = Session { json_port: Some(store.gateway.port()), ..store.anonymous()? };
     assert_eq!(session.run("user list"), NO_USER);
 
     store.root.run_all("user add sec1 --no-password; user grant-role sec1 root")?;
     let listener =
         "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt --client-cert-auth";
-    let gateway =
-        Gateway::start_with(&store.cluster, &words(&files.options(&format!("{listener} --tls {tls}"))))?;
+    let gateway = Gateway::start_with(
+        &store.cluster,
+        &words(&files.options(&format!("{listener} {}", tls.join(" ")))),
+    )?;
     for (name, expected) in
         [("nameless", "user name is empty"), ("alice", "permission denied"), ("root", "sec1")]
     {

@@ -5,6 +5,7 @@ use kv_gateway::api::{Code, LeaseKeepAliveRequest, LockRequest, PutRequest, Stat
 use testkit::setup::{eventually, running};
 
 use super::{ALLOWED, DENIED, INVALID_TOKEN, Protected, http, start_nodes};
+use crate::certificates::words;
 use crate::harness::{Gateway, kill_leader};
 use crate::security::Certificates;
 use crate::session::{CHEAP_HASHES, Session};
@@ -111,9 +112,8 @@ fn new_password_or_deletion_ends_the_tokens_and_open_calls_of_that_user() -> Res
 #[test]
 fn lock_waiter_that_loses_its_permission_or_its_token_leaves_the_queue() -> Result<()> {
     let certificates = Certificates::new()?;
-    certificates.issue("user root --can admin")?;
     let mut store =
-        Protected::new(certificates.start_node_with(&CHEAP_HASHES)?, &["--tls", &certificates.pem("root")])?;
+        Protected::new(certificates.start_node_with(&CHEAP_HASHES)?, &words(&certificates.dialling("root")))?;
     store.root.run_all("lease grant 1 600; lease grant 2 600; lock job 1")?;
     let wait_for_queue = |root: &mut Session, length: &str| {
         eventually(&format!("{length} keys of the lock"), || {

@@ -1,0 +1,108 @@
+//! What a connection's handshake has proven about the other side, and whether that still holds.
+
+use std::sync::Arc;
+
+use kvstore_core::types::account::{Account, Certified};
+use rustls::Connection;
+use rustls::pki_types::CertificateDer;
+
+use super::certificate::{Certificate, Side};
+use super::{Credential, HandshakeState, Tls, host_of, unix_now};
+
+/// The names in the certificates that a peer has presented.
+#[derive(Debug)]
+pub(super) struct PeerNames {
+    common_name: Option<Arc<str>>,
+    /// The serial number of the peer's certificate, followed by those of the presented CAs.
+    serials: Vec<String>,
+}
+
+impl Tls {
+    /// Returns what the client of an accepted connection has proven. If the listener has no CA file, that is nothing.
+    ///
+    /// # Errors
+    /// Returns the message for the client if its certificate is missing, or is no longer accepted.
+    pub fn identify(&self) -> Result<Certified, &'static str> {
+        let verifier = &self.loaded.verifier;
+        if !verifier.has_ca_file() {
+            return Ok(Certified::default());
+        }
+        let peer = self.peer_names().ok_or("a client certificate is required: pass one, with its key")?;
+        self.recheck()?;
+        let account = match &peer.common_name {
+            Some(name) => Account::of_user(name),
+            None => Account::named(&format!("certificate/{}", peer.serials[0])),
+        };
+        let user = if verifier.policy.names_users { peer.common_name.clone() } else { None };
+        Ok(Certified { account, user })
+    }
+
+    /// Checks that no reload since the start of this connection has withdrawn the trust in its peer. It needs no
+    /// cryptography, so it can run for many connections in one turn.
+    ///
+    /// # Errors
+    /// Returns the reason to close the connection. If a CA was removed, that applies to every earlier connection,
+    /// because the CA of each is not recorded.
+    pub fn recheck(&self) -> Result<(), &'static str> {
+        let current = self.credential.loaded();
+        if current.removals != self.loaded.removals {
+            return Err("a CA is no longer trusted");
+        }
+        let revoked = &current.verifier.revoked;
+        if Arc::ptr_eq(revoked, &self.loaded.verifier.revoked) {
+            return Ok(());
+        }
+        if !self.may_seal() {
+            return Err("the revocation list has changed during the handshake");
+        }
+        match self.peer_names() {
+            Some(peer) if peer.serials.iter().any(|serial| revoked.contains(serial)) => {
+                Err("the certificate was revoked")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether a new dial with `credential` would differ: it is another credential, or has a new certificate.
+    pub fn is_outdated(&self, credential: &Credential) -> bool {
+        let current = credential.loaded();
+        let [then, now] =
+            [&self.loaded, &current].map(|loaded| Some(loaded.presented_by(Side::Client)?.leaf()));
+        !Arc::ptr_eq(&self.credential.0, &credential.0) || then != now
+    }
+
+    /// Returns whether the peer has presented a trusted server's certificate for the host of the `HOST:PORT` in
+    /// `address`. That is never true of a client's certificate, or of one that the handshake did not verify.
+    pub fn peer_serves(&self, address: &str) -> bool {
+        let Some([leaf, shown @ ..]) = self.peer_chain() else { return false };
+        self.loaded.verifier.verify(Side::Server, leaf, shown, Some(host_of(address)), unix_now()).is_ok()
+    }
+
+    /// Returns a value that is the same at both ends of this session and differs in every other (RFC 9266), or `None`
+    /// during the handshake. A signature that covers it cannot be passed on to another connection.
+    pub fn channel_binding(&self) -> Option<[u8; 32]> {
+        self.established()?.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(&[])).ok()
+    }
+
+    fn established(&self) -> Option<&Connection> {
+        match &self.state {
+            HandshakeState::Open(connection) if !connection.is_handshaking() => Some(connection),
+            _ => None,
+        }
+    }
+
+    /// Returns the peer's certificates, once it has proven that it has the key of the first.
+    fn peer_chain(&self) -> Option<&[CertificateDer<'static>]> {
+        self.established()?.peer_certificates()
+    }
+
+    fn peer_names(&self) -> Option<&PeerNames> {
+        let shown = self.peer_chain()?;
+        let read = || {
+            let chain = shown.iter().map(Certificate::read).collect::<Option<Vec<_>>>()?;
+            let common_name = chain.first()?.common_name.clone();
+            Some(PeerNames { common_name, serials: chain.into_iter().map(|one| one.serial).collect() })
+        };
+        self.peer_names.get_or_init(read).as_ref()
+    }
+}
