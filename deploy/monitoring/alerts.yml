@@ -213,9 +213,9 @@ groups:
       - alert: KvstoreGatewayErrors
         expr: |
           sum by (job, namespace, instance) (
-            rate(grpc_server_handled_total{job="kvstore-gateway", grpc_code=~"Unavailable|ResourceExhausted|DeadlineExceeded"}[5m])
+            rate(grpc_server_handled_total{job=~"kvstore(-gateway)?", grpc_code=~"Unavailable|ResourceExhausted|DeadlineExceeded"}[5m])
           )
-          / sum by (job, namespace, instance) (rate(grpc_server_handled_total{job="kvstore-gateway"}[5m])) > 0.01
+          / sum by (job, namespace, instance) (rate(grpc_server_handled_total{job=~"kvstore(-gateway)?"}[5m])) > 0.01
         for: 10m
         labels: { severity: warning }
         annotations:

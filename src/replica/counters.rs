@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, VecDeque};
 use kvstore_core::raft::Cause;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_support::histogram::Histogram;
+use kvstore_support::histogram::{Histogram, doubling_bounds};
 
 /// The maximum number of event loop turns for which the proposal time is kept, to measure commit latency.
 /// Beyond this limit, new entries are timed as if they were proposed in the last recorded turn.
 const MAX_TURNS: usize = 4096;
+/// The buckets for syncs, from 0.25 ms to 8.192 s.
+const SYNC_BOUNDS: &[u64] = &doubling_bounds(250_000);
 
 /// The replica's metrics, accumulated since the process started.
 #[derive(Debug)]
@@ -66,7 +68,7 @@ impl Default for Counters {
             last_backup: None,
             failovers: ["noticed", "won", "first_commit"].map(|phase| (phase, Histogram::default())),
             commits: Histogram::default(),
-            syncs: Histogram::default(),
+            syncs: Histogram::with_bounds(SYNC_BOUNDS),
             proposed: VecDeque::new(),
             last: LogIndex(0),
         }

@@ -12,6 +12,8 @@ use kvstore_core::wire::{MAX_MEMBERS, Reader};
 use kvstore_core::worker::Wake;
 use kvstore_net::{HandedOver, PipeSocket};
 
+use super::NodeMetrics;
+
 /// How often the node reports its metrics and its health to the handle.
 pub(super) const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// The event loop counts as hung if it has not reported for this long. The same limit applies to a disk write.
@@ -47,7 +49,7 @@ type Observation = (SurveyResponse, Vec<String>);
 
 /// What a node would otherwise serve as HTTP pages.
 pub(super) struct Report {
-    pub(super) metrics: String,
+    pub(super) metrics: Option<Arc<NodeMetrics>>,
     pub(super) restart_reason: Option<&'static str>,
 }
 
@@ -89,10 +91,9 @@ impl NodeHandle {
         shared.wake.iter().for_each(|wake| wake());
     }
 
-    /// Returns the node's metrics in Prometheus' text format. They are updated once per second, and are empty until
-    /// the node has started.
-    pub fn metrics(&self) -> String {
-        self.lock().report.as_ref().map(|(report, _)| report.metrics.clone()).unwrap_or_default()
+    /// Returns the node's metrics, which are updated once per second, or `None` until the node has started.
+    pub fn metrics(&self) -> Option<Arc<NodeMetrics>> {
+        self.lock().report.as_ref()?.0.metrics.clone()
     }
 
     /// Returns why a liveness probe should fail: the node's disk or event loop has been stuck for 20 seconds, or it has
@@ -199,7 +200,7 @@ mod tests {
         let handle = NodeHandle::default();
         assert_eq!(handle.restart_reason(), None);
         for restart_reason in [None, Some("disk hangs")] {
-            handle.publish(Report { metrics: String::new(), restart_reason });
+            handle.publish(Report { metrics: None, restart_reason });
             assert_eq!(handle.restart_reason(), restart_reason);
         }
     }

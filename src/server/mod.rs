@@ -65,6 +65,7 @@ use self::background::Background;
 use self::config::ServerConfig;
 use self::conn::Adopted;
 pub use self::handle::NodeHandle;
+pub use self::metrics::{NodeMetrics, PeerMetrics};
 use self::node::Node;
 pub use self::startup::{
     Ports, RunError, StartError, config, exit_on_second_signal, prepare_process, revision_at, take_ports,

@@ -274,7 +274,7 @@ impl<D: Disk, S: Socket> Node<D, S> {
 
     /// Returns the metrics and the health that the node reports to its handle.
     pub(super) fn report(&self, now: Instant) -> Report {
-        let metrics = prometheus::text(&view(&self.replica, &self.bus, &self.turns));
+        let metrics = Some(prometheus::collect(&view(&self.replica, &self.bus, &self.turns)).into());
         Report { metrics, restart_reason: self.replica.restart_reason(now) }
     }
 

@@ -183,8 +183,8 @@ fn metrics_match_the_docs_and_counters_never_decrease() -> Result<()> {
         "kvstore_log_sync_duration_seconds_count",
         "kvstore_requests_total{kind=\"write\"}",
         "kvstore_commit_index",
-        "kvstore_peer_sent_bytes_total",
-        "kvstore_peer_received_bytes_total",
+        "kvstore_peer_sent_bytes_total{member=\"2\"}",
+        "kvstore_peer_received_bytes_total{member=\"2\"}",
     ] {
         ensure!(rose(name), "{name} has not risen by a put");
     }

@@ -20,8 +20,6 @@ use crate::json::{list, text};
 const ALERTS: &str = include_str!("../../deploy/monitoring/alerts.yml");
 const CASES: &str = concat!(include_str!("alerts.yml"), include_str!("backup_alert.yml"));
 const CONFIG: &str = include_str!("../../deploy/monitoring/prometheus.yml");
-const ETCD_ALERTS: &str = include_str!("etcd_alerts.yml");
-const ETCD_JOBS: &str = include_str!("../../deploy/monitoring/prometheus-etcd.yml");
 const DASHBOARD: &str = include_str!("../../deploy/monitoring/dashboard.json");
 /// The width of Grafana's grid, in columns.
 const GRID_WIDTH: u64 = 24;
@@ -74,7 +72,7 @@ fn each_alert_fires_when_it_should_and_not_otherwise() -> Result<()> {
     }
     require_program("promtool");
     for arguments in [
-        "check config deploy/monitoring/prometheus.yml deploy/monitoring/prometheus-etcd.yml",
+        "check config deploy/monitoring/prometheus.yml",
         "test rules tests/deploy/alerts.yml tests/deploy/backup_alert.yml",
     ] {
         let mut command = Command::new("promtool");
@@ -136,7 +134,7 @@ fn send(port: &Port, start: &str, headers: &str, body: &str) -> Result<TcpStream
     Ok(stream)
 }
 
-/// Three nodes, a gateway and a Prometheus that runs both example configurations, with kvstore's alerts and etcd's.
+/// Three nodes, a gateway and a Prometheus that runs the example configuration.
 struct Site {
     _processes: [ChildGuard; 2],
     cluster: Cluster,
@@ -166,15 +164,12 @@ impl Site {
             .map(ChildGuard)
             .context("cannot start kv_gateway: run `cargo build` first")?;
 
-        let etcd_jobs = ETCD_JOBS.split_once("scrape_configs:").context("no jobs")?.1;
-        let config = CONFIG.replace("[alerts.yml]", "[alerts.yml, etcd_alerts.yml]") + etcd_jobs;
-        let mut config = config.replace("15s", "1s").replace("10.0.0.5:2381", &address(&gateway_http));
+        let mut config = CONFIG.replace("15s", "1s").replace("10.0.0.5:2381", &address(&gateway_http));
         for (id, endpoint) in (1..).zip(&nodes) {
-            config = config.replace(&format!("10.0.0.{id}:9101"), endpoint);
+            config = config.replace(&format!("10.0.0.{id}:2381"), endpoint);
         }
         fs::write(cluster.directory().join("prometheus.yml"), config)?;
         fs::write(cluster.directory().join("alerts.yml"), ALERTS)?;
-        fs::write(cluster.directory().join("etcd_alerts.yml"), ETCD_ALERTS)?;
         let prometheus_process = Command::new("prometheus")
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", "--log.level=error"])
             .arg(format!("--web.listen-address={}", address(&prometheus)))
@@ -233,12 +228,6 @@ impl Site {
         Ok(())
     }
 
-    /// Waits until these alerts for etcd fire. Their names lack the prefix `Etcd`.
-    fn await_etcd_alerts(&self, names: &[&str]) -> Result<()> {
-        let firing = |name| format!(r#"ALERTS{{alertname="Etcd{name}", alertstate="firing"}}"#);
-        names.iter().try_for_each(|name| self.await_data(&firing(name)).map(drop))
-    }
-
     /// Returns the rules of the groups whose name begins with `prefix`.
     fn rules(&self, prefix: &str) -> Result<Vec<Value>> {
         let data = self.api("rules")?;
@@ -270,17 +259,6 @@ impl Site {
     }
 }
 
-/// Checks that each alert for etcd finds its data, and is silent.
-fn check_etcd_alerts_are_silent(site: &Site) -> Result<()> {
-    let rules = site.rules("etcd")?;
-    ensure!(rules.len() == ETCD_ALERTS.matches("- alert: ").count());
-    for query in rules.iter().map(|rule| text(&rule["query"])) {
-        selectors(query).into_iter().try_for_each(|selector| site.check_selector(selector))?;
-        site.await_data(&format!("absent({query})"))?;
-    }
-    Ok(())
-}
-
 /// Kills the leader and a follower, and restarts them once the outage is visible.
 fn lose_the_majority(site: &mut Site) -> Result<()> {
     for node in [0, 1] {
@@ -298,14 +276,6 @@ fn lose_the_majority(site: &mut Site) -> Result<()> {
     site.await_data(r#"ALERTS{alertname="KvstoreNoLeader", alertstate="firing"}"#)?;
     // This takes a minute to fire, but the dashboard selects the alerts of both jobs.
     site.await_data(r#"ALERTS{alertname="KvstoreGatewayNoLeader"}"#)?;
-    site.await_etcd_alerts(&[
-        "NoLeader",
-        "MembersDown",
-        "InsufficientMembers",
-        "FailedRequests",
-        "SlowRequests",
-        "FailedProposals",
-    ])?;
     [0, 1].into_iter().try_for_each(|node| site.cluster.start(node))
 }
 
@@ -372,7 +342,6 @@ fn dashboard_and_alerts_find_their_data_through_an_outage_and_a_failover() -> Re
     ];
     let mut site = Site::start()?;
     site.await_health(&healthy)?;
-    check_etcd_alerts_are_silent(&site)?;
     lose_the_majority(&mut site)?;
     site.await_health(&healthy)?;
 
@@ -388,10 +357,8 @@ fn dashboard_and_alerts_find_their_data_through_an_outage_and_a_failover() -> Re
     check_queries(&site)?;
 
     // The gateway's job alone must report that every node is dead.
-    site.await_data(r#"absent(ALERTS{alertname="EtcdNoLeader"})"#)?;
+    site.await_data("etcd_server_has_leader == 1")?;
     (0..3).filter(|node| *node != leader).try_for_each(|node| site.cluster.signal(node, Signal::KILL))?;
-    site.await_data(
-        r#"ALERTS{alertname="EtcdNoLeader", alertstate="firing"} and on (job) up{job="etcd"} == 1"#,
-    )?;
+    site.await_data(r#"etcd_server_has_leader == 0 and on (job) up{job="kvstore-gateway"} == 1"#)?;
     Ok(())
 }

@@ -12,6 +12,7 @@
 //! | `peer_tls` | TLS between members, with ordinary certificates |
 //! | `local_node` | the gateway's connections to the node, and those that it hands over |
 //! | `contact` | the name and the address by which native clients and browsers know a member |
+//! | `metrics` | the node's metrics under etcd's names |
 //!
 //! This library exists for the `kv_etcd` binary and its tests. It is not a stable API.
 
@@ -21,6 +22,7 @@
 mod config;
 mod contact;
 mod local_node;
+mod metrics;
 mod peer_tls;
 pub mod settings;
 mod start;

@@ -7,11 +7,14 @@ use std::sync::Arc;
 use kvstore::server::NodeHandle;
 use kvstore_client::nonblocking::{ClientSocket, Network};
 use kvstore_net::HandedOver;
+use kvstore_support::Exposition;
 use mio::net::UnixStream;
 use mio::{Registry, Token};
 
 use kv_gateway::server::LocalNode;
 use kv_gateway::url::Url;
+
+use crate::metrics;
 
 /// The endpoint to give to a driver of the local node. A driver needs one, but it is never dialled.
 pub(super) const ENDPOINT: &str = "0.0.0.0:1";
@@ -40,11 +43,10 @@ impl LocalNode for Node {
         self.handle.adopt(connection, is_confined);
     }
 
-    fn metrics(&self) -> String {
-        // The page ends with the metrics of the process, which the gateway reports too.
-        let mut page = self.handle.metrics();
-        page.truncate(page.find("# HELP process_").unwrap_or(page.len()));
-        page
+    fn write_metrics(&self, out: &mut Exposition) {
+        if let Some(node) = self.handle.metrics() {
+            metrics::write(out, &node);
+        }
     }
 
     fn restart_reason(&self) -> Option<&'static str> {

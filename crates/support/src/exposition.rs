@@ -1,5 +1,6 @@
 //! Writes Prometheus's text format, version 0.0.4, for nodes and gateways.
 
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 
 use super::process::{max_descriptors, open_descriptors, processor_time, resident_bytes};
@@ -11,7 +12,7 @@ const NO_ERROR: &str = "writing to a String cannot fail";
 
 /// Builds a `/metrics` page, one metric family and its samples at a time. Nothing is escaped, so names and labels
 /// must hold only numbers and fixed strings.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Exposition {
     text: String,
     prefix: &'static str,
@@ -45,6 +46,21 @@ impl Exposition {
         self.sample("", value);
     }
 
+    /// Writes a counter that has one sample for each of `items`, whose key is the value of `label`.
+    pub fn counters<K: Display, V>(
+        &mut self,
+        name: &str,
+        help: &str,
+        label: &str,
+        items: &BTreeMap<K, V>,
+        count: fn(&V) -> u64,
+    ) {
+        self.family("counter", name, help);
+        for (key, item) in items {
+            self.sample_of(label, key, count(item));
+        }
+    }
+
     /// Writes a sample of the current family. `suffix` follows the family's name, and includes any labels.
     pub fn sample(&mut self, suffix: impl Display, value: impl Display) {
         self.text.push_str(&self.name);
@@ -60,12 +76,19 @@ impl Exposition {
     pub fn histogram(&mut self, labels: &str, histogram: &Histogram) {
         let comma = if labels.is_empty() { "" } else { "," };
         for (bound, count) in histogram.cumulative_buckets() {
-            self.sample(format_args!("_bucket{{{labels}{comma}le=\"{}\"}}", bound.as_secs_f64()), count);
+            // `as_secs_f64` rounds twice, and would turn the label 1.6384 into 1.6383999999999999.
+            let seconds = bound.as_nanos() as f64 / 1e9;
+            self.sample(format_args!("_bucket{{{labels}{comma}le=\"{seconds}\"}}"), count);
         }
         self.sample(format_args!("_bucket{{{labels}{comma}le=\"+Inf\"}}"), histogram.count());
         let labels = if labels.is_empty() { String::new() } else { format!("{{{labels}}}") };
         self.sample(format_args!("_sum{labels}"), histogram.sum().as_secs_f64());
         self.sample(format_args!("_count{labels}"), histogram.count());
+    }
+
+    /// Adds the families of `other`, which keep their prefix.
+    pub fn append(&mut self, other: &Self) {
+        self.text.push_str(&other.text);
     }
 
     /// Adds the standard `process_` metrics, and returns the page. Omits a sample that the system does not report.

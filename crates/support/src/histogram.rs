@@ -16,6 +16,17 @@ const BOUNDS: [u64; 16] = {
     bounds
 };
 
+/// Returns bounds for [`Histogram::with_bounds`] that start at `first` nanoseconds, and double each time.
+pub const fn doubling_bounds(first: u64) -> [u64; BOUNDS.len()] {
+    let mut bounds = [first; _];
+    let mut at = 1;
+    while at < bounds.len() {
+        bounds[at] = bounds[at - 1] * 2;
+        at += 1;
+    }
+    bounds
+}
+
 /// Counts durations in buckets. By default, they range from 50 us to 5 s.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram {

@@ -144,7 +144,7 @@ impl Pages {
         let is_fresh = |made: &Instant| now.since(*made) < METRICS_PERIOD;
         let (_, text) = match self.metrics.take().filter(|(made, _)| is_fresh(made)) {
             Some(made) => self.metrics.insert(made),
-            None => self.metrics.insert((now, prometheus::text(node).into())),
+            None => self.metrics.insert((now, prometheus::collect(node).page.finish().into())),
         };
         text.clone()
     }

@@ -3,26 +3,43 @@
 //! `docs/reference/metrics.md` documents each metric, and a test checks that the two match. Every label value creates a
 //! time series, so labels have few possible values and never contain a client name.
 
+use std::collections::BTreeMap;
+
 use kvstore_core::time::Duration;
+use kvstore_core::types::NodeId;
 use kvstore_core::wire::client::{NodeStatus, RoleName};
 use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_net::tls::unix_now;
 use kvstore_storage::Disk;
 use kvstore_support::Exposition;
+use kvstore_support::histogram::Histogram;
 
-use super::{NodeRef, is_joining};
+use super::{NodeRef, PeerMetrics, is_joining};
 
 /// The content type of `/metrics`. Prometheus 3 rejects a response without a known content type.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Returns all metrics of `node` in the Prometheus text format.
-pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
+/// A node's metrics at one moment. A program can report some of them under further names.
+#[derive(Debug)]
+pub struct NodeMetrics {
+    /// All metrics of the node, without those of the process.
+    pub page: Exposition,
+    /// The node's role, log indexes and resources.
+    pub status: NodeStatus,
+    /// The duration of each log write, including its sync.
+    pub syncs: Histogram,
+    /// The traffic with each other member.
+    pub peers: BTreeMap<NodeId, PeerMetrics>,
+}
+
+/// Returns all metrics of `node`.
+pub(crate) fn collect<D: Disk>(node: &NodeRef<'_, D>) -> NodeMetrics {
     let status = node.status();
     let mut out = Exposition::new("kvstore_");
     consensus(&mut out, node, &status);
     durations(&mut out, node);
     quorum(&mut out, node);
-    members(&mut out, node);
+    let peers = members(&mut out, node);
     storage(&mut out, node, &status);
     leases(&mut out, node);
     history(&mut out, node);
@@ -41,7 +58,7 @@ pub(crate) fn text<D: Disk>(node: &NodeRef<'_, D>) -> String {
     out.sample_of("version", &status.version, 1);
     let help = "Memory that this process may use: the machine's, its cgroup's limit, or a configured one.";
     out.gauge("memory_limit_bytes", help, node.replica.memory_bytes());
-    out.finish()
+    NodeMetrics { page: out, status, syncs: node.replica.counters().syncs.clone(), peers }
 }
 
 fn consensus<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {
@@ -95,7 +112,8 @@ fn quorum<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     out.gauge("is_joining", "1 while this node is still joining, else 0.", u8::from(is_joining));
 }
 
-fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
+/// Writes the metrics of the other members, and returns the traffic with each.
+fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) -> BTreeMap<NodeId, PeerMetrics> {
     let local = node.replica.raft().config().member;
     let configuration = node.replica.configuration();
     let members = configuration.into_iter().flat_map(|configuration| configuration.members());
@@ -106,23 +124,20 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
         out.sample_of("member", member.id, u8::from(node.network.hears(*member)));
     }
     let traffic = node.network.peer_traffic();
-    out.counter("peer_sent_bytes_total", "Size of the messages to other nodes.", traffic.sent_bytes);
-    out.counter(
-        "peer_received_bytes_total",
-        "Size of the messages from other nodes.",
-        traffic.received_bytes,
-    );
+    let peers: BTreeMap<_, _> = others.iter().map(|member| (member.id, traffic.get(member.id))).collect();
+    let help = "Size of the messages to the other member.";
+    out.counters("peer_sent_bytes_total", help, "member", &peers, |peer| peer.sent_bytes);
+    let help = "Size of the messages from the other member.";
+    out.counters("peer_received_bytes_total", help, "member", &peers, |peer| peer.received_bytes);
     out.family("histogram", "peer_round_trip_time_seconds", "Heartbeat round trips while this node led.");
-    for member in &others {
-        if let Some(samples) = traffic.round_trips(member.id) {
-            out.histogram(&format!("member=\"{}\"", member.id), samples);
-        }
+    for (id, peer) in &peers {
+        out.histogram(&format!("member=\"{id}\""), &peer.round_trips);
     }
     let acknowledged: Vec<_> = node.replica.raft().acknowledged().collect();
     let help = "Smoothed heartbeat round-trip time to the member, reported by the leader.";
     out.family("gauge", "round_trip_seconds", help);
     for (member, _) in &acknowledged {
-        if let Some(took) = traffic.round_trip(member.id) {
+        if let Some(took) = traffic.get(member.id).smoothed_round_trip {
             out.sample_of("member", member.id, took.as_secs_f64());
         }
     }
@@ -132,6 +147,7 @@ fn members<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>) {
     for (member, index) in &acknowledged {
         out.sample_of("member", member.id, committed.0 - index.0);
     }
+    peers
 }
 
 fn storage<D: Disk>(out: &mut Exposition, node: &NodeRef<'_, D>, status: &NodeStatus) {

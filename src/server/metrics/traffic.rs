@@ -9,7 +9,7 @@ use kvstore_core::wire::client::properties::{Effect, Subject};
 use kvstore_core::wire::client::{
     Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError, Write,
 };
-use kvstore_support::histogram::Histogram;
+use kvstore_support::histogram::{Histogram, doubling_bounds};
 
 /// The values of the `kind` label on requests.
 const KINDS: [&str; 7] = ["write", "get", "scan", "txn", "lease", "watch", "other"];
@@ -20,6 +20,10 @@ const RESULTS: [&str; 7] = ["ok", "no", "busy", "no space", "not leader", "no le
 const HANDSHAKES: [&str; 3] = ["ok", "failed", "given up"];
 /// A round-trip measurement is abandoned if the heartbeat gets no response within this time.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// The buckets for round trips, from 0.1 ms to 3.2768 s.
+const ROUND_TRIP_BOUNDS: &[u64] = &doubling_bounds(100_000);
+/// The most nodes whose traffic is kept. Beyond that, all counts start again, which drops those of former members.
+const MAX_PEERS: usize = 256;
 
 /// Client requests and responses since the process started.
 #[derive(Debug, Default)]
@@ -107,31 +111,60 @@ impl HandshakeCounts {
     }
 }
 
-/// The bytes exchanged with other nodes, and the heartbeat round-trip time to each follower.
+/// The traffic with each other node.
 #[derive(Debug, Default)]
 pub(crate) struct PeerTraffic {
-    /// The size of all messages that were queued for other nodes, without frame headers and TLS.
-    pub(crate) sent_bytes: u64,
-    /// The same for the messages that were received.
-    pub(crate) received_bytes: u64,
-    by_member: BTreeMap<NodeId, RoundTrip>,
+    by_member: BTreeMap<NodeId, PeerMetrics>,
 }
 
-/// The heartbeat round-trip measurement for one follower.
-#[derive(Debug, Default)]
-struct RoundTrip {
+/// The traffic with one other node since the process started.
+#[derive(Clone, Debug)]
+pub struct PeerMetrics {
+    /// The size of all messages that were queued for the node, without frame headers and TLS.
+    pub sent_bytes: u64,
+    /// The same for the messages that were received.
+    pub received_bytes: u64,
+    /// The number of messages that were dropped, because there was no link to the node.
+    pub dropped_messages: u64,
+    /// The round-trip times of the heartbeats that this node has sent as the leader.
+    pub round_trips: Histogram,
+    /// The round-trip time, smoothed as in TCP: each new sample has a weight of 1/8.
+    pub smoothed_round_trip: Option<Duration>,
     /// The sequence number (round) of the heartbeat being timed, and when it was sent. Only one heartbeat is
     /// timed at a time.
     asked: Option<(u64, Instant)>,
-    /// The round-trip time, smoothed as in TCP: each new sample has a weight of 1/8.
-    took: Option<Duration>,
-    samples: Histogram,
+}
+
+impl Default for PeerMetrics {
+    fn default() -> Self {
+        Self {
+            sent_bytes: 0,
+            received_bytes: 0,
+            dropped_messages: 0,
+            round_trips: Histogram::with_bounds(ROUND_TRIP_BOUNDS),
+            smoothed_round_trip: None,
+            asked: None,
+        }
+    }
 }
 
 impl PeerTraffic {
+    /// Returns a copy of the metrics of `node`, which are zero if there has been no traffic.
+    pub(super) fn get(&self, node: NodeId) -> PeerMetrics {
+        self.by_member.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Returns the metrics of `node` for an update.
+    pub(crate) fn of(&mut self, node: NodeId) -> &mut PeerMetrics {
+        if self.by_member.len() > MAX_PEERS {
+            self.by_member.clear();
+        }
+        self.by_member.entry(node).or_default()
+    }
+
     /// Starts timing a heartbeat sent to follower `to`, unless an earlier one is still being timed.
     pub(crate) fn on_heartbeat(&mut self, now: Instant, to: NodeId, heartbeat: &Heartbeat) {
-        let trip = self.by_member.entry(to).or_default();
+        let trip = self.of(to);
         if heartbeat.round > 0 && trip.asked.is_none_or(|(_, then)| now.since(then) > TIMEOUT) {
             trip.asked = Some((heartbeat.round, now));
         }
@@ -140,22 +173,13 @@ impl PeerTraffic {
     /// Updates the round-trip time to `from` if `response` acknowledges the heartbeat being timed or a later
     /// one.
     pub(crate) fn on_heartbeat_answered(&mut self, now: Instant, from: NodeId, response: &HeartbeatResponse) {
-        let Some(trip) = self.by_member.get_mut(&from) else { return };
+        let trip = self.of(from);
         if let Some((_, then)) = trip.asked.take_if(|(round, _)| response.round >= *round) {
             let took = now.since(then);
-            trip.samples.record(took, 1);
-            trip.took = Some(trip.took.map_or(took, |before| (before * 7 + took) / 8));
+            trip.round_trips.record(took, 1);
+            trip.smoothed_round_trip =
+                Some(trip.smoothed_round_trip.map_or(took, |before| (before * 7 + took) / 8));
         }
-    }
-
-    /// Returns the smoothed round-trip time to `member`, or `None` if it has not been measured.
-    pub(crate) fn round_trip(&self, member: NodeId) -> Option<Duration> {
-        self.by_member.get(&member)?.took
-    }
-
-    /// Returns all measured round trips to `member`, or `None` if this node has never sent it a heartbeat.
-    pub(crate) fn round_trips(&self, member: NodeId) -> Option<&Histogram> {
-        Some(&self.by_member.get(&member)?.samples)
     }
 }
 
@@ -166,6 +190,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn traffic_of_ever_new_nodes_takes_limited_memory() {
+        let mut traffic = PeerTraffic::default();
+        for id in 1..2_000 {
+            traffic.of(NodeId(id)).received_bytes += 1;
+            assert!(traffic.by_member.len() <= MAX_PEERS + 1);
+        }
+    }
+
+    #[test]
     fn round_trip_times_one_heartbeat_round_at_a_time() {
         let mut trips = PeerTraffic::default();
         let (member, at) = (NodeId(2), Instant::from_millis);
@@ -174,15 +207,15 @@ mod tests {
         trips.on_heartbeat(at(0), member, &beat(5));
         trips.on_heartbeat(at(1), member, &beat(6));
         trips.on_heartbeat_answered(at(2), member, &response(4));
-        assert_eq!(trips.round_trip(member), None);
+        assert_eq!(trips.get(member).smoothed_round_trip, None);
         trips.on_heartbeat_answered(at(8), member, &response(6));
-        assert_eq!(trips.round_trip(member), Some(Duration::from_millis(8)));
+        assert_eq!(trips.get(member).smoothed_round_trip, Some(Duration::from_millis(8)));
         trips.on_heartbeat_answered(at(9), member, &response(6));
         trips.on_heartbeat(at(10), member, &beat(7));
         trips.on_heartbeat(at(2_000), member, &beat(8));
         trips.on_heartbeat_answered(at(2_016), member, &response(8));
-        assert_eq!(trips.round_trip(member), Some(Duration::from_millis(9)), "round 7 was lost");
-        let samples = trips.round_trips(member).unwrap();
+        assert_eq!(trips.get(member).smoothed_round_trip, Some(Duration::from_millis(9)), "round 7 was lost");
+        let samples = trips.get(member).round_trips;
         assert_eq!((samples.count(), samples.sum()), (2, Duration::from_millis(24)));
     }
 }

@@ -419,7 +419,7 @@ impl Links {
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Reject> {
-        self.peer_traffic.received_bytes += payload.len() as u64;
+        let bytes = payload.len() as u64;
         let decoded = PeerMessage::decode(payload);
         if let Some(hint) = upgrade_hint(&decoded) {
             // The message contains a log entry that this binary cannot read. If a current member sent it,
@@ -433,6 +433,7 @@ impl Links {
         // Before the bootstrap, a node that this node has not dialled yet is not trusted, so drop its
         // message. The sender repeats the message once the link is established.
         let Some(from) = self.peers.node_behind(id) else { return Ok(()) };
+        self.peer_traffic.of(from.id).received_bytes += bytes;
         steps.on_message(connections.now(), Direction::In, from.id, &message);
         if let PeerMessage::Raft(Message::HeartbeatResponse(response)) = &message {
             self.peer_traffic.on_heartbeat_answered(connections.now(), from.id, response);
@@ -452,7 +453,10 @@ impl Links {
         to: Member,
         message: &PeerMessage,
     ) {
-        let Some(id) = self.peers.link(to) else { return };
+        let Some(id) = self.peers.link(to) else {
+            self.peer_traffic.of(to.id).dropped_messages += 1;
+            return;
+        };
         steps.on_message(connections.now(), Direction::Out, to.id, message);
         if let PeerMessage::Raft(Message::Heartbeat(heartbeat)) = message {
             self.peer_traffic.on_heartbeat(connections.now(), to.id, heartbeat);
@@ -465,7 +469,7 @@ impl Links {
         connections.queue(id, FrameKind::Message, |out| {
             let start = out.len();
             message.encode(out);
-            self.peer_traffic.sent_bytes += (out.len() - start) as u64;
+            self.peer_traffic.of(to.id).sent_bytes += (out.len() - start) as u64;
         });
     }
 

@@ -1,5 +1,6 @@
 //! Tests `kv_etcd` as real processes, which are started the way that launchers start etcd.
 
+mod alerts;
 mod careless;
 mod conversion;
 mod harness;

@@ -55,7 +55,8 @@ fn removed_member_is_advised_to_use_etcdctl() -> Result<()> {
     assert!(members[1].wait_for_exit()?.success());
     let log = members[1].fail_to_start()?;
     assert!(log.contains("was removed") && log.contains("etcdctl member add"), "{log}");
-    check_advice(&log)
+    // This flag belongs to that command.
+    check_advice(&log.replace("--peer-urls", ""))
 }
 
 #[test]

@@ -175,14 +175,14 @@ pub(super) struct ConnectionMetrics {
     pub(super) traffic: Traffic,
 }
 
-/// Returns the `/metrics` page. `certificates` has the label of each kind of certificate, and the Unix time at which
+/// Returns the gateway's metrics. `certificates` has the label of each kind of certificate, and the Unix time at which
 /// the first one of that kind expires.
 pub(super) fn render(
     calls: &CallMetrics,
     connections: ConnectionMetrics,
     service: &ServiceMetrics,
     certificates: &[(&str, Option<i64>)],
-) -> String {
+) -> Exposition {
     let mut out = Exposition::new("");
     out.family("gauge", "kv_gateway_build_info", "The version of the gateway.");
     out.sample_of("version", env!("CARGO_PKG_VERSION"), 1);
@@ -207,16 +207,18 @@ pub(super) fn render(
     out.counter("etcd_server_leader_changes_seen_total", help, service.leader_changes);
     let help = "Writes that were not confirmed in time.";
     out.counter("etcd_server_proposals_failed_total", help, service.failed_writes);
+    out.gauge("etcd_server_proposals_pending", "Writes that wait for the cluster.", service.pending_writes);
     out.gauge("etcd_server_quota_backend_bytes", "The cluster's quota.", service.quota_bytes);
     let help = "The data that counts towards the quota.";
     out.gauge("etcd_mvcc_db_total_size_in_bytes", help, service.live_bytes);
+    out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, service.live_bytes);
     let help = "When the first certificate of each kind expires, in seconds since 1970.";
     out.family("gauge", "kv_gateway_certificate_expiry_timestamp_seconds", help);
     for (kind, expiry) in certificates {
         out.sample_of("certificate", kind, expiry.map_or("+Inf".to_owned(), |at| at.to_string()));
     }
     calls.render(&mut out);
-    out.finish()
+    out
 }
 
 #[cfg(test)]

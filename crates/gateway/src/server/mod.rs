@@ -32,6 +32,7 @@ use kvstore_core::time::{Clock, Instant};
 use kvstore_core::worker::Wake;
 use kvstore_net::tls::{Credential, generation};
 use kvstore_net::{self as net, HandedOver, LISTENER, ListenerKind, Stream};
+use kvstore_support::Exposition;
 use kvstore_support::http1;
 use mio::{Events, Interest, Poll, Registry, Token, Waker};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -74,8 +75,8 @@ pub trait LocalNode {
     /// Lets the node serve a connection that speaks its protocol or requests the live view.
     fn adopt(&self, connection: HandedOver);
 
-    /// Returns the node's metrics, in Prometheus' text format.
-    fn metrics(&self) -> String;
+    /// Adds the node's metrics to `out`, whose names have no prefix.
+    fn write_metrics(&self, out: &mut Exposition);
 
     /// Returns the reason if the node is stuck, so that only a restart can help.
     fn restart_reason(&self) -> Option<&'static str>;
@@ -361,13 +362,16 @@ impl Server {
             ("listener", expiry(&self.tls)),
             ("ca", self.tls.iter().flat_map(Credential::cas).map(|ca| ca.expires).min()),
         ];
-        let page = metrics::render(
+        let mut page = metrics::render(
             &self.shared.metrics,
             self.connections.metrics(),
             &self.service.metrics(now),
             &certificates,
         );
-        page + &self.node.as_ref().map(|node| node.metrics()).unwrap_or_default()
+        if let Some(node) = &self.node {
+            node.write_metrics(&mut page);
+        }
+        page.finish()
     }
 
     fn on_signals(&mut self, now: Instant) {

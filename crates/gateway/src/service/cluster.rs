@@ -244,6 +244,11 @@ impl Cluster {
         self.failed_writes
     }
 
+    /// Returns the number of writes that wait for the cluster.
+    pub(super) fn pending_writes(&self) -> usize {
+        self.writes.len()
+    }
+
     /// Returns the number of bytes of requests that wait to be written to the nodes.
     pub(super) fn unsent_bytes(&self) -> usize {
         self.driver.unsent_bytes() + self.reader.unsent_bytes()

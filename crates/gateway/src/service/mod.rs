@@ -128,6 +128,8 @@ pub struct ServiceMetrics {
     pub leader_changes: u64,
     /// The number of writes that the current cluster did not confirm before their deadline or their cancellation.
     pub failed_writes: u64,
+    /// The number of writes that wait for the cluster.
+    pub pending_writes: usize,
     /// What the cluster's keys, values and leases count towards its quota, in bytes.
     pub live_bytes: u64,
     /// The cluster's quota in bytes, or 0 until the gateway has learned it.
@@ -432,6 +434,7 @@ impl Service {
             has_leader: self.cluster.is_ready(now),
             leader_changes: self.cluster.leader_changes(),
             failed_writes: self.cluster.failed_writes(),
+            pending_writes: self.cluster.pending_writes(),
             live_bytes: self.cluster.quota().live_bytes,
             quota_bytes: self.cluster.quota().quota_bytes,
             slow_members: self.cluster.members_with(WarningKind::Slow),
