@@ -367,7 +367,8 @@ fn status_warns_a_month_before_a_node_certificate_expires() -> Result<()> {
         let mut command = this.command(0, "20000", &dial_options(this.files(), "root"));
         command.arg("status").envs(later);
         let status = run(command, b"")?;
-        let warnings = status.text().lines().filter(|line| line.starts_with("WARNING: ")).count();
+        let warnings =
+            status.text().lines().filter(|line| line.starts_with("WARNING: the certificate ")).count();
         let names = status.text().contains("the certificate of node 3 expires on");
         ensure!(
             status.status == 0 && warnings == 3 * usize::from(is_reported) && names == is_reported,

@@ -9,7 +9,7 @@ use crate::docs::{documents, files_below, prose, root};
 
 /// Names that belong to other programs, and one JSON key that is computed.
 const EXCEPTIONS: &str = "
-    AnonHugePages epoll_wait REFUSED_STREAM Unavailable AuthEnable TestAlarms
+    AnonHugePages SSL_CERT_DIR epoll_wait REFUSED_STREAM Unavailable AuthEnable TestAlarms
     BOOKMARK ContainerCreating CrashLoopBackOff due_and_never_sent
     TypeError watch_once test_get_key_serializable test_get_prefix_serializable test_member_list test_snapshot
     test_user_pwd_auth TestCtlV3RoleAddTimeout TestCtlV3UserAddTimeout";

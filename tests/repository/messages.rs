@@ -55,7 +55,7 @@ fn literals(stream: TokenStream) -> Vec<String> {
 /// Returns whether `message` names a program, a command, or a flag or variable that not all programs have.
 fn is_specific(message: &str) -> bool {
     let is_specific_word = |word: &str| {
-        let is_flag = word.strip_prefix("--").is_some_and(|name| name.starts_with(char::is_alphabetic));
+        let is_flag = word.strip_prefix("--").is_some_and(|name| name.starts_with(char::is_lowercase));
         (is_flag && !COMMON_FLAGS.split(' ').any(|flag| flag == word))
             || ["kv_client", "kv_gateway", "kv_etcd"].contains(&word)
             || word.starts_with("KVSTORE_")

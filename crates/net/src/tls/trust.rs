@@ -28,14 +28,14 @@ const UNSUPPORTED_SIGNATURE: &str = "has an unsupported signature: its CA must h
 
 /// Why a certificate was rejected.
 #[derive(Debug)]
-pub(super) struct Rejection {
+pub(super) struct Untrusted {
     /// Selects the alert that the peer gets.
     pub(super) error: CertificateError,
     /// Names the certificate, the reason, and what to do.
     pub(super) message: String,
 }
 
-impl Rejection {
+impl Untrusted {
     /// Returns a rejection with the alert `bad_certificate`, which refers the peer's operator to the local log.
     pub(super) fn other(message: String) -> Self {
         Self { error: CertificateError::BadEncoding, message }
@@ -109,13 +109,13 @@ impl TrustedCas {
         leaf: &Certificate,
         shown: &[Certificate],
         now: i64,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), Untrusted> {
         if let Some(why) = leaf.validity_error(now) {
-            return Err(Rejection { error: CertificateError::Expired, message: format!("{leaf} {why}") });
+            return Err(Untrusted { error: CertificateError::Expired, message: format!("{leaf} {why}") });
         }
         if !leaf.allows(side) {
             let message = format!("{leaf} is not a {side}'s: its extended key usage lacks {side}Auth");
-            return Err(Rejection { error: CertificateError::InvalidPurpose, message });
+            return Err(Untrusted { error: CertificateError::InvalidPurpose, message });
         }
         if self.0.iter().any(|trusted| trusted.certificate.der == leaf.der) {
             return Ok(());
@@ -137,17 +137,17 @@ impl TrustedCas {
         leaf: &Certificate,
         shown: &[Certificate],
         now: i64,
-    ) -> Rejection {
+    ) -> Untrusted {
         let reason = match error {
             Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
                 let message = self.explain_issuer(side, leaf, shown, now);
-                return Rejection { error: CertificateError::UnknownIssuer, message };
+                return Untrusted { error: CertificateError::UnknownIssuer, message };
             }
             Error::CertExpired { .. } | Error::CertNotValidYet { .. }
                 if let Some((ca, why)) = shown.iter().find_map(|ca| Some((ca, ca.validity_error(now)?))) =>
             {
                 let message = format!("{leaf} depends on {ca}, which {why}");
-                return Rejection { error: CertificateError::Expired, message };
+                return Untrusted { error: CertificateError::Expired, message };
             }
             Error::RequiredEkuNotFoundContext(_) => {
                 &format!("or a CA in its chain lacks {side}Auth in its extended key usage")
@@ -170,7 +170,7 @@ impl TrustedCas {
             }
             error => &format!("is rejected: {error}"),
         };
-        Rejection::other(format!("{leaf} {reason}"))
+        Untrusted::other(format!("{leaf} {reason}"))
     }
 
     /// Explains why the chain of `leaf` has no trusted issuer. That issuer may be in the file, but unable to sign.

@@ -11,7 +11,7 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use x509_parser::prelude::{X509Certificate, X509Version};
 
 use super::certificate::{Certificate, Side, parse};
-use super::trust::{Rejection, TrustedCas};
+use super::trust::{TrustedCas, Untrusted};
 use super::{Policy, Role, provider, seconds};
 
 /// The most intermediate CAs that a client may present, besides a root. This limits the cost of verification, which
@@ -29,9 +29,9 @@ pub(super) fn take_reason(error: &CertificateError) -> String {
     REJECTION.take().unwrap_or_else(|| format!("the peer's certificate was rejected: {error}"))
 }
 
-impl From<Rejection> for Error {
+impl From<Untrusted> for Error {
     /// Also records the explanation for [`take_reason`].
-    fn from(rejection: Rejection) -> Self {
+    fn from(rejection: Untrusted) -> Self {
         REJECTION.set(Some(rejection.message));
         rejection.error.into()
     }
@@ -65,10 +65,10 @@ impl Verifier {
         shown: &[CertificateDer<'_>],
         host: Option<&str>,
         now: i64,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), Untrusted> {
         let count = shown.len();
         let too_long = || {
-            Rejection::other(format!(
+            Untrusted::other(format!(
                 "the chain has {count} intermediate CAs, but the limit is {MAX_INTERMEDIATES}: omit the CAs that the \
                  server already trusts"
             ))
@@ -88,9 +88,9 @@ impl Verifier {
             [leaf].into_iter().chain(presented).find(|one| self.revoked.contains(&one.serial))
         {
             let message = format!("{revoked} was revoked: use another certificate");
-            return Err(Rejection { error: CertificateError::Revoked, message });
+            return Err(Untrusted { error: CertificateError::Revoked, message });
         }
-        self.check_names(leaf, host).map_err(|why| Rejection::other(format!("{leaf} {why}")))
+        self.check_names(leaf, host).map_err(|why| Untrusted::other(format!("{leaf} {why}")))
     }
 
     fn check_names(&self, leaf: &Certificate, host: Option<&str>) -> Result<(), String> {
@@ -111,8 +111,8 @@ impl Verifier {
     }
 }
 
-fn unreadable() -> Rejection {
-    Rejection::other("the peer's certificate is not valid X.509: replace it".to_owned())
+fn unreadable() -> Untrusted {
+    Untrusted::other("the peer's certificate is not valid X.509: replace it".to_owned())
 }
 
 /// Verifies that the peer has the private key of `certificate`, in TLS 1.2.
@@ -157,7 +157,7 @@ fn explain_signature(error: Error, certificate: &X509Certificate<'_>) -> Error {
         _ => "has an unsupported key type: use P-256, P-384, Ed25519 or RSA (2048 bits or more)",
     };
     let message = format!("the certificate {:?} {why}", certificate.subject().to_string());
-    Rejection { error, message }.into()
+    Untrusted { error, message }.into()
 }
 
 /// Implements the methods that both verifier traits of `rustls` declare.

@@ -315,7 +315,7 @@ mod tests {
             ("KVSTORE_NODE_PEER", "PEERS"),
             ("KVSTORE_NODE_DATADIR", "DATA_DIR"),
             ("KVSTORE_NODE_DATA-DIR", "DATA_DIR"),
-            ("KVSTORE_NODE_TLS_FILE", "TLS"),
+            ("KVSTORE_NODE_CERT_FILE", "CERT"),
             ("kvstore_node_peers", "PEERS"),
             ("KVSTORE_PEERS", "PEERS"),
             ("KVSTORE_NODES_PEERS", "PEERS"),

@@ -362,6 +362,7 @@ fn removing_a_ca_closes_existing_tls_connections() {
     world.inbound(1);
     let trust = |world: &mut World, cas: String| {
         files.replace("ca", &cas);
+        world.turn_of(0); // A reload causes no event.
         world.settle();
         world.inbound(1).len()
     };
