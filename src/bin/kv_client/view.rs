@@ -85,9 +85,14 @@ fn accept_browsers(
 impl ViewProxy {
     fn serve(self: &Arc<Self>, browser: &mut TcpStream) -> io::Result<()> {
         match read_request(browser)? {
-            Ok((_, Some(node))) => match self.news_of(node) {
+            Ok((request, Some(node))) => match self.news_of(node) {
                 Ok(news) => {
-                    respond(browser, &Response::plain(307), &[("Location", &format!("http://{news}/events"))])
+                    let target = request.split(' ').nth(1).expect("the request line has a target");
+                    respond(
+                        browser,
+                        &Response::plain(307),
+                        &[("Location", &format!("http://{news}{target}"))],
+                    )
                 }
                 Err(error) => respond(browser, &Response::line(503, &error.to_string()), &[]),
             },
@@ -161,12 +166,17 @@ fn request(head: &Head) -> Result<(String, Option<String>), Response> {
         return Err(Response::line(404, "only GET / and GET /events are served"));
     }
     // Without this check, any website could use the proxy to probe the addresses that this machine can reach.
-    let node = head.query.strip_prefix("of=").map(str::to_owned);
+    let field = |name| head.query.split('&').find(|field| field.starts_with(name));
+    let node = field("of=").map(|field| field["of=".len()..].to_owned());
     if node.is_some() && head.header("sec-fetch-site").is_some_and(|site| site != "same-origin") {
         return Err(Response::line(403, "only the page that this proxy serves may choose a node"));
     }
-    let seen = head.header("last-event-id").map(|seen| ("Last-Event-ID", seen));
-    Ok((http1::get("node.kvstore", &head.path, seen), node))
+    // If the certificate names no user, the browser logs in itself.
+    let target =
+        field("ticket=").map_or_else(|| head.path.clone(), |ticket| format!("{}?{ticket}", head.path));
+    let headers = ["last-event-id", "authorization"].into_iter();
+    let headers: Vec<_> = headers.filter_map(|name| Some((name, head.header(name)?))).collect();
+    Ok((http1::get("localhost", &target, &headers), node))
 }
 
 /// A node's HTTP response, streamed over TLS.
@@ -227,9 +237,8 @@ mod tests {
             read_request(&mut head.as_bytes()).unwrap().ok()
         };
         let here = "127.0.0.1:4000";
-        let (text, node) = asked("GET /events?of=[::1]:9001", here).unwrap();
-        let expected =
-            "GET /events HTTP/1.1\r\nHost: node.kvstore\r\nConnection: close\r\nLast-Event-ID: 7-1\r\n\r\n";
+        let (text, node) = asked("GET /events?of=[::1]:9001&ticket=a.b", here).unwrap();
+        let expected = "GET /events?ticket=a.b HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nlast-event-id: 7-1\r\n\r\n";
         assert_eq!((text.as_str(), node.as_deref()), (expected, Some("[::1]:9001")));
         assert!(asked("GET /?proxy", here).is_some_and(|(_, node)| node.is_none()));
         // A same-site request must be allowed: the proxy redirects event streams to another port, so the

@@ -93,7 +93,7 @@ fn check(flags: &ProbeFlags) -> anyhow::Result<()> {
 
 /// Requests `page`, and returns the response.
 fn get(mut stream: impl Read + Write, page: &Page) -> io::Result<Vec<u8>> {
-    stream.write_all(http1::get(&page.address, &format!("/{}", page.path), None).as_bytes())?;
+    stream.write_all(http1::get(&page.address, &format!("/{}", page.path), &[]).as_bytes())?;
     let mut bytes = Vec::new();
     stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes)

@@ -352,9 +352,16 @@ impl Clients {
         let certified = connections.identify(id)?;
         decode_all("client hello", payload, ClientHello::decode)?;
         let address = connections.get(id).and_then(|connection| connection.stream.socket().peer_address());
-        let client = ClientState { address, ..ClientState::new(certified, connections.now()) };
-        let account = client.account;
-        connections.recognise_client(id, account)?;
+        let account = certified.account;
+        let mut client = ClientState { address, ..ClientState::new(certified, connections.now()) };
+        // The gateway in this process is anonymous too, and must keep its share of the connections and their buffers.
+        if let Some(address) = address
+            && connections.is_adopted(id)
+            && account == Account::ANONYMOUS
+        {
+            client.account = Account::of_machine(address);
+        }
+        connections.recognise_client(id, client.account)?;
         self.clients.insert(id, client);
         inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
         Ok(())

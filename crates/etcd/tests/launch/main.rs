@@ -8,6 +8,7 @@ mod listeners;
 mod members;
 mod messages;
 mod native;
+mod native_tls;
 mod peer_port;
 mod peers;
 mod process;

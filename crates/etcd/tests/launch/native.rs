@@ -20,7 +20,7 @@ use rustix::process::Signal;
 use testkit::grpc_client::GrpcClient;
 use testkit::setup::{ChildGuard, eventually};
 
-use crate::harness::{Member, http_get, leader, new_cluster, output_of, running, start_all};
+use crate::harness::{Member, READY, http_get, leader, new_cluster, output_of, running, start_all};
 use crate::peer_port::{receive, send};
 use crate::users::{PASSWORD, add_user, set_root_password};
 
@@ -59,14 +59,14 @@ fn rejection(frame: Frame) -> Result<Reject> {
 }
 
 /// A standalone `kv_gateway`, which is killed on drop.
-struct Gateway {
+pub(crate) struct Gateway {
     _process: ChildGuard,
     port: Port,
 }
 
 impl Gateway {
     /// Starts a gateway with `arguments`, and waits until it is ready.
-    fn start(arguments: &[&str]) -> Result<Self> {
+    pub(crate) fn start(arguments: &[&str]) -> Result<Self> {
         let port = free_ports(1)?.remove(0);
         let mut command = Command::new(testkit::binary("kv_gateway"));
         command.args(arguments).args(["--listen", &format!("127.0.0.1:{}", port.number())]);
@@ -77,7 +77,7 @@ impl Gateway {
         Ok(Self { _process: process, port })
     }
 
-    fn client(&self) -> Result<GrpcClient> {
+    pub(crate) fn client(&self) -> Result<GrpcClient> {
         GrpcClient::connect(&format!("http://127.0.0.1:{}", self.port.number()), None)
     }
 }
@@ -278,7 +278,7 @@ fn native_clients_get_at_most_half_of_the_connections() -> Result<()> {
         .arg(plain.get_program())
         .args(plain.get_args());
     member.spawn_command(&mut limited)?;
-    member.wait_for_log(crate::harness::READY)?;
+    member.wait_for_log(READY)?;
     let port = member.client_port.number();
     let mut open = (0..ALLOWED).map(|_| greet(port, FrameKind::ClientHello)).collect::<Result<Vec<_>>>()?;
     assert!(open.iter().all(|(_, response)| response.kind == FrameKind::ServerHello));

@@ -304,7 +304,7 @@ fn member_with_a_wrong_certificate_gets_no_link_in_either_direction() -> Result<
 }
 
 /// Returns a revocation list for the certificate in `file`, or an empty one. Members do not check its signature.
-fn revocation_list(file: Option<&str>) -> Result<String> {
+pub(crate) fn revocation_list(file: Option<&str>) -> Result<String> {
     let (this_update, next_update) = (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2090, 1, 1));
     let mut revoked_certs = Vec::new();
     if let Some(file) = file {

@@ -22,9 +22,9 @@ const MAX_HEADERS: usize = 100;
 
 /// Returns a `GET` request that asks the server to close the connection after its response. No argument may
 /// contain a line break.
-pub fn get(host: &str, path: &str, header: Option<(&str, &str)>) -> String {
-    let header = header.map(|(name, value)| format!("{name}: {value}\r\n")).unwrap_or_default();
-    format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{header}\r\n")
+pub fn get(host: &str, path: &str, headers: &[(&str, &str)]) -> String {
+    let headers: Vec<String> = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{}\r\n", headers.concat())
 }
 
 /// Returns the status of a response and the bytes after its head, or `None` if it has no valid head.
