@@ -68,11 +68,7 @@ impl StateMachine {
             Subject::Leases if self.users.is_enabled() => self.leases.len() as u64 * EXAMINED_KEY_BYTES,
             Subject::Leases => (self.leases.len() * size_of::<LeaseId>()) as u64,
             Subject::Write(_) | Subject::Key(_) | Subject::Watch(_) | Subject::Lease(_, None) => 0,
-            Subject::Renewal(_)
-            | Subject::Users(_)
-            | Subject::Announce(_)
-            | Subject::Status
-            | Subject::Admin => 0,
+            Subject::Renewal(_) | Subject::Users(_) | Subject::Status | Subject::Admin => 0,
         }
     }
 }

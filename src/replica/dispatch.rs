@@ -157,7 +157,6 @@ impl<D: Disk> Replica<D> {
             }
             R::Status => ResponseBody::Status(Box::new(self.status())),
             R::Warnings | R::LeaderWarnings => ResponseBody::Warnings(self.warnings(now)),
-            R::Announce { id, payload } => self.announcements.announce(now, id, &payload),
             R::History => self.history_response(),
             R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),

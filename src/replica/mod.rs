@@ -16,7 +16,6 @@
 //! | `users/` | passwords that wait to be checked; renewing tokens; setting the root password |
 //! | `relay/` | requests that a follower passes to the leader for a client that cannot reach it |
 //! | `requests/` | reads, writes and parked requests that wait for a response; the pace of expensive writes |
-//! | `announcements.rs` | what gateways have announced to this node as the leader |
 //! | `catch_up.rs` | the index that this node must apply after a start, before it serves stale reads |
 //! | `defragmentation.rs` | copying the remaining data together after most of it is gone |
 //! | `retention.rs` | how long compacted changes are kept for scans and watches |
@@ -34,7 +33,6 @@
 //! routes client requests, `authorization.rs` checks their users, `viewers.rs` those of the live view,
 //! `quarantine.rs` handles a wrong state, and `queries.rs` has its read-only views.
 
-mod announcements;
 mod authorization;
 mod budget;
 mod catch_up;
@@ -62,7 +60,6 @@ mod users;
 mod viewers;
 mod watches;
 
-use announcements::Announcements;
 pub use budget::{Budget, QueueLimit};
 use catch_up::CatchUp;
 pub use counters::Counters;
@@ -164,7 +161,6 @@ pub struct Replica<D: Disk> {
     integrity: Integrity,
     space: Space,
     slowness: Slowness,
-    announcements: Announcements,
 
     timers: Timers,
     clock: ClusterClock,
@@ -262,7 +258,6 @@ impl<D: Disk> Replica<D> {
             integrity: Integrity::new(now),
             space,
             slowness: Slowness::default(),
-            announcements: Announcements::default(),
             timers: Timers::new(now),
             clock: ClusterClock::default(),
             session_expiry: SessionExpiry::new(now),

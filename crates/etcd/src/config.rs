@@ -69,7 +69,6 @@ pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
             endpoints: vec![local_node::ENDPOINT.to_owned()],
             tls: None,
             advertise: member.attributes.client_urls.clone(),
-            discovers: false,
             member: Some(member),
             limits: Limits::for_memory(settings.memory_bytes),
             tuning: settings.tuning,

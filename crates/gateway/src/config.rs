@@ -9,7 +9,7 @@ use clap::{Args, value_parser};
 use http::Uri;
 use jiff::SignedDuration;
 use kvstore_core::wire::address;
-use kvstore_core::wire::client::{MAX_ANNOUNCEMENT_BYTES, MAX_TXN_ITEMS};
+use kvstore_core::wire::client::MAX_TXN_ITEMS;
 use kvstore_net::tls::{Credential, CredentialError, Role};
 use kvstore_net::{self as net, ListenerKind};
 use kvstore_support::slow_log::DEFAULT_SLOW_CALL_MS;
@@ -41,13 +41,10 @@ pub struct Flags {
     listen: String,
     #[command(flatten)]
     listen_tls: ListenFlags,
-    /// This gateway's URL in the member list, which some clients use instead of their configured endpoints
-    /// [default: the URL of --listen]
+    /// The URLs in the member list, which some clients use instead of their configured endpoints. List all gateways
+    /// that those clients share [default: the URL of --listen]
     #[arg(long, value_name = "URL[,...]")]
     advertise: Vec<String>,
-    /// List only the --advertise URLs, and stay out of the lists of other gateways. A loopback address implies this
-    #[arg(long)]
-    no_discovery: bool,
     /// Serve plain text on an address other than loopback. Anyone who can connect can then read and write keys
     #[arg(long, conflicts_with = "cert_file")]
     insecure: bool,
@@ -147,9 +144,6 @@ impl Flags {
         let advertise = self.advertised_urls(listen, serves_tls)?;
         let hosts: Vec<_> =
             advertise.iter().map(|url| host_of(url, serves_tls)).collect::<anyhow::Result<_>>()?;
-        // A loopback URL is useless on other machines, and its clients must not be led away to gateways there.
-        let discovers =
-            !(self.no_discovery || is_loopback || hosts.iter().any(|host| address::is_loopback(host)));
         let limits =
             Limits::parse(self.limit.iter().flat_map(|list| address::split_list(list))).context("--limit")?;
         let default = Tuning::default();
@@ -161,7 +155,7 @@ impl Flags {
         };
         let unavailable = |error: CredentialError| Unavailable(error.to_string());
         let tls = dial_files.as_ref().map(Credential::read).transpose().map_err(unavailable)?;
-        let service = ServiceConfig { endpoints, tls, advertise, discovers, member: None, limits, tuning };
+        let service = ServiceConfig { endpoints, tls, advertise, member: None, limits, tuning };
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let security = if serves_tls { Security::Tls } else { Security::Plain };
@@ -187,8 +181,6 @@ impl Flags {
     fn advertised_urls(&self, listen: SocketAddr, serves_tls: bool) -> anyhow::Result<Vec<String>> {
         let urls = self.advertise.iter().flat_map(|list| address::split_list(list));
         let urls: Vec<String> = urls.map(|url| url.trim_end_matches('/').to_owned()).collect();
-        let limit = MAX_ANNOUNCEMENT_BYTES;
-        ensure!(urls.join(",").len() <= limit, "--advertise is longer than {limit} bytes: list fewer URLs");
         if !urls.is_empty() {
             return Ok(urls);
         }

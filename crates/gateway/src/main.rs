@@ -84,7 +84,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns the error for a setting of release 0.1 that no longer exists, if the command line or the environment has one.
+/// Returns the error for a setting that no longer exists, if the command line or the environment has one.
 fn removed_setting() -> Option<&'static str> {
     let is_set = |flag, variable| {
         env::args_os().any(|word| word.to_string_lossy().split('=').next() == Some(flag))
@@ -105,6 +105,11 @@ fn removed_setting() -> Option<&'static str> {
         )
     } else if is_set("--auth-token-ttl", "KVSTORE_GATEWAY_AUTH_TOKEN_TTL") {
         Some("--auth-token-ttl is now an option of the nodes: set it there")
+    } else if is_set("--no-discovery", "KVSTORE_GATEWAY_NO_DISCOVERY") {
+        Some(
+            "--no-discovery and KVSTORE_GATEWAY_NO_DISCOVERY were removed, because a gateway now lists only its \
+             --advertise URLs. Remove this setting",
+        )
     } else {
         None
     }

@@ -221,7 +221,6 @@ fn only_root_administers_and_a_user_sees_only_its_own_roles() {
         request(Operation::CloseSession { client: named("driver") }),
         RequestBody::HashPassword { name: "bob".into(), password: Secret::new("guess"), salt: 0 },
         RequestBody::Backup { snapshot: None, offset: 0 },
-        RequestBody::Announce { id: 1, payload: Bytes::new() },
         RequestBody::ListSessions,
         RequestBody::Users(UserQuery::Users),
         RequestBody::Users(UserQuery::Roles),

@@ -149,8 +149,7 @@ impl Permissions<'_> {
                 self.table.users.get(self.name).is_some_and(|user| user.has_role(role))
             }
             Subject::Users(UserQuery::Caller) | Subject::Lease(_, None) | Subject::Status => true,
-            // An announced gateway gets the passwords of other users.
-            Subject::Users(_) | Subject::Announce(_) | Subject::Admin => false,
+            Subject::Users(_) | Subject::Admin => false,
         }
     }
 

@@ -132,7 +132,6 @@ impl PendingRequest {
             | Subject::Watch(_)
             | Subject::Renewal(_)
             | Subject::Users(_)
-            | Subject::Announce(_)
             | Subject::Status => false,
         }
     }

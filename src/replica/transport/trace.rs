@@ -61,7 +61,7 @@ fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])> {
         Subject::Lease(..) | Subject::Leases => ("lease", &[]),
         Subject::Renewal(_) => ("renewal", &[]),
         // Probes would crowd out the calls of users, and backups are slow by nature.
-        Subject::Announce(_) | Subject::Status | Subject::Users(_) | Subject::Admin => return None,
+        Subject::Status | Subject::Users(_) | Subject::Admin => return None,
     })
 }
 

@@ -714,7 +714,6 @@ fn is_read_response(response: &Response) -> bool {
             | ResponseBody::Status(_)
             | ResponseBody::Members(_)
             | ResponseBody::Sessions(_)
-            | ResponseBody::Announcements(_)
             | ResponseBody::Roster(_)
             | ResponseBody::BackupChunk { .. }
             | ResponseBody::ExportChunk { .. }

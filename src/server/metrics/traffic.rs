@@ -44,7 +44,7 @@ impl RequestCounts {
             Subject::Range(_) | Subject::Page(_) => 2,
             Subject::Lease(..) | Subject::Leases | Subject::Renewal(_) => 4,
             Subject::Watch(_) => 5,
-            Subject::Announce(_) | Subject::Status | Subject::Users(_) | Subject::Admin => 6,
+            Subject::Status | Subject::Users(_) | Subject::Admin => 6,
         };
         self.requests[kind] += 1;
     }

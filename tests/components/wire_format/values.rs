@@ -298,9 +298,6 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         1 => Just(RequestBody::Warnings),
         1 => Just(RequestBody::LeaderWarnings),
         1 => any::<bool>().prop_map(|stale| RequestBody::Roster { stale }),
-        1 => announcement().prop_map(|Announcement { id, payload, .. }| {
-            RequestBody::Announce { id, payload }
-        }),
         1 => any::<(u64, bool)>().prop_map(|(at, stale)| RequestBody::Hash { revision: Revision(at), stale }),
         1 => (option::of(snapshot_id()), any::<u64>())
             .prop_map(|(snapshot, offset)| RequestBody::Backup { snapshot, offset }),
@@ -420,7 +417,6 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         Just(ResponseBody::BackupRecorded),
         any::<(u64, u64)>().prop_map(|(hash, at)| ResponseBody::Hash { hash, compacted: Revision(at) }),
         vec(warning(), 0..3).prop_map(ResponseBody::Warnings),
-        vec(announcement(), 0..3).prop_map(ResponseBody::Announcements),
         vec(session_info(), 0..4).prop_map(ResponseBody::Sessions),
         rejected().prop_map(ResponseBody::Error),
         snapshot_id().prop_map(ResponseBody::SnapshotSaved),
@@ -514,14 +510,6 @@ pub(super) fn rejection() -> impl Strategy<Value = Reject> {
             _ => Reject::new(reason, message),
         },
     )
-}
-
-fn announcement() -> impl Strategy<Value = Announcement> {
-    (any::<u64>(), any::<u32>(), "[a-z]{0,9}").prop_map(|(id, age_ms, text)| Announcement {
-        id,
-        age_ms,
-        payload: text.into(),
-    })
 }
 
 fn warning() -> impl Strategy<Value = Warning> {

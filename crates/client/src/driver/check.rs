@@ -4,8 +4,8 @@
 use kvstore_core::wire::address::parse_reachable;
 use kvstore_core::wire::client::users::UserQuery;
 use kvstore_core::wire::client::{
-    DeleteRange, KeyRange, MAX_ANNOUNCEMENT_BYTES, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range,
-    RangeEnd, RequestBody, StoreError, Txn,
+    DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd, RequestBody,
+    StoreError, Txn,
 };
 use kvstore_core::wire::{MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 
@@ -62,7 +62,6 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         RequestBody::Limited { .. } => {
             Err(Rejection::Invalid.error("only a read of keys or leases can be limited"))
         }
-        RequestBody::Announce { payload, .. } => check_size("announcement", payload, MAX_ANNOUNCEMENT_BYTES),
         RequestBody::ChangeMembers { change, .. } => check_change(change),
         RequestBody::Write(_) => Err(Rejection::Invalid.error("a write must be started with Driver::write")),
         RequestBody::AsUser { .. } => {

@@ -15,9 +15,8 @@ use kvstore_core::wire::hello::MemberAddress;
 use kvstore_net::Readiness;
 use mio::Token;
 
-use super::convert;
-use super::discovery::Discovery;
 use super::succession::{Succession, Successor};
+use super::{ServiceConfig, convert};
 use crate::api::ResponseHeader;
 
 /// The pause between the end of one probe and the start of the next.
@@ -26,8 +25,6 @@ const PROBE_PAUSE: Duration = Duration::from_millis(250);
 const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
 /// The pause between two requests for the warnings of a node.
 const WARNINGS_PAUSE: Duration = Duration::from_secs(1);
-/// The pause between two announcements of this gateway.
-const ANNOUNCEMENT_PAUSE: Duration = Duration::from_secs(1);
 /// How long a probe waits for its response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again after that
@@ -98,7 +95,6 @@ pub(super) struct Started {
 
 /// The state of a periodic request.
 enum Probe {
-    Off,
     Due(Instant, RequestBody),
     Running(Started),
 }
@@ -107,8 +103,6 @@ enum Probe {
 const AVAILABILITY: usize = 0;
 /// The index of the probe for warnings. It runs separately, because they matter most while the other probe is stuck.
 const WARNINGS: usize = 1;
-/// The index of the probe that announces this gateway.
-const ANNOUNCEMENT: usize = 2;
 
 /// One cluster, as seen through two drivers. After a restore, the service creates a new `Cluster`.
 ///
@@ -135,8 +129,9 @@ pub(super) struct Cluster {
     /// The writes that `driver` is working on.
     writes: BTreeSet<CallId>,
     failed_writes: u64,
-    probes: [Probe; 3],
-    pub(super) discovery: Discovery,
+    probes: [Probe; 2],
+    /// The URLs that a standalone gateway reports as those of the members.
+    pub(super) advertised: Vec<String>,
     /// The leader's warnings or, if it does not respond, those of one of the configured nodes.
     warnings: Vec<Warning>,
     /// When the leader was last known to be reachable and to have a majority.
@@ -157,14 +152,10 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(
-        [mut driver, reader]: [Driver; 2],
-        discovery: Discovery,
-        is_embedded: bool,
-        now: Instant,
-    ) -> Self {
+    pub(super) fn new([mut driver, reader]: [Driver; 2], config: &ServiceConfig, now: Instant) -> Self {
         // etcd's API has no way to retry a write under its id.
         driver.discard_unknown_writes();
+        let is_embedded = config.member.is_some();
         Self {
             driver,
             reader,
@@ -178,12 +169,8 @@ impl Cluster {
             leader_changes: 0,
             writes: BTreeSet::new(),
             failed_writes: 0,
-            probes: [
-                Probe::Due(now, RequestBody::Status),
-                Probe::Due(now, RequestBody::Warnings),
-                Probe::Off,
-            ],
-            discovery,
+            probes: [Probe::Due(now, RequestBody::Status), Probe::Due(now, RequestBody::Warnings)],
+            advertised: config.advertise.clone(),
             warnings: Vec::new(),
             last_success: None,
             failing_since: None,
@@ -384,12 +371,12 @@ impl Cluster {
 
     /// Starts the probes that are due.
     pub(super) fn start_probes(&mut self, now: Instant) {
-        for index in [AVAILABILITY, WARNINGS, ANNOUNCEMENT] {
+        for index in [AVAILABILITY, WARNINGS] {
             if let Probe::Due(at, body) = &self.probes[index]
                 && *at <= now
             {
-                let caller = if index == ANNOUNCEMENT { as_root() } else { Requester::default() };
-                let started = self.start(now, now + PROBE_TIMEOUT, caller, NodeRequest::Other(body.clone()));
+                let request = NodeRequest::Other(body.clone());
+                let started = self.start(now, now + PROBE_TIMEOUT, Requester::default(), request);
                 self.probes[index] = Probe::Running(started.expect("a probe is within the limits"));
             }
         }
@@ -399,7 +386,7 @@ impl Cluster {
     pub(super) fn next_probe(&self) -> Instant {
         self.probes.iter().fold(Instant::MAX, |next, probe| match probe {
             Probe::Due(at, _) => next.min(*at),
-            Probe::Off | Probe::Running(_) => next,
+            Probe::Running(_) => next,
         })
     }
 
@@ -411,19 +398,11 @@ impl Cluster {
         result: &Result<Completion, Error>,
     ) -> bool {
         match self.probes {
-            [Probe::Running(probe), _, _] if probe.id == id => self.on_probed(now, probe, result),
-            [_, Probe::Running(probe), _] if probe.id == id => self.on_warnings(now, probe, result),
-            [_, _, Probe::Running(probe)] if probe.id == id => {
-                self.discovery.on_result(now, result);
-                self.schedule_announcement(now + ANNOUNCEMENT_PAUSE);
-            }
+            [Probe::Running(probe), _] if probe.id == id => self.on_probed(now, probe, result),
+            [_, Probe::Running(probe)] if probe.id == id => self.on_warnings(now, probe, result),
             _ => return false,
         }
         true
-    }
-
-    fn schedule_announcement(&mut self, at: Instant) {
-        self.probes[ANNOUNCEMENT] = self.discovery.request().map_or(Probe::Off, |body| Probe::Due(at, body));
     }
 
     /// Replaces the warnings, and logs them if one is about a new problem.
@@ -484,7 +463,6 @@ impl Cluster {
             }
             (false, true) => {
                 self.driver.dispatcher_mut().use_cluster_of(self.reader.dispatcher());
-                self.schedule_announcement(now);
                 Probe::Due(now, RequestBody::Members)
             }
             (false, false) => {

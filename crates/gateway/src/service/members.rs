@@ -24,29 +24,21 @@ pub(super) fn from_status(status: &NodeStatus, cluster: &Cluster) -> Vec<Member>
     with_gateways(members.collect(), cluster)
 }
 
-/// Gives each gateway's URL to one member, because clients join the client URLs of all members into their endpoints.
-/// That member is a voter, since the Go client ignores learners, and is on the gateway's host if possible.
+/// Gives each advertised URL to one member, because clients join the client URLs of all members into their endpoints.
+/// That member is a voter, since the Go client ignores learners.
 fn with_gateways(mut members: Vec<Member>, cluster: &Cluster) -> Vec<Member> {
-    let urls = cluster.discovery.urls();
-    for &url in &urls {
-        let best = members.iter_mut().min_by_key(|member| {
-            let is_elsewhere = member.peer_urls.iter().all(|peer| host(peer) != host(url));
-            (member.is_learner, member.client_urls.len(), is_elsewhere)
-        });
+    for url in &cluster.advertised {
+        let best = members.iter_mut().min_by_key(|member| (member.is_learner, member.client_urls.len()));
         if let Some(member) = best {
-            member.client_urls.push(url.to_owned());
+            member.client_urls.push(url.clone());
         }
     }
     // In etcd, every member that has started has a client URL, and some tools read the first without checking.
     let remaining = members.iter_mut().filter(|member| member.client_urls.is_empty());
-    for (member, &url) in remaining.zip(urls.iter().cycle()) {
-        member.client_urls.push(url.to_owned());
+    for (member, url) in remaining.zip(cluster.advertised.iter().cycle()) {
+        member.client_urls.push(url.clone());
     }
     members
-}
-
-fn host(url: &str) -> Option<&str> {
-    Some(url.split_once("://")?.1.rsplit_once(':')?.0)
 }
 
 fn member(id: NodeId, address: &str, is_learner: bool) -> Member {

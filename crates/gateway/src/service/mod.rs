@@ -11,7 +11,6 @@
 //! | `health` | gRPC's standard health checks |
 //! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
 //! | `local_member` | names and changes the members, if the gateway runs in the same process as a node |
-//! | `discovery` | finds the other gateways |
 //! | `succession` | decides whether to serve a restored cluster |
 //!
 //! Nothing here deals with a failover. The driver retries every request until its deadline, and applies a write
@@ -22,7 +21,6 @@ mod callers;
 pub mod cluster;
 mod convert;
 mod cost;
-mod discovery;
 mod handler;
 mod health;
 mod keep_alive;
@@ -52,7 +50,6 @@ use rand::{Rng, SeedableRng};
 
 use self::callers::Callers;
 use self::cluster::Cluster;
-use self::discovery::Discovery;
 use self::health::Health;
 use self::keep_alive::KeepAlives;
 use self::local_member::Publication;
@@ -78,10 +75,8 @@ pub struct ServiceConfig {
     pub endpoints: Vec<String>,
     /// The gateway's key and certificate for the nodes, or `None` for plain text.
     pub tls: Option<Credential>,
-    /// The URLs that the member list always reports. With commas between them, they must fit in an announcement.
+    /// The URLs that the member list of a standalone gateway reports.
     pub advertise: Vec<String>,
-    /// Whether to announce those URLs to the other gateways, and to report theirs too.
-    pub discovers: bool,
     /// The local member, if the one endpoint is an embedded node. The service then uses no other node, and acts as
     /// that member.
     pub member: Option<LocalMember>,
@@ -175,14 +170,8 @@ impl Service {
         now: Instant,
     ) -> Result<Self, Error> {
         let mut rng = StdRng::seed_from_u64(seed);
-        let discovery = Discovery::new(&config, || rng.next_u64());
         Ok(Self {
-            cluster: Cluster::new(
-                connect(&config, &registration, 0, None, &mut rng)?,
-                discovery,
-                config.member.is_some(),
-                now,
-            ),
+            cluster: Cluster::new(connect(&config, &registration, 0, None, &mut rng)?, &config, now),
             unary: UnaryCalls::new(&config),
             keep_alives: KeepAlives::new(&config.limits),
             watches: Watches::new(now, &config),
@@ -355,13 +344,8 @@ impl Service {
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
         let drivers =
             connect(&self.config, &self.registration, self.generation, Some(successor), &mut self.rng);
-        let discovery = Discovery::new(&self.config, || self.rng.next_u64());
-        self.cluster = Cluster::new(
-            drivers.expect("the first drivers accepted these endpoints"),
-            discovery,
-            self.config.member.is_some(),
-            now,
-        );
+        self.cluster =
+            Cluster::new(drivers.expect("the first drivers accepted these endpoints"), &self.config, now);
         self.watches = Watches::new(now, &self.config);
         self.callers = Callers::default();
     }

@@ -85,7 +85,6 @@ impl Script {
             endpoints: vec![ADDRESS.to_owned()],
             tls: None,
             advertise: Vec::new(),
-            discovers: false,
             member,
             limits: Limits::parse(std::iter::empty()).expect("the defaults are valid"),
             tuning: Tuning::default(),

@@ -125,7 +125,6 @@ impl Gateway {
             endpoints,
             tls,
             advertise: Vec::new(),
-            discovers: false,
             member: None,
             limits: Limits::default(),
             tuning: Tuning::default(),

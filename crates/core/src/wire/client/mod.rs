@@ -9,7 +9,6 @@
 //! Requests may be pipelined. Each response carries its request's id, and responses may arrive out of order.
 //! A watch is a stream: it gets many responses with the same id.
 
-mod announcement;
 mod command;
 mod export;
 mod legacy_move;
@@ -25,7 +24,6 @@ mod store_error;
 mod txn;
 pub mod users;
 
-pub use announcement::{ANNOUNCEMENT_TTL, Announcement, MAX_ANNOUNCEMENT_BYTES, MAX_ANNOUNCEMENTS};
 pub use command::{
     Command, MAX_MISMATCH_BYTES, Operation, Outcome, SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW,
     StorageLimits, Write,

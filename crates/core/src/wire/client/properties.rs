@@ -75,8 +75,6 @@ pub enum Subject<'a> {
     Renewal(&'a LeaseId),
     /// A read of the users and roles.
     Users(&'a UserQuery),
-    /// An announcement with this payload.
-    Announce(&'a Bytes),
     /// The state of the cluster, or the watches that the connection was already permitted to create.
     Status,
     /// The administration of the cluster.
@@ -93,7 +91,6 @@ impl Subject<'_> {
                 keys.payload_bytes()
             }
             Self::Txn(txn) => txn.payload_bytes(),
-            Self::Announce(payload) => payload.len(),
             Self::Lease(_, None)
             | Self::Leases
             | Self::Renewal(_)
@@ -148,7 +145,6 @@ impl RequestBody {
             R::Roster { stale: false }                => (Leader, Read,  &[Direct],           Status),
             R::Roster { stale: true }                 => (Given,  Now,   &[Unjoined],         Status),
             R::LeaderWarnings                         => (Leader, Now,   &[Direct],           Status),
-            R::Announce { payload, .. }               => (Leader, Now,   &[Direct],           Announce(payload)),
             R::ChangeMembers { .. }                   => (Leader, Now,   &[Changes],          Admin),
             R::Transfer { .. }                        => (Leader, Now,   &[Changes],          Admin),
             R::ListSessions                           => (Any,    Read,  &[],                 Admin),
@@ -190,7 +186,6 @@ impl RequestBody {
             Self::ListLeases => matches!(response, Leases(_)),
             Self::Status => matches!(response, Status(_)),
             Self::Warnings | Self::LeaderWarnings => matches!(response, Warnings(_)),
-            Self::Announce { .. } => matches!(response, Announcements(_)),
             Self::History => matches!(response, History(..)),
             Self::Hash { .. } => matches!(response, Hash { .. }),
             Self::Members => matches!(response, Members(_)),

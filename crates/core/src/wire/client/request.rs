@@ -7,7 +7,7 @@ use super::properties::{Flag, Route, Subject};
 use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
 use super::txn::{Op, Txn};
 use super::users::{Proof, Secret, UserQuery};
-use super::{ExportStep, MAX_ANNOUNCEMENT_BYTES, MemberChange, SeenMembers};
+use super::{ExportStep, MemberChange, SeenMembers};
 use crate::types::account::Caller;
 use crate::types::{LeaseId, NodeId, Revision, Term};
 use crate::wire::codec::{DecodeError, Reader, Writer};
@@ -57,14 +57,6 @@ pub enum RequestBody {
     Warnings,
     /// Requests the warnings of the leader, which is the only node that measures all members. It is never relayed.
     LeaderWarnings,
-    /// Adds or replaces an [announcement](super::Announcement) in the leader's memory, and lists all announcements. A
-    /// node of version 0.1.0 responds with `Malformed`.
-    Announce {
-        /// A random number, which the sender keeps for as long as it runs.
-        id: u64,
-        /// The content, of at most [`MAX_ANNOUNCEMENT_BYTES`].
-        payload: Bytes,
-    },
     /// Transfers leadership to another node. Only the leader accepts it.
     Transfer {
         /// The node that should become the leader.
@@ -267,7 +259,6 @@ impl RequestBody {
         match self {
             RequestBody::Write(write) => write.operation.detach(),
             RequestBody::Get { key, .. } => detach(key),
-            RequestBody::Announce { payload, .. } => detach(payload),
             RequestBody::Range { range: Range { keys, .. }, .. }
             | RequestBody::ResultPage { range: Range { keys, .. }, .. }
             | RequestBody::Watch { keys, .. } => keys.detach(),
@@ -338,7 +329,6 @@ layout! {
         28 => Warnings,
         29 => Hash { revision, stale },
         30 => LeaderWarnings,
-        31 => Announce { id, payload: UpTo<MAX_ANNOUNCEMENT_BYTES> },
         33 => Roster { stale },
         34 => AsUser { proof, needs_root, body: UserRequest },
         35 => LogIn { name, password, token, caller },

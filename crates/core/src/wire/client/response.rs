@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use super::announcement::{Announcement, MAX_ANNOUNCEMENTS};
 use super::command::Outcome;
 use super::export::ExportId;
 use super::legacy_move::Following;
@@ -86,8 +85,6 @@ pub enum ResponseBody {
     ExportEnded,
     /// The responding node has recorded the time of the backup.
     BackupRecorded,
-    /// The leader's announcements, oldest first.
-    Announcements(Vec<Announcement>),
     /// The leader's view of the members.
     Members(MemberList),
     /// The responding node's configuration.
@@ -283,9 +280,6 @@ impl ResponseBody {
             ResponseBody::Lease(Some(lease)) => {
                 ITEM_BYTES + lease.keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum::<usize>()
             }
-            ResponseBody::Announcements(list) => {
-                ITEM_BYTES + list.iter().map(|entry| ITEM_BYTES + entry.payload.len()).sum::<usize>()
-            }
             ResponseBody::Roster(roster) => {
                 roster.configuration.records().iter().map(|record| ITEM_BYTES + record.metadata.len()).sum()
             }
@@ -326,7 +320,6 @@ layout! {
         25 => BackupRecorded,
         26 => Warnings(warnings),
         27 => Hash { hash, compacted },
-        28 => Announcements(list: UpTo<MAX_ANNOUNCEMENTS>),
         29 => Roster(roster),
         30 => Users(report),
     }

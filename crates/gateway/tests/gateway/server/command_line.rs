@@ -48,6 +48,8 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
         ("--port 1 --http 2381", &[], "--http \"2381\" is not ADDR:PORT"),
         ("--port 1 --http 0.0.0.0:2379", &[], "is the port of --listen"),
         ("--port 1 --auth-token-ttl 60", &[], "an option of the nodes"),
+        ("--port 1 --no-discovery", &[], "lists only its --advertise URLs"),
+        ("--port 1", &[("KVSTORE_GATEWAY_NO_DISCOVERY", "true")], "lists only its --advertise URLs"),
         ("--port 1 --access users.toml", &[], "`etcdctl user add`"),
         ("--port 1 --access=users.toml", &[], "`etcdctl user add`"),
         ("--port 1", &[("KVSTORE_GATEWAY_ACCESS", "users.toml")], "`etcdctl user add`"),

@@ -6,48 +6,19 @@ use kv_gateway::api::{
     HealthCheckRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, MoveLeaderRequest, ServingStatus, Status, StatusRequest,
 };
-use testkit::setup::{CALM, bootstrapped, bootstrapped_with, eventually};
+use testkit::setup::{CALM, bootstrapped, bootstrapped_with};
 
-use super::{get_all, put, put_op, revision, start, txn};
+use super::{put, put_op, start, txn};
 use crate::harness::Gateway;
 
-/// Returns the client URLs of all members, in sorted order.
-fn listed_urls(gateway: &Gateway) -> Result<Vec<String>> {
-    let members = gateway.client()?.call(&MemberListRequest { linearizable: true })?.members;
-    let mut urls: Vec<_> = members.into_iter().flat_map(|member| member.client_urls).collect();
-    urls.sort();
-    Ok(urls)
-}
-
 #[test]
-fn gateways_list_each_other_once_unless_they_are_private() -> Result<()> {
+fn advertised_urls_are_spread_over_the_members() -> Result<()> {
     let cluster = bootstrapped(3)?;
-    let start = |options: &str| Gateway::start_with(&cluster, &options.split(' ').collect::<Vec<_>>());
-    let private = [
-        start("--advertise http://proxy.test:1")?,
-        start("--insecure --advertise http://[::1]:1")?,
-        start("--insecure --advertise http://apart.test:1 --no-discovery")?,
-    ];
-    let first = start("--insecure --advertise http://a.test:1")?;
-    let second = start("--insecure --advertise http://b.test:1")?;
+    let gateway = Gateway::start_with(&cluster, &["--advertise", "http://a.test:1,http://b.test:1"])?;
+    let members = gateway.client()?.call(&MemberListRequest { linearizable: true })?.members;
+    let urls: Vec<_> = members.into_iter().map(|member| member.client_urls).collect();
     // Each of the three members needs a URL, so one is repeated.
-    let both = ["http://a.test:1", "http://a.test:1", "http://b.test:1"];
-    for gateway in [&first, &second] {
-        eventually("both gateways", || listed_urls(gateway).ok().filter(|urls| *urls == both))?;
-    }
-    for (gateway, url) in private.iter().zip(["http://proxy.test:1", "http://[::1]:1", "http://apart.test:1"])
-    {
-        assert_eq!(listed_urls(gateway)?, [url; 3]);
-    }
-
-    // The new leader never hears of the second gateway. The third shows that the first has that leader's list.
-    drop(second);
-    first.client()?.call(&MoveLeaderRequest { target_id: 3 })?;
-    let _third = start("--insecure --advertise http://c.test:1")?;
-    let all = ["http://a.test:1", "http://b.test:1", "http://c.test:1"];
-    eventually("all three gateways", || listed_urls(&first).ok().filter(|urls| *urls == all))?;
-    let store = first.client()?.call(&get_all())?;
-    assert_eq!((store.count, revision(&store.header)), (0, 1));
+    assert_eq!(urls, [["http://a.test:1"], ["http://b.test:1"], ["http://a.test:1"]]);
     Ok(())
 }
 

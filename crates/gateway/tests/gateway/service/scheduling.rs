@@ -123,7 +123,6 @@ impl Fixture {
             endpoints: vec![cluster.endpoint(0)],
             tls: None,
             advertise: Vec::new(),
-            discovers: false,
             member: None,
             limits: Limits::parse(limits.iter().copied())?,
             tuning,
