@@ -23,7 +23,6 @@ use kvstore_storage::Disk;
 
 use super::membership::is_joining;
 use super::requests::{Pacer, PendingRequest, digest_of};
-use super::snapshots::FileId;
 use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, busy};
 use super::watches::NewWatch;
 use super::{Replica, leases};
@@ -81,7 +80,7 @@ impl<D: Disk> Replica<D> {
         // Keys that this node served before its restart must not appear to be deleted.
         let timing = if timing == Timing::Stale && !self.has_caught_up() { Timing::Read } else { timing };
         // A node without data rejects the request immediately, so that the client tries another node.
-        let is_local = route == Route::Given || matches!(body, RequestBody::Backup { .. });
+        let is_local = route == Route::Given || matches!(body, RequestBody::Export(ExportStep::Begin));
         let has_no_data = self.join_record().is_none() || is_local && self.configuration().is_none();
         if has_no_data && !body.has(Flag::Unjoined) {
             return Err(RequestError::NoCluster(String::new()));
@@ -175,10 +174,6 @@ impl<D: Disk> Replica<D> {
             }
             R::ListSessions => ResponseBody::Sessions(self.state.sessions()),
             R::Snapshot => return self.snapshots.request_snapshot(waiter, self.raft.log().applied()),
-            R::Backup { snapshot: None, .. } => return self.begin_backup(now, waiter),
-            R::Backup { snapshot: Some(snapshot), offset } => {
-                return self.snapshots.downloads.read(waiter, FileId::Backup(snapshot), offset);
-            }
             R::Export(step) => return self.on_export_step(now, pending, step),
             R::RecordBackup => {
                 self.counters.last_backup = Some(now);
@@ -474,20 +469,6 @@ impl<D: Disk> Replica<D> {
         scan.map_or(0, |scan| self.respond_to_read(now, scan))
     }
 
-    /// Starts a backup whose first request has waited for its read index.
-    fn begin_backup(&mut self, now: Instant, waiter: Waiter) -> Result<(), RequestError> {
-        let snapshot = self.raft.applied_snapshot().ok_or_else(|| RequestError::NoCluster(String::new()))?;
-        let verification = self.snapshots.verification.clone();
-        self.snapshots.downloads.begin_backup(
-            now,
-            waiter,
-            snapshot,
-            verification,
-            &self.state,
-            &mut self.storage,
-        )
-    }
-
     /// Serves one request of an export. `Begin` must have waited for its read index.
     fn on_export_step(
         &mut self,
@@ -523,9 +504,7 @@ impl<D: Disk> Replica<D> {
                 &self.state,
                 &mut self.storage,
             ),
-            ExportStep::Read { export, offset } => {
-                self.snapshots.downloads.read(waiter, FileId::Export(export), offset)
-            }
+            ExportStep::Read { export, offset } => self.snapshots.downloads.read(waiter, export, offset),
             ExportStep::End { export } => {
                 self.snapshots.downloads.end_export(waiter, export);
                 self.respond(waiter, ResponseBody::ExportEnded);

@@ -24,7 +24,7 @@
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
 //! | `integrity/` | comparing digests with the other members, and scanning memory |
-//! | `snapshots/` | taking, sending and receiving snapshots; backups and exports |
+//! | `snapshots/` | taking, sending and receiving snapshots; serving backups |
 //! | `space/` | the free disk space and memory of this node and its peers; proposing the quota |
 //! | `time/` | timers, the cluster clock and session expiry |
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
@@ -509,7 +509,7 @@ impl<D: Disk> Replica<D> {
         };
         self.retention.end_turn(now, circumstances, &mut self.state, &mut self.storage);
         // A scan of the memory does not count. Its clone is brief, and so frequent that it would starve the copying.
-        let is_cloned = self.snapshots.being_written().is_some() || self.snapshots.downloads.has_clones();
+        let is_cloned = self.snapshots.being_written().is_some() || !self.snapshots.downloads.is_empty();
         self.defragmentation.step(now, is_cloned, &mut self.state);
     }
 

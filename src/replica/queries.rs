@@ -242,7 +242,7 @@ impl<D: Disk> Replica<D> {
             .chain(self.pacer.limits())
             .chain(self.watches.limits())
             .chain([self.leases.limit()])
-            .chain(self.snapshots.downloads.limits())
+            .chain([self.snapshots.downloads.limit()])
             .chain([super::retention::limit(&self.state)]);
         limits.map(resource_usage).chain(self.state.resources()).collect()
     }

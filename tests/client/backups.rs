@@ -3,25 +3,30 @@
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 
-use kvstore_core::types::{LogIndex, Term};
-use kvstore_core::wire::client::{RequestBody, RequestError, ResponseBody};
-use kvstore_core::wire::entry::SnapshotId;
+use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::wire::client::{ExportId, ExportStep, RequestBody, RequestError, ResponseBody};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::command_line::{command, line};
 use crate::fake_node::{FakeNode, Reaction};
 
-/// Returns a node that sends the first chunk of a backup and ignores the request for the next.
-pub(crate) fn slow_node() -> FakeNode {
-    let mut requests = 0;
-    FakeNode::alone(Box::new(move |_| {
-        requests += 1;
-        if requests % 2 == 0 {
-            return Reaction::Ignore;
-        }
-        let snapshot = SnapshotId { index: LogIndex(7), term: Term(1), bytes: 5_000, checksum: 7 };
-        Reaction::Respond(7, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() })
+fn chunk(bytes: usize, remaining_bytes: u64) -> Reaction {
+    let export = ExportId { node: NodeId(1), index: LogIndex(7), number: 0 };
+    Reaction::Respond(7, ResponseBody::ExportChunk { export, remaining_bytes, chunk: vec![0; bytes].into() })
+}
+
+/// Returns a node that sends the first 9 of a backup's 41 bytes, and reacts to a request for the rest with `rest`.
+fn node_with(rest: impl Fn() -> Reaction + Send + 'static) -> FakeNode {
+    FakeNode::alone(Box::new(move |request| match request.body {
+        RequestBody::Export(ExportStep::Begin) => chunk(9, 32),
+        RequestBody::Export(ExportStep::Read { .. }) => rest(),
+        _ => Reaction::Respond(7, ResponseBody::ExportEnded),
     }))
+}
+
+/// Returns a node that sends the first chunk of a backup and ignores the request for the next.
+fn slow_node() -> FakeNode {
+    node_with(|| Reaction::Ignore)
 }
 
 fn send(signal: Signal, child: &Child) {
@@ -77,30 +82,32 @@ fn backup_under_nohup_outlives_its_terminal() {
 }
 
 #[test]
-fn backup_to_stdout_is_not_restarted() {
-    let mut index = 0;
-    let restless = FakeNode::alone(Box::new(move |_| {
-        index += 1;
-        let snapshot = SnapshotId { index: LogIndex(index), term: Term(1), bytes: 5_000, checksum: 7 };
-        Reaction::Respond(index, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() })
-    }));
-    let (status, stdout, stderr) = line(&restless.address, "backup -");
-    assert_eq!((status, stdout.len()), (4, 9), "{stderr}");
-    assert!(stderr.contains("the output is not a valid backup"), "{stderr}");
+fn backup_with_a_wrong_checksum_or_size_replaces_no_file_and_gets_no_checksum() {
+    for (bytes, remaining_bytes) in [(32, 0), (31, 0), (33, 0), (0, 32), (32, 32)] {
+        let node = node_with(move || chunk(bytes, remaining_bytes));
+        let place = tempfile::tempdir().unwrap();
+        let file = place.path().join("all");
+        std::fs::write(&file, "the one before").unwrap();
+        let (status, _, stderr) = line(&node.address, &format!("backup --force {}", file.display()));
+        assert!(status == 4 && stderr.contains("node 1 sent a damaged snapshot"), "{stderr}");
+        assert_eq!(std::fs::read(&file).unwrap(), b"the one before");
+        assert_eq!(place.path().read_dir().unwrap().count(), 1);
+        let (status, stdout, stderr) = line(&node.address, "backup -");
+        assert_eq!((status, stdout.len()), (4, 9), "{stderr}");
+    }
 }
 
 #[test]
-fn cancelled_backup_starts_again_a_limited_number_of_times() {
-    let cancelling = FakeNode::alone(Box::new(|request| {
-        let snapshot = SnapshotId { index: LogIndex(7), term: Term(1), bytes: 5_000, checksum: 7 };
-        let body = match request.body {
-            RequestBody::Backup { snapshot: None, .. } => {
-                ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() }
-            }
-            _ => ResponseBody::Error(RequestError::Malformed("no such download".into())),
-        };
-        Reaction::Respond(7, body)
-    }));
+fn removed_retention_names_its_replacement() {
+    let (status, _, stderr) = line(&slow_node().address, "backup --keep 7 backups");
+    assert!(status == 2 && stderr.contains("find -mtime"), "{stderr}");
+}
+
+#[test]
+fn cancelled_backup_starts_again_a_limited_number_of_times_unless_it_goes_to_stdout() {
+    let cancelling = node_with(|| {
+        Reaction::Respond(7, ResponseBody::Error(RequestError::Malformed("no such download".into())))
+    });
     let place = tempfile::tempdir().unwrap();
     let (_, _, stderr) = line(&cancelling.address, &format!("backup {}/all", place.path().display()));
     assert!(
@@ -110,6 +117,7 @@ fn cancelled_backup_starts_again_a_limited_number_of_times() {
     assert_eq!(place.path().read_dir().unwrap().count(), 0);
     let (status, stdout, stderr) = line(&cancelling.address, "backup -");
     assert_eq!((status, stdout.len()), (4, 9), "{stderr}");
+    assert!(stderr.contains("the output is not a valid backup"), "{stderr}");
 }
 
 #[test]

@@ -306,21 +306,6 @@ fn definite_errors_exit_4_with_one_line() {
 }
 
 #[test]
-fn backup_fails_if_its_snapshot_keeps_being_replaced() {
-    let mut index = 0;
-    let restless = FakeNode::alone(Box::new(move |_| {
-        index += 1;
-        let snapshot = SnapshotId { index: LogIndex(index), term: Term(1), bytes: 5_000, checksum: 7 };
-        Reaction::Respond(index, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() })
-    }));
-    let place = tempfile::tempdir().unwrap();
-    let file = place.path().join("backup");
-    let (status, _, stderr) = line(&restless.address, &format!("backup {}", file.display()));
-    assert!(status == 4 && stderr.contains("cancelled every download"), "{stderr}");
-    assert_eq!(place.path().read_dir().unwrap().count(), 0, "nothing is left of it");
-}
-
-#[test]
 fn oversized_value_from_stdin_is_rejected_not_truncated() {
     let store = Store::node();
     let mut put = command(&store.address);

@@ -287,7 +287,7 @@ impl Store {
                 return reject(RequestError::TransferFailed(format!("node {to} is no member")));
             }
             RequestBody::ListSessions => ResponseBody::Sessions(self.sessions()),
-            RequestBody::Snapshot | RequestBody::Backup { .. } => {
+            RequestBody::Snapshot | RequestBody::Export(_) => {
                 return reject(RequestError::Busy("no snapshots here".into()));
             }
             other => panic!("the fake node does not support {other:?}"),

@@ -1,7 +1,6 @@
 //! Tests the client library and `kv_client` over real sockets, against scripted fake nodes.
 
 mod arguments;
-mod backup_retention;
 mod backups;
 mod command_line;
 mod compaction;

@@ -100,11 +100,11 @@ fn backup_from_a_follower_under_load_has_all_earlier_writes() -> Result<()> {
     writers.wait_for(20)?;
     writers.stop();
     ensure!(made.status == 0, "{made:?}");
-    let revision = made.json()["revision"].as_u64().context("a revision")?;
-    ensure!(made.json()["node"] == 3 && revision >= before["revision"].as_u64().context("a revision")?);
+    ensure!(made.json()["node"] == 3, "{made:?}");
     ensure!(fs::metadata(&file)?.len() == made.json()["bytes"].as_u64().context("a size")?);
     let found = inspect(&file, &["--json"])?;
-    ensure!(found.status == 0 && found.json()["revision"] == revision, "{found:?}");
+    ensure!(found.status == 0 && found.json()["format"] == "etcd", "{found:?}");
+    ensure!(found.json()["revision"].as_u64() > Some(before["revision"].as_u64().context("a revision")?));
     ensure!(found.json()["keys"].as_u64() >= Some(101), "{found:?}");
     ensure!(!cluster.directory().join("all.backup.kvstore.part").exists());
     Ok(())
@@ -131,32 +131,29 @@ fn backup_overwrites_a_file_only_with_force() -> Result<()> {
 }
 
 #[test]
-fn backup_with_retention_keeps_the_last_good_backup_on_a_full_disk() -> Result<()> {
+fn backup_keeps_the_file_that_it_would_replace_on_a_full_disk() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let directory = cluster.directory().join("backups");
     let _disk = SmallDisk::mount(&directory, "size=2m")?;
     // Only one backup fits.
     fill(&cluster, 20, 60_000)?;
-    let made = backup(&cluster, 0, &directory, &["--keep", "1"])?;
+    let file = directory.join("latest.db");
+    let made = backup(&cluster, 0, &file, &[])?;
     ensure!(made.status == 0, "{made:?}");
-    let failed = backup(&cluster, 0, &directory, &["--keep", "1"])?;
+    let failed = backup(&cluster, 0, &file, &["--force"])?;
     ensure!(failed.status == 4 && failed.stderr.contains("free some space"), "{failed:?}");
     ensure!(directory.read_dir()?.count() == 1);
-    let made = made.json();
-    let found = inspect(Path::new(made["file"].as_str().context("a file")?), &["--json"])?.json();
-    ensure!(found["keys"] == 20 && found["cluster"] == made["cluster"], "{found}");
+    ensure!(inspect(&file, &["--json"])?.json()["keys"] == 20);
     Ok(())
 }
 
 #[test]
-fn verification_does_not_hold_both_the_backup_and_its_state_in_memory() -> Result<()> {
+fn backup_is_not_held_in_memory() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let directory = cluster.directory().join("backups");
-    fs::create_dir(&directory)?;
     fill(&cluster, 320, 100_000)?;
     let mut command = Command::new("sh");
-    command.args(["-c", "ulimit -d 56000; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_kv_client")]);
-    command.args(["--port", &cluster.port(0).to_string(), "backup", "--keep", "1"]).arg(&directory);
+    command.args(["-c", "ulimit -d 30000; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_kv_client")]);
+    command.args(["--port", &cluster.port(0).to_string(), "backup"]).arg(cluster.directory().join("all.db"));
     let output = run(command, b"")?;
     ensure!(output.status == 0, "{output:?}");
     Ok(())
@@ -168,19 +165,23 @@ fn flipped_bit_in_a_backup_is_detected() -> Result<()> {
     fill(&cluster, 20, 100)?;
     let file = cluster.directory().join("all.backup");
     ensure!(backup(&cluster, 0, &file, &[])?.status == 0);
-    let whole = fs::read(&file)?;
-    for at in [0, 9, 30, 4094, 4100, whole.len() / 2, whole.len() - 1] {
-        let mut content = whole.clone();
-        content[at] ^= 4;
-        fs::write(&file, content)?;
-        let found = inspect(&file, &[])?;
-        ensure!(found.status == 1 && found.text().contains("not a complete backup"), "byte {at}: {found:?}");
+    let of_release_0_1 = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/0.1.0/backup"))?;
+    for whole in [&fs::read(&file)?, &of_release_0_1] {
+        for at in [0, 9, 30, 4094, 4100, whole.len() / 2, whole.len() - 1] {
+            let mut content = whole.clone();
+            content[at] ^= 4;
+            fs::write(&file, content)?;
+            let found = inspect(&file, &[])?;
+            ensure!(found.status == 1 && found.text().contains("it is damaged"), "byte {at}: {found:?}");
+        }
+        for missing_bytes in [8, 32] {
+            fs::write(&file, &whole[..whole.len() - missing_bytes])?;
+            ensure!(inspect(&file, &[])?.status == 1, "its end is missing");
+        }
     }
-    fs::write(&file, &whole[..whole.len() - 8])?;
-    ensure!(inspect(&file, &[])?.status == 1, "its end is missing");
 
     // An intact backup of another format version is not called incomplete.
-    let mut older = whole;
+    let mut older = of_release_0_1;
     older[8] -= 1;
     let checksum = crc32c::crc32c(&older[..4092]);
     older[4092..4096].copy_from_slice(&checksum.to_le_bytes());
@@ -191,53 +192,31 @@ fn flipped_bit_in_a_backup_is_detected() -> Result<()> {
 }
 
 #[test]
-fn backup_over_the_limit_is_busy_until_another_disconnects() -> Result<()> {
+fn backup_over_the_limit_is_busy_until_another_ends() -> Result<()> {
     let cluster = bootstrapped(1)?;
     fill(&cluster, 30, 30_000)?;
-    let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
-    let mut clients = Vec::new();
+    // A complete backup releases its slot.
     for _ in 0..4 {
-        let client = connect()?;
-        let chunk = client.backup(None, 0)?.value;
-        ensure!((chunk.chunk.len() as u64) < chunk.snapshot.bytes, "one chunk is not all");
-        clients.push((client, chunk));
+        ensure!(kv(&cluster, 0, "backup -")?.status == 0);
     }
-    let mut late = connect()?;
-    late.set_timeout(Duration::from_millis(500));
-    ensure!(
-        late.backup(None, 0)
-            .is_err_and(|error| matches!(error, Error::Rejected { reason: Rejection::Busy, .. }))
-    );
-    // A backup that has already started can continue, even after a newer snapshot is taken.
+    let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
+    let client = connect()?;
+    let first = client.export(None)?.value;
+    for _ in 0..3 {
+        client.export(None)?;
+    }
+    let rejected = client.with_timeout(Duration::from_millis(500)).export(None);
+    ensure!(matches!(rejected, Err(Error::Rejected { reason: Rejection::Busy, .. })), "{rejected:?}");
+    // A backup that has already started can continue on any connection, even after a newer snapshot is taken.
     kv(&cluster, 0, "put newer yes")?;
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
-    let (client, first) = &mut clients[0];
-    let next = client.backup(Some(first.snapshot), first.chunk.len() as u64)?.value;
-    ensure!(next.snapshot == first.snapshot && next.offset == first.chunk.len() as u64);
-    drop(clients);
-    late.set_timeout(TIMEOUT);
-    ensure!(late.backup(None, 0)?.value.offset == 0);
-    Ok(())
-}
-
-#[test]
-fn backup_that_cannot_be_continued_is_rejected() -> Result<()> {
-    let cluster = bootstrapped(1)?;
-    fill(&cluster, 30, 30_000)?;
-    let connect = || Client::connect(Options::new([cluster.endpoint(0)]).with_timeout(TIMEOUT));
-    let first = connect()?.backup(None, 0)?.value;
-    kv(&cluster, 0, "put newer yes")?;
+    let next = connect()?.export(Some((first.export, first.chunk.len() as u64)))?.value;
+    ensure!(next.remaining_bytes + next.chunk.len() as u64 == first.remaining_bytes);
     // The node keeps only the latest chunk, so it cannot continue at another offset.
-    ensure!(matches!(
-        connect()?.backup(Some(first.snapshot), 1000),
-        Err(Error::Rejected { reason: Rejection::Malformed, .. })
-    ));
-    let fresh = connect()?.backup(None, 0)?.value;
-    ensure!(fresh.snapshot.index > first.snapshot.index && fresh.offset == 0, "{fresh:?}");
-    // A running backup can be resumed on any connection.
-    let offset = fresh.chunk.len() as u64;
-    let next = connect()?.backup(Some(fresh.snapshot), offset)?.value;
-    ensure!(next.snapshot == fresh.snapshot && next.offset == offset);
+    let rejected = client.export(Some((first.export, 1000)));
+    ensure!(matches!(rejected, Err(Error::Rejected { reason: Rejection::Malformed, .. })), "{rejected:?}");
+    client.end_export(first.export)?;
+    ensure!(client.export(None)?.value.export.index > first.export.index);
     Ok(())
 }
 

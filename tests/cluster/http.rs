@@ -199,7 +199,7 @@ fn only_a_backup_that_was_stored_is_reported() -> Result<()> {
         Ok(Scrape::of(&cluster, 0)?.samples.get("kvstore_last_backup_timestamp_seconds").copied())
     };
     let unix_now = || SystemTime::UNIX_EPOCH.elapsed().map(|since| since.as_secs_f64());
-    // The node sends this backup's only chunk, which the client then cannot write.
+    // The node sends this backup's first chunk, which the client then cannot write.
     let mut aborted = Command::new(env!("CARGO_BIN_EXE_kv_client"));
     aborted.args(["--port", &cluster.port(0).to_string(), "backup", "-"]).stdout(File::create("/dev/full")?);
     let error = String::from_utf8(aborted.output()?.stderr)?;

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use kvstore_core::types::ClusterId;
 use kvstore_support::local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, bootstrapped, client_of, kv, kv_client, prepared, program, run};
@@ -33,8 +34,7 @@ fn restore_with_input(cluster: &Cluster, node: usize, file: &Path, stdin: &[u8])
 fn backup_of_a_lost_cluster(bytes: usize) -> Result<(PathBuf, Written, tempfile::TempDir)> {
     let cluster = bootstrapped(3)?;
     fill(&cluster, 40, bytes)?;
-    let named = kv(&cluster, 0, "put named once --client-id job --seq 7")?;
-    ensure!(named.status == 0, "{named:?}");
+    ensure!(kv(&cluster, 0, "put named once")?.status == 0);
     let mut written = Writers::start(&cluster, 3, 2, "before", Duration::from_secs(5));
     written.wait_for(30)?;
     let before = written.stop();
@@ -61,6 +61,11 @@ fn check_all_is_there(cluster: &Cluster, before: &Written) -> Result<()> {
     Ok(())
 }
 
+/// Returns the cluster in a report of `kvstore inspect`.
+fn cluster_of(report: &serde_json::Value) -> Result<ClusterId> {
+    Ok(ClusterId(u128::from_str_radix(report["cluster"].as_str().context("a cluster id")?, 16)?))
+}
+
 pub(crate) fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     cluster.signal(node, Signal::KILL)?;
     cluster.wait_for_exit(node)?;
@@ -69,9 +74,9 @@ pub(crate) fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
 
 /// The restored node serves immediately, and the other nodes join it with empty directories.
 #[test]
-fn restored_cluster_has_all_data_and_sessions_whichever_node_was_restored() -> Result<()> {
+fn restored_cluster_has_all_data_whichever_node_was_restored() -> Result<()> {
     let (file, before, _directory) = backup_of_a_lost_cluster(2_000)?;
-    let old = inspect(&file, &["--json"])?.json()["cluster"].clone();
+    let old = cluster_of(&inspect(&file, &["--json"])?.json())?;
     for first in [0, 1] {
         let mut cluster = prepared(3)?;
         let restored = restore(&cluster, first, &file)?;
@@ -90,14 +95,17 @@ fn restored_cluster_has_all_data_and_sessions_whichever_node_was_restored() -> R
             ensure!(added.status == 0, "{added:?}");
         }
         check_all_is_there(&cluster, &before)?;
-        // What was applied before the backup is not applied again.
-        let again = kv(&cluster, 2, "put named once --client-id job --seq 7")?;
-        ensure!(again.text() == "OK (cached)\n", "{again:?}");
         for node in 0..3 {
             kill(&mut cluster, node)?;
             let found = inspect(&cluster.data(node), &["--json"])?.json();
             ensure!(found["would_start"] == true && found["snapshot"].is_object(), "{found}");
-            ensure!(found["cluster"] != old, "a cluster of its own: {found}");
+            let new = cluster_of(&found)?;
+            ensure!(new != old, "a cluster of its own: {found}");
+            // A gateway follows only a cluster that was restored from its own.
+            ensure!(
+                new.may_be_restored_from(old) && !new.may_be_restored_from(ClusterId(old.0 ^ 1)),
+                "{found}"
+            );
         }
         for node in [2, 0, 1] {
             cluster.start(node)?;
@@ -112,6 +120,8 @@ fn restored_cluster_has_all_data_and_sessions_whichever_node_was_restored() -> R
 fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     fill(&cluster, 40, 100)?;
+    let named = "put named once --client-id job --seq 7";
+    ensure!(kv(&cluster, 0, named)?.status == 0);
     cluster.wait_until_whole()?;
     // The survivor dies first, because a failover between two kills would add another term to its log.
     (0..3).rev().try_for_each(|node| kill(&mut cluster, node))?;
@@ -120,6 +130,7 @@ fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
     ensure!(restored.status == 0 && restored.text().contains("term 1"), "{restored:?}");
     fresh.start(0)?;
     ensure!(kv_client(&fresh, 0, &["get", "fill-000039"])?.status == 0);
+    ensure!(kv(&fresh, 0, named)?.text() == "OK (cached)\n", "a directory has the sessions");
     ensure!(inspect(&cluster.data(2), &[])?.status == 0, "the old directory is as it was");
     fs::write(cluster.data(1).join("0000000001.wal"), [7; 8192])?;
     let damaged = restore(&prepared(1)?, 0, &cluster.data(1))?;
@@ -183,11 +194,11 @@ fn standard_input_is_inspected_and_other_content_is_not_called_damaged() -> Resu
     let (old, new) = (bootstrapped(1)?, prepared(1)?);
     let backup = kv(&old, 0, "backup -")?.stdout;
     let whole = inspect_input(&backup)?;
-    ensure!(whole.status == 0 && whole.text().contains("the backup is complete"), "{whole:?}");
+    ensure!(whole.status == 0 && whole.text().contains("the snapshot is complete"), "{whole:?}");
     let truncated = inspect_input(&backup[..100])?;
-    ensure!(truncated.status == 1 && truncated.text().contains("damaged"), "{truncated:?}");
+    ensure!(truncated.status == 1 && truncated.text().contains("truncated"), "{truncated:?}");
     for input in [&b""[..], b"hello\n", &[7; 5000]] {
-        let expected = "standard input is not a kvstore backup";
+        let expected = "standard input is not a backup";
         let inspected = inspect_input(input)?;
         ensure!(inspected.status == 1 && inspected.text().contains(expected), "{inspected:?}");
         let restored = restore_with_input(&new, 0, Path::new("-"), input)?;
@@ -260,10 +271,11 @@ fn restore_starts_at_a_given_revision_and_never_below_the_backup() -> Result<()>
     ahead.wait_until_whole()?;
     ensure!(backup(&ahead, 0, &file, &["--force"])?.status == 0);
     let cluster = prepared(1)?;
-    for rejected in [restore(&cluster, 0, &file)?, restore_at(&cluster, 1 << 60)?] {
+    // A backup ends with an empty revision.
+    for rejected in [restore(&cluster, 0, &file)?, restore_at(&cluster, (1 << 60) + 1)?] {
         ensure!(rejected.status == 1 && rejected.stderr.contains("pass --revision"), "{rejected:?}");
     }
-    ensure!(restore_at(&cluster, (1 << 60) + 1)?.status == 0);
+    ensure!(restore_at(&cluster, (1 << 60) + 2)?.status == 0);
     Ok(())
 }
 
@@ -313,12 +325,12 @@ fn backup_passes_through_pipes_on_its_way_to_a_new_cluster() -> Result<()> {
     let old = bootstrapped(1)?;
     kv(&old, 0, "put colour blue")?;
     let made = kv(&old, 0, "backup -")?;
-    ensure!(made.status == 0 && made.stderr.starts_with("OK revision="), "{}", made.stderr);
+    ensure!(made.status == 0 && made.stderr.starts_with("OK node=1 index="), "{}", made.stderr);
     ensure!(!Path::new("-").exists());
     let mut new = prepared(1)?;
     let restore = |cluster: &Cluster, bytes: &[u8]| restore_with_input(cluster, 0, Path::new("-"), bytes);
     let torn = restore(&new, &made.stdout[..made.stdout.len() - 1])?;
-    ensure!(torn.status == 1 && torn.stderr.contains("standard input is not a complete backup"), "{torn:?}");
+    ensure!(torn.status == 1 && torn.stderr.contains("standard input: it is truncated"), "{torn:?}");
     let whole = restore(&new, &made.stdout)?;
     ensure!(whole.status == 0, "{whole:?}");
     new.start(0)?;
@@ -342,7 +354,7 @@ fn restore_into_a_non_empty_directory_is_rejected() -> Result<()> {
     fs::write(&no_backup, [7; 5000])?;
     let other = prepared(1)?;
     let rejected = restore(&other, 0, &no_backup)?;
-    ensure!(rejected.status == 1 && rejected.stderr.contains("not a kvstore backup"), "{rejected:?}");
+    ensure!(rejected.status == 1 && rejected.stderr.contains("not a backup"), "{rejected:?}");
     let missing = restore(&other, 0, &cluster.directory().join("no/where"))?;
     ensure!(missing.status == 1 && missing.stderr.contains("; correct the path"), "{missing:?}");
     ensure!(!missing.stderr.contains("not a complete backup"), "{missing:?}");

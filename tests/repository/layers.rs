@@ -46,11 +46,9 @@ const LAYERS: &[(&str, &str)] = &[
         "kvstore::server",
         "kvstore::replica kvstore::kv kvstore_core kvstore_net kvstore_storage kvstore_support",
     ),
-    // `backup --keep` must load a backup with the same code as a node, to prove that a node can.
     (
         "kvstore::bin::kv_client",
-        "kvstore::client kvstore_client kvstore_core kvstore_net kvstore_storage kvstore_support \
-         kvstore::kv::SessionLimits kvstore::kv::SnapshotReader",
+        "kvstore::client kvstore_client kvstore_core kvstore_net kvstore_storage kvstore_support",
     ),
 ];
 

@@ -124,11 +124,6 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         ("list-sessions", request(9, 5000, RequestBody::ListSessions)),
         ("close-session", request(10, 5000, write(ephemeral(), 3, 3, close))),
         ("snapshot", request(11, 60_000, RequestBody::Snapshot)),
-        ("backup", request(12, 60_000, RequestBody::Backup { snapshot: None, offset: 0 })),
-        (
-            "backup-next",
-            request(13, 60_000, RequestBody::Backup { snapshot: Some(snapshot()), offset: 4112 }),
-        ),
     ]
 }
 
@@ -160,8 +155,6 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
         kept_results: 1,
         last_write: Revision(45),
     };
-    let chunk = Bytes::from_static(&[0x00, 0x10, 0x83, 0xC9, 0xF3]);
-    let chunk = ResponseBody::BackupChunk { snapshot: snapshot(), offset: 4112, chunk };
     let rejected = |rejected| response(1, 42, ResponseBody::Error(rejected));
     let busy = "the log waits for a majority of disks; try again in a moment".to_owned();
     let expired = RequestError::SessionExpired { cluster_time: ClusterTime(104_000), unused: true };
@@ -176,7 +169,6 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
         ("transferred", response(8, 46, ResponseBody::Transferred)),
         ("sessions", response(9, 46, ResponseBody::Sessions(vec![session]))),
         ("snapshot-saved", response_at(11, 290, 312, ResponseBody::SnapshotSaved(snapshot()))),
-        ("backup-chunk", response_at(13, 290, 312, chunk)),
         ("not-leader", rejected(not_leader)),
         ("no-leader", rejected(RequestError::NoLeader)),
         ("no-cluster", rejected(RequestError::NoCluster("no link yet to 10.0.0.2:9001".to_owned()))),

@@ -8,9 +8,8 @@ use kvstore::client::WriteId;
 use kvstore::client::unstable::dispatcher::{Dispatcher, LinkId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
-use kvstore_core::wire::client::Operation;
 use kvstore_core::wire::client::users::Secret;
-use kvstore_core::wire::entry::SnapshotId;
+use kvstore_core::wire::client::{ExportId, ExportStep, Operation};
 
 use super::coordination::Coordinator;
 use super::node::{Connection, address, id_of};
@@ -34,8 +33,9 @@ pub(crate) struct ClientLink {
 /// The part of a backup that a client has downloaded.
 #[derive(Debug)]
 pub(crate) struct Backup {
-    pub(crate) id: SnapshotId,
+    pub(crate) export: ExportId,
     pub(crate) bytes: Vec<u8>,
+    pub(crate) is_complete: bool,
 }
 
 /// A simulated client, across restarts of its process.
@@ -178,8 +178,11 @@ impl Workload {
 
     /// Draws a client's next request. A client with an unfinished backup usually continues it.
     pub(crate) fn draw(&mut self, client: &SimClient) -> Asked {
-        if let Some(Backup { id, bytes }) = client.backup.as_ref().filter(|_| self.rng.chance(700_000)) {
-            return Asked::Backup { snapshot: Some(*id), offset: bytes.len() as u64 };
+        if let Some(&Backup { export, ref bytes, is_complete }) =
+            client.backup.as_ref().filter(|_| self.rng.chance(700_000))
+        {
+            let read = ExportStep::Read { export, offset: bytes.len() as u64 };
+            return Asked::Backup(if is_complete { ExportStep::End { export } } else { read });
         }
         match self.rng.weighted(&self.plan.mix) {
             0 => Asked::Write(Operation::Put { key: self.key(), value: self.value() }),
@@ -198,7 +201,7 @@ impl Workload {
             _ => match self.rng.below(3) {
                 0 => Asked::Status,
                 1 => Asked::Transfer { to: id_of(self.rng.index(self.nodes)) },
-                _ => Asked::Backup { snapshot: None, offset: 0 },
+                _ => Asked::Backup(ExportStep::Begin),
             },
         }
     }

@@ -12,8 +12,9 @@ use kvstore::client::unstable::dispatcher::Completion;
 use kvstore::client::{Error, WriteId};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{ClientId, NodeId, Revision, Sequence};
-use kvstore_core::wire::client::{KeyRange, Operation, Outcome, Range, RequestBody, ResponseBody, Write};
-use kvstore_core::wire::entry::SnapshotId;
+use kvstore_core::wire::client::{
+    ExportStep, KeyRange, Operation, Outcome, Range, RequestBody, ResponseBody, Write,
+};
 
 use super::checker::violated;
 use super::reference::Reference;
@@ -38,10 +39,7 @@ pub(crate) enum Asked {
     Status,
     /// A range, a read-only transaction or a renewal, which the coordination model checks.
     Other(RequestBody),
-    Backup {
-        snapshot: Option<SnapshotId>,
-        offset: u64,
-    },
+    Backup(ExportStep),
 }
 
 /// The outcome of an operation.
@@ -94,7 +92,7 @@ impl Asked {
             Asked::Transfer { to } => RequestBody::Transfer { to },
             Asked::Status => RequestBody::Status,
             Asked::Other(body) => body,
-            Asked::Backup { snapshot, offset } => RequestBody::Backup { snapshot, offset },
+            Asked::Backup(step) => RequestBody::Export(step),
         }
     }
 }
@@ -220,10 +218,14 @@ impl Operations {
                     status.resources.iter().filter(|resource| resource.name != "uncommitted_bytes");
                 (resources.all(|resource| resource.used <= resource.limit), false)
             }
-            (Asked::Backup { snapshot, .. }, ResponseBody::BackupChunk { snapshot: found, .. }) => {
-                let oldest = snapshot.map_or(record.floor, |asked| asked.index.0);
-                (found.index.0 <= index, found.index.0 < oldest)
+            (Asked::Backup(ExportStep::Begin), ResponseBody::ExportChunk { export, .. }) => {
+                (export.index.0 <= index, export.index.0 < record.floor)
             }
+            (
+                Asked::Backup(ExportStep::Read { export: asked, .. }),
+                ResponseBody::ExportChunk { export, .. },
+            ) => (asked == export, false),
+            (Asked::Backup(ExportStep::End { .. }), ResponseBody::ExportEnded) => (true, false),
             _ => (false, false),
         };
         if !is_correct {

@@ -28,6 +28,8 @@ pub(crate) struct Effect {
 pub(crate) struct Reference {
     state: StateMachine,
     digests: Vec<u64>,
+    /// The [`backup_digest`] after each entry.
+    backup_digests: Vec<u64>,
     /// The model's store revision after each entry.
     revisions: Vec<Revision>,
     versions: BTreeMap<Bytes, Vec<(u64, Option<Bytes>)>>,
@@ -43,6 +45,7 @@ impl Reference {
         let state = StateMachine::new(limits);
         let digests = vec![state.digest()];
         Self {
+            backup_digests: vec![backup_digest(&state)],
             state,
             digests,
             revisions: vec![Revision::FIRST],
@@ -57,6 +60,11 @@ impl Reference {
     /// Returns the digest of the state after the entry at `index`.
     pub(crate) fn digest_at(&self, index: u64) -> u64 {
         self.digests[index as usize]
+    }
+
+    /// Returns the [`backup_digest`] of the state after the entry at `index`.
+    pub(crate) fn backup_digest_at(&self, index: u64) -> u64 {
+        self.backup_digests[index as usize]
     }
 
     /// Returns the store revision after the entry at `index`.
@@ -110,6 +118,7 @@ impl Reference {
         }
         self.revisions.push(revision);
         self.digests.push(self.state.digest());
+        self.backup_digests.push(backup_digest(&self.state));
     }
 
     /// Applies a write to the model.
@@ -193,6 +202,13 @@ impl Reference {
         pairs.truncate(limit as usize);
         (pairs, more)
     }
+}
+
+/// Returns a digest of the pairs, of the ids of the leases, and of whether authentication is on.
+pub(crate) fn backup_digest(state: &StateMachine) -> u64 {
+    let pairs = state.hash_at(Revision(0), &mut 0).expect("the current revision can be read");
+    let leases = state.leases().ids().fold(0, |sum, id| id.0.wrapping_add(sum));
+    pairs ^ leases.cast_unsigned() ^ u64::from(state.users().is_enabled())
 }
 
 /// Applies an entry. Returns its write and outcome, unless it is not a write, a duplicate, or rejected.

@@ -184,7 +184,7 @@ impl UserModel {
             (Err(Error::Store(StoreError::Auth(error))), asked) => {
                 let may_be_stale = matches!(
                     asked,
-                    Asked::Get { stale: true, .. } | Asked::Scan { stale: true, .. } | Asked::Backup { .. }
+                    Asked::Get { stale: true, .. } | Asked::Scan { stale: true, .. } | Asked::Backup(_)
                 );
                 let mut possible = self.since(if may_be_stale { 0 } else { floor });
                 if *error != AuthError::Denied || possible.all(|permissions| permissions.allow(record)) {

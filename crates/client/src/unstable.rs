@@ -2,7 +2,7 @@
 //!
 //! Any release may change them. To administer a cluster through a stable interface, run `kv_client --json`.
 
-pub use crate::blocking::{Admin, BackupChunk};
+pub use crate::blocking::{Admin, ExportChunk};
 pub use crate::core::dispatcher;
 pub use crate::driver::connection;
 pub use crate::operations::NodeView;

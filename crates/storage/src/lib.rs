@@ -61,7 +61,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-pub use backup::{BackupError, BackupWriter, read_backup};
+pub use backup::{BackupError, BackupWriter};
 use bytes::Bytes;
 pub use disk::{Disk, FileDisk};
 use entry_index::{EntryIndex, indexes_of};
@@ -79,7 +79,7 @@ pub use restore::{RestoreError, restore};
 pub use salvage::{Damage, Loss, Salvaged, salvage};
 use segment::{PAGE_BYTES, RecordKind, record_bytes};
 use snapshot_file::is_snapshot_name;
-pub use snapshot_file::{SnapshotCheck, SnapshotFileError, encode as encode_backup};
+pub use snapshot_file::{SnapshotCheck, SnapshotFileError, encode as encode_snapshot};
 use snapshots::SnapshotInProgress;
 use state::{DurableState, LogSummary};
 use wal::{LogWrite, Obsolete, Wal};

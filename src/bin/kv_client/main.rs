@@ -21,14 +21,13 @@ mod status;
 mod view;
 
 use std::io;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use arguments::{Arguments, asks_for_json};
 use clap::error::ErrorKind;
 use kvstore::client;
 use kvstore_core::types::{LeaseId, NodeId};
-use kvstore_storage::{BackupError, SnapshotFileError};
+use kvstore_storage::BackupError;
 use kvstore_support::terminal::{
     ignore_broken_pipe, ignore_file_size_signal, one_line, pid_one, print_help, with_hint,
 };
@@ -121,45 +120,20 @@ enum Failure {
     /// The backup could not be written.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// A node sent data that is not a valid snapshot.
-    #[error(
-        "node {node} sent a damaged snapshot ({cause}): check its log, and take the backup from \
-         another node"
-    )]
-    Damaged {
-        /// The node that sent the data.
-        node: NodeId,
-        /// Why the data is invalid.
-        cause: SnapshotFileError,
-    },
-    /// The snapshot that this node sent has valid checksums, but its state has no header.
-    #[error("node {0} sent a snapshot whose state has no header: use the same release as the node")]
-    NoState(NodeId),
+    /// The data that this node sent does not match its size or checksum.
+    #[error("node {0} sent a damaged snapshot: check its log, and take the backup from another node")]
+    Damaged(NodeId),
     /// The backup restarted too often, because the nodes kept cancelling it.
     #[error(
         "the nodes cancelled every download before it finished: run one backup at a time, and check their logs"
     )]
     Overtaken,
-    /// The download was lost after part of it had been written to standard output.
+    /// The download was lost. Only a backup to a file can then start again.
     #[error(
         "the node failed or cancelled the download, so the output is not a valid backup. The node's log says \
          why; try again, or write to a file"
     )]
     Torn,
-    /// `backup --keep` could not read the new backup back.
-    #[error("the new backup failed verification, so it was discarded and no older backup was removed: {0:#}")]
-    Unverified(anyhow::Error),
-    /// `backup --keep` saved the new backup, but could not remove an old one.
-    #[error("saved and verified {}, but {error}", .saved.display())]
-    NotRemoved {
-        /// The path of the new backup.
-        saved: PathBuf,
-        /// The error for the old backup.
-        error: BackupError,
-    },
-    /// Another `backup --keep` has locked this directory.
-    #[error("another backup into {} is running: wait for it to finish", .0.display())]
-    DirectoryInUse(PathBuf),
     /// The signal handlers that remove an interrupted backup could not be installed.
     #[error("cannot install signal handlers: {0}")]
     Signals(io::Error),

@@ -1,5 +1,5 @@
-//! `kvstore restore`: creates the data directory of a new single-node cluster from a backup, a snapshot of etcd,
-//! or a stopped node's data.
+//! `kvstore restore`: creates the data directory of a new single-node cluster from a backup or a stopped
+//! node's data.
 
 use std::fs;
 use std::io::Write;
@@ -29,8 +29,8 @@ use crate::{Cli, wrong_usage};
 /// The arguments of `kvstore restore`: the source, and the options of the new node.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreFlags {
-    /// A backup, a snapshot of etcd or its member/snap/db, a snapshot file from a data directory, or the whole
-    /// data directory of a stopped node. `-` reads a file from standard input.
+    /// A backup from `kv_client backup` or `etcdctl snapshot save`, etcd's member/snap/db, a snapshot file from a data
+    /// directory, or the whole data directory of a stopped node. `-` reads a file from standard input.
     #[arg(value_name = "FILE|DIR")]
     file: PathBuf,
     /// If DIR is damaged, restores the data up to the damage and reports what is lost. Not needed if the
@@ -90,18 +90,21 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     };
     let found = match file != Path::new(STDIN_PATH) && file.is_dir() {
         true => read_directory(&file, up_to_damage),
-        false => BackupFile::read(&file, skip_hash_check).map(BackupFile::into_parts),
+        false => BackupFile::read(&file, skip_hash_check).map(|backup| {
+            let notes = backup.notes();
+            (backup.cluster, (backup.term, backup.state), notes)
+        }),
     };
     let typed = Cli::command().get_matches();
     let typed = typed.subcommand_matches("restore").expect("the subcommand is `restore`");
-    let made = found.and_then(|((term, state), mut notes)| {
+    let made = found.and_then(|(origin, (term, state), mut notes)| {
         let (old, new) =
             (state.revision(), revision.map_or_else(|| revision_at(SystemTime::now()), Revision));
         ensure!(old < new, RevisionError { old, new });
         if state.has_unfinished_move() {
  notes += "\nWARNING: the data is from an unfinished live move, so it may lack keys and writes that etcd has.";
         }
-        let cluster = state.cluster().restored(rand::random());
+        let cluster = origin.restored(rand::random());
         let found = (term, state.into_restored(cluster, new));
         let report = summary(&found, &notes, &config, &start_command(typed, &config.data_dir));
         make(found, cluster, &config).map(|()| report)
@@ -126,9 +129,12 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     }
 }
 
-/// Reads a stopped node's snapshot and log, including uncommitted entries. Also returns text for the final
-/// report that says how complete the data is.
-fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(RestoredState, String)> {
+/// Reads a stopped node's snapshot and log, including uncommitted entries. Returns its cluster, its state, and
+/// text for the final report that says how complete the data is.
+fn read_directory(
+    directory: &Path,
+    up_to_damage: bool,
+) -> anyhow::Result<(ClusterId, RestoredState, String)> {
     let _progress = watch_reading();
     let mut disk = FileDisk::read_only(directory)?;
     let inspection = inspect(&mut disk);
@@ -169,7 +175,7 @@ fn read_directory(directory: &Path, up_to_damage: bool) -> anyhow::Result<(Resto
         }
         (None, None) => whole_log,
     };
-    Ok(((term, state), notes))
+    Ok((state.cluster(), (term, state), notes))
 }
 
 fn describe_loss(Loss { damage: Damage { path, offset }, last_kept, last_known }: &Loss) -> String {

@@ -1,4 +1,4 @@
-//! etcd's snapshot file, with which data moves from etcd to kvstore and back.
+//! etcd's snapshot file. It is kvstore's backup format, and moves data from etcd to kvstore and back.
 //!
 //! The file is a [bbolt database](bolt), followed by the SHA-256 of that database. etcd's `member/snap/db` is the
 //! same database without the checksum. These of its buckets hold data:
@@ -9,6 +9,7 @@
 //! | `lease` | the id, big-endian | a [`LeaseRecord`] |
 //! | `auth`, `authUsers`, `authRoles` | a name | see [`users`] |
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | a revision key |
+//! | `meta` | `kvstoreCluster`, which etcd ignores | the id of the cluster that wrote the file, big-endian |
 //!
 //! The `key` bucket is etcd's history. It has every change since the last compaction, and the latest put of each key
 //! before that.
@@ -35,6 +36,7 @@ const MEMBERS_BUCKET: &[u8] = b"members";
 const ALARM_BUCKET: &[u8] = b"alarm";
 const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
+const CLUSTER: &[u8] = b"kvstoreCluster";
 
 /// The reason why a file cannot be read as a snapshot of etcd.
 #[derive(Debug, Error)]

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
 
-use kvstore_core::types::{LeaseId, NodeId, Revision};
+use kvstore_core::types::{ClusterId, LeaseId, NodeId, Revision};
 use kvstore_core::wire::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, quota};
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltReader, Entry};
 use super::{
-    ALARM_BUCKET, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION, KEY_BUCKET,
+    ALARM_BUCKET, CLUSTER, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION, KEY_BUCKET,
     KeyValueRecord, LEASE_BUCKET, LeaseRecord, MEMBERS_BUCKET, META_BUCKET, SCHEDULED_COMPACTION,
     parse_revision_key, users,
 };
@@ -57,11 +57,22 @@ struct KeyIndex {
     digests: BTreeMap<Revision, u64>,
 }
 
+/// The content of the `meta` bucket.
+struct Meta {
+    /// The revision of the latest compaction, even of an unfinished one.
+    compacted: Revision,
+    applied_index: u64,
+    is_index_exact: bool,
+    cluster: ClusterId,
+}
+
 /// The content of a snapshot of etcd, or of its `member/snap/db`.
 #[derive(Debug)]
 pub struct EtcdSnapshot {
     /// The keys, leases and users at etcd's revision, without history. Each lease has its whole TTL left.
     pub state: StateMachine,
+    /// The cluster of kvstore that the data comes from, or 0 if the file names none.
+    pub cluster: ClusterId,
     /// The size of the file, in bytes.
     pub file_bytes: u64,
     /// Whether the file had a checksum, which matched. `member/snap/db` has none, and neither has a snapshot that
@@ -121,7 +132,7 @@ impl EtcdSnapshot {
         if keys.is_none() || meta.is_none() {
             return Err(Error::NotEtcd);
         }
-        let (compacted, applied_index, is_index_exact) = read_meta(&mut database, meta)?;
+        let Meta { compacted, applied_index, is_index_exact, cluster } = read_meta(&mut database, meta)?;
         let index = locate_pairs(&mut database, keys, compacted, max_bytes)?;
         let mut builder = StateBuilder::new(index.revision);
         let live_bytes = index.live_bytes + add_leases(&mut database, leases, &mut builder)?;
@@ -146,6 +157,7 @@ impl EtcdSnapshot {
         }
         Ok(Self {
             state,
+            cluster,
             file_bytes,
             has_checksum,
             has_alarm: !alarms.is_empty(),
@@ -236,25 +248,24 @@ fn locate_pairs(
     Ok(index)
 }
 
-/// Reads three values from etcd's `meta` bucket: the revision of the latest compaction (even an unfinished one), the
-/// [applied index](EtcdSnapshot::applied_index), and whether that [is exact](EtcdSnapshot::is_index_exact).
-fn read_meta(
-    database: &mut BoltReader<impl Read + Seek>,
-    meta: Option<Entry>,
-) -> Result<(Revision, u64, bool), Error> {
-    let (mut latest, mut index, mut has_term) = (Revision::FIRST, 0, false);
-    database.for_each(meta, |entry| {
+fn read_meta(database: &mut BoltReader<impl Read + Seek>, bucket: Option<Entry>) -> Result<Meta, Error> {
+    let mut meta =
+        Meta { compacted: Revision::FIRST, applied_index: 0, is_index_exact: false, cluster: ClusterId(0) };
+    database.for_each(bucket, |entry| {
         if [FINISHED_COMPACTION, SCHEDULED_COMPACTION].contains(&&entry.key[..]) {
             let parsed = parse_revision_key(&entry.value);
-            latest = latest.max(parsed.ok_or(entry.damaged("the compacted revision cannot be decoded"))?.0);
+            let (revision, _) = parsed.ok_or(entry.damaged("the compacted revision cannot be decoded"))?;
+            meta.compacted = meta.compacted.max(revision);
         } else if entry.key == "consistent_index" {
-            index = entry.value.first_chunk().copied().map_or(0, u64::from_be_bytes);
+            meta.applied_index = entry.value.first_chunk().copied().map_or(0, u64::from_be_bytes);
+        } else if entry.key == CLUSTER {
+            meta.cluster = ClusterId(entry.value.first_chunk().copied().map_or(0, u128::from_be_bytes));
         }
         // This key is new in etcd 3.5.
-        has_term |= entry.key == "term";
+        meta.is_index_exact |= entry.key == "term";
         Ok(())
     })?;
-    Ok((latest, index, has_term))
+    Ok(meta)
 }
 
 /// Adds the leases in `bucket`, and returns what they count towards the quota, in bytes.

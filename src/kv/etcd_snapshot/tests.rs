@@ -106,6 +106,26 @@ fn written_state_is_read_back_at_the_next_revision() {
 }
 
 #[test]
+fn snapshot_names_its_cluster_unless_etcd_wrote_it() {
+    let cluster = kvstore_core::types::ClusterId(7 << 100 | 9);
+    assert_eq!(read(&write(state(1).into_restored(cluster, REVISION))).unwrap().cluster, cluster);
+    assert_eq!(read(&database(vec![], vec![], vec![])).unwrap().cluster.0, 0);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn value_that_is_damaged_only_while_it_is_encoded_is_noticed() {
+    let state = state(1);
+    let value = state.get(&[0; 8]).unwrap();
+    let mut writer = EtcdSnapshotWriter::new(state);
+    assert!(!writer.is_corrupt());
+    testkit::bit_flips::flip(&value[0]);
+    writer.next_slice(usize::MAX);
+    testkit::bit_flips::flip(&value[0]);
+    assert!(writer.is_corrupt());
+}
+
+#[test]
 fn ttls_are_rounded_up_to_seconds() {
     for (ttl_ms, rounded_ms) in [(500, 1000), (1000, 1000), (1001, 2000)] {
         let mut builder = StateBuilder::new(Revision::FIRST);

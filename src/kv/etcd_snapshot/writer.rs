@@ -1,13 +1,16 @@
 //! Encodes the keys, leases and users of a state as a snapshot that etcd can restore.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use bytes::Bytes;
-use kvstore_core::types::Revision;
+use kvstore_core::types::{ClusterId, Revision};
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltWriter, Bucket};
 use super::{
-    ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord, LEASE_BUCKET, LeaseRecord,
+    CLUSTER, ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord, LEASE_BUCKET, LeaseRecord,
     META_BUCKET, SCHEDULED_COMPACTION, revision_key, users,
 };
 use crate::kv::store::Store;
@@ -26,6 +29,7 @@ pub struct EtcdSnapshotWriter {
     pending: Bytes,
     /// The hash of the bytes returned so far, or `None` once it has been returned itself.
     checksum: Option<Context>,
+    is_corrupt: Arc<AtomicBool>,
 }
 
 impl EtcdSnapshotWriter {
@@ -35,16 +39,22 @@ impl EtcdSnapshotWriter {
         // revision. With an extra, empty revision, a watch that has seen those resumes, and every earlier one fails.
         let revision = state.revision();
         let end = revision.next().min(Revision(i64::MAX.cast_unsigned()));
+        let is_corrupt = Arc::default();
         let buckets = [
-            (KEY_BUCKET, key_bucket(state.keyspace.store, revision)),
+            (KEY_BUCKET, key_bucket(state.keyspace.store, revision, Arc::clone(&is_corrupt))),
             (LEASE_BUCKET, lease_bucket(state.leases)),
-            (META_BUCKET, meta_bucket(end)),
+            (META_BUCKET, meta_bucket(end, state.cluster)),
         ];
         let empty = EMPTY_BUCKETS.map(|name| (name, Bucket::of(Vec::new())));
         let database = BoltWriter::new(
             buckets.into_iter().chain(users::buckets(&state.users.table.content)).chain(empty),
         );
-        Self { database, pending: Bytes::new(), checksum: Some(Context::new(&SHA256)) }
+        Self { database, pending: Bytes::new(), checksum: Some(Context::new(&SHA256)), is_corrupt }
+    }
+
+    /// Returns whether a value has differed from its stored hash when it was encoded. Only long values have such a hash.
+    pub fn is_corrupt(&self) -> bool {
+        self.is_corrupt.load(Ordering::Relaxed)
     }
 
     /// Returns the size of the whole snapshot, in bytes.
@@ -86,7 +96,7 @@ impl std::fmt::Debug for EtcdSnapshotWriter {
 ///
 /// `etcdutl snapshot restore --bump-revision` counts from the last record, and overwrites the compacted revision. Without
 /// the empty record, it would count from the latest put, which can be far older. etcdutl writes such a record itself.
-fn key_bucket(store: Store, current: Revision) -> Bucket {
+fn key_bucket(store: Store, current: Revision, is_corrupt: Arc<AtomicBool>) -> Bucket {
     let revisions = store.starting_at(b"").map(|pair| pair.mod_revision);
     let mut order: Vec<(Revision, usize)> = Vec::with_capacity(store.len());
     order.extend(revisions.zip(0..));
@@ -96,7 +106,8 @@ fn key_bucket(store: Store, current: Revision) -> Bucket {
             revision_key(revision, (at - order.partition_point(|(other, _)| *other < revision)) as u64)
         };
         let Some(&(revision, rank)) = order.get(at) else { return (key(current), Vec::new()) };
-        let pair = store.nth(rank).expect("the store has a pair of each rank").to_key_value();
+        let stored = store.nth(rank).expect("the store has a pair of each rank");
+        let pair = stored.to_key_value();
         let record = KeyValueRecord {
             key: pair.key,
             create_revision: pair.create_revision.0,
@@ -105,7 +116,9 @@ fn key_bucket(store: Store, current: Revision) -> Bucket {
             value: pair.value,
             lease: pair.lease.0,
         };
-        (key(revision), record.encode_to_vec())
+        let encoded = record.encode_to_vec();
+        is_corrupt.fetch_or(stored.recomputed_hash() != stored.hashed().hash, Ordering::Relaxed);
+        (key(revision), encoded)
     })
 }
 
@@ -120,11 +133,12 @@ fn lease_bucket(leases: Leases) -> Bucket {
     })
 }
 
-/// Returns a bucket that records a compaction at `revision`.
-fn meta_bucket(revision: Revision) -> Bucket {
+/// Returns a bucket that records a compaction at `revision`, and that the data comes from `cluster`.
+fn meta_bucket(revision: Revision, cluster: ClusterId) -> Bucket {
     Bucket::of(vec![
         (FINISHED_COMPACTION.to_vec(), revision_key(revision, 0)),
         (SCHEDULED_COMPACTION.to_vec(), revision_key(revision, 0)),
+        (CLUSTER.to_vec(), cluster.0.to_be_bytes().to_vec()),
         // The last applied entry of etcd's log. Its restore replaces the number.
         (b"consistent_index".to_vec(), 1_u64.to_be_bytes().to_vec()),
     ])

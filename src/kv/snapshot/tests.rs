@@ -121,14 +121,6 @@ fn truncated_or_extended_snapshot_is_rejected() {
 }
 
 #[test]
-fn client_can_read_the_revision_without_decoding_the_state() {
-    let state = example(30);
-    let bytes = encoded(&state, usize::MAX).concat();
-    assert_eq!(kvstore_core::wire::entry::revision_of_state(&bytes), Some(state.revision()));
-    assert_eq!(kvstore_core::wire::entry::revision_of_state(&bytes[..20]), None);
-}
-
-#[test]
 fn snapshot_error_reports_the_unknown_version() {
     let mut bytes = encoded(&example(1), usize::MAX).concat();
     bytes[5] = 9;

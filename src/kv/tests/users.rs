@@ -220,7 +220,7 @@ fn only_root_administers_and_a_user_sees_only_its_own_roles() {
         request(Operation::SetHistoryAge { max_age_ms: 1 }),
         request(Operation::CloseSession { client: named("driver") }),
         RequestBody::HashPassword { name: "bob".into(), password: Secret::new("guess"), salt: 0 },
-        RequestBody::Backup { snapshot: None, offset: 0 },
+        RequestBody::Export(kvstore_core::wire::client::ExportStep::Begin),
         RequestBody::ListSessions,
         RequestBody::Users(UserQuery::Users),
         RequestBody::Users(UserQuery::Roles),

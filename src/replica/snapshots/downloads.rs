@@ -1,7 +1,7 @@
-//! Serves downloads of the whole state: backups, and exports in the format of etcd's snapshot file.
+//! Serves backups. The download of one is an *export*: the whole state in the format of etcd's snapshot file.
 //!
 //! The first request is a linearizable read, so the file contains every write that was acknowledged before it. The node
-//! then keeps a clone of the state, and a background thread [encodes](super::encoders) each chunk when the client
+//! then keeps a clone of the state, and a background thread [encodes](super::encoder) each chunk when the client
 //! requests it. Nothing is written to disk. No chunk is sent until the [`Verification`] allows it.
 //!
 //! A *local* export is for a cluster that has lost its majority. The node cannot know which of its entries are
@@ -18,39 +18,21 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::client::users::AuthError;
 use kvstore_core::wire::client::{ExportId, RequestError, StoreError};
-use kvstore_core::wire::entry::Snapshot;
 use kvstore_storage::{Disk, Storage};
 
 use super::Verification;
-use super::encoders::{Encoder, FileId};
+use super::encoder::Encoder;
 use crate::kv::StateMachine;
 use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
 
-/// The maximum number of concurrent backups, and also of concurrent exports.
+/// The maximum number of concurrent downloads.
 const MAX_DOWNLOADS: usize = 4;
 /// A download ends if its client requests no chunk for this long.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// The same for a backup whose connection has closed or whose last chunk was sent. Its client has probably exited.
-const MAX_DISCONNECTED: Duration = Duration::from_secs(3);
 /// A download fails if no majority has confirmed its state after this long.
 const MAX_UNCONFIRMED: Duration = Duration::from_secs(10);
 /// After a pause of this length, a download is the first to be cancelled when memory is short.
 const IDLE: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Backup,
-    Export,
-}
-
-impl Kind {
-    fn plural(self) -> &'static str {
-        match self {
-            Self::Backup => "backups",
-            Self::Export => "exports",
-        }
-    }
-}
 
 /// The channel for the result of a background job.
 type Job = Receiver<Result<Encoder, RequestError>>;
@@ -62,21 +44,16 @@ enum Stage {
 }
 
 struct Download {
-    kind: Kind,
     account: Account,
     /// The index up to which a majority must confirm the state: that of the clone, or 0 for a local export.
     index: LogIndex,
-    /// The connection of the latest request, until it closes.
-    client: Option<ClientConnection>,
     stage: Stage,
     /// The file and the position of its latest chunk, once the first chunk is encoded.
-    position: Option<(FileId, Range<u64>)>,
+    position: Option<(ExportId, Range<u64>)>,
     /// The request that waits for a chunk, with the chunk's offset.
     request: Option<(Waiter, u64)>,
-    /// When the download began, last sent a chunk or lost its connection. `None` stands for the current turn.
+    /// When the download began, last sent a chunk or lost its request. `None` stands for the current turn.
     used_at: Option<Instant>,
-    /// Whether the last chunk of a backup was sent. Only that chunk is kept, in case the client has missed it.
-    is_complete: bool,
     /// Whether memory has been short during this download. No other can begin then, unless this one is idle.
     is_short_of_memory: bool,
     is_ended: bool,
@@ -87,8 +64,8 @@ struct Download {
 
 /// The running downloads, oldest first.
 ///
-/// Invariant: at most [`MAX_DOWNLOADS`] of each kind hold a slot. A download that has ended holds its slot until its job
-/// has finished, so that clients cannot fill the queue of jobs. At most as many complete backups are kept, without a slot.
+/// Invariant: at most [`MAX_DOWNLOADS`] hold a slot. A download that has ended holds its slot until its job has
+/// finished, so that clients cannot fill the queue of jobs.
 pub(crate) struct Downloads {
     chunk_bytes: usize,
     running: Vec<Download>,
@@ -101,13 +78,9 @@ impl Downloads {
         Self { chunk_bytes, running: Vec::new(), exports_begun: 0 }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    /// Returns whether no download keeps a clone of the state.
+    pub(crate) fn is_empty(&self) -> bool {
         self.running.is_empty()
-    }
-
-    /// Returns whether any download keeps a clone of the state.
-    pub(crate) fn has_clones(&self) -> bool {
-        self.running.iter().any(|download| !download.is_complete)
     }
 
     /// Returns the index of the newest download that still needs its clone.
@@ -115,41 +88,16 @@ impl Downloads {
         self.running.iter().filter(|download| download.is_open()).map(|download| download.index).max()
     }
 
-    /// Returns the name, current use and maximum of the limits on backups and exports.
-    pub(crate) fn limits(&self) -> [(&'static str, usize, usize); 2] {
-        [Kind::Backup, Kind::Export].map(|kind| (kind.plural(), self.slots(kind).count(), MAX_DOWNLOADS))
+    /// Returns the name, current use and maximum of the limit on downloads.
+    pub(crate) fn limit(&self) -> (&'static str, usize, usize) {
+        ("exports", self.slots().count(), MAX_DOWNLOADS)
     }
 
-    /// Returns the account of each download that holds a slot of `kind`.
-    fn slots(&self, kind: Kind) -> impl Iterator<Item = Account> {
-        let holds_slot = move |download: &&Download| {
-            download.kind == kind && (download.is_open() || matches!(download.stage, Stage::Encoding(_)))
-        };
+    /// Returns the account of each download that holds a slot.
+    fn slots(&self) -> impl Iterator<Item = Account> {
+        let holds_slot =
+            |download: &&Download| download.is_open() || matches!(download.stage, Stage::Encoding(_));
         self.running.iter().filter(holds_slot).map(|download| download.account)
-    }
-
-    /// Starts a backup of `state`, which `snapshot` describes. `waiter` gets the first chunk. The backup replaces an
-    /// earlier one on the same connection.
-    pub(crate) fn begin_backup(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        snapshot: Snapshot,
-        verification: Verification,
-        state: &StateMachine,
-        storage: &mut Storage<impl Disk>,
-    ) -> Result<(), RequestError> {
-        for earlier in &mut self.running {
-            if (earlier.kind, earlier.client) == (Kind::Backup, Some(waiter.client)) {
-                earlier.check_idle()?;
-                earlier.is_ended = true;
-            }
-        }
-        let chunk_bytes = self.chunk_bytes;
-        let encode = move |state| Encoder::backup(&snapshot, state, chunk_bytes, &verification);
-        self.begin(now, waiter, Kind::Backup, state, state.index(), |clone| {
-            storage.run_in_background(move || Ok(encode(clone)))
-        })
     }
 
     /// Starts an export of `state` on `node`, which is this node. With `authorize`, the export is local: it
@@ -167,12 +115,16 @@ impl Downloads {
         state: &StateMachine,
         storage: &mut Storage<impl Disk>,
     ) -> Result<(), RequestError> {
+        self.check_capacity(now, waiter.account)?;
         let number = self.exports_begun;
+        self.exports_begun += 1;
+        let chunk_bytes = self.chunk_bytes;
         let encode = move |state: StateMachine| {
-            Encoder::export(ExportId { node, index: state.index(), number }, state, &verification)
+            Encoder::new(ExportId { node, index: state.index(), number }, state, chunk_bytes, &verification)
         };
         let index = if authorize.is_some() { LogIndex::ZERO } else { state.index() };
-        self.begin(now, waiter, Kind::Export, state, index, |mut clone| match authorize {
+        let mut clone = state.clone();
+        let job = match authorize {
             Some(authorize) => storage.replay_entries(clone.index().next(), move |batches| {
                 for batch in batches {
                     batch?.iter().for_each(|entry| clone.replay(entry));
@@ -183,24 +135,28 @@ impl Downloads {
                 })
             }),
             None => storage.run_in_background(move || Ok(encode(clone))),
-        })?;
-        self.exports_begun += 1;
+        };
+        self.running.push(Download {
+            account: waiter.account,
+            index,
+            stage: Stage::Encoding(job),
+            position: None,
+            request: Some((waiter, 0)),
+            used_at: Some(now),
+            is_short_of_memory: false,
+            is_ended: false,
+            stored_bytes: state.stored_bytes(),
+            dropped_bytes: state.changes().dropped_bytes(),
+        });
         Ok(())
     }
 
-    fn begin(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        kind: Kind,
-        state: &StateMachine,
-        index: LogIndex,
-        start_job: impl FnOnce(StateMachine) -> Job,
-    ) -> Result<(), RequestError> {
-        if !waiter.account.may_join(self.slots(kind), MAX_DOWNLOADS) {
-            let (count, plural) = (self.slots(kind).count(), kind.plural());
+    /// Fails unless there is a slot and memory for another download of `account`.
+    fn check_capacity(&self, now: Instant, account: Account) -> Result<(), RequestError> {
+        if !account.may_join(self.slots(), MAX_DOWNLOADS) {
+            let count = self.slots().count();
             return Err(RequestError::Busy(format!(
-                "this node is already serving {count} {plural}: try another node, or try again later"
+                "this node is already serving {count} exports: try another node, or try again later"
             )));
         }
         let needs_the_memory =
@@ -210,48 +166,31 @@ impl Downloads {
                 "this node has no memory for another download: try another node, or try again later",
             ));
         }
-        self.running.push(Download {
-            kind,
-            account: waiter.account,
-            index,
-            client: Some(waiter.client),
-            stage: Stage::Encoding(start_job(state.clone())),
-            position: None,
-            request: Some((waiter, 0)),
-            used_at: Some(now),
-            is_complete: false,
-            is_short_of_memory: false,
-            is_ended: false,
-            stored_bytes: state.stored_bytes(),
-            dropped_bytes: state.changes().dropped_bytes(),
-        });
         Ok(())
     }
 
     /// Queues a request for the chunk of `id` at `offset`, which must be the latest chunk or the next one.
-    pub(crate) fn read(&mut self, waiter: Waiter, id: FileId, offset: u64) -> Result<(), RequestError> {
-        // Backups of the same state share their id. Each client finds one that ends where it wants to continue, unless
-        // it has missed a response.
-        let preference = |download: &&mut Download| {
-            let is_next = download.position.as_ref().is_some_and(|(_, chunk)| chunk.end == offset);
-            (download.request.is_none(), is_next, download.client == Some(waiter.client))
+    pub(crate) fn read(&mut self, waiter: Waiter, id: ExportId, offset: u64) -> Result<(), RequestError> {
+        let has_chunk = |download: &&mut Download| {
+            download.chunk_of(waiter, id).is_some_and(|chunk| offset == chunk.start || offset == chunk.end)
         };
-        let found = self.running.iter_mut().filter(|download| download.has_chunk(waiter, id, offset));
-        let download = found.max_by_key(preference).ok_or_else(|| {
+        let download = self.running.iter_mut().find(has_chunk).ok_or_else(|| {
             RequestError::Malformed(format!(
                 "this node has no such download at offset {offset}. It cancels a download that pauses for {} s, or \
                  that needs too much memory beside others",
                 MAX_PAUSE.as_secs()
             ))
         })?;
-        download.check_idle()?;
-        (download.request, download.client) = (Some((waiter, offset)), Some(waiter.client));
+        if download.request.is_some() {
+            return Err(busy("a request for this download is already pending: wait for its response"));
+        }
+        download.request = Some((waiter, offset));
         Ok(())
     }
 
     pub(crate) fn end_export(&mut self, waiter: Waiter, id: ExportId) {
         for download in &mut self.running {
-            download.is_ended |= download.chunk_of(waiter, FileId::Export(id)).is_some();
+            download.is_ended |= download.chunk_of(waiter, id).is_some();
         }
     }
 
@@ -261,10 +200,12 @@ impl Downloads {
     }
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
-        for download in self.running.iter_mut().filter(|download| download.client == Some(client)) {
-            (download.client, download.request, download.used_at) = (None, None, None);
-            // Without the first chunk, the client does not know the id.
-            download.is_ended |= download.position.is_none();
+        for download in &mut self.running {
+            if download.request.take_if(|(waiter, _)| waiter.client == client).is_some() {
+                download.used_at = None;
+                // Without the first chunk, the client does not know the id.
+                download.is_ended |= download.position.is_none();
+            }
         }
     }
 
@@ -293,7 +234,7 @@ impl Downloads {
             let Some(cancelled) = open.max_by_key(pause) else { return };
             cancelled.is_ended = true;
             log::warn!(
-                "cancelled a download because memory is short: backups and exports keep about {held_bytes} bytes of \
+                "cancelled a download because memory is short: backups keep about {held_bytes} bytes of \
                  overwritten data. Run one at a time"
             );
         }
@@ -319,33 +260,19 @@ impl Downloads {
         for download in std::mem::take(&mut self.running) {
             self.running.extend(download.advance(now, verification, storage, responder));
         }
-        let complete = self.running.iter_mut().rev().filter(|download| download.is_complete);
-        complete.skip(MAX_DOWNLOADS).for_each(|download| download.is_ended = true);
     }
 }
 
 impl Download {
     /// Returns whether the download still needs its clone of the state.
     fn is_open(&self) -> bool {
-        !self.is_ended && !self.is_complete
+        !self.is_ended
     }
 
     /// Returns the position of the latest chunk, if this is a download of `id` that `waiter` may continue.
-    fn chunk_of(&self, waiter: Waiter, id: FileId) -> Option<&Range<u64>> {
+    fn chunk_of(&self, waiter: Waiter, id: ExportId) -> Option<&Range<u64>> {
         let (file, chunk) = self.position.as_ref()?;
         (*file == id && self.account == waiter.account && !self.is_ended).then_some(chunk)
-    }
-
-    fn has_chunk(&self, waiter: Waiter, id: FileId, offset: u64) -> bool {
-        self.chunk_of(waiter, id)
-            .is_some_and(|chunk| offset == chunk.start || offset == chunk.end && !self.is_complete)
-    }
-
-    fn check_idle(&self) -> Result<(), RequestError> {
-        match self.request {
-            Some(_) => Err(busy("a request for this download is already pending: wait for its response")),
-            None => Ok(()),
-        }
     }
 
     /// Returns how long the node has been waiting for the client's next request.
@@ -362,8 +289,7 @@ impl Download {
         responder: &mut Responder<'_>,
     ) -> Option<Self> {
         self.used_at.get_or_insert(now);
-        let is_disconnected = self.kind == Kind::Backup && (self.client.is_none() || self.is_complete);
-        self.is_ended |= self.pause(now) >= if is_disconnected { MAX_DISCONNECTED } else { MAX_PAUSE };
+        self.is_ended |= self.pause(now) >= MAX_PAUSE;
         if let Some((waiter, _)) = self.request.take_if(|_| self.is_ended) {
             responder.reject(
                 waiter,
@@ -372,7 +298,7 @@ impl Download {
                 ),
             );
         }
-        let mut encoder = match self.stage {
+        let encoder = match self.stage {
             Stage::Ready(encoder) => encoder,
             Stage::Encoding(ref job) => match job.try_recv() {
                 Ok(Ok(encoder)) => encoder,
@@ -392,10 +318,6 @@ impl Download {
             storage.drop_in_background(encoder);
             return None;
         }
-        if !encoder.is_measured() {
-            let stage = Stage::Encoding(storage.run_in_background(move || Ok(encoder.advance())));
-            return Some(Self { stage, ..self });
-        }
         if !verification.allows(self.index) {
             self.is_ended = self.used_at.is_some_and(|began| now.since(began) >= MAX_UNCONFIRMED);
             if let Some((waiter, _)) = self.request.take_if(|_| self.is_ended) {
@@ -411,11 +333,6 @@ impl Download {
             Some((waiter, offset)) if offset == encoder.offset() => {
                 responder.respond(waiter, encoder.response());
                 (self.request, self.used_at) = (None, Some(now));
-                // The client of an export ends it with a request.
-                if self.kind == Kind::Backup && encoder.remaining_bytes() == 0 {
-                    self.is_complete = true;
-                    storage.drop_in_background(encoder.take_source());
-                }
             }
             Some(_) => {
                 // The job replaces the latest chunk, so only the next one can be requested from now on.

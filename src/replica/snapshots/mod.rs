@@ -10,7 +10,7 @@
 //! or heartbeats for long.
 
 mod downloads;
-mod encoders;
+mod encoder;
 mod loading;
 mod receiving;
 mod sending;
@@ -20,7 +20,6 @@ use std::collections::VecDeque;
 use std::sync::mpsc::Receiver;
 
 use downloads::Downloads;
-pub(super) use encoders::{FileId, Parts};
 use kvstore_core::raft::{InstallSnapshot, Raft, SnapshotInput};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
@@ -31,7 +30,7 @@ use kvstore_storage::{Disk, Storage, WriteError};
 use loading::Loading;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
-pub(super) use verification::Verification;
+pub(super) use verification::{Parts, Verification};
 
 use super::space::{Space, timeout};
 use super::transport::{ClientConnection, Responder, Transport, Waiter, busy};

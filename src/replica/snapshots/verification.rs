@@ -1,12 +1,15 @@
-//! Keeps a wrong state out of snapshots, backups and exports.
+//! Keeps a wrong state out of snapshots and backups.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use bytes::Bytes;
 use kvstore_core::types::LogIndex;
 
-use super::Parts;
 use crate::kv::{SnapshotWriter, StateMachine};
+
+/// The consecutive parts of a serialized state, which are encoded on demand.
+pub(crate) type Parts = Box<dyn Iterator<Item = Bytes> + Send>;
 
 /// What is known about the correctness of the local state and its clones. A new state needs a new value.
 ///
@@ -23,12 +26,18 @@ pub(crate) struct Verification {
 impl Verification {
     /// Serializes `state` lazily, in slices of `slice_bytes`, and checks its contents against its digest.
     pub(crate) fn slices(&self, state: StateMachine, slice_bytes: usize) -> Parts {
-        let (mut writer, is_corrupt) = (SnapshotWriter::new(state), Arc::clone(&self.is_corrupt));
+        let mut writer = SnapshotWriter::new(state);
+        let verification = self.clone();
         Box::new(std::iter::from_fn(move || {
             let slice = writer.next_slice(slice_bytes);
-            is_corrupt.fetch_or(writer.is_corrupt(), Ordering::SeqCst);
+            verification.report(writer.is_corrupt());
             slice
         }))
+    }
+
+    /// Records the result of a check of a clone.
+    pub(super) fn report(&self, is_corrupt: bool) {
+        self.is_corrupt.fetch_or(is_corrupt, Ordering::SeqCst);
     }
 
     pub(crate) fn has_found_corruption(&self) -> bool {

@@ -715,7 +715,6 @@ fn is_read_response(response: &Response) -> bool {
             | ResponseBody::Members(_)
             | ResponseBody::Sessions(_)
             | ResponseBody::Roster(_)
-            | ResponseBody::BackupChunk { .. }
             | ResponseBody::ExportChunk { .. }
     )
 }

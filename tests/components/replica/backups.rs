@@ -1,41 +1,46 @@
-//! Tests backups and exports: what they contain, how many may run concurrently, and when they end.
+//! Tests backups: what they contain, how many may run concurrently, and when they end.
 
-use kvstore_core::wire::client::ExportStep;
-use kvstore_core::wire::entry::SnapshotId;
-use kvstore_storage::SnapshotCheck;
+use std::io::Cursor;
+
+use kvstore::kv::EtcdSnapshot;
+use kvstore_core::types::Revision;
+use kvstore_core::wire::client::{ExportId, ExportStep};
 
 use super::taking_snapshots::TINY;
 use super::*;
 
 const CHUNK: u64 = TINY.slice_bytes as u64;
 
-/// Sends a backup request with the id `client` on the connection `client`.
-fn send(world: &mut World, client: u64, snapshot: Option<SnapshotId>, offset: u64) {
-    let body = RequestBody::Backup { snapshot, offset };
+/// Sends a step of an export with the request id `client` on the connection `client`.
+fn send(world: &mut World, client: u64, step: ExportStep) {
+    let body = RequestBody::Export(step);
     let request = Request { id: client, time_left_ms: 5_000, unresponsive_leader: None, body };
     let now = world.now;
     world.node(0).on_request(now, ClientConnection(client), request);
 }
 
-/// Returns the response to a backup request.
-fn ask_on(world: &mut World, client: u64, snapshot: Option<SnapshotId>, offset: u64) -> ResponseBody {
-    send(world, client, snapshot, offset);
+/// Returns the response to a step of an export.
+fn ask_on(world: &mut World, client: u64, step: ExportStep) -> ResponseBody {
+    send(world, client, step);
     world.settle();
     world.response(client).expect("the request gets an immediate response").1.body
 }
 
 /// Starts a backup, and returns its id.
-fn begin(world: &mut World, client: u64) -> SnapshotId {
-    match ask_on(world, client, None, 0) {
-        ResponseBody::BackupChunk { snapshot, offset: 0, .. } => snapshot,
+fn begin(world: &mut World, client: u64) -> ExportId {
+    match ask_on(world, client, ExportStep::Begin) {
+        ResponseBody::ExportChunk { export, .. } => export,
         body => panic!("{body:?}"),
     }
 }
 
-/// Returns whether the node sends the chunk of `id` at `at`.
-fn continues(world: &mut World, client: u64, id: SnapshotId, at: u64) -> bool {
-    let body = ask_on(world, client, Some(id), at);
-    matches!(body, ResponseBody::BackupChunk { snapshot, offset, .. } if (snapshot, offset) == (id, at))
+/// Returns whether the node sends the chunk of `export` at `offset`.
+fn continues(world: &mut World, client: u64, export: ExportId, offset: u64) -> bool {
+    match ask_on(world, client, ExportStep::Read { export, offset }) {
+        ResponseBody::ExportChunk { .. } => true,
+        ResponseBody::Error(RequestError::Malformed(_)) => false,
+        body => panic!("{body:?}"),
+    }
 }
 
 fn is_busy(body: &ResponseBody) -> bool {
@@ -44,58 +49,38 @@ fn is_busy(body: &ResponseBody) -> bool {
 
 fn running(world: &mut World) -> u64 {
     let resources = world.node(0).status().resources;
-    resources.iter().find(|resource| resource.name == "backups").expect("backups have a limit").used
+    resources.iter().find(|resource| resource.name == "exports").expect("exports have a limit").used
 }
 
 #[test]
 fn backup_needs_no_disk_space_and_holds_the_state_at_its_start() {
     let mut world = World::bootstrapped_with(1, TINY);
     world.put_numbers(1..40);
-    let (digest, on_disk) = (world.node(0).state().digest(), world.snapshot_index(0));
+    let hash = world.node(0).state().hash_at(Revision(0), &mut 0);
+    let on_disk = world.snapshot_index(0);
     world.free[0].set(0);
     let id = begin(&mut world, 10);
     assert_eq!(world.snapshot_index(0), on_disk);
     world.free[0].set(1 << 30);
     world.put_numbers(40..120);
 
-    let (mut check, mut slices) = (SnapshotCheck::begin(Some(id)), Vec::new());
-    while check.fed_bytes() < id.bytes {
-        match ask_on(&mut world, 10, Some(id), check.fed_bytes()) {
-            ResponseBody::BackupChunk { chunk, .. } => slices.extend(check.feed(&chunk).unwrap()),
-            body => panic!("{body:?}"),
+    let mut file = Vec::new();
+    loop {
+        let step = ExportStep::Read { export: id, offset: file.len() as u64 };
+        let response = ask_on(&mut world, 10, step);
+        assert_eq!(ask_on(&mut world, 11, step), response, "each chunk is repeated, even the last");
+        let ResponseBody::ExportChunk { remaining_bytes, chunk, .. } = response else {
+            panic!("{response:?}")
+        };
+        file.extend_from_slice(&chunk);
+        if remaining_bytes == 0 {
+            break;
         }
     }
-    let (snapshot, _) = check.finish().unwrap();
-    let state = kvstore::replica::state_of(&snapshot, slices, kvstore::kv::SessionLimits::STANDARD);
-    assert_eq!(state.unwrap().digest(), digest);
-    assert_eq!(running(&mut world), 0, "the last chunk releases the slot");
-
-    let last = (id.bytes - 1) / CHUNK * CHUNK;
-    assert!(continues(&mut world, 11, id, last), "the last chunk is repeated");
-    assert!(!continues(&mut world, 11, id, id.bytes));
-    world.pass(3_000);
-    assert!(!continues(&mut world, 11, id, last));
-}
-
-#[test]
-fn backup_is_measured_in_steps_that_let_others_continue_and_stop_when_it_ends() {
-    let mut world = World::with_max_data_mib(&[64]);
-    for number in 1..=20 {
-        assert_eq!(world.put_kib(number, &format!("key{number}"), 1_500), written(false));
-    }
-    let id = begin(&mut world, 10);
-    send(&mut world, 11, None, 0);
-    while running(&mut world) < 2 {
-        world.turn(0);
-    }
-    send(&mut world, 10, Some(id), SnapshotOptions::default().slice_bytes as u64);
-    (0..3).for_each(|_| world.turn(0));
-    let body = world.response(10).expect("the chunk does not wait for the other backup").1.body;
-    assert!(matches!(body, ResponseBody::BackupChunk { .. }), "{body:?}");
-    assert!(world.response(11).is_none());
-    world.node(0).on_client_gone(ClientConnection(11));
-    world.turn(0);
-    assert_eq!(running(&mut world), 1);
+    let backup = EtcdSnapshot::read(Cursor::new(file)).unwrap();
+    assert!(backup.has_checksum);
+    assert_eq!(backup.state.hash_at(Revision(0), &mut 0), hash);
+    assert_eq!(backup.cluster, world.node(0).state().cluster());
 }
 
 #[test]
@@ -111,7 +96,7 @@ fn newest_backup_is_cancelled_and_kept_out_when_clones_exceed_the_quota() {
         assert!(number != 6 || running(&mut world) == 2);
     }
     assert!(continues(&mut world, 104, ids[0], 0) && !continues(&mut world, 105, ids[1], 0));
-    assert!(is_busy(&ask_on(&mut world, 105, None, 0)));
+    assert!(is_busy(&ask_on(&mut world, 105, ExportStep::Begin)));
 }
 
 #[test]
@@ -122,44 +107,42 @@ fn one_backup_runs_while_memory_is_low_and_an_idle_one_gives_way() {
     world.set_memory_percent(0, 99);
     assert_eq!(running(&mut world), 1);
     assert!(continues(&mut world, 10, id, CHUNK));
-    assert!(is_busy(&ask_on(&mut world, 11, None, 0)));
+    assert!(is_busy(&ask_on(&mut world, 11, ExportStep::Begin)));
     world.pass(1_000);
     begin(&mut world, 11);
     assert!(!continues(&mut world, 10, id, 2 * CHUNK));
 }
 
 #[test]
-fn backups_are_limited_and_resume_on_another_connection_for_a_short_time() {
+fn backups_are_limited_resume_on_another_connection_and_are_released_on_request() {
     let mut world = World::bootstrapped_with(1, TINY);
-    world.put_numbers(1..40);
-    let ids = [10, 11, 12, 13].map(|client| begin(&mut world, client));
-    assert!(is_busy(&ask_on(&mut world, 14, None, 0)));
-    assert_eq!(begin(&mut world, 13), ids[0], "a connection replaces its backup");
-    // The backups have the same id, and one of them runs ahead.
-    assert!((1..4).all(|chunks| continues(&mut world, 10, ids[0], chunks * CHUNK)));
-    assert!(continues(&mut world, 11, ids[0], CHUNK));
+    let [resumed, ended, ..] = [10, 11, 12, 13].map(|client| begin(&mut world, client));
+    assert!(is_busy(&ask_on(&mut world, 14, ExportStep::Begin)));
+    assert_eq!(ask_on(&mut world, 11, ExportStep::End { export: ended }), ResponseBody::ExportEnded);
+    assert!(!continues(&mut world, 11, ended, 0));
+    begin(&mut world, 14);
 
-    world.pass(5_000);
-    (10..=11).for_each(|client| world.node(0).on_client_gone(ClientConnection(client)));
+    assert!(continues(&mut world, 10, resumed, CHUNK));
+    send(&mut world, 10, ExportStep::Read { export: resumed, offset: 2 * CHUNK });
+    world.node(0).on_client_gone(ClientConnection(10));
     world.pass(2_000);
-    assert!(continues(&mut world, 20, ids[0], 3 * CHUNK), "the previous chunk is repeated");
-    world.pass(2_000);
-    assert_eq!(running(&mut world), 3);
-    assert!(continues(&mut world, 20, ids[0], 4 * CHUNK));
+    for offset in [0, CHUNK + 1, 4 * CHUNK, u64::MAX] {
+        assert!(!continues(&mut world, 20, resumed, offset), "{offset}");
+    }
+    assert!(continues(&mut world, 20, resumed, 2 * CHUNK) && continues(&mut world, 20, resumed, 3 * CHUNK));
 }
 
 #[test]
 fn idle_backup_expires_and_slow_backup_continues() {
     let mut world = World::bootstrapped_with(1, TINY);
     world.put_numbers(1..40);
-    let [id, _] = [10, 11].map(|client| begin(&mut world, client));
+    let [id, idle] = [10, 11].map(|client| begin(&mut world, client));
     for chunks in 1..=2 {
         world.pass(29_000);
         assert!(continues(&mut world, 10, id, chunks * CHUNK));
     }
     assert_eq!(running(&mut world), 1);
-    let again = ask_on(&mut world, 11, Some(id), CHUNK);
-    assert!(matches!(again, ResponseBody::Error(RequestError::Malformed(_))), "{again:?}");
+    assert!(!continues(&mut world, 11, idle, CHUNK));
     assert_eq!(running(&mut world), 1, "no new backup begins");
 }
 
@@ -168,7 +151,7 @@ fn abandoned_backups_queue_a_limited_number_of_jobs() {
     let mut world = World::bootstrapped_with(1, TINY);
     world.free[0].set_stalled(true);
     for client in 100..110 {
-        send(&mut world, client, None, 0);
+        send(&mut world, client, ExportStep::Begin);
         world.settle();
         assert_eq!(
             world.response(client).is_some_and(|(_, response)| is_busy(&response.body)),
@@ -179,32 +162,4 @@ fn abandoned_backups_queue_a_limited_number_of_jobs() {
     world.free[0].set_stalled(false);
     world.pass(10);
     assert_eq!(running(&mut world), 0);
-}
-
-#[test]
-fn exports_are_limited_repeat_a_chunk_and_are_released_on_request_or_when_idle() {
-    let mut world = World::bootstrapped_with(1, TINY);
-    let ask = |world: &mut World, step| {
-        world.ask(0, 7_000, RequestBody::Export(step));
-        world.settle();
-        world.response(7_000).expect("the request gets an immediate response").1.body
-    };
-    let firsts = [(); 4].map(|()| ask(&mut world, ExportStep::Begin));
-    let [(kept, offset), (ended, _), (idle, _), _] = firsts.each_ref().map(|first| match first {
-        ResponseBody::ExportChunk { export, chunk, .. } => (*export, chunk.len() as u64),
-        body => panic!("{body:?}"),
-    });
-    assert!(matches!(ask(&mut world, ExportStep::Begin), ResponseBody::Error(RequestError::Busy(_))));
-    assert_eq!(ask(&mut world, ExportStep::End { export: ended }), ResponseBody::ExportEnded);
-    assert!(matches!(ask(&mut world, ExportStep::Begin), ResponseBody::ExportChunk { .. }));
-
-    world.pass(29_000);
-    assert_eq!(ask(&mut world, ExportStep::Read { export: kept, offset: 0 }), firsts[0]);
-    world.pass(29_000);
-    for (export, offset) in [(ended, 0), (idle, 0), (kept, 1), (kept, u64::MAX)] {
-        let response = ask(&mut world, ExportStep::Read { export, offset });
-        assert!(matches!(response, ResponseBody::Error(RequestError::Malformed(_))), "{response:?}");
-    }
-    let last = ask(&mut world, ExportStep::Read { export: kept, offset });
-    assert!(matches!(last, ResponseBody::ExportChunk { remaining_bytes: 0, chunk, .. } if chunk.len() == 32));
 }

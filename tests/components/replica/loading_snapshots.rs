@@ -2,7 +2,7 @@
 
 use kvstore::kv::SnapshotWriter;
 use kvstore_core::raft::InstallSnapshot;
-use kvstore_storage::{SnapshotCheck, encode_backup};
+use kvstore_storage::{SnapshotCheck, encode_snapshot};
 
 use super::taking_snapshots::TINY;
 use super::*;
@@ -26,7 +26,7 @@ fn offer(world: &mut World, missing_bytes: usize) -> PeerMessage {
     let mut state: Vec<u8> = std::iter::from_fn(|| writer.next_slice(1 << 16)).flatten().collect();
     state.truncate(state.len() - missing_bytes);
     let snapshot = leader.raft().applied_snapshot().unwrap();
-    let file: Vec<u8> = encode_backup(&snapshot, std::iter::once(state.into())).flatten().collect();
+    let file: Vec<u8> = encode_snapshot(&snapshot, std::iter::once(state.into())).flatten().collect();
     let mut check = SnapshotCheck::begin(None);
     check.feed(&file).unwrap();
     let (term, (_, snapshot)) = (leader.raft().term(), check.finish().unwrap());

@@ -8,8 +8,7 @@ use super::*;
 
 /// This value is long enough to be shared, so a read returns the stored bytes themselves.
 const VALUE: &str = "0123456789012345678901234567890123456789012345678901234567890123456789";
-const BACKUP: RequestBody = RequestBody::Backup { snapshot: None, offset: 0 };
-const EXPORT: RequestBody = RequestBody::Export(ExportStep::Begin);
+const BACKUP: RequestBody = RequestBody::Export(ExportStep::Begin);
 
 impl World {
     fn with_value(configuration: Configuration) -> Self {
@@ -154,8 +153,8 @@ fn scan_finds_a_flipped_bit_even_in_a_value_that_was_overwritten() {
 }
 
 #[test]
-fn wrong_state_reaches_no_snapshot_backup_or_export() {
-    for request in [RequestBody::Snapshot, BACKUP, EXPORT] {
+fn wrong_state_reaches_no_snapshot_or_backup() {
+    for request in [RequestBody::Snapshot, BACKUP] {
         for matches_its_digest in [false, true] {
             let mut world = World::with_value(cluster_of(3));
             if matches_its_digest {
@@ -175,7 +174,7 @@ fn wrong_state_reaches_no_snapshot_backup_or_export() {
 #[test]
 fn export_gets_no_checksum_if_a_bit_flips_after_it_began() {
     let mut world = World::with_value(cluster_of(1));
-    world.ask(0, 3, EXPORT);
+    world.ask(0, 3, BACKUP);
     world.settle();
     let ResponseBody::ExportChunk { export, chunk, remaining_bytes: 32 } = world.response(3).unwrap().1.body
     else {

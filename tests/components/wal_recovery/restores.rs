@@ -1,13 +1,11 @@
-//! Tests backup files and restores, with damage and with a crash or I/O error at every operation.
+//! Tests backup files and restores, with a crash or I/O error at every operation.
 
 use std::os::unix::fs::PermissionsExt;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, Term};
-use kvstore_core::wire::entry::{Configuration, HardState, Member, Snapshot, SnapshotId};
-use kvstore_storage::{
-    BackupError, BackupWriter, FileDisk, OpenError, RestoreError, Storage, read_backup, restore,
-};
+use kvstore_core::wire::entry::{Configuration, HardState, Member, Snapshot};
+use kvstore_storage::{BackupError, BackupWriter, FileDisk, OpenError, RestoreError, Storage, restore};
 use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::inspecting::inspected;
@@ -17,8 +15,8 @@ use super::snapshots::{save, state_at};
 const INDEX: u64 = 40;
 const FAULTS: [fn(u64) -> Fault; 3] = [Fault::Crash, Fault::Once, Fault::From];
 
-/// Returns the id and the content of a backup file.
-fn backup() -> (SnapshotId, Vec<u8>) {
+/// Returns the content of a snapshot file.
+fn snapshot_file() -> Vec<u8> {
     let disk = SimDisk::new(1);
     let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(5)).unwrap();
     let bootstrap = super::script::bootstrap();
@@ -26,15 +24,12 @@ fn backup() -> (SnapshotId, Vec<u8>) {
     let entries = (2..=INDEX).map(|index| super::script::command(index, 3, 10)).collect();
     let hard_state = Some(HardState { term: Term(3), voted_for: None });
     storage.persist(&Turn { hard_state, entries, ..Turn::default() }.batch()).unwrap();
-    let id = save(&mut storage, INDEX, Term(3)).unwrap();
+    save(&mut storage, INDEX, Term(3)).unwrap();
     let name = disk.names().into_iter().find(|name| name.ends_with(".snap")).unwrap();
-    (id, disk.content(&name))
+    disk.content(&name)
 }
 
-fn write<D: kvstore_storage::Disk>(
-    mut writer: BackupWriter<D>,
-    bytes: &[u8],
-) -> Result<(Snapshot, SnapshotId), BackupError> {
+fn write<D: kvstore_storage::Disk>(mut writer: BackupWriter<D>, bytes: &[u8]) -> Result<(), BackupError> {
     for piece in bytes.chunks(1500) {
         writer.write(piece)?;
     }
@@ -60,12 +55,12 @@ fn at_each_operation(mut run: impl FnMut(Fault, End, u64) -> bool) -> u64 {
 
 #[test]
 fn crash_at_each_operation_of_a_backup_leaves_the_old_file_or_the_new_one() {
-    let (id, bytes) = backup();
+    let bytes = snapshot_file();
     let operations = at_each_operation(|fault, end, number| {
         let disk = SimDisk::new(number);
         disk.put("b", b"the one before".to_vec());
         disk.put("b.kvstore.part", b"of an attempt that died".to_vec());
-        let make = |disk: SimDisk| write(BackupWriter::begin(disk, "b", Some(id), true)?, &bytes);
+        let make = |disk: SimDisk| write(BackupWriter::begin(disk, "b", true)?, &bytes);
         disk.set_fault(fault);
         let before = disk.operations();
         let made = make(disk.clone());
@@ -81,34 +76,8 @@ fn crash_at_each_operation_of_a_backup_leaves_the_old_file_or_the_new_one() {
 }
 
 #[test]
-fn backup_is_rejected_for_any_damage_and_an_unknown_version_by_name() {
-    let (id, bytes) = backup();
-    let read = |bytes: Vec<u8>| {
-        let mut disk = SimDisk::new(1);
-        disk.put("b", bytes);
-        read_backup::<_, BackupError>(&mut disk, "b", |_, _| Ok(()))
-    };
-    assert_eq!(read(bytes.clone()).unwrap().1, id);
-    for at in (0..bytes.len()).filter(|at| *at < 64 || *at > 4080 && *at < 4120 || at % 97 == 0) {
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 1 << (at % 8);
-        assert!(matches!(read(damaged), Err(BackupError::Content { .. })), "byte {at}");
-    }
-    for end in (0..bytes.len()).step_by(131) {
-        assert!(matches!(read(bytes[..end].to_vec()), Err(BackupError::Content { .. })), "cut at {end}");
-    }
-    let mut unknown = bytes;
-    unknown[8] = 77;
-    let checksum = crc32c::crc32c(&unknown[..4092]);
-    unknown[4092..4096].copy_from_slice(&checksum.to_le_bytes());
-    let error = read(unknown).unwrap_err().to_string();
-    assert!(error.contains("version 77"), "{error}");
-}
-
-#[test]
 fn snapshot_of_an_unknown_version_is_rejected_by_name_and_left_alone() {
-    let (_, bytes) = backup();
-    let mut unknown = bytes;
+    let mut unknown = snapshot_file();
     unknown[8] = 77;
     let checksum = crc32c::crc32c(&unknown[..4092]);
     unknown[4092..4096].copy_from_slice(&checksum.to_le_bytes());
@@ -130,12 +99,12 @@ fn snapshot_of_an_unknown_version_is_rejected_by_name_and_left_alone() {
 /// Uses a real file system, where two writers can exist concurrently.
 #[test]
 fn concurrent_backups_to_one_file_never_mix_or_overwrite_by_default() {
-    let (id, bytes) = backup();
+    let bytes = snapshot_file();
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("b");
     let begin = |may_replace| {
         let (disk, name) = FileDisk::of_file(&path).unwrap();
-        BackupWriter::begin(disk, &name, Some(id), may_replace)
+        BackupWriter::begin(disk, &name, may_replace)
     };
     let names = || std::fs::read_dir(directory.path()).unwrap().count();
     // A partial file from a failed backup, longer than the new one.
@@ -161,11 +130,11 @@ fn concurrent_backups_to_one_file_never_mix_or_overwrite_by_default() {
 
 #[test]
 fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
-    let (id, bytes) = backup();
+    let bytes = snapshot_file();
     let directory = tempfile::tempdir().unwrap();
     let begin = |name: &str| {
         let (disk, name) = FileDisk::of_file(&directory.path().join(name)).unwrap();
-        BackupWriter::begin(disk, &name, Some(id), false).unwrap()
+        BackupWriter::begin(disk, &name, false).unwrap()
     };
     let kept = ["downloaded.part", "monday"];
     for name in kept.into_iter().chain(["killed.kvstore.part"]) {
@@ -181,18 +150,6 @@ fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
     assert_eq!(names, ["downloaded.part", "monday", "tuesday", "under-way"]);
     let mode = std::fs::metadata(directory.path().join("tuesday")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-}
-
-#[test]
-fn backup_that_differs_from_the_announced_snapshot_is_discarded() {
-    let (id, bytes) = backup();
-    let disk = SimDisk::new(1);
-    let other = SnapshotId { checksum: id.checksum ^ 1, ..id };
-    let writer = BackupWriter::begin(disk.clone(), "b", Some(other), false).unwrap();
-    assert!(matches!(write(writer, &bytes), Err(BackupError::Content { .. })));
-    let writer = BackupWriter::begin(disk.clone(), "b", Some(id), false).unwrap();
-    assert!(matches!(write(writer, &bytes[..bytes.len() - 8]), Err(BackupError::Content { .. })));
-    assert_eq!(disk.names(), [""; 0], "nothing is left of them");
 }
 
 /// Restores a snapshot into `disk` as the only member of a cluster.

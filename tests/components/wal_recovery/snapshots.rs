@@ -7,8 +7,7 @@ use kvstore_core::types::{ClusterTime, Incarnation, LogIndex, Term};
 use kvstore_core::wire::entry::{Entry, HardState, Payload, Snapshot, SnapshotId};
 use kvstore_core::worker::Wake;
 use kvstore_storage::{
-    BackupError, FileDisk, JobKind, OpenError, OpenSnapshot, Recovered, Storage, StorageEvent,
-    StorageOptions, WriteError, read_backup,
+    FileDisk, JobKind, OpenError, OpenSnapshot, Recovered, Storage, StorageEvent, StorageOptions, WriteError,
 };
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
@@ -622,14 +621,6 @@ fn large_replaced_snapshot_is_freed_in_parts_after_its_last_reader() {
     drop(reader);
     assert_eq!(storage.next_event(), Ok(None));
     assert!(watched.metadata().unwrap().len() <= 4 << 20);
-
-    // Another program that is reading the file at that moment gets a clear error.
-    let (mut disk, name) = FileDisk::of_file(&directory.path().join("0000000003.snap")).unwrap();
-    let read = read_backup::<_, BackupError>(&mut disk, &name, |_, _| {
-        drop(std::fs::File::create(directory.path().join(&name)).unwrap());
-        Ok(())
-    });
-    assert!(read.unwrap_err().to_string().contains("the file shrank while it was read"));
 }
 
 #[test]

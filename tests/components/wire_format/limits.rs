@@ -268,15 +268,6 @@ fn inconsistent_values_are_rejected() {
     for rejected in [chunk(2, 91), chunk(2, u64::MAX), chunk(1, 0)] {
         assert_eq!(PeerMessage::decode(rejected.encoded()), Err(DecodeError::Invalid("snapshot chunk")));
     }
-    let backup = |offset| {
-        let snapshot = SnapshotId { index: LogIndex(4), term: Term(2), bytes: 100, checksum: 7 };
-        let body = ResponseBody::BackupChunk { snapshot, offset, chunk: vec![1; 10].into() };
-        Response { id: 1, revision: Revision(4), index: LogIndex(50), term: Term(3), body }
-    };
-    assert_decodes_to_itself(&backup(90));
-    for rejected in [backup(91), backup(u64::MAX)] {
-        assert_eq!(Response::decode(rejected.encoded()), Err(DecodeError::Invalid("snapshot chunk")));
-    }
     let mut out = Writer::new();
     HighWaterMark { boot: BootNumber(1), before: LogIndex(3), index: LogIndex(2) }.encode(&mut out);
     let rejected = HighWaterMark::decode(&mut Reader::new(out.into_bytes()));

@@ -299,8 +299,6 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         1 => Just(RequestBody::LeaderWarnings),
         1 => any::<bool>().prop_map(|stale| RequestBody::Roster { stale }),
         1 => any::<(u64, bool)>().prop_map(|(at, stale)| RequestBody::Hash { revision: Revision(at), stale }),
-        1 => (option::of(snapshot_id()), any::<u64>())
-            .prop_map(|(snapshot, offset)| RequestBody::Backup { snapshot, offset }),
         1 => (export_id(), any::<u64>(), 0..4_usize).prop_map(|(export, offset, step)| {
             RequestBody::Export([ExportStep::Begin, ExportStep::BeginLocal, ExportStep::Read { export, offset }, ExportStep::End { export }][step])
         }),
@@ -425,8 +423,6 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         }),
         Just(ResponseBody::ExportEnded),
         one_of(users::reports()).prop_map(ResponseBody::Users),
-        (snapshot_id(), 0..u64::MAX / 2, bytes(0..30))
-            .prop_map(|(snapshot, offset, chunk)| { ResponseBody::BackupChunk { snapshot, offset, chunk } }),
     ];
     (any::<[u64; 4]>(), prop_oneof![body, store_response()]).prop_map(
         |([id, revision, index, term], body)| Response {

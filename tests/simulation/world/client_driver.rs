@@ -277,10 +277,15 @@ impl World {
         let this = &mut self.clients.all[client];
         let asked = self.operations.record(number).asked.clone();
         match (result, asked) {
-            (Ok(Completion { value: ResponseBody::BackupChunk { snapshot, offset, chunk }, .. }), _) => {
-                self.on_backup_chunk(client, *snapshot, *offset, chunk);
+            (
+                Ok(Completion {
+                    value: ResponseBody::ExportChunk { export, remaining_bytes, chunk }, ..
+                }),
+                Asked::Backup(step),
+            ) => {
+                self.on_backup_chunk(client, step, *export, *remaining_bytes, chunk);
             }
-            (Err(_), Asked::Backup { .. }) => this.backup = None,
+            (_, Asked::Backup(_)) => this.backup = None,
             (Ok(Completion { value: ResponseBody::Value(value), .. }), Asked::Get { key, .. }) => {
                 this.see(key, value.clone());
             }

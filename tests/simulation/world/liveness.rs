@@ -283,7 +283,7 @@ impl World {
             Err(Error::Unknown { reason, .. }) if !matches!(reason, kvstore::client::UnknownReason::Deadline)
         );
         // Only one node can continue a backup, and it may be faulty or have cancelled the download.
-        let is_lost_backup = matches!(record.asked, Asked::Backup { snapshot: Some(_), .. });
+        let is_lost_backup = matches!(record.asked, Asked::Backup(step) if step.node().is_some());
         // Stale reads and status requests go to one specific node, which may be faulty. Requests may also
         // fail when a session limit is reached.
         let may_fail = self.checker.reference.is_near_limits()

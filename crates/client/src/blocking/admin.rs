@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::client::{
-    MemberChange, MemberList, NodeStatus, Operation, Outcome, RequestBody, ResponseBody, SessionInfo,
+    ExportId, ExportStep, MemberChange, MemberList, NodeStatus, Operation, Outcome, RequestBody,
+    ResponseBody, SessionInfo,
 };
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_core::wire::hello::MemberAddress;
@@ -12,14 +13,14 @@ use super::Client;
 use crate::core::{Error, Reply};
 use crate::operations::{NodeView, part};
 
-/// One chunk of a backup, as returned by [`Admin::backup`].
+/// One chunk of a backup, as returned by [`Admin::export`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BackupChunk {
-    /// The snapshot that the chunk belongs to.
-    pub snapshot: SnapshotId,
-    /// The position of the chunk in the snapshot file, in bytes.
-    pub offset: u64,
-    /// The contents of the snapshot file, starting at `offset`.
+pub struct ExportChunk {
+    /// The export that the chunk belongs to.
+    pub export: ExportId,
+    /// The number of bytes of the file that follow this chunk.
+    pub remaining_bytes: u64,
+    /// A part of the file. The last chunk is the SHA-256 of all earlier ones.
     pub chunk: Bytes,
 }
 
@@ -76,15 +77,18 @@ pub trait Admin {
     /// continues, and the next call waits for the same snapshot.
     fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error>;
 
-    /// Fetches the next chunk of a backup.
+    /// Fetches a chunk of a backup, which is a snapshot in etcd's format.
     ///
-    /// Pass `None` and 0 in the first call. After that, pass the snapshot of the previous chunk and the
-    /// number of bytes received so far. The backup is complete when all bytes of the snapshot have arrived.
+    /// Pass `None` in the first call. After that, pass the export of the previous chunk and the number of bytes
+    /// received so far.
     ///
-    /// Only the node that sent the previous chunk can continue a backup. The call fails with
-    /// [`Malformed`](crate::Rejection::Malformed) if that node has cancelled it, and after about five seconds if
-    /// the node is unreachable. Start again with `None` then.
-    fn backup(&self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error>;
+    /// Only the node that sent the previous chunk can continue. The call fails with
+    /// [`Malformed`](crate::Rejection::Malformed) if that node has cancelled the export, and after about five seconds
+    /// if the node refuses connections. Start again with `None` then.
+    fn export(&self, position: Option<(ExportId, u64)>) -> Result<Reply<ExportChunk>, Error>;
+
+    /// Releases an export, whether or not it is complete. The node otherwise keeps it for 30 seconds.
+    fn end_export(&self, export: ExportId) -> Result<Reply<()>, Error>;
 
     /// Reports that a whole backup has been stored safely. The node that responds exports the time as
     /// `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup as failed.
@@ -129,9 +133,17 @@ impl Admin for Client {
         self.block_on(self.0.call(RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(id) => id)))
     }
 
-    fn backup(&self, snapshot: Option<SnapshotId>, offset: u64) -> Result<Reply<BackupChunk>, Error> {
-        let take = part!(ResponseBody::BackupChunk { snapshot, offset, chunk } => BackupChunk { snapshot, offset, chunk });
-        self.block_on(self.0.call(RequestBody::Backup { snapshot, offset }, take))
+    fn export(&self, position: Option<(ExportId, u64)>) -> Result<Reply<ExportChunk>, Error> {
+        let step = position.map_or(ExportStep::Begin, |(export, offset)| ExportStep::Read { export, offset });
+        let take = part!(
+            ResponseBody::ExportChunk { export, remaining_bytes, chunk } => ExportChunk { export, remaining_bytes, chunk }
+        );
+        self.block_on(self.0.call(RequestBody::Export(step), take))
+    }
+
+    fn end_export(&self, export: ExportId) -> Result<Reply<()>, Error> {
+        let take = |body| matches!(body, ResponseBody::ExportEnded).then_some(());
+        self.block_on(self.0.call(RequestBody::Export(ExportStep::End { export }), take))
     }
 
     fn record_backup(&self) -> Result<Reply<()>, Error> {

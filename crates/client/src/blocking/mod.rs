@@ -12,7 +12,7 @@ use kvstore_core::wire::client::{
 };
 use kvstore_net::tls::Credential;
 
-pub use self::admin::{Admin, BackupChunk};
+pub use self::admin::{Admin, ExportChunk};
 pub use self::handles::{Lease, Lock, Observer, Scan, Watcher};
 use super::core::{Error, Reply, WatchOptions, WriteId};
 use super::operations::{AsyncClient, Comparison, Consistency, Deadline, Options};

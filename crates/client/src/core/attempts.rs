@@ -41,8 +41,7 @@
 //! under the old id was applied, and an expired id can never open a session again. If the id was unused, this
 //! is known for all attempts. Otherwise it is known only for those that got a response.
 //!
-//! Reads and status requests have no side effects, so the middle column always applies to them. A backup can
-//! be served by any node, so it fails with `NoSpace` only after every node has returned that error.
+//! Reads and status requests have no side effects, so the middle column always applies to them.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Term};

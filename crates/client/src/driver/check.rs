@@ -86,7 +86,6 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
         | RequestBody::Transfer { .. }
         | RequestBody::ListSessions
         | RequestBody::Snapshot
-        | RequestBody::Backup { .. }
         | RequestBody::Export(_)
         | RequestBody::RecordBackup
         | RequestBody::Members

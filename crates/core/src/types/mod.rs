@@ -240,7 +240,7 @@ impl ClusterTime {
 pub struct ClusterId(pub u128);
 
 impl ClusterId {
-    /// The bits that a restored cluster inherits. They are 0 if its data came from a snapshot in etcd's format, which
+    /// The bits that a restored cluster inherits. They are 0 if its data came from a snapshot that etcd wrote, which
     /// names no cluster.
     const ORIGIN_MASK: u128 = (1 << 48) - 1;
 

@@ -22,7 +22,7 @@ use super::codec::{DecodeError, Reader, Writer};
 pub use super::high_water_mark::{HighWaterMark, RollbackEvidence};
 use super::layout::{Field, Omitted, formats, layout, put, take};
 use super::{MAX_CLIENT_FRAME_BYTES, MAX_MEMBERS};
-use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term};
+use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 
 /// The maximum size of an encoded entry, in bytes. An entry is longer than its request, because the leader
 /// adds the entry header and the client's account and permissions.
@@ -304,14 +304,6 @@ pub struct Snapshot {
     pub timestamp: ClusterTime,
     /// The configuration in effect at `index`.
     pub configuration: Configuration,
-}
-
-/// Returns the store revision of a snapshot, given the start of its state, or `None` if `state` is too short.
-/// A client uses it to describe a backup without decoding the state.
-pub fn revision_of_state(state: &[u8]) -> Option<Revision> {
-    // The header item starts with its length, type, format version, log index and two timestamps.
-    const OFFSET: usize = 4 + 1 + 4 + 3 * 8;
-    state.get(OFFSET..)?.first_chunk().map(|revision| Revision(u64::from_le_bytes(*revision)))
 }
 
 /// Identifies the exact contents of a snapshot file. Two nodes can have different files for the same index,

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{CompactionRequest, RangeRequest, StatusRequest};
-use testkit::setup::eventually;
+use testkit::setup::{eventually, program};
 
 use crate::harness::{KV_ETCD, Member, initial_cluster, output_of, running};
 
@@ -36,14 +36,14 @@ fn bumped_revision_rises_through_a_chain_of_restores_in_both_directions() -> Res
     let mut member = Member::new("m0")?;
     member.add_options(&["--heartbeat-interval=10", "--election-timeout=50"]).start()?;
     member.put("key", "saved")?;
-    for program in [KV_ETCD, KV_ETCD, "etcd", "etcd", KV_ETCD, "etcd"] {
+    for next in [KV_ETCD, KV_ETCD, "etcd", "etcd", KV_ETCD, "etcd"] {
         let (snapshot, saved) = (save(&member)?, revision(&member)?);
         let seen = member.put("key", "lost")?;
         member.client()?.call(&CompactionRequest { revision: seen, physical: true })?;
         member.kill()?;
-        member.program = program.into();
+        member.program = next.into();
         start_from(&mut member, &snapshot, &["--bump-revision=1000", "--mark-compacted"])?;
-        assert!(revision(&member)? >= saved + 1000, "{program} did not count from revision {saved}");
+        assert!(revision(&member)? >= saved + 1000, "{next} did not count from revision {saved}");
         let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         let pairs = member.client()?.call(&all)?.kvs;
         assert_eq!(Vec::from_iter(pairs.into_iter().map(|pair| pair.value)), ["saved"]);
@@ -67,5 +67,27 @@ fn survivor_saves_its_data_without_a_leader_even_after_a_restart() -> Result<()>
     let mut restored = Member::new("restored")?;
     start_from(&mut restored, &snapshot, &[])?;
     assert_eq!((restored.get("key")?.as_deref(), revision(&restored)?), (Some("saved"), written + 1));
+    Ok(())
+}
+
+#[test]
+fn directory_that_kvstore_restores_from_a_snapshot_starts_and_grows() -> Result<()> {
+    let mut members = running(1)?;
+    let written = members[0].put("key", "saved")?;
+    let snapshot = save(&members[0])?;
+    let restored = &mut members[0];
+    restored.kill()?;
+    fs::remove_dir_all(restored.data_dir())?;
+    let mut restore = Command::new(program());
+    restore.args(["restore", &snapshot, "--id", "1", "--port", &restored.peer_port.number().to_string()]);
+    output_of(restore.arg("--data-dir").arg(restored.data_dir().join("member/kvstore")))?;
+    restored.start()?;
+    assert!(revision(restored)? > written + (1 << 30), "the revision comes from the clock");
+
+    let mut new = Member::new("new")?;
+    restored.etcdctl(&["member", "add", "new", "--peer-urls", &new.peer_url()])?;
+    let all = initial_cluster([&*restored, &new]);
+    new.add_options(&["--initial-cluster", &all, "--initial-cluster-state", "existing"]).start()?;
+    assert_eq!(new.get("key")?.as_deref(), Some("saved"));
     Ok(())
 }

@@ -252,12 +252,6 @@ impl FileDisk {
         Ok((Self::of(parent, directory, None, false), name.to_owned()))
     }
 
-    /// Makes this handle read-only, so that all modifications fail.
-    #[must_use]
-    pub fn for_reading(self) -> Self {
-        Self { is_read_only: true, ..self }
-    }
-
     /// Checks that the current user may create files in the directory, and write to its lock file and to the
     /// files in `names`.
     ///

@@ -35,7 +35,7 @@ use thiserror::Error;
 
 use super::segment::{HeaderError, PAGE_BYTES, header_checksum, header_page, read_header};
 
-/// The format version of snapshot files and backups.
+/// The format version of snapshot files.
 pub(super) const VERSION: u32 = 4;
 
 const MAGIC: [u8; 8] = *b"KVSTSNP\n";
@@ -127,7 +127,7 @@ pub enum SnapshotFileError {
     NotUnderstood(DecodeError),
 }
 
-/// A streaming parser that verifies a snapshot file or backup. The input may be split at any byte.
+/// A streaming parser that verifies a snapshot file. The input may be split at any byte.
 #[derive(Debug, Default)]
 pub struct SnapshotCheck {
     /// The snapshot that the bytes must match, or `None` to accept any snapshot.
@@ -144,11 +144,6 @@ impl SnapshotCheck {
     /// Creates a parser. If `id` is given, the file must match that snapshot.
     pub fn begin(id: Option<SnapshotId>) -> Self {
         Self { id, ..Self::default() }
-    }
-
-    /// Returns the id of the expected snapshot, if one was given.
-    pub fn id(&self) -> Option<SnapshotId> {
-        self.id
     }
 
     /// Parses the next bytes of the file, and returns the verified chunks of serialized state that are now

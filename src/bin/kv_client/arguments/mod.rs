@@ -8,7 +8,6 @@ mod user;
 
 use std::env;
 use std::ffi::OsString;
-use std::num::NonZeroUsize;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::time::Duration;
 
@@ -218,27 +217,21 @@ pub(crate) enum ClientCommand {
     Bench(BenchArguments),
     /// Make each given node take a snapshot now. Prints one line per node once its snapshot is durable
     Snapshot,
-    /// Download a consistent backup from any node. It contains every write acknowledged before the command
-    /// started
+    /// Download a backup, which is a snapshot in etcd's format, from any node. It contains every write acknowledged
+    /// before the command started
     Backup {
         /// The file to create; it must not exist. `-` writes the backup to standard output and the result to
-        /// stderr. With --keep, an existing directory
-        #[arg(value_name = "FILE|DIR")]
+        /// stderr
         file: OsString,
         /// Replace an existing file, once the new backup is complete
         #[arg(long)]
         force: bool,
-        /// Add a timestamped backup to DIR and verify it, then remove all but the newest N backups of this
-        /// cluster
-        #[arg(long, value_name = "N", conflicts_with = "force", value_parser = parse_keep)]
-        keep: Option<NonZeroUsize>,
+        /// Removed. It is accepted only to name its replacement.
+        #[arg(long, hide = true)]
+        keep: Option<String>,
     },
     /// Write the man pages and shell completions
     Generate(GenerateFlags),
-}
-
-fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
-    text.parse().map_err(|_| "give the number of backups to keep, 1 or more")
 }
 
 impl ClientCommand {
@@ -515,9 +508,10 @@ impl Arguments {
             ClientCommand::Cas(cas) if cas.absent == cas.third.is_some() => {
                 wrong(WrongNumberOfValues, "cas takes KEY OLD NEW, or --absent KEY NEW")
             }
-            ClientCommand::Backup { file, keep: Some(_), .. } if file.is_empty() || self.is_stream(file) => {
-                wrong(ArgumentConflict, "--keep needs the path of a directory")
-            }
+            ClientCommand::Backup { keep: Some(_), .. } => wrong(
+                ArgumentConflict,
+                "--keep was removed: give each backup its own file name, and delete old files with `find -mtime`",
+            ),
             ClientCommand::Bench(load) => match load.conflict() {
                 Some(message) => wrong(ArgumentConflict, message),
                 None => Ok(self),

@@ -1,7 +1,6 @@
-//! `kv_client backup`: fetches a snapshot, chunk by chunk, into a file or to standard output.
+//! `kv_client backup`: fetches a snapshot in etcd's format, chunk by chunk, into a file or to standard output.
 
 mod partial_file;
-pub(crate) mod retention;
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -10,21 +9,20 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use kvstore::client::unstable::{Admin, BackupChunk};
-use kvstore::client::{Bytes, Client, Reply};
-use kvstore_core::types::{NodeId, Revision};
-use kvstore_core::wire::entry::{Snapshot, SnapshotId, revision_of_state};
-use kvstore_storage::{BackupError, BackupWriter, FileDisk, SnapshotCheck};
+use kvstore::client::unstable::{Admin, ExportChunk};
+use kvstore::client::{Client, Reply};
+use kvstore_core::types::LogIndex;
+use kvstore_storage::{BackupError, BackupWriter, FileDisk};
 use kvstore_support::terminal::{ProgressReporter, print_error, stdout, with_hint};
 use partial_file::PartialFile;
+use ring::digest::{Context, SHA256};
 
 use crate::Failure;
 
-/// How many times a backup download may start over before it fails. A node cancels a download if several
-/// together need too much memory.
-const MAX_RESTARTS: usize = 20;
-/// How long the report of a complete backup may delay the exit.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many times a download may begin. A node cancels one if several together need too much memory.
+const MAX_ATTEMPTS: usize = 20;
+/// How long each request after the download may delay the exit.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The destination of a backup.
 pub(crate) enum Target<'a> {
@@ -32,159 +30,91 @@ pub(crate) enum Target<'a> {
     Stdout,
 }
 
-/// The snapshot metadata, store revision and size in bytes of a backup.
-pub(crate) type Summary = (Snapshot, Revision, u64);
+/// The last log entry that a backup includes, and the backup's size in bytes.
+pub(crate) type Summary = (LogIndex, u64);
 
-/// Downloads a backup, and returns its summary.
+/// The progress of a download, in bytes. `total` is 0 until the first chunk has arrived.
+#[derive(Default)]
+struct Progress {
+    received: AtomicU64,
+    total: AtomicU64,
+}
+
+/// Downloads a backup, reports it to the cluster for its metrics, and returns its summary.
 ///
 /// The download survives broken connections. It starts over if its node fails or cancels it, unless part of it
 /// has already gone to standard output. The client's timeout applies to each chunk.
 pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary>, Failure> {
     target.check()?;
     let leftover = PartialFile::removed_if_killed().map_err(Failure::Signals)?;
-    let mebibytes = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
-    let reported = Arc::clone(&mebibytes);
-    let _progress = ProgressReporter::begin("kv_client", move || {
-        match reported.each_ref().map(|known| known.load(Relaxed)) {
-            [_, 0] => "waiting for a snapshot".to_owned(),
-            [done, all] => format!("{done} of {all} MiB"),
-        }
+    let progress = Arc::new(Progress::default());
+    let reported = Arc::clone(&progress);
+    let _reporter = ProgressReporter::begin("kv_client", move || match reported.total.load(Relaxed) {
+        0 => "waiting for a snapshot".to_owned(),
+        total => format!("{} of {} MiB", reported.received.load(Relaxed) >> 20, total.div_ceil(1 << 20)),
     });
-    let mut draft: Option<PartialBackup> = None;
-    let mut state = Vec::new();
-    let mut beginnings = 0;
-    let mut is_lost = false;
-    loop {
-        let known = draft.as_ref().filter(|_| !is_lost).map(PartialBackup::check);
-        let fetched =
-            client.backup(known.and_then(SnapshotCheck::id), known.map_or(0, SnapshotCheck::fed_bytes));
-        // If the cause is not limited to this download or its node, the new first request fails too and reports it.
-        is_lost = fetched.is_err() && known.is_some();
-        match draft {
-            Some(PartialBackup::Stdout(_)) if is_lost => return Err(Failure::Torn),
-            _ if is_lost => continue,
-            _ => {}
+    for _ in 0..MAX_ATTEMPTS {
+        // If an earlier attempt failed for a cause that is not limited to its node, this request reports that cause.
+        let first = client.export(None)?;
+        let export = first.value.export;
+        let saved = target.save(&leftover, |write| download(client, first.value.clone(), &progress, write));
+        if let Err(Failure::Torn) = saved
+            && let Target::File { .. } = target
+        {
+            print_error(format_args!(
+                "kv_client: note: node {} stopped sending; restarting the backup",
+                export.node
+            ));
+            continue;
         }
-        let written = fetched.map_err(Failure::from).and_then(|reply| {
-            beginnings += usize::from(reply.value.offset == 0);
-            if beginnings > MAX_RESTARTS {
-                return Err(Failure::Overtaken);
-            }
-            // Update the progress counters before writing the chunk, because the write blocks if the output
-            // is a pipe with a slow reader.
-            mebibytes[0].store(reply.value.offset >> 20, Relaxed);
-            mebibytes[1].store(reply.value.snapshot.bytes.div_ceil(1 << 20), Relaxed);
-            Ok((write(&mut draft, &mut state, target, &leftover, &reply)?, reply))
-        });
-        let (is_whole, reply) = match written {
-            Ok(written) => written,
-            Err(failure) => {
-                if let Some(PartialBackup::File(unfinished)) = draft {
-                    // Ignore cleanup errors: the original failure is the one to report.
-                    _ = unfinished.abandon();
-                }
-                return Err(failure);
-            }
-        };
-        if is_whole && let Some(draft) = draft.take() {
-            let (snapshot, SnapshotId { bytes, .. }) =
-                draft.finish().map_err(|error| failure(error, reply.node))?;
-            let revision = revision_of_state(&state).ok_or(Failure::NoState(reply.node))?;
-            return Ok(reply.map(|_| (snapshot, revision, bytes)));
+        // If this request is lost, the export expires.
+        _ = client.with_timeout(REPORT_TIMEOUT).end_export(export);
+        saved?;
+        if let Err(error) = client.with_timeout(REPORT_TIMEOUT).record_backup() {
+            print_error(format_args!(
+                "kv_client: note: the backup is complete, but the metrics will not show it: {}",
+                with_hint(&error)
+            ));
         }
+        return Ok(first.map(|_| (export.index, progress.total.load(Relaxed))));
     }
+    Err(Failure::Overtaken)
 }
 
-/// Reports a stored backup to the cluster, for its metrics. The backup is good even if that fails.
-pub(crate) fn record(client: &Client) {
-    if let Err(error) = client.with_timeout(RECORD_TIMEOUT).record_backup() {
-        print_error(format_args!(
-            "kv_client: note: the backup is complete, but the metrics will not show it: {}",
-            with_hint(&error)
-        ));
-    }
-}
+/// Receives the bytes of a backup, in order.
+type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), BackupError>;
 
-/// Writes a chunk to the partial backup `draft`, and returns whether the backup is complete. Starts a new
-/// partial backup if the chunk does not continue the current one. Collects the start of the snapshot's
-/// state in `state`, until it contains the store revision.
-fn write(
-    draft: &mut Option<PartialBackup>,
-    state: &mut Vec<u8>,
-    target: &Target<'_>,
-    leftover: &PartialFile,
-    reply: &Reply<BackupChunk>,
-) -> Result<bool, Failure> {
-    let BackupChunk { snapshot, offset, chunk } = &reply.value;
-    let goes_on = |draft: &PartialBackup| {
-        let check = draft.check();
-        check.id() == Some(*snapshot) && check.fed_bytes() == *offset && !chunk.is_empty()
-    };
-    if !draft.as_ref().is_some_and(goes_on) {
-        match draft.take() {
-            None => {}
-            Some(PartialBackup::Stdout(_)) => return Err(Failure::Torn),
-            Some(PartialBackup::File(before)) => print_error(format_args!(
-                "kv_client: note: the snapshot at index {} is gone; restarting the backup with node \
-                 {}'s snapshot at index {}",
-                before.check().id().map_or(0, |id| id.index.0),
-                reply.node,
-                snapshot.index
-            )),
+/// Passes the `first` chunk of an export and all later ones to `write`.
+///
+/// The last chunk is the checksum. It is withheld unless it matches, so that a damaged output cannot be restored.
+fn download(
+    client: &Client,
+    first: ExportChunk,
+    progress: &Progress,
+    write: Sink<'_>,
+) -> Result<(), Failure> {
+    let ExportChunk { export, mut remaining_bytes, mut chunk } = first;
+    let total_bytes = remaining_bytes.saturating_add(chunk.len() as u64);
+    progress.total.store(total_bytes, Relaxed);
+    let mut checksum = Context::new(&SHA256);
+    while remaining_bytes > 0 {
+        let offset = total_bytes - remaining_bytes;
+        // The write blocks if the output is a pipe with a slow reader, so update the progress first.
+        progress.received.store(offset, Relaxed);
+        checksum.update(&chunk);
+        write(&chunk)?;
+        let next = client.export(Some((export, offset))).map_err(|_| Failure::Torn)?.value;
+        if next.chunk.is_empty()
+            || remaining_bytes.checked_sub(next.chunk.len() as u64) != Some(next.remaining_bytes)
+        {
+            return Err(Failure::Damaged(export.node));
         }
-        *draft = Some(target.begin(*snapshot, leftover)?);
-        state.clear();
+        ExportChunk { remaining_bytes, chunk, .. } = next;
     }
-    let draft = draft.as_mut().expect("a draft exists or was just created");
-    for part in draft.write(chunk).map_err(|error| failure(error, reply.node))? {
-        if revision_of_state(state).is_none() {
-            state.extend_from_slice(&part);
-        }
+    if checksum.finish().as_ref() != chunk {
+        return Err(Failure::Damaged(export.node));
     }
-    Ok(draft.check().fed_bytes() == snapshot.bytes)
-}
-
-/// A partly written backup.
-enum PartialBackup {
-    File(BackupWriter<FileDisk>),
-    Stdout(SnapshotCheck),
-}
-
-impl PartialBackup {
-    fn check(&self) -> &SnapshotCheck {
-        match self {
-            PartialBackup::File(writer) => writer.check(),
-            PartialBackup::Stdout(check) => check,
-        }
-    }
-
-    /// Verifies and stores `chunk`. Returns the parts of the state that it completes.
-    fn write(&mut self, chunk: &[u8]) -> Result<Vec<Bytes>, BackupError> {
-        match self {
-            PartialBackup::File(writer) => writer.write(chunk),
-            PartialBackup::Stdout(check) => {
-                let parts = check.feed(chunk).map_err(damaged)?;
-                let mut out = stdout();
-                out.write_all(chunk)
-                    .and_then(|()| out.flush())
-                    .map(|()| parts)
-                    .map_err(|cause| BackupError::File { action: "write to", path: STDOUT.to_owned(), cause })
-            }
-        }
-    }
-
-    fn finish(self) -> Result<(Snapshot, SnapshotId), BackupError> {
-        match self {
-            PartialBackup::File(writer) => writer.finish(),
-            PartialBackup::Stdout(check) => check.finish().map_err(damaged),
-        }
-    }
-}
-
-const STDOUT: &str = "standard output";
-
-fn damaged(cause: kvstore_storage::SnapshotFileError) -> BackupError {
-    BackupError::Content { path: STDOUT.to_owned(), cause }
+    Ok(write(&chunk)?)
 }
 
 impl Target<'_> {
@@ -207,14 +137,33 @@ impl Target<'_> {
         }
     }
 
-    fn begin(&self, id: SnapshotId, leftover: &PartialFile) -> Result<PartialBackup, Failure> {
-        match self {
-            Target::File { path, may_replace } => {
-                let (disk, name) = place_of(path)?;
-                let begin = || BackupWriter::begin(disk, &name, Some(id), *may_replace);
-                Ok(PartialBackup::File(leftover.begin(begin, |writer| writer.path().into())?))
+    /// Stores the bytes that `fill` writes. A file gets its name only if `fill` succeeds.
+    fn save(
+        &self,
+        leftover: &PartialFile,
+        fill: impl FnOnce(Sink<'_>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let Target::File { path, may_replace } = *self else {
+            return fill(&mut |chunk| {
+                let mut out = stdout();
+                let written = out.write_all(chunk).and_then(|()| out.flush());
+                written.map_err(|cause| BackupError::File {
+                    action: "write to",
+                    path: "standard output".to_owned(),
+                    cause,
+                })
+            });
+        };
+        let (disk, name) = place_of(path)?;
+        let begin = || BackupWriter::begin(disk, &name, may_replace);
+        let mut writer = leftover.begin(begin, |writer| writer.path().into())?;
+        match fill(&mut |chunk| writer.write(chunk)) {
+            Ok(()) => Ok(writer.finish()?),
+            Err(failure) => {
+                // Ignore cleanup errors: the original failure is the one to report.
+                _ = writer.abandon();
+                Err(failure)
             }
-            Target::Stdout => Ok(PartialBackup::Stdout(SnapshotCheck::begin(Some(id)))),
         }
     }
 }
@@ -232,12 +181,4 @@ fn place_of(path: &Path) -> Result<(FileDisk, String), Failure> {
         return Err(unusable("it exists and is not a regular file (use - for standard output)"));
     }
     FileDisk::of_file(path).map_err(|error| unusable(&error.to_string()))
-}
-
-/// Converts a backup error to a `Failure`, attributing corrupt data to the node that sent it.
-fn failure(error: BackupError, node: NodeId) -> Failure {
-    match error {
-        BackupError::Content { cause, .. } => Failure::Damaged { node, cause },
-        error => Failure::Backup(error),
-    }
 }

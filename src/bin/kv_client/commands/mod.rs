@@ -26,7 +26,7 @@ use crate::arguments::coordination::PutLease;
 use crate::arguments::{
     Arguments, Cas, ClientCommand, MemberCommand, Scan, SessionCommand, bytes, parse_client_id,
 };
-use crate::backup::{self, Target, retention};
+use crate::backup::{self, Target};
 use crate::output::Output;
 use crate::status::{ClusterStatus, warning_lines};
 use crate::{Failure, bench, goal, members, view};
@@ -104,12 +104,7 @@ impl Runner<'_> {
             ClientCommand::Status => self.status(),
             ClientCommand::Snapshot => self.snapshots(),
             ClientCommand::View | ClientCommand::Generate(_) => unreachable!("these need no runner"),
-            ClientCommand::Backup { file, keep: Some(keep), .. } => {
-                let (reply, rotation) = retention::rotate(&self.client, Path::new(file), *keep)?;
-                backup::record(&self.client);
-                done(self.output.backup(&reply, Some(&rotation)))
-            }
-            ClientCommand::Backup { file, force, keep: None } => {
+            ClientCommand::Backup { file, force, .. } => {
                 let target = match self.arguments.is_stream(file) {
                     true => Target::Stdout,
                     false => Target::File { path: Path::new(file), may_replace: *force },
@@ -122,11 +117,7 @@ impl Runner<'_> {
                     {
                         Ok(NOT_DONE)
                     }
-                    backup => {
-                        let reply = backup?;
-                        backup::record(&self.client);
-                        done(self.output.backup(&reply, None))
-                    }
+                    backup => done(self.output.backup(&backup?)),
                 }
             }
             ClientCommand::Transfer { id } => done(self.output.done(&self.client.transfer(*id)?)),

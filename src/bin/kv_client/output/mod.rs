@@ -20,7 +20,6 @@ use kvstore_support::terminal::{print_error, shell_word, stderr, stdout, write_t
 use serde_json::{Map, Value, json};
 
 use crate::backup::Summary;
-use crate::backup::retention::Rotation;
 use crate::status::ClusterStatus;
 use crate::{Failure, members};
 
@@ -200,19 +199,11 @@ impl Output {
         self.print_result(reply, json!({ "index": index.0, "bytes": bytes }), words)
     }
 
-    /// Prints the revision, log index and size of a completed backup, and what `--keep` changed.
-    pub(crate) fn backup(&mut self, reply: &Reply<Summary>, rotation: Option<&Rotation>) -> io::Result<()> {
-        let (snapshot, revision, bytes) = &reply.value;
-        let (index, cluster) = (snapshot.index, snapshot.configuration.cluster.to_string());
-        let mut words = format!("OK revision={revision} bytes={bytes} node={}", reply.node);
-        let mut more =
-            json!({ "revision": revision.0, "index": index.0, "bytes": bytes, "cluster": cluster });
-        if let Some(Rotation { file, removed }) = rotation {
-            words += &format!(" removed={} file={}", removed.len(), file.display());
-            more["file"] = json!(file.to_string_lossy());
-            more["removed"] = removed.iter().map(|path| path.to_string_lossy()).collect();
-        }
-        self.print_result(reply, more, words)
+    /// Prints the log index and size of a completed backup.
+    pub(crate) fn backup(&mut self, reply: &Reply<Summary>) -> io::Result<()> {
+        let (index, bytes) = reply.value;
+        let words = format_args!("OK node={} index={index} bytes={bytes}", reply.node);
+        self.print_result(reply, json!({ "index": index.0, "bytes": bytes }), words)
     }
 
     /// Prints an error, and returns the exit status for it.
@@ -237,13 +228,9 @@ impl Output {
             Failure::Input(_) => (2, "input"),
             Failure::Place(_) => (2, "invalid"),
             Failure::Backup(_)
-            | Failure::Damaged { .. }
-            | Failure::NoState(_)
+            | Failure::Damaged(_)
             | Failure::Overtaken
             | Failure::Torn
-            | Failure::Unverified(_)
-            | Failure::NotRemoved { .. }
-            | Failure::DirectoryInUse(_)
             | Failure::Signals(_) => (4, "backup"),
         };
         let identity = match failure {

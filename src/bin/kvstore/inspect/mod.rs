@@ -3,7 +3,6 @@
 
 mod backup;
 mod entries;
-mod etcd_snapshot;
 mod progress;
 mod report;
 
@@ -29,7 +28,7 @@ use crate::after_printing;
 /// The arguments of `kvstore inspect`.
 #[derive(Debug, Args)]
 pub(crate) struct InspectFlags {
-    /// A node's data directory, a backup, or a snapshot of etcd. `-` reads either file from standard input.
+    /// A node's data directory, or a backup, which is a snapshot in etcd's format. `-` reads a backup from standard input.
     #[arg(value_name = "DIR|FILE")]
     path: PathBuf,
     /// Also prints the log entries in this inclusive range of indexes. Either end may be omitted.

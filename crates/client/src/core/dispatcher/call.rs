@@ -8,8 +8,8 @@ use kvstore_core::wire::client::users::Requester;
 use kvstore_core::wire::client::{ExportStep, Operation, RequestBody, ResponseBody};
 
 use super::{
-    BACKUP_HEDGE_DELAY, EXPORT_HEDGE_DELAY, GIVE_UP, LAST_ATTEMPT_MARGIN, LEADER_HEDGE_DELAY,
-    LEADER_HEDGE_DELAY_MAX, PARKED_HEDGE_DELAY, READ_HEDGE_DELAY, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
+    EXPORT_HEDGE_DELAY, GIVE_UP, LAST_ATTEMPT_MARGIN, LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX,
+    PARKED_HEDGE_DELAY, READ_HEDGE_DELAY, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
 };
 use crate::core::attempts::{Attempts, NamedBy};
 use crate::core::ephemeral_sessions::Slot;
@@ -265,16 +265,11 @@ impl Pending {
     pub(super) fn hedge_delay(&self, leads: bool, usual: Duration) -> Duration {
         match (self.asked.route(), &self.asked) {
             _ if self.asked.begins_export() => EXPORT_HEDGE_DELAY,
-            // Do not try other nodes while one is taking a snapshot or measuring a backup. That can take any amount of
-            // time, and another node would only start a second one. No other node can continue an export.
-            (
-                _,
-                Call::Other(
-                    RequestBody::Snapshot
-                    | RequestBody::Backup { snapshot: None, .. }
-                    | RequestBody::Export(_),
-                ),
-            ) => self.deadline.since(self.began),
+            // Do not try other nodes while one is taking a snapshot. That can take any amount of time,
+            // and another node would only start a second one. No other node can continue an export.
+            (_, Call::Other(RequestBody::Snapshot | RequestBody::Export(_))) => {
+                self.deadline.since(self.began)
+            }
             // A login may wait behind many others. That must not make a proxy doubt the leader, which its probes watch.
             (_, Call::Other(RequestBody::LogIn { caller, .. })) if *caller != Caller::NONE => {
                 self.deadline.since(self.began)
@@ -282,7 +277,6 @@ impl Pending {
             (_, Call::Other(RequestBody::LogIn { .. } | RequestBody::HashPassword { .. })) => {
                 LEADER_HEDGE_DELAY_MAX
             }
-            (_, Call::Other(RequestBody::Backup { .. })) => BACKUP_HEDGE_DELAY,
             (Route::Any | Route::Given, _) => READ_HEDGE_DELAY,
             (Route::Leader, Call::Other(RequestBody::Transfer { .. })) if leads => TRANSFER_HEDGE_DELAY,
             (Route::Leader, _) if leads => (usual * 2).clamp(LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX),

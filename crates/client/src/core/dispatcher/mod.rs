@@ -109,7 +109,6 @@ use kvstore_core::wire::client::{
     Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
 };
 use kvstore_core::wire::cluster_version::USERS;
-use kvstore_core::wire::entry::SnapshotId;
 use kvstore_core::wire::hello::{MemberAddress, ServerHello};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -150,9 +149,6 @@ pub const READ_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// How long to wait for a leadership transfer before also trying other nodes. The response comes only once
 /// the new leader is elected.
 pub const TRANSFER_HEDGE_DELAY: Duration = Duration::from_secs(2);
-/// How long to wait for the next chunk of a backup before the connection counts as unresponsive. Other work on the
-/// node may delay it.
-pub const BACKUP_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// How long to wait for the first chunk of an export before also trying other nodes. It is long because each node
 /// that is asked reads all pairs, and keeps an export that is not used for 30 seconds.
 pub const EXPORT_HEDGE_DELAY: Duration = Duration::from_secs(10);
@@ -279,8 +275,6 @@ pub struct Dispatcher {
     /// The leader's recent write latency: an exponential moving average that gives the newest sample a weight
     /// of 1/4.
     usual: Duration,
-    /// The backup of which a chunk last arrived, and the node that sent it.
-    backup: Option<(SnapshotId, NodeId)>,
     next_request: u64,
     rng: StdRng,
 }
@@ -309,7 +303,6 @@ impl Dispatcher {
             revision: Revision(0),
             next_spare: (Instant::MAX, SPARE_PAUSE_MIN),
             usual: Duration::ZERO,
-            backup: None,
             next_request: 1,
             rng: StdRng::seed_from_u64(seed),
         }
@@ -652,9 +645,6 @@ impl Dispatcher {
         let round = self.known.begin_round(|_| false);
         let only_node = match asked {
             Call::Other(RequestBody::Export(step)) => step.node(),
-            Call::Other(RequestBody::Backup { snapshot: Some(wanted), .. }) => {
-                self.backup.filter(|(snapshot, _)| *snapshot == wanted).map(|(_, node)| node)
-            }
             _ => None,
         };
         let mut pending = Pending::new(id, asked, identity, now, deadline, round);

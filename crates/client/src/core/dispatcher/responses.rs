@@ -114,9 +114,6 @@ impl Dispatcher {
 
     fn on_result(&mut self, pending: &Pending, node: NodeId, response: Response) {
         let Response { revision, index: applied, term, body, .. } = response;
-        if let ResponseBody::BackupChunk { snapshot, .. } = body {
-            self.backup = Some((snapshot, node));
-        }
         // A write that changes no key creates no revision, so this call's first attempt may have been applied
         // at `revision_before` itself.
         let earliest = match (&pending.asked, &body) {
@@ -178,12 +175,6 @@ impl Dispatcher {
             RetryDecision::RetryLater => self.pause(pending, now, BUSY_FACTOR),
             RetryDecision::Renew => self.renew(pending),
             RetryDecision::RenewIfAllRejected => pending.has_expired_session = true,
-            // Only this node's disk is full, so try the remaining nodes before failing with `NoSpace`.
-            RetryDecision::Fail(error @ Error::Rejected { reason: Rejection::NoSpace, .. })
-                if route == Route::Any && has_untried_node =>
-            {
-                pending.rejection = Some(error);
-            }
             RetryDecision::Fail(error) => return Some(error),
         }
         None

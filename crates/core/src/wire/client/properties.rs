@@ -152,9 +152,8 @@ impl RequestBody {
             R::Hash { stale: true, .. }               => (Given,  Stale, &[Keys],             Admin),
             R::Snapshot                               => (Given,  Now,   &[Slow],             Admin),
             // A download begins with a linearizable read, so that it contains every acknowledged write.
-            R::Backup { snapshot: None, .. }          => (Any,    Read,  &[Keys, Slow],       Admin),
             R::Export(ExportStep::Begin)              => (Any,    Read,  &[Keys, Slow],       Admin),
-            R::Backup { .. } | R::Export(_)           => (Any,    Now,   &[Slow],             Admin),
+            R::Export(_)                              => (Any,    Now,   &[Slow],             Admin),
             R::RecordBackup                           => (Any,    Now,   &[],                 Admin),
             R::LogIn { .. }                           => (Leader, Read,  &[NeedsUsers],       Status),
             R::HashPassword { .. }                    => (Leader, Read,  &[NeedsUsers],       Admin),
@@ -194,7 +193,6 @@ impl RequestBody {
             Self::Transfer { .. } => matches!(response, Transferred),
             Self::ListSessions => matches!(response, Sessions(_)),
             Self::Snapshot => matches!(response, SnapshotSaved(_)),
-            Self::Backup { .. } => matches!(response, BackupChunk { .. }),
             Self::Export(ExportStep::End { .. }) => matches!(response, ExportEnded),
             Self::Export(_) => matches!(response, ExportChunk { .. }),
             Self::RecordBackup => matches!(response, BackupRecorded),

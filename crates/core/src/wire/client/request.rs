@@ -11,7 +11,6 @@ use super::{ExportStep, MemberChange, SeenMembers};
 use crate::types::account::Caller;
 use crate::types::{LeaseId, NodeId, Revision, Term};
 use crate::wire::codec::{DecodeError, Reader, Writer};
-use crate::wire::entry::SnapshotId;
 use crate::wire::layout::{Field, Key, UpTo, layout, put, take, take_whole};
 
 /// A request from a client to a node.
@@ -66,17 +65,7 @@ pub enum RequestBody {
     ListSessions,
     /// Makes the receiving node take a snapshot. The node responds once the snapshot is durable.
     Snapshot,
-    /// Requests the next chunk of a backup. For the first request, `snapshot` is `None` and the node encodes a
-    /// snapshot that includes all writes acknowledged so far. Only that node can continue the backup. A node that
-    /// does not have it responds with `Malformed`.
-    Backup {
-        /// The snapshot of which the client has received the first `offset` bytes, or `None` in the first
-        /// request.
-        snapshot: Option<SnapshotId>,
-        /// The byte offset of the requested chunk in the snapshot file: that of the next chunk, or of the previous one.
-        offset: u64,
-    },
-    /// Starts, continues or ends the download of a snapshot in etcd's format.
+    /// Starts, continues or ends the download of a backup, which is a snapshot in etcd's format.
     Export(ExportStep),
     /// Reports that the client has stored a whole backup. The receiving node keeps the time for its metrics. Only
     /// the client knows this, because it can still fail after the last chunk was sent.
@@ -274,7 +263,6 @@ impl RequestBody {
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
             | RequestBody::Snapshot
-            | RequestBody::Backup { .. }
             | RequestBody::Export(_)
             | RequestBody::RecordBackup
             | RequestBody::Members
@@ -309,7 +297,6 @@ layout! {
         5 => Transfer { to },
         6 => ListSessions,
         8 => Snapshot,
-        9 => Backup { snapshot, offset },
         10 => Members,
         11 => ChangeMembers { seen, change },
         12 => Range { range, stale },

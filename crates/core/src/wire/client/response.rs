@@ -63,15 +63,6 @@ pub enum ResponseBody {
     Error(RequestError),
     /// The requested snapshot is durable on the responding node.
     SnapshotSaved(SnapshotId),
-    /// One chunk of a backup.
-    BackupChunk {
-        /// The snapshot that is being sent. It differs from the requested one only if the backup restarts.
-        snapshot: SnapshotId,
-        /// The byte offset of the chunk in the snapshot file.
-        offset: u64,
-        /// At most [`MAX_SNAPSHOT_CHUNK_BYTES`] of the file. Empty at the end of the file.
-        chunk: Bytes,
-    },
     /// The requested chunk of an export.
     ExportChunk {
         /// The export that the chunk belongs to.
@@ -243,18 +234,7 @@ pub enum RequestError {
     Store(StoreError),
 }
 
-impl Response {
-    fn is_sound(&self) -> bool {
-        match &self.body {
-            ResponseBody::BackupChunk { snapshot, offset, chunk } => snapshot.has_chunk(*offset, chunk.len()),
-            _ => true,
-        }
-    }
-}
-
-layout! {
-    struct Response { id, revision, index, term, body } if Response::is_sound, "snapshot chunk"
-}
+layout! { struct Response { id, revision, index, term, body } }
 formats! { whole Response }
 
 impl ResponseBody {
@@ -264,9 +244,7 @@ impl ResponseBody {
         match self {
             ResponseBody::Value(value) => ITEM_BYTES + value.as_ref().map_or(0, Bytes::len),
             ResponseBody::Sessions(sessions) => ITEM_BYTES * (1 + sessions.len()),
-            ResponseBody::BackupChunk { chunk, .. } | ResponseBody::ExportChunk { chunk, .. } => {
-                ITEM_BYTES + chunk.len()
-            }
+            ResponseBody::ExportChunk { chunk, .. } => ITEM_BYTES + chunk.len(),
             ResponseBody::History(_, quota, following) => {
                 let addresses = following.iter().flat_map(|following| &following.addresses);
                 3 * ITEM_BYTES + quota.alarm.len() + addresses.map(|address| 4 + address.len()).sum::<usize>()
@@ -302,7 +280,6 @@ layout! {
         6 => Sessions(sessions),
         8 => Error(error),
         9 => SnapshotSaved(snapshot),
-        10 => BackupChunk { snapshot, offset, chunk: UpTo<MAX_SNAPSHOT_CHUNK_BYTES> },
         11 => Members(list),
         12 => MembersChanged(message: Line),
         13 => Range(result),

@@ -90,44 +90,13 @@ fn revocation_during_a_write_makes_its_outcome_unknown() {
 }
 
 #[test]
-fn backup_tries_other_nodes_when_one_disk_is_full() {
-    let no_space = || RequestError::NoSpace("the node's disk has no room for a snapshot".into());
-    let mut script = Script::new(&[A]);
-    let body = RequestBody::Backup { snapshot: None, offset: 0 };
-    script.dispatcher.begin(script.now, script.now + Duration::from_secs(5), body);
-    script.pull();
-    script.server_hello(A);
-    script.pull();
-    script.rejected(A, no_space());
-    assert!(script.pull().starts_with("dial b, "));
-    script.server_hello(B);
-    assert!(script.pull().starts_with("ask b, "));
-    script.rejected(B, no_space());
-    assert!(script.pull().starts_with("dial c, "));
-    script.server_hello(C);
-    script.pull();
-    script.rejected(C, no_space());
-    assert_eq!(script.pull(), "failed", "every node has been tried");
-    assert!(matches!(script.error(), Error::Rejected { reason: Rejection::NoSpace, .. }));
-}
-
-#[test]
 fn backup_continues_only_on_its_node_and_fails_early_if_that_is_dead() {
-    let mut script = Script::new(&[A, B, C]);
-    let deadline = script.now + Duration::from_secs(600);
-    script.dispatcher.begin(script.now, deadline, RequestBody::Backup { snapshot: None, offset: 0 });
-    script.pull();
-    script.server_hello(A);
-    script.pull();
-    let snapshot =
-        kvstore_core::wire::entry::SnapshotId { index: LogIndex(7), term: Term(1), bytes: 99, checksum: 7 };
-    script.respond(A, 7, ResponseBody::BackupChunk { snapshot, offset: 0, chunk: vec![0; 9].into() });
+    let mut script = with_export_begun();
+    let export = kvstore_core::wire::client::ExportId { node: NodeId(1), index: LogIndex(7), number: 0 };
+    script.respond(A, 7, ResponseBody::ExportChunk { export, remaining_bytes: 90, chunk: vec![0; 9].into() });
     script.done();
-    script.dispatcher.begin(
-        script.now,
-        deadline,
-        RequestBody::Backup { snapshot: Some(snapshot), offset: 9 },
-    );
+    let body = RequestBody::Export(ExportStep::Read { export, offset: 9 });
+    script.dispatcher.begin(script.now, script.now + Duration::from_secs(600), body);
     assert!(script.pull().starts_with("ask a, "));
     script.lost(A);
     let words = script.pull();
