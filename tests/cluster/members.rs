@@ -188,8 +188,13 @@ fn cluster_grows_from_one_to_three_and_shrinks_to_one_without_its_first_leader()
     ensure!(kv(&cluster, 0, "put key value")?.status == 0);
     cluster.start(1)?;
     cluster.start(2)?;
-    change(&cluster, 0, "add 2")?;
-    change(&cluster, 0, "add 3 --wait")?;
+    let advice = change(&cluster, 0, "add 2")?.text().to_owned();
+    let start = format!(
+        "kvstore --id 2 --port PORT --peers {} --join\nIf you started node 1 by hand",
+        cluster.endpoint(0)
+    );
+    ensure!(advice.contains(&start), "{advice}");
+    change(&cluster, 0, &format!("add 3 --address {} --wait", cluster.endpoint(2)))?;
     eventually("three voters", || voters(&cluster, 0).ok().filter(|voters| *voters == [1, 2, 3]))?;
     let none_may_fail = kv(&cluster, 0, "member remove 1 2")?;
     ensure!(none_may_fail.status == 4 && none_may_fail.stderr.contains("--force"), "{none_may_fail:?}");
@@ -405,20 +410,18 @@ fn unreachable_replacement_does_not_displace_a_returning_member() -> Result<()> 
 }
 
 #[test]
-fn removal_waits_for_another_voter_that_has_just_frozen() -> Result<()> {
+fn removal_fails_and_stays_undone_if_another_voter_has_just_frozen() -> Result<()> {
     let cluster = bootstrapped_of(3, 3)?;
     // A new leader delays its first membership change, so make one beforehand.
     change(&cluster, 0, "add 4")?;
     change(&cluster, 0, "remove 4 --wait")?;
     stop(&cluster, 2)?;
-    // On a slow machine the leader may already consider node 3 unresponsive, and reject the removal.
-    let is_accepted = kv(&cluster, 0, "member remove 2 --force")?.status == 0;
+    // The leader accepts the removal and then cancels it, unless it already considers node 3 unresponsive.
+    let removal = kv(&cluster, 0, "member remove 2 --force")?;
+    ensure!(removal.status != 0 && removal.stderr.contains("3 is unresponsive"), "{removal:?}");
     let listed = wait_until_listed(&cluster, "node 3 is unresponsive")?;
     ensure!(listed.contains("3 voters") && kv(&cluster, 0, "put still serves")?.status == 0, "{listed}");
-    cluster.signal(2, Signal::CONT)?;
-    if is_accepted {
-        wait_until_listed(&cluster, "2 voters")?;
-    }
+    ensure!(!listed.contains("leaving"), "{listed}");
     Ok(())
 }
 

@@ -13,16 +13,12 @@ use crate::size::{TEST_ATTRIBUTES, skip_item, split_attribute};
 /// The folders whose code runs in both `kvstore` and `kv_etcd`, or in both `kv_gateway` and `kv_etcd`.
 const SHARED: &str = "src/kv src/replica src/server crates/core/src crates/net/src crates/storage/src \
                       crates/client/src crates/gateway/src";
-/// The files in those folders that belong to one program.
-const OF_ONE_PROGRAM: &str =
-    "src/server/startup/config.rs crates/gateway/src/config.rs crates/gateway/src/main.rs";
+/// The files in those folders that belong to one program, or whose flags are in responses to `kv_client` only.
+const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs crates/gateway/src/config.rs crates/gateway/src/main.rs \
+     src/replica/membership/goals.rs crates/storage/src/backup.rs";
 /// The files and folders whose messages are still being rewritten.
 const NOT_YET: &[&str] = &[
     "src/server/peers/",
-    "src/replica/membership/goals.rs",
-    "src/replica/membership/member_list.rs",
-    "crates/storage/src/backup.rs",
-    "crates/gateway/src/service/discovery.rs",
     "crates/gateway/src/service/mod.rs",
 ];
 /// The flags that mean the same in each program that can print them.

@@ -16,6 +16,7 @@ mod commands;
 mod goal;
 mod lock;
 mod members;
+mod newcomer;
 mod output;
 mod status;
 mod view;

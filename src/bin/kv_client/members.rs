@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use kvstore::client::unstable::{Admin, NodeView};
-use kvstore::client::{Client, Error, Reply};
+use kvstore::client::{Bytes, Client, Error, Reply};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::address;
 use kvstore_core::wire::client::{MemberChange, MemberInfo, MemberList};
@@ -25,10 +25,24 @@ impl MemberCommand {
             NodeId(0) => Err(Failure::Usage("a node id must be 1 or more".to_owned())),
             id => Ok(*id),
         };
+        let reachable = |text: &str| {
+            let wrong =
+                || Failure::Usage(format!("{text:?} is not a HOST:PORT at which a node can be reached"));
+            address::parse_reachable(text).ok_or_else(wrong)
+        };
         Ok(Some(match self {
             Self::List => return Ok(None),
-            Self::Add { id: new, read_only, wait } => {
+            Self::Add { id: new, address: None, read_only, wait } => {
                 (MemberChange::Add { id: id(new)?, read_only: *read_only }, wait.wait)
+            }
+            Self::Add { id: new, address: Some(at), read_only, wait } => {
+                let change = MemberChange::Invite {
+                    id: id(new)?,
+                    read_only: *read_only,
+                    address: reachable(at)?,
+                    metadata: Bytes::new(),
+                };
+                (change, wait.wait)
             }
             Self::Promote { id: reader, wait } => (MemberChange::Promote { id: id(reader)? }, wait.wait),
             Self::Replace { old, new, wait } => {
@@ -36,11 +50,7 @@ impl MemberCommand {
                 (MemberChange::Replace { old: id(old)?, new }, wait.wait)
             }
             Self::Move { id: moved, address: to, wait } => {
-                let address = address::parse_reachable(to);
-                let address = address.ok_or_else(|| {
-                    Failure::Usage(format!("{to:?} is not a HOST:PORT at which a node can be reached"))
-                })?;
-                (MemberChange::Move { id: id(moved)?, address }, wait.wait)
+                (MemberChange::Move { id: id(moved)?, address: reachable(to)? }, wait.wait)
             }
             Self::Remove { ids, force, wait } => {
                 let ids = ids.iter().flatten().map(id).collect::<Result<_, _>>()?;

@@ -57,6 +57,12 @@ pub(super) fn plan(
         {
             return Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"));
         }
+        MemberChange::Invite { id, read_only, address, .. } if let Some(record) = now.record(*id) => {
+            if record.address != *address {
+                return Err(format!("node {id} is already listed, but not at {address}: use another id"));
+            }
+            return add(now, *id, *read_only);
+        }
         MemberChange::Invite { id, read_only, address, metadata } => with_records(now, |records| {
             let (address, metadata) = (address.clone(), Bytes::copy_from_slice(metadata));
             records.push(MemberRecord { address, metadata, ..invited(*id, *read_only) });

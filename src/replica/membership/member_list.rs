@@ -8,15 +8,10 @@ use kvstore_core::wire::client::{MemberChange, MemberInfo, MemberList, SeenMembe
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
 use kvstore_core::wire::peer::{DiskSpace, SpaceLevel};
 
-use super::goals::plan;
 use super::members::Members;
-use super::next_step::{ClusterFacts, held_up_by};
+use super::next_step::ClusterFacts;
 use super::upgrade::describe_cluster_version;
 use crate::replica::space::Space;
-
-/// The maximum number of addresses in the `--peers` option suggested for a new node. One live peer is enough,
-/// and a full list might not fit in a response.
-const NAMED_PEERS: usize = 3;
 
 /// Builds the response to `member list`, or returns `None` if there is no configuration.
 ///
@@ -89,9 +84,7 @@ fn state_of(
         None => String::new(),
     };
     let Some(member) = record.member() else {
-        let start = format!(": start it with --id {}", record.id);
-        let start = if record.goal == Some(Goal::Leave) { "" } else { &start };
-        return format!("invited{start}{goal}");
+        return format!("invited{goal}");
     };
     if member == facts.local {
         return format!("leads{goal}");
@@ -137,9 +130,6 @@ fn describe_lag(
     if record.role == MemberRole::Reader {
         return (!facts.is_ready(Some(member))).then(|| format!("node {id} is catching up"));
     }
-    if let Some(why) = held_up(now, facts, record) {
-        return Some(why);
-    }
     let cut_off = facts.cut_off(now, member);
     if !cut_off.is_empty() {
         let place = place_of(record);
@@ -151,28 +141,17 @@ fn describe_lag(
     Some(format!("node {id} becomes a voter once it has caught up"))
 }
 
-/// If an unresponsive voter blocks this member's promotion, returns a message that names the voter and
-/// suggests a fix.
-pub(super) fn held_up(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> Option<String> {
-    let (id, unresponsive) = (record.id, held_up_by(now, facts, record)?);
-    let why = format!("node {id} becomes a voter once node {unresponsive} is back or replaced");
-    // Suggest `member replace` only if the leader would accept it. Either node may already be part of another
-    // replacement.
-    let replace = MemberChange::Replace { old: unresponsive, new: Some(id) };
-    let would_help = plan(now, facts, &replace).is_ok();
-    Some(if would_help { format!("{why}: member replace {unresponsive} {id}") } else { why })
-}
-
-/// Describes an accepted membership change, including what the operator has to do next.
+/// Describes an accepted membership change.
 pub(super) fn describe_next_steps(
     now: &Configuration,
-    facts: &ClusterFacts,
     next: &Configuration,
     change: &MemberChange,
 ) -> String {
-    let what = match change {
-        MemberChange::Add { id, .. } if now.record(*id).is_none() => format!("node {id} is invited"),
-        MemberChange::Add { id, .. } => format!("node {id} remains a member"),
+    match change {
+        MemberChange::Add { id, .. } | MemberChange::Invite { id, .. } => match now.record(*id) {
+            None => format!("node {id} is invited"),
+            Some(_) => format!("node {id} remains a member"),
+        },
         MemberChange::Promote { id } => format!("node {id} becomes a voter once it has caught up"),
         MemberChange::Replace { old, new: None } => {
             format!("node {old} may now rejoin with a new data directory")
@@ -196,12 +175,8 @@ pub(super) fn describe_next_steps(
                 staying.unwrap_or_default()
             )
         }
-        MemberChange::Move { .. } | MemberChange::Invite { .. } | MemberChange::Describe { .. } => {
-            return String::new();
-        }
-    };
-    let start = start_line(now, facts, next, change);
-    [what].into_iter().chain(start).collect::<Vec<_>>().join(". ")
+        MemberChange::Move { .. } | MemberChange::Describe { .. } => String::new(),
+    }
 }
 
 /// Describes a membership command that changes nothing.
@@ -221,48 +196,9 @@ pub(super) fn describe_no_change(now: &Configuration, facts: &ClusterFacts, chan
         {
             Some(format!("Node {old} responds from its new directory. To replace it again, stop it first"))
         }
-        _ => start_line(now, facts, now, change),
+        _ => None,
     };
     ["nothing to change".to_owned()].into_iter().chain(more).collect::<Vec<_>>().join(". ")
-}
-
-/// Describes how to start the node that `change` adds, or `None` if no node has to be started.
-/// The new node sends its join request to the listed peers, and learns the other members from them.
-fn start_line(
-    now: &Configuration,
-    facts: &ClusterFacts,
-    next: &Configuration,
-    change: &MemberChange,
-) -> Option<String> {
-    let (MemberChange::Add { id, .. }
-    | MemberChange::Promote { id }
-    | MemberChange::Replace { new: Some(id), .. }
-    | MemberChange::Replace { old: id, new: None }) = change
-    else {
-        return None;
-    };
-    next.record(*id).filter(|record| record.is_awaited())?;
-    let port =
-        now.record(*id).and_then(|record| record.address.rsplit(':').next()).filter(|port| !port.is_empty());
-    let others = next.records().iter().filter(|record| record.id != *id && !record.address.is_empty());
-    let mut others: Vec<&MemberRecord> = others.collect();
-    others.sort_by_key(|record| !facts.is_responsive(record.member()));
-    let peers: Vec<&str> = others.iter().take(NAMED_PEERS).map(|record| record.address.as_str()).collect();
-    let alone = match now.records() {
-        [only] => format!(
-            "\nIf you started node {} by hand, add --join to its command line, and the new address to its --peers. \
-             Otherwise it may bootstrap a second cluster if it starts with an empty directory",
-            only.id
-        ),
-        _ => String::new(),
-    };
-    Some(format!(
-        "It joins as soon as its service or container runs with an empty data directory.\n\
-         If you start nodes by hand, run this on its machine, adding --host, --advertise and the options for TLS as needed:\n    \
-         kvstore --id {id} --port {} --peers {} --join{alone}",
-        port.unwrap_or("PORT"),
-        peers.join(",")
-    ))
 }
 
 /// Describes how many more voters may fail before the cluster loses its majority.

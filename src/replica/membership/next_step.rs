@@ -179,31 +179,16 @@ pub(super) fn is_voter(now: &Configuration, id: NodeId) -> bool {
 }
 
 /// Yields the promotion of each joining member that has caught up and that all responsive voters can reach.
-/// While a voter is unresponsive, a member is promoted only if the cluster could then survive more failures.
+/// An unresponsive voter does not delay this, because launchers wait for the new member before they remove the old one.
 fn votes_are_given(now: &Configuration, facts: &ClusterFacts) -> impl Iterator<Item = MembershipStep> {
     now.records().iter().filter_map(|record| {
         let is_due =
             record.role == MemberRole::Joining && record.goal.is_none() && facts.is_ready(record.member());
-        if !is_due
-            || !facts.cut_off(now, record.member()?).is_empty()
-            || held_up_by(now, facts, record).is_some()
-        {
+        if !is_due || !facts.cut_off(now, record.member()?).is_empty() {
             return None;
         }
         with_record(now, record.id, |record| record.role = MemberRole::Voter).map(MembershipStep::Change)
     })
-}
-
-/// Returns an unresponsive voter that blocks the promotion of the caught-up member `record`. While a voter is
-/// unresponsive, a promotion is blocked unless it increases the number of failures that the cluster can
-/// survive. A [pinned](is_pinned) member is never blocked: it serves no reads until it votes, and the program that has
-/// added it may wait for those before it removes the unresponsive voter.
-pub(super) fn held_up_by(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> Option<NodeId> {
-    let unresponsive = now.voters().find(|voter| !facts.is_responsive(Some(*voter)))?;
-    let next = with_record(now, record.id, |record| record.role = MemberRole::Voter)?;
-    let is_ready = record.role == MemberRole::Joining && facts.is_ready(record.member());
-    (is_ready && !is_pinned(record) && facts.may_fail(&next) <= facts.may_fail(now))
-        .then_some(unresponsive.id)
 }
 
 /// Yields the removal of each leaving member other than the leader. The leader goes last, so that one leader
@@ -218,27 +203,16 @@ fn responsive_leavers(now: &Configuration, facts: &ClusterFacts) -> impl Iterato
         .map(MembershipStep::Change)
 }
 
-/// Returns a leadership transfer if the leader itself is due to leave. If it is the last voter and no node is
-/// joining, cancels its removal instead.
+/// Returns a leadership transfer if the leader itself is due to leave, and is not the last voter.
 fn leader_leaves(now: &Configuration, facts: &ClusterFacts) -> Option<MembershipStep> {
     now.record(facts.local.id).filter(|record| may_leave(now, facts, record))?;
-    if now.voters().count() > 1 {
-        return Some(MembershipStep::LeadershipTransfer);
-    }
-    let is_last = now.records().iter().all(|record| record.role != MemberRole::Joining);
-    is_last
-        .then(|| with_record(now, facts.local.id, |record| record.goal = None))?
-        .map(MembershipStep::Change)
+    (now.voters().count() > 1).then_some(MembershipStep::LeadershipTransfer)
 }
 
 /// Returns whether a responsive member is due to be removed now. A leaving voter stays until the joining
 /// nodes have become voters, and a replaced voter stays until its replacement has become one.
 fn may_leave(now: &Configuration, facts: &ClusterFacts, record: &MemberRecord) -> bool {
-    let is_joining = |record: &MemberRecord| {
-        record.role == MemberRole::Joining
-            && record.goal.is_none()
-            && held_up_by(now, facts, record).is_none()
-    };
+    let is_joining = |record: &MemberRecord| record.role == MemberRole::Joining && record.goal.is_none();
     let is_any_joining =
         now.records().iter().any(|record| is_joining(record) && facts.is_responsive(record.member()));
     match record.goal {
@@ -290,13 +264,12 @@ fn is_pinned(record: &MemberRecord) -> bool {
     !record.metadata.is_empty()
 }
 
-/// Returns the step that cancels all pending removals, if the cluster has [pinned](is_pinned) members.
+/// Returns the step that cancels all pending removals.
 ///
-/// The program that manages such members lists no goals. A removal that waited there would surprise the operator when
-/// some later event, such as the removal of a dead voter, lets it proceed.
+/// A removal that kept waiting would surprise the operator when some later event, such as the return of a dead voter,
+/// lets it proceed.
 pub(super) fn cancel_removals(now: &Configuration) -> Option<MembershipStep> {
-    let next = with_records(now, |records| records.iter_mut().for_each(stay))?;
-    now.records().iter().any(is_pinned).then_some(MembershipStep::Change(next))
+    with_records(now, |records| records.iter_mut().for_each(stay)).map(MembershipStep::Change)
 }
 
 /// Cancels a member's pending removal.

@@ -29,7 +29,7 @@ const JOIN_REQUEST_TTL: Duration = Duration::from_secs(2);
 /// The initial delay before a leader that is being removed retries its leadership transfer. It doubles on
 /// each attempt.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
-/// How long a leader tries to complete a committed removal before it may [cancel](cancel_removals) it.
+/// How long a leader tries to complete a committed removal before it [cancels](cancel_removals) it.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that a leader needs to change the configuration.
@@ -94,7 +94,7 @@ impl Reconfiguration {
             // leader has changed the members without this node's knowledge.
             ChangePlan::Nothing => (configuration.clone(), describe_no_change(configuration, facts, change)),
             ChangePlan::Change(next) => {
-                let reported = describe_next_steps(configuration, facts, &next, change);
+                let reported = describe_next_steps(configuration, &next, change);
                 (next, reported)
             }
         };

@@ -188,22 +188,16 @@ fn each_remaining_member_records_a_removal() {
 }
 
 #[test]
-fn blocked_removal_is_cancelled_only_in_a_cluster_with_pinned_members() {
-    for (leaving, metadata, voters) in [(1, "pinned", 3), (2, "pinned", 3), (2, "", 2)] {
+fn blocked_removal_completes_within_three_seconds_or_is_cancelled() {
+    for (leaving, outage_ms, voters) in [(1, 4_000, 3), (2, 4_000, 3), (2, 2_000, 2)] {
         let mut world = World::bootstrapped(3);
-        change(
-            &mut world,
-            0,
-            1,
-            MemberChange::Describe { id: NodeId(1), address: None, metadata: metadata.into() },
-        );
         world.pass(200);
         world.cut_off.insert(2);
         change(&mut world, 0, 2, MemberChange::Remove { ids: vec![NodeId(leaving)], force: true });
-        (0..400).for_each(|_| world.step(10));
+        (0..outage_ms / 10).for_each(|_| world.step(10));
         assert!(matches!(world.response(2).unwrap().1.body, ResponseBody::MembersChanged(_)));
         world.cut_off.clear();
         (0..200).for_each(|_| world.step(10));
-        assert_eq!(world.node(2).raft().log().voters().len(), voters, "node {leaving}, {metadata:?}");
+        assert_eq!(world.node(2).raft().log().voters().len(), voters, "node {leaving}, {outage_ms} ms");
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::client::{
     ExportId, ExportStep, MemberChange, MemberList, NodeStatus, Operation, Outcome, RequestBody,
-    ResponseBody, SessionInfo,
+    ResponseBody, Roster, SessionInfo,
 };
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_core::wire::hello::MemberAddress;
@@ -49,6 +49,9 @@ pub trait Admin {
 
     /// Returns the leader's view of the cluster's members.
     fn members(&self) -> Result<Reply<MemberList>, Error>;
+
+    /// Returns the latest configuration in the log of the first endpoint that has one. It may be out of date.
+    fn roster(&self) -> Result<Reply<Roster>, Error>;
 
     /// Requests a membership change, and returns a message for the operator about its effect or the next
     /// step.
@@ -114,6 +117,12 @@ impl Admin for Client {
 
     fn members(&self) -> Result<Reply<MemberList>, Error> {
         self.block_on(self.0.members())
+    }
+
+    fn roster(&self) -> Result<Reply<Roster>, Error> {
+        self.block_on(
+            self.0.call(RequestBody::Roster { stale: true }, part!(ResponseBody::Roster(roster) => *roster)),
+        )
     }
 
     fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {

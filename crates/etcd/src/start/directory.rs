@@ -293,9 +293,11 @@ impl Directory {
                     .and_then(|()| Marker::Joined.write_to(store, &peers.to_vec()))
             })
         };
+        // A replacement must not pass for the lost directory, whose votes and entries it lacks.
+        let incarnation = record.directory.filter(|_| !record.is_awaited());
         match current.filter(|store| !store.has_log()) {
             Some(store) if store.recovered.node == record.id => mark(&self.store_path()).map(|()| store),
-            empty => self.replace(empty, record.id, record.directory, mark),
+            empty => self.replace(empty, record.id, incarnation, mark),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 use std::net::TcpStream;
+use std::process::Command;
 use std::{fs, thread};
 
 use anyhow::{Context, Result};
@@ -9,9 +10,10 @@ use kv_gateway::api::{
     self, DefragmentRequest, HashKvRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
     MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, Rpc, Status, StatusRequest,
 };
+use kvstore_core::types::NodeId;
 use kvstore_support::local_cluster::{Port, free_ports};
 use rustix::process::Signal;
-use testkit::setup::eventually;
+use testkit::setup::{ProcessOutput, eventually, program, run};
 
 use crate::harness::{Ca, Member, initial_cluster, leader, new_cluster, running, start_all};
 use crate::users::{add_user, set_root_password};
@@ -49,6 +51,20 @@ fn update(at: &Member, id: u64, url: &str) -> Result<(), Status> {
 fn remove(at: &Member, id: u64) -> Result<(), Status> {
     assert!(call(at, &MemberRemoveRequest { id })?.members.iter().all(|member| member.id != id));
     Ok(())
+}
+
+/// Runs `kv_client member` with `words` against the client URL of `at`.
+fn kv_client_member(at: &Member, words: &str) -> Result<ProcessOutput> {
+    let mut command = Command::new(std::path::Path::new(&program()).with_file_name("kv_client"));
+    command.args(["--port", &at.client_port.number().to_string(), "member"]).args(words.split(' '));
+    run(command, b"")
+}
+
+/// Like [`kv_client_member`], but the command must succeed. Returns its output.
+fn change(at: &Member, words: &str) -> Result<String> {
+    let output = kv_client_member(at, words)?;
+    anyhow::ensure!(output.status == 0, "{words}: {output:?}");
+    Ok(output.text().to_owned())
 }
 
 /// Sets the options with which `new` joins `others`.
@@ -284,6 +300,59 @@ fn updated_url_of_a_dead_member_serves_only_its_own_directory() -> Result<()> {
     moved.start()?;
     assert_eq!(moved.id()?, id);
     Ok(())
+}
+
+#[test]
+fn kv_client_adds_replaces_and_removes_members() -> Result<()> {
+    let mut members = running(3)?;
+    let mut new = Member::new("new")?;
+    members[0].put("key", "value")?;
+    let old = NodeId(members[2].id()?);
+    for words in ["add 4", &format!("replace {old} 4")] {
+        let rejected = kv_client_member(&members[0], words)?;
+        assert!(rejected.status == 2 && rejected.stderr.contains("member add 4 --address"), "{rejected:?}");
+    }
+    change(&members[0], &format!("add 4 --address 127.0.0.1:{} --read-only", new.peer_port.number()))?;
+    assert_eq!(listed(&members[0], 4)?.peer_urls, [new.peer_url()]);
+    let advice = change(&members[0], &format!("replace {old} 4"))?;
+    assert!(advice.contains("--initial-cluster-state=existing"), "{advice}");
+    joining(&mut new, &members).start()?;
+    assert!(members[2].wait_for_exit()?.success());
+    assert_eq!((new.id()?, new.get("key")?.as_deref()), (4, Some("value")));
+    assert!(change(&new, "list")?.contains("3 voters"));
+
+    let rejected = kv_client_member(&members[0], "remove 4")?;
+    assert!(rejected.status == 4 && rejected.stderr.contains("--force"), "{rejected:?}");
+    change(&new, "remove 4 --force")?;
+    assert_eq!(list(&members[0])?.len(), 2);
+    assert!(new.wait_for_exit()?.success());
+    Ok(())
+}
+
+#[test]
+fn wiped_member_rejoins_under_its_id_with_a_new_directory_once_kv_client_replaces_it() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].put("key", "value")?;
+    let mut wiped = members.remove((leader(&members)? + 1) % 3);
+    let id = NodeId(wiped.id()?);
+    wiped.kill()?;
+    let lost = wiped.directory.path().join("lost");
+    fs::rename(wiped.data_dir(), &lost)?;
+    wiped.fail_to_start()?;
+
+    change(&members[0], &format!("replace {id}"))?;
+    wiped.start()?;
+    assert_eq!((wiped.id()?, wiped.get("key")?.as_deref()), (id.0, Some("value")));
+    // The leader says this only if the id has had two directories.
+    let repeated = change(&members[0], &format!("replace {id} --wait"))?;
+    assert!(repeated.contains("responds from its new directory"), "{repeated}");
+
+    wiped.kill()?;
+    fs::remove_dir_all(wiped.data_dir())?;
+    fs::rename(lost, wiped.data_dir())?;
+    wiped.spawn()?;
+    wiped.wait_for_exit()?;
+    members[0].put("key", "later").map(drop)
 }
 
 #[test]

@@ -336,8 +336,11 @@ pub(crate) enum MemberCommand {
     List,
     /// Invite a new node, which becomes a voter once it has caught up
     Add {
-        /// The --id of the new node
+        /// The id of the new node, which is not in use
         id: NodeId,
+        /// The only address from which it may join. For kv_etcd, the host and port of its peer URL are required
+        #[arg(long, value_name = "HOST:PORT")]
+        address: Option<String>,
         /// Add a read-only member, which serves reads and never votes
         #[arg(long)]
         read_only: bool,
@@ -369,7 +372,7 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Remove members, one at a time
+    /// Remove members, one at a time, and wait until they have left
     Remove {
         /// The ids of the members to remove
         #[arg(required = true, value_parser = |ids: &str| part_of_list(ids, str::parse::<NodeId>))]

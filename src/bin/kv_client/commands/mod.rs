@@ -27,6 +27,7 @@ use crate::arguments::{
     Arguments, Cas, ClientCommand, MemberCommand, Scan, SessionCommand, bytes, parse_client_id,
 };
 use crate::backup::{self, Target};
+use crate::newcomer::Newcomer;
 use crate::output::Output;
 use crate::status::{ClusterStatus, warning_lines};
 use crate::{Failure, bench, goal, members, view};
@@ -191,16 +192,24 @@ impl Runner<'_> {
     }
 
     /// Requests a membership change. With `--wait`, waits for it to complete, with no time limit unless
-    /// `--timeout-ms` is given.
+    /// `--timeout-ms` is given. A removal is always awaited, because the leader cancels one that it cannot complete.
     fn change_members(&mut self, change: &MemberChange, waits: bool) -> Result<u8, Failure> {
-        let deadline = self.arguments.limit().map(|limit| Instant::now() + limit);
-        let reply = self.client.change_members(change)?;
+        let limit = if waits { self.arguments.limit() } else { Some(self.arguments.options().timeout) };
+        let deadline = limit.map(|limit| Instant::now() + limit);
+        let newcomer = Newcomer::of(change, &self.client)?;
+        let mut reply = self.client.change_members(change)?;
+        // The change is committed, so a failure to list the members costs only the advice.
+        if let Some(advice) =
+            newcomer.and_then(|newcomer| newcomer.advice(&self.client.members().ok()?.value.members))
+        {
+            reply.value = format!("{}. {advice}", reply.value);
+        }
         // Print the text result before waiting, because it may name a step that the operator must take for
         // the change to complete. JSON output is a single object, printed after the wait.
         if !self.arguments.json {
             ignore_broken_pipe(self.output.members_changed(&reply).and_then(|()| self.output.flush()))?;
         }
-        if waits {
+        if waits || matches!(change, MemberChange::Remove { .. }) {
             goal::wait_for(&mut self.client, change, reply.index, deadline)?;
         }
         if self.arguments.json { done(self.output.members_changed(&reply)) } else { Ok(DONE) }

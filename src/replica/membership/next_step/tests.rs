@@ -126,7 +126,8 @@ fn leaving_leader_completes_a_pending_replacement_first() {
 #[test]
 fn removal_of_the_last_voter_is_cancelled() {
     let leaving = with_record(&cluster(&[1]), NodeId(1), |record| record.goal = Some(Goal::Leave)).unwrap();
-    assert_eq!(next_step(&leaving, &facts(&leaving, &[])), Some(MembershipStep::Change(cluster(&[1]))));
+    assert_eq!(next_step(&leaving, &facts(&leaving, &[])), None);
+    assert_eq!(cancel_removals(&leaving), Some(MembershipStep::Change(cluster(&[1]))));
 }
 
 #[test]
@@ -451,6 +452,19 @@ fn conflicting_membership_change_is_rejected_with_a_hint() {
 }
 
 #[test]
+fn invitation_at_an_address_can_be_repeated_but_not_moved() {
+    let invite = |address: &str| MemberChange::Invite {
+        id: NodeId(2),
+        read_only: false,
+        address: address.to_owned(),
+        metadata: "".into(),
+    };
+    let invited = wish(&cluster(&[1]), &[], &invite("db2:9001")).unwrap();
+    assert_eq!(plan(&invited, &facts(&invited, &[]), &invite("db2:9001")), Ok(ChangePlan::Nothing));
+    assert!(wish(&invited, &[], &invite("db3:9001")).unwrap_err().contains("already listed"));
+}
+
+#[test]
 fn already_satisfied_command_changes_nothing() {
     let three = cluster(&[1, 2, 3]);
     let known = facts(&three, &[2]);
@@ -525,8 +539,9 @@ fn unresponsive_voter_is_removed_before_a_responsive_one() {
 }
 
 #[test]
-fn learner_is_promoted_while_a_voter_is_down_only_if_more_may_fail_afterwards() {
-    assert_eq!(run(with_joining(&[1, 2, 3, 4], 4), &[2, 4]).0, [vec![1, 2, 3]]);
+fn learner_is_promoted_while_a_voter_is_down_only_if_a_majority_responds_afterwards() {
+    assert_eq!(run(with_joining(&[1, 2, 3, 4], 4), &[4]).0, [vec![1, 2, 3]]);
+    assert_eq!(run(with_joining(&[1, 2, 3, 4], 4), &[2, 4]).0[1..], [vec![1, 2, 3, 4]]);
     assert_eq!(run(with_joining(&[1, 2, 3, 4, 5], 5), &[2, 3, 5]).0[1..], [vec![1, 2, 3, 4, 5]]);
 }
 

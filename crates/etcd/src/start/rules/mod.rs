@@ -205,10 +205,10 @@ fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a Report> {
 
 /// Returns the record in `cluster` that lists the store of `member`, or that awaits a member at one of `addresses`.
 fn find_place<'a>(cluster: &'a Report, member: Member, addresses: &[String]) -> Option<&'a MemberRecord> {
-    cluster.records().iter().find(|record| match record.member() {
-        Some(listed) => listed == member,
-        None => addresses.contains(&record.address),
-    })
+    let is_place = |record: &&MemberRecord| {
+        record.member() == Some(member) || record.is_awaited() && addresses.contains(&record.address)
+    };
+    cluster.records().iter().find(is_place)
 }
 
 fn decide_force(local: &Local, survey: &Survey) -> Decision {

@@ -1,13 +1,13 @@
 //! Tests that the advice in membership messages is correct and can be followed.
 
 use super::*;
-use crate::replica::membership::member_list::{describe_next_steps, held_up};
+use crate::replica::membership::member_list::describe_next_steps;
 
 #[test]
 fn removal_message_says_to_keep_the_nodes_running() {
     let three = cluster(&[1, 2, 3]);
     for (ids, nodes) in [(&[2, 9, 2][..], "node 2"), (&[2, 3], "nodes 2 and 3")] {
-        let reported = describe_next_steps(&three, &facts(&three, &[]), &three, &remove(ids, true));
+        let reported = describe_next_steps(&three, &three, &remove(ids, true));
         assert_eq!(
             reported,
             format!("removing {nodes}. Each node exits once it is removed: do not stop it earlier")
@@ -16,31 +16,12 @@ fn removal_message_says_to_keep_the_nodes_running() {
 }
 
 #[test]
-fn start_command_lists_three_peers_and_prefers_responsive_ones() {
-    let all = cluster(&[1, 2, 3, 4, 5]);
-    let add = MemberChange::Add { id: NodeId(6), read_only: false };
-    let known = facts(&all, &[4, 5]);
-    let reported = describe_next_steps(&all, &known, &wish(&all, &[4, 5], &add).unwrap(), &add);
-    assert!(reported.ends_with("--id 6 --port PORT --peers db1:9001,db4:9001,db5:9001 --join"), "{reported}");
-}
-
-#[test]
 fn removing_a_successor_lists_the_cancelled_replacements() {
     let first = wish(&cluster(&[1, 2, 3]), &[2, 3], &replace(2, Some(4))).unwrap();
     let second = wish(&first, &[2, 3], &replace(4, Some(6))).unwrap();
     let undone = wish(&second, &[2, 3], &remove(&[6], false)).unwrap();
-    let reported = describe_next_steps(&second, &facts(&second, &[2, 3]), &undone, &remove(&[6], false));
+    let reported = describe_next_steps(&second, &undone, &remove(&[6], false));
     assert!(reported.ends_with("No longer being replaced: nodes 2 and 4"), "{reported}");
-}
-
-#[test]
-fn growing_a_single_node_cluster_advises_join_for_the_first_node() {
-    let (one, add) = (cluster(&[1]), MemberChange::Add { id: NodeId(2), read_only: false });
-    let reported = describe_next_steps(&one, &facts(&one, &[]), &wish(&one, &[], &add).unwrap(), &add);
-    assert!(
-        reported.contains("--peers db1:9001 --join\nIf you started node 1 by hand, add --join"),
-        "{reported}"
-    );
 }
 
 /// Parses the first `member` command that a message suggests.
@@ -85,8 +66,7 @@ fn suggested_command_is_accepted() {
         for now in twice {
             let known = facts(&now, answering);
             let rejected = changes.iter().filter_map(|change| plan(&now, &known, change).err());
-            let listed = now.records().iter().filter_map(|record| held_up(&now, &known, record));
-            for text in rejected.chain(listed) {
+            for text in rejected {
                 let Some(next) = advised(&text) else { continue };
                 let why = plan(&now, &known, &next).err();
                 // The suggested command may fail with the two errors below, because they apply equally to the
@@ -137,21 +117,15 @@ fn removal_and_replacement_of_one_member_never_undo_each_other() {
 }
 
 #[test]
-fn replacement_by_an_invited_node_shows_its_start_command() {
+fn replacement_by_an_invited_node_does_not_invite_it_again() {
     let three = cluster(&[1, 2, 3]);
     for read_only in [false, true] {
         let invited = wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only }).unwrap();
         let known = facts(&invited, &[2, 3]);
         assert_eq!(plan(&invited, &known, &replace(4, None)), Ok(ChangePlan::Nothing));
         let change = replace(2, Some(4));
-        let reported =
-            describe_next_steps(&invited, &known, &wish(&invited, &[2, 3], &change).unwrap(), &change);
-        assert!(
-            reported
-                .starts_with("node 4 will replace node 2. It joins as soon as its service or container runs")
-                && reported.contains("--id 4"),
-            "{reported}"
-        );
+        let next = wish(&invited, &[2, 3], &change).unwrap();
+        assert_eq!(describe_next_steps(&invited, &next, &change), "node 4 will replace node 2");
     }
 }
 
