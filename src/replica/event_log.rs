@@ -1,4 +1,4 @@
-//! Logs one line for each change of Raft role. Scripts and tests depend on the wording of these lines.
+//! Logs one line for each change of Raft role or of a member. Scripts and tests depend on the wording of these lines.
 
 use kvstore_core::raft::{Cause, Raft, RaftEvent, StepDown, Timeline};
 use kvstore_core::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use kvstore_core::types::Term;
 use kvstore_core::wire::entry::Member;
 
 use super::counters::Counters;
-use super::membership::Membership;
+use super::membership::{ChangeLog, Membership};
 
 /// The minimum interval between log lines about protocol violations.
 const WARNING_PERIOD: Duration = Duration::from_secs(1);
@@ -20,11 +20,12 @@ pub(super) struct EventLog {
     no_warning_before: Instant,
     /// The Raft events from the last turn of the event loop.
     events: Vec<RaftEvent>,
+    members: ChangeLog,
 }
 
 impl EventLog {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { started: now, no_warning_before: now, events: Vec::new() }
+    pub(super) fn new(now: Instant, raft: &Raft) -> Self {
+        Self { started: now, no_warning_before: now, events: Vec::new(), members: ChangeLog::new(raft.log()) }
     }
 
     /// Returns the Raft events from the last turn of the event loop.
@@ -40,6 +41,7 @@ impl EventLog {
         membership: &Membership,
         counters: &mut Counters,
     ) {
+        self.members.record(raft.log());
         let id = raft.member();
         self.events = raft.take_events();
         for event in self.events.clone() {

@@ -238,8 +238,10 @@ impl<D: Disk> Replica<D> {
         let space =
             Space::new(options.fsync, storage.segment_bytes(), options.memory_bytes, options.max_data_bytes);
         let Recovered { hard_state, entries, join_record, peers, .. } = recovered;
+        let raft = Raft::recover(config, hard_state, snapshot, storage.term_starts(), entries, now);
         Ok(Self {
-            raft: Raft::recover(config, hard_state, snapshot, storage.term_starts(), entries, now),
+            event_log: EventLog::new(now, &raft),
+            raft,
             state,
             storage,
             batch: None,
@@ -267,7 +269,6 @@ impl<D: Disk> Replica<D> {
             user_upkeep: UserUpkeep::new(options.users),
             is_scan_due: false,
             counters: Counters::default(),
-            event_log: EventLog::new(now),
         })
     }
 

@@ -17,10 +17,7 @@ const SHARED: &str = "src/kv src/replica src/server crates/core/src crates/net/s
 const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs crates/gateway/src/config.rs crates/gateway/src/main.rs \
      src/replica/membership/goals.rs crates/storage/src/backup.rs";
 /// The files and folders whose messages are still being rewritten.
-const NOT_YET: &[&str] = &[
-    "src/server/peers/",
-    "crates/gateway/src/service/mod.rs",
-];
+const NOT_YET: &[&str] = &["src/server/peers/", "crates/gateway/src/service/mod.rs"];
 /// The flags that mean the same in each program that can print them.
 const COMMON_FLAGS: &str = "--data-dir --cert-file --key-file --trusted-ca-file --client-cert-auth --client-crl-file \
                             --cacert --cert --key --root-password-file --reset-root-password --bcrypt-cost";

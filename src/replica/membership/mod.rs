@@ -7,8 +7,10 @@
 //! - [`peer_status`]: the status message in which this node shares that information.
 //! - [`reconfiguration`]: how a leader adds, promotes and removes members.
 //!
-//! [`leadership_transfer`] moves leadership to another member, on request or at shutdown.
+//! [`leadership_transfer`] moves leadership to another member, on request or at shutdown. [`change_log`] logs the
+//! applied changes.
 
+mod change_log;
 mod contact;
 mod goals;
 mod join;
@@ -22,6 +24,7 @@ mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(super) use change_log::ChangeLog;
 pub use contact::{Contact, ContactOf};
 use join::JoinState;
 pub(super) use join::Removal;

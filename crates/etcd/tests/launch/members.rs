@@ -13,7 +13,7 @@ use kv_gateway::api::{
 use kvstore_core::types::NodeId;
 use kvstore_support::local_cluster::{Port, free_ports};
 use rustix::process::Signal;
-use testkit::setup::{ProcessOutput, eventually, program, run};
+use testkit::setup::{ProcessOutput, eventually, run};
 
 use crate::harness::{Ca, Member, initial_cluster, leader, new_cluster, running, start_all};
 use crate::users::{add_user, set_root_password};
@@ -55,7 +55,7 @@ fn remove(at: &Member, id: u64) -> Result<(), Status> {
 
 /// Runs `kv_client member` with `words` against the client URL of `at`.
 fn kv_client_member(at: &Member, words: &str) -> Result<ProcessOutput> {
-    let mut command = Command::new(std::path::Path::new(&program()).with_file_name("kv_client"));
+    let mut command = Command::new(testkit::binary("kv_client"));
     command.args(["--port", &at.client_port.number().to_string(), "member"]).args(words.split(' '));
     run(command, b"")
 }
@@ -353,6 +353,43 @@ fn wiped_member_rejoins_under_its_id_with_a_new_directory_once_kv_client_replace
     wiped.spawn()?;
     wiped.wait_for_exit()?;
     members[0].put("key", "later").map(drop)
+}
+
+#[test]
+fn every_member_logs_each_change_once_even_across_a_restart() -> Result<()> {
+    let mut members = running(3)?;
+    let mut new = Member::new("new")?;
+    let id = add(&members[0], UNUSED_URL, true)?;
+    update(&members[0], id, &new.peer_url())?;
+    joining(&mut new, &members).start()?;
+    promote(&members[0], id)?;
+    update(&members[0], id, UNUSED_URL)?;
+    remove(&members[0], id)?;
+    let member = format!("id={id:x} address=127.0.0.1:{}", new.peer_port.number());
+    let expected = [
+        format!("added id={id:x} address=127.0.0.1:1 read_only=true"),
+        format!("moved {member} old_address=127.0.0.1:1"),
+        format!("joined {member}"),
+        format!("promoted {member}"),
+        format!("may move {member} next_address=127.0.0.1:1"),
+        format!("removed {member}"),
+    ];
+    let changes = |log: &str| -> Vec<String> {
+        let lines = log.lines().filter_map(|line| line.split_once("\"msg\":\"member ")?.1.split('"').next());
+        lines.filter(|line| line.contains(" address=")).map(str::to_owned).collect()
+    };
+    for member in &members {
+        member.wait_for_log("member removed")?;
+        assert_eq!(changes(&member.log()), expected, "{}", member.name);
+    }
+
+    members[2].kill()?;
+    let missed = add(&members[0], UNUSED_URL, false)?;
+    members[2].start()?;
+    let line = format!("added id={missed:x} address=127.0.0.1:1 read_only=false");
+    members[2].wait_for_log(&line)?;
+    assert_eq!(changes(&members[2].log()), [line]);
+    Ok(())
 }
 
 #[test]

@@ -1,0 +1,92 @@
+//! Logs one line for each change of a member, when this node has applied it.
+
+use kvstore_core::raft::{Log, Position};
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::entry::{Configuration, Goal, MemberRecord, MemberRole};
+
+/// Compares each applied configuration with the previous one.
+///
+/// A node applies its log again after a restart, and does not know how far it got before. So it logs nothing for the
+/// entries that it has found on its disk. A snapshot from the leader counts as one change.
+#[derive(Debug)]
+pub(in crate::replica) struct ChangeLog {
+    /// The last entry of the log when this process started.
+    recovered: Position,
+    /// The latest applied configuration, and the index of its entry or snapshot.
+    applied: Option<(LogIndex, Configuration)>,
+}
+
+impl ChangeLog {
+    pub(in crate::replica) fn new(log: &Log) -> Self {
+        Self { recovered: log.last(), applied: None }
+    }
+
+    /// Logs the changes that have been applied since the last call.
+    pub(in crate::replica) fn record(&mut self, log: &Log) {
+        let latest = log.configured_by(log.applied());
+        let known = self.applied.as_ref().map_or(LogIndex::ZERO, |(index, _)| *index);
+        if latest <= known {
+            return;
+        }
+        for (index, after) in
+            log.indexed_configurations().filter(|(index, _)| known < *index && *index <= log.applied())
+        {
+            // A later leader may have replaced the end of the recovered log.
+            let is_new = index > self.recovered.index || log.term_at(index) > Some(self.recovered.term);
+            if let Some((_, before)) = self.applied.replace((index, after.clone()))
+                && is_new
+            {
+                for line in describe(&before, after) {
+                    log::info!("{line}");
+                }
+            }
+        }
+    }
+}
+
+/// Returns a line for each difference between two configurations that matters to the operator.
+fn describe(before: &Configuration, after: &Configuration) -> Vec<String> {
+    let line =
+        |event, record: &MemberRecord| format!("member {event} id={} address={}", record.id, record.address);
+    let removed = before.records().iter().filter(|record| after.record(record.id).is_none());
+    let mut lines = Vec::from_iter(removed.map(|record| line("removed", record)));
+    for new in after.records() {
+        let Some(old) = before.record(new.id) else {
+            lines.push(format!("{} read_only={}", line("added", new), new.role == MemberRole::Reader));
+            continue;
+        };
+        if new.directory != old.directory {
+            lines.push(line("joined", new));
+        } else if new.address != old.address {
+            lines.push(format!("{} old_address={}", line("moved", new), old.address));
+        }
+        if new.next_address != old.next_address && !new.next_address.is_empty() {
+            lines.push(format!("{} next_address={}", line("may move", new), new.next_address));
+        }
+        if new.role == MemberRole::Voter && old.role != MemberRole::Voter {
+            lines.push(line("promoted", new));
+        }
+        if old.goal == Some(Goal::Leave) && new.goal.is_none() {
+            lines.push(line("removal cancelled", new));
+        }
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore_core::types::{ClusterId, Incarnation, NodeId};
+    use kvstore_core::wire::entry::Member;
+
+    use super::super::next_step::with_record;
+    use super::*;
+
+    #[test]
+    fn cancelled_removal_is_logged_but_a_pending_one_is_not() {
+        let member = Member { id: NodeId(1), incarnation: Incarnation(1) };
+        let staying = Configuration::bootstrap(ClusterId(1), 1, [(member, "db1:9001".to_owned())]).unwrap();
+        let leaving = with_record(&staying, member.id, |record| record.goal = Some(Goal::Leave)).unwrap();
+        assert_eq!(describe(&staying, &leaving), [""; 0]);
+        assert_eq!(describe(&leaving, &staying), ["member removal cancelled id=1 address=db1:9001"]);
+    }
+}
