@@ -210,7 +210,10 @@ fn backup_over_the_limit_is_busy_until_another_ends() -> Result<()> {
     // A backup that has already started can continue on any connection, even after a newer snapshot is taken.
     kv(&cluster, 0, "put newer yes")?;
     ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
-    let next = connect()?.export(Some((first.export, first.chunk.len() as u64)))?.value;
+    let other = connect()?;
+    // A client sends this request only to an endpoint whose node id it knows.
+    other.status()?;
+    let next = other.export(Some((first.export, first.chunk.len() as u64)))?.value;
     ensure!(next.remaining_bytes + next.chunk.len() as u64 == first.remaining_bytes);
     // The node keeps only the latest chunk, so it cannot continue at another offset.
     let rejected = client.export(Some((first.export, 1000)));

@@ -418,7 +418,8 @@ fn removal_fails_and_stays_undone_if_another_voter_has_just_frozen() -> Result<(
     stop(&cluster, 2)?;
     // The leader accepts the removal and then cancels it, unless it already considers node 3 unresponsive.
     let removal = kv(&cluster, 0, "member remove 2 --force")?;
-    ensure!(removal.status != 0 && removal.stderr.contains("3 is unresponsive"), "{removal:?}");
+    let reason = if removal.status == 1 { "was cancelled" } else { "3 is unresponsive" };
+    ensure!(removal.status != 0 && removal.stderr.contains(reason), "{removal:?}");
     let listed = wait_until_listed(&cluster, "node 3 is unresponsive")?;
     ensure!(listed.contains("3 voters") && kv(&cluster, 0, "put still serves")?.status == 0, "{listed}");
     ensure!(!listed.contains("leaving"), "{listed}");

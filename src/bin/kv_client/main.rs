@@ -101,8 +101,8 @@ enum Failure {
     GoalNotReached(String),
     /// A committed membership change was cancelled while `--wait` was waiting for it.
     #[error(
-        "the membership change was cancelled by a later command, or because the old data directory is \
-         back. Current state: {0}"
+        "the membership change was cancelled by a later command, because the old data directory is back, or \
+         because a voter that a removal needs was not ready in time. Current state: {0}"
     )]
     GoalGivenUp(String),
     /// `bench --idle` could not open all its connections, because a node is down, or because a node or this
