@@ -152,12 +152,12 @@ impl Server {
         while node.replica().configuration().is_some()
             && let Some(pipe) = handle.next_connection()
         {
-            node.bus_mut().adopt(Adopted { is_confined: true, ..Adopted::default() }, |id| {
+            node.bus_mut().adopt(Adopted::Pipe, |id| {
                 Ok(Stream::connected(NodeSocket::Pipe(pipe.register(registry, token(id))?)))
             });
         }
         while let Some((HandedOver { stream, slot }, is_confined)) = handle.next_handed_over() {
-            node.bus_mut().adopt(Adopted { is_confined, _slot: slot }, |id| {
+            node.bus_mut().adopt(Adopted::HandedOver { is_confined, _slot: slot }, |id| {
                 stream.map_socket(|socket| socket.register_again(registry, token(id)).map(NodeSocket::Tcp))
             });
         }

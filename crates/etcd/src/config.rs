@@ -59,8 +59,11 @@ pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
     let member = local_member(settings);
     let peer_address = settings.advertise_peer_urls[0].address();
     let client_url = contact::client_url(&settings.advertise_client_urls, &peer_address).cloned();
+    let listen_tls = listener_tls(settings)?;
+    let budget = Budget::for_memory(settings.memory_bytes);
+    let max_clients = if listen_tls.is_some() { budget.tls_clients } else { budget.plain_clients };
     Ok(Config {
-        listen_tls: listener_tls(settings)?,
+        listen_tls,
         listen: endpoints(settings)?,
         hosts: settings.hosts.clone(),
         no_unrequested_progress: false,
@@ -73,7 +76,7 @@ pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
             limits: Limits::for_memory(settings.memory_bytes),
             tuning: settings.tuning,
         },
-        node: Some(Box::new(local_node::Node { handle: node, client_url })),
+        node: Some(Box::new(local_node::Node { handle: node, client_url, max_clients })),
     })
 }
 

@@ -25,6 +25,8 @@ pub(super) struct Node {
     pub(super) handle: NodeHandle,
     /// The URL to which native clients are sent for this member, if it has one.
     pub(super) client_url: Option<Url>,
+    /// See [`LocalNode::max_clients`].
+    pub(super) max_clients: usize,
 }
 
 impl LocalNode for Node {
@@ -34,6 +36,10 @@ impl LocalNode for Node {
 
     fn is_running(&self) -> bool {
         self.handle.is_running()
+    }
+
+    fn max_clients(&self) -> usize {
+        self.max_clients
     }
 
     fn adopt(&self, connection: HandedOver) {

@@ -3,9 +3,9 @@
 //! A connection within the process has no address, so no other process can dial it. It consists of two pipes. A socket pair would
 //! wake the sender's poll whenever the receiver reads, whereas a Linux pipe does so only if it was full.
 
+use std::any::Any;
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use kvstore_core::time::Duration;
 use mio::unix::pipe::{self, Receiver, Sender};
@@ -71,7 +71,7 @@ pub struct HandedOver {
     /// The connection, which is registered with no poll. Its input holds a whole hello or HTTP request.
     pub stream: Stream<TcpSocket>,
     /// The receiver keeps this while the connection is open, so that the sender can count such connections.
-    pub slot: Arc<()>,
+    pub slot: Box<dyn Any + Send>,
 }
 
 /// Any connection of a real node.
@@ -127,10 +127,6 @@ impl Socket for NodeSocket {
 
     fn is_at_loopback(&self) -> bool {
         self.tcp().is_some_and(Socket::is_at_loopback)
-    }
-
-    fn is_in_process(&self) -> bool {
-        matches!(self, Self::Pipe(_))
     }
 
     fn peer_address(&self) -> Option<SocketAddr> {

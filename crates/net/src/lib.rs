@@ -162,11 +162,6 @@ pub trait Socket: SocketIo + Sized {
         false
     }
 
-    /// Returns whether the remote end is another thread of this process.
-    fn is_in_process(&self) -> bool {
-        false
-    }
-
     /// Returns the remote address, if it is known.
     fn peer_address(&self) -> Option<SocketAddr> {
         None

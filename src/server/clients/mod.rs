@@ -47,8 +47,8 @@ use self::shares::AccountShares;
 use self::stream_window::StreamWindow;
 use self::wait_queue::WaitQueue;
 use super::conn::{
-    CloseCause, ConnectionMap, ConnectionSlot, ConnectionTimer, Connections, Limits, Priority, decode_all,
-    malformed,
+    CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, ConnectionTimer, Connections, Limits,
+    Priority, decode_all, malformed,
 };
 use super::inbound::{Inbound, Inbox};
 use super::metrics::RequestCounts;
@@ -98,6 +98,8 @@ struct ClientState {
     certified: Certified,
     address: Option<SocketAddr>,
     account: Account,
+    /// Whether the client is a proxy in this process. Its connection, input and output count against no shared limit.
+    is_in_process: bool,
     /// When the client last sent a request or was sent a frame of a watch.
     active_at: Instant,
     /// The number of requests received whose response has not been encoded into the output buffer yet.
@@ -131,6 +133,13 @@ impl ClientState {
         if unsent > SOFT_OUTPUT_BYTES { 0 } else { MAX_UNANSWERED - self.unanswered }
     }
 
+    /// Counts the client's `unsent` bytes in `output`, the unsent output of all clients.
+    fn count_output(&mut self, id: ConnectionId, output: &mut AccountShares, unsent: usize) {
+        if !self.is_in_process {
+            output.update(self.account, id, &mut self.output_bytes, unsent);
+        }
+    }
+
     /// Appends a response to the client's output. A large one is counted in `output`, the unsent output of all clients.
     fn encode<S: Socket>(
         &mut self,
@@ -151,7 +160,7 @@ impl ClientState {
             out.reserve_exact(needed + out.len().min(usable));
         }
         frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
-        output.update(self.account, id, &mut self.output_bytes, stream.unsent());
+        self.count_output(id, output, stream.unsent());
     }
 
     /// Returns when the client's idle timeout expires. A client with a request in flight is never idle.
@@ -286,7 +295,10 @@ impl Clients {
 
     /// Returns how many bytes may be read from a client in this turn of the event loop.
     pub(super) fn input_allowance<S: Socket>(&self, connections: &Connections<S>, id: ConnectionId) -> usize {
-        if !self.is_input_scarce() || self.input_turn.is_some_and(|turn| turn.id == id) {
+        if !self.is_input_scarce()
+            || self.input_turn.is_some_and(|turn| turn.id == id)
+            || connections.is_in_process(id)
+        {
             return usize::MAX;
         }
         // The waiting clients share a quarter of the memory, which leaves enough for the largest frame.
@@ -354,14 +366,19 @@ impl Clients {
         let address = connections.get(id).and_then(|connection| connection.stream.socket().peer_address());
         let account = certified.account;
         let mut client = ClientState { address, ..ClientState::new(certified, connections.now()) };
-        // The gateway in this process is anonymous too, and must keep its share of the connections and their buffers.
+        // As for etcd's API on the same listener, a host without a certificate gets only its share.
         if let Some(address) = address
             && connections.is_adopted(id)
             && account == Account::ANONYMOUS
         {
             client.account = Account::of_machine(address);
         }
-        connections.recognise_client(id, client.account)?;
+        client.is_in_process = connections.is_in_process(id);
+        if client.is_in_process {
+            connections.recognise(id, ConnectionKind::Client, Priority::Later);
+        } else {
+            connections.recognise_client(id, client.account)?;
+        }
         self.clients.insert(id, client);
         inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
         Ok(())
@@ -385,7 +402,7 @@ impl Clients {
         let (request, rejected) = match Request::decode(payload) {
             Ok(mut request) => {
                 self.counts.on_request(&request.body);
-                if !connections.is_in_process(id) {
+                if !client.is_in_process {
                     claims::restrict(&mut request.body, &client.certified, client.address);
                 }
                 if request.body.has(Flag::OneWay) {
@@ -420,7 +437,9 @@ impl Clients {
         }
         self.forget(id);
         let Some(client) = self.clients.remove(id) else { return };
-        connections.release_client(client.account);
+        if !client.is_in_process {
+            connections.release_client(client.account);
+        }
         inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
     }
 
@@ -429,7 +448,7 @@ impl Clients {
     pub(super) fn on_read<S: Socket>(&mut self, connections: &mut Connections<S>, id: ConnectionId) {
         let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else { return };
         let bytes = connection.stream.arriving();
-        if bytes == 0 && client.input_bytes == 0 {
+        if client.is_in_process || bytes == 0 && client.input_bytes == 0 {
             return;
         }
         self.slowest.remove(&(client.account, client.input_since, id));
@@ -503,8 +522,9 @@ impl Clients {
         // The last quarter is for small responses and watches, for which a full pool means a closed connection.
         let free = (self.budget.output_bytes / 4 * 3).saturating_sub(self.output.sum());
         bytes <= LARGE_RESPONSE_BYTES
-            || self.clients.get(id).is_none_or(|ClientState { account, .. }| {
-                bytes as u64 <= account.allowance(self.output.held_by(*account) as u64, free as u64)
+            || self.clients.get(id).is_none_or(|ClientState { account, is_in_process, .. }| {
+                *is_in_process
+                    || bytes as u64 <= account.allowance(self.output.held_by(*account) as u64, free as u64)
             })
     }
 
@@ -527,8 +547,9 @@ impl Clients {
     /// Returns whether a client's connection can take another frame of a watch. If not, an `Inbound::ClientDrained`
     /// follows when it can.
     pub(super) fn may_stream(&mut self, id: ConnectionId) -> bool {
-        let is_open = self.clients.get(id).is_some_and(|client| client.stream_window.is_open());
-        if is_open && self.is_output_scarce() {
+        let Some(client) = self.clients.get(id) else { return false };
+        let is_open = client.stream_window.is_open();
+        if is_open && !client.is_in_process && self.is_output_scarce() {
             self.paused_streams.push(id);
             return false;
         }
@@ -552,7 +573,7 @@ impl Clients {
         frame::encode(FrameKind::Response, stream.output(), |out| response.encode(out));
         client.stream_window.on_queued(stream.unsent() - before, stream.unsent());
         client.active_at = now;
-        self.output.update(client.account, id, &mut client.output_bytes, stream.unsent());
+        client.count_output(id, &mut self.output, stream.unsent());
         self.on_output(connections, id);
     }
 
@@ -561,7 +582,7 @@ impl Clients {
         let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else { return };
         let unsent = connection.stream.unsent();
         if client.output_bytes > 0 {
-            self.output.update(client.account, id, &mut client.output_bytes, unsent);
+            client.count_output(id, &mut self.output, unsent);
         }
         if unsent > connections.limits().client_output_bytes {
             return self.give_up(connections, id, "the client is not reading its responses");
@@ -619,7 +640,7 @@ impl Clients {
             connections.enlist(id);
             return written;
         };
-        self.output.update(client.account, id, &mut client.output_bytes, stream.unsent());
+        client.count_output(id, &mut self.output, stream.unsent());
         if client.stream_window.on_written(sent as usize, stream.unsent()) {
             inbox.push_back(Inbound::ClientDrained(ClientConnection(id.to_u64())));
         }
@@ -660,7 +681,7 @@ impl Clients {
         let Some(connection) = connections.get_mut(id) else { return };
         connection.defer_flush();
         if let Some(client) = self.clients.get_mut(id) {
-            self.output.update(client.account, id, &mut client.output_bytes, connection.stream.unsent());
+            client.count_output(id, &mut self.output, connection.stream.unsent());
         }
         self.postponed.push_back(id);
     }

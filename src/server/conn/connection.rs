@@ -104,7 +104,7 @@ impl<S: Socket> ConnectionSlot<S> {
 
     /// Returns whether the remote end is a client that can reach no other member.
     pub(crate) fn is_confined(&self) -> bool {
-        self.adopted.as_ref().is_some_and(|adopted| adopted.is_confined)
+        matches!(self.adopted, Some(Adopted::Pipe | Adopted::HandedOver { is_confined: true, .. }))
     }
 
     /// Returns when the incomplete frame or request in the input began to arrive.

@@ -1,6 +1,6 @@
 //! What a connection may do because of the way in which it reached the node.
 
-use std::sync::Arc;
+use std::any::Any;
 
 use kvstore_core::wire::hello::{Reject, RejectReason};
 
@@ -28,12 +28,17 @@ impl ListenerRole {
     }
 }
 
-/// What the node knows about a client's connection that it did not accept itself. The listener that did has applied its
-/// own TLS settings, so those of the node's port do not count.
-#[derive(Debug, Default)]
-pub(crate) struct Adopted {
-    /// Whether the client can reach no other member. It is then told no addresses, and its requests are relayed.
-    pub(crate) is_confined: bool,
-    /// Counts the connection against that listener's limit until it is closed.
-    pub(crate) _slot: Arc<()>,
+/// A client's connection that the node did not accept itself. The TLS settings of the node's port do not apply to it.
+#[derive(Debug)]
+pub(crate) enum Adopted {
+    /// A pipe from a proxy in this process, which may speak for any user and can reach no other member. The proxy limits
+    /// its own callers, and no other client may hold it up, so it is exempt from the limits that clients share.
+    Pipe,
+    /// A connection that a listener for clients has accepted under its own TLS settings.
+    HandedOver {
+        /// Whether the client can reach no other member. It is then told no addresses, and its requests are relayed.
+        is_confined: bool,
+        /// Counts the connection against that listener's limit until it is closed.
+        _slot: Box<dyn Any + Send>,
+    },
 }

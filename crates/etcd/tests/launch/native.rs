@@ -267,8 +267,8 @@ fn member_that_is_starting_sends_native_clients_elsewhere() -> Result<()> {
 
 #[test]
 fn native_clients_get_at_most_half_of_the_connections() -> Result<()> {
-    // With 1,024 descriptors, the gateway allows 512 connections.
-    const ALLOWED: usize = 256;
+    // With 1,024 descriptors, the gateway allows 512 connections. One caller gets 15/16 of half of them.
+    const ALLOWED: usize = 240;
     kvstore_net::raise_descriptor_limit();
     let mut member = Member::new("m")?;
     let plain = member.command();

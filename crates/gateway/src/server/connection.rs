@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::rc::Rc;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::account::Caller;
+use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_net::tls::{Credential, FIRST_BYTE, Tls};
@@ -201,7 +201,7 @@ impl Connection {
             return Ok(());
         }
         let accepted = authentication.map_err(|error| Reject::new(RejectReason::Certificate, error.message));
-        match accepted.and_then(|_| hand_overs.check()) {
+        match accepted.and_then(|_| hand_overs.check(self.account())) {
             Ok(()) => self.phase = Phase::ForNode,
             Err(rejection) => {
                 frame::encode(FrameKind::Reject, self.stream.output(), |out| rejection.encode(out));
@@ -218,6 +218,14 @@ impl Connection {
             self.phase = Phase::ForNode;
         }
         matches!(self.phase, Phase::ForNode)
+    }
+
+    /// Returns the account of the caller's certificate or else of its machine, which may have many addresses.
+    pub(super) fn account(&self) -> Account {
+        match self.peer {
+            Some(address) if !self.is_authenticated => Account::of_machine(address),
+            _ => self.caller.client,
+        }
     }
 
     pub(super) fn into_stream(self) -> Stream<TcpSocket> {

@@ -2,9 +2,10 @@
 //! live view. The gateway has checked their certificates by then, and the node takes over their TLS sessions.
 
 use std::cell::Cell;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::BytesMut;
+use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::frame::{self, FrameError};
 use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_support::http1::Head;
@@ -17,32 +18,60 @@ const MAX_HELLO_BYTES: u32 = 1 << 10;
 pub struct HandOvers {
     /// Whether the node's event loop has started.
     pub(super) is_node_running: Cell<bool>,
-    /// Each open connection holds a clone, so the reference count gives their number.
-    pub(super) slots: Arc<()>,
+    open: OpenConnections,
     max_open: usize,
 }
 
+/// The number of such connections of each caller. The node's thread lowers it.
+#[derive(Clone, Debug, Default)]
+struct OpenConnections(Arc<Mutex<Usage>>);
+
+impl OpenConnections {
+    fn lock(&self) -> MutexGuard<'_, Usage> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts one connection until it is dropped.
+pub(super) struct Slot {
+    open: OpenConnections,
+    account: Account,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.open.lock().remove(self.account, 1);
+    }
+}
+
 impl HandOvers {
-    /// Allows the node half of `max_connections`. The gateway cannot close these connections when they are idle, so
-    /// callers without a login could otherwise lock out all of etcd's clients.
-    pub(super) fn new(max_connections: usize) -> Self {
-        Self { is_node_running: Cell::new(false), slots: Arc::default(), max_open: max_connections / 2 }
+    /// Allows the node up to `max_clients` connections, but at most half of the gateway's `max_connections`. The gateway
+    /// cannot close them to make space, so callers without a login could otherwise lock out all of etcd's clients.
+    pub(super) fn new(max_connections: usize, max_clients: usize) -> Self {
+        let max_open = max_clients.min(max_connections / 2);
+        Self { is_node_running: Cell::new(false), open: OpenConnections::default(), max_open }
     }
 
     pub(super) fn open(&self) -> usize {
-        Arc::strong_count(&self.slots) - 1
+        self.open.lock().total()
     }
 
-    /// Checks that the node can take another connection now.
-    pub(super) fn check(&self) -> Result<(), Reject> {
+    /// Checks that the node can take another connection of `account` now.
+    pub(super) fn check(&self, account: Account) -> Result<(), Reject> {
         if !self.is_node_running.get() {
             return Err(Reject::new(RejectReason::Loading, "the member is starting"));
         }
-        if self.open() >= self.max_open {
-            let message = format!("the member has reached its limit of {} native connections", self.max_open);
+        if !self.open.lock().allows(account, 1, self.max_open) {
+            let message =
+                format!("this caller's share of the member's {} native connections is in use", self.max_open);
             return Err(Reject::new(RejectReason::Busy, message));
         }
         Ok(())
+    }
+
+    pub(super) fn take_slot(&self, account: Account) -> Slot {
+        self.open.lock().add(account, 1);
+        Slot { open: self.open.clone(), account }
     }
 }
 
@@ -60,4 +89,23 @@ pub(super) fn has_hello(input: &[u8]) -> Result<bool, FrameError> {
 /// Returns whether a request is for the page or the event stream of the live view.
 pub(super) fn is_for_view(head: &Head) -> bool {
     head.method == "GET" && ["/", "/events"].contains(&head.path.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_caller_cannot_take_the_last_of_the_nodes_connections() {
+        let hand_overs = HandOvers::new(1_000, 32);
+        hand_overs.is_node_running.set(true);
+        let mut slots = Vec::new();
+        while hand_overs.check(Account(1)).is_ok() {
+            slots.push(hand_overs.take_slot(Account(1)));
+        }
+        assert_eq!(hand_overs.open(), 30);
+        assert!(hand_overs.check(Account(2)).is_ok());
+        slots.pop();
+        assert!(hand_overs.check(Account(1)).is_ok());
+    }
 }

@@ -72,6 +72,9 @@ pub trait LocalNode {
     /// Returns whether the node's event loop has started.
     fn is_running(&self) -> bool;
 
+    /// Returns the number of client connections for which the node has memory.
+    fn max_clients(&self) -> usize;
+
     /// Lets the node serve a connection that speaks its protocol or requests the live view.
     fn adopt(&self, connection: HandedOver);
 
@@ -138,7 +141,7 @@ impl Server {
             no_unrequested_progress: config.no_unrequested_progress,
             max_streams: config.max_streams,
             is_starting: config.node.is_some().into(),
-            hand_overs: config.node.is_some().then(|| HandOvers::new(max_connections)),
+            hand_overs: config.node.as_ref().map(|node| HandOvers::new(max_connections, node.max_clients())),
             ..Shared::default()
         });
         let budget_bytes = config.service.limits.get(Limit::BufferBytes);
@@ -328,8 +331,9 @@ impl Server {
     fn hand_over(&mut self, now: Instant, id: u64) {
         let (Some(node), Some(hand_overs)) = (&self.node, &self.shared.hand_overs) else { return };
         let Some(connection) = self.connections.take_for_node(now, id) else { return };
+        let slot = Box::new(hand_overs.take_slot(connection.account()));
         match connection.into_stream().map_socket(|socket| socket.deregister(self.poll.registry())) {
-            Ok(stream) => node.adopt(HandedOver { stream, slot: Arc::clone(&hand_overs.slots) }),
+            Ok(stream) => node.adopt(HandedOver { stream, slot }),
             Err(error) => log::debug!("cannot hand over connection {id}: {error}"),
         }
     }

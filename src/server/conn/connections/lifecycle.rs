@@ -61,6 +61,10 @@ impl<S: Socket> Connections<S> {
         match register(self.next_id()) {
             Ok(stream) => {
                 let id = self.insert(stream, ConnectionKind::Unknown);
+                // The same timer later closes the client if it is idle.
+                if !matches!(adopted, Adopted::Pipe) {
+                    self.set_timer(id, self.now + HANDSHAKE_TIMEOUT);
+                }
                 let connection = &mut self.slots[id.slot as usize];
                 connection.adopted = Some(adopted);
                 connection.has_more = true;
@@ -82,7 +86,7 @@ impl<S: Socket> Connections<S> {
 
     /// Returns whether the remote end of a connection is another thread of this process.
     pub(crate) fn is_in_process(&self, id: ConnectionId) -> bool {
-        self.get(id).is_some_and(|connection| connection.stream.socket().is_in_process())
+        self.get(id).is_some_and(|connection| matches!(connection.adopted, Some(Adopted::Pipe)))
     }
 
     /// Records that a listener may have connections waiting to be accepted.

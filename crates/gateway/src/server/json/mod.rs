@@ -174,7 +174,11 @@ impl JsonProtocol {
             && self.output.is_empty()
             && self.authentication.is_ok()
             && self.check_host(head).is_ok()
-            && self.shared.hand_overs.as_ref().is_some_and(|hand_overs| hand_overs.check().is_ok())
+            && self
+                .shared
+                .hand_overs
+                .as_ref()
+                .is_some_and(|hand_overs| hand_overs.check(self.caller.client).is_ok())
     }
 
     fn check_host(&self, head: &Head) -> Result<(), Status> {
