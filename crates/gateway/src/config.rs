@@ -105,7 +105,7 @@ impl Config {
                 }
                 (ListenerKind::Http, _) => "may read this gateway's /metrics, in plain text",
                 (_, Some(tls)) if tls.cas().is_empty() => {
-                    "has all of this gateway's permissions unless authentication is on: run `etcdctl auth enable`, or \
+                    "may read and write everything unless authentication is on: run `etcdctl auth enable`, or \
                      add --trusted-ca-file"
                 }
                 (_, Some(_)) if security != Security::Tls => "needs no certificate: remove its http:// URL",

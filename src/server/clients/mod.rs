@@ -1,7 +1,7 @@
-//! Client connections: the handshake, requests, permissions, back-pressure and queued responses.
+//! Client connections: the handshake, requests, back-pressure and queued responses.
 //!
 //! [`Clients`] owns the state of each client connection and the memory limits that all clients share.
-//! `permissions` decides what a certificate allows, and `shares` tracks which client uses most of a limit.
+//! `claims` limits what a request may say about its caller, and `shares` tracks which client uses most of a limit.
 //!
 //! A few kilobytes of pipelined gets can request more data than fits in an output buffer. Once a client's
 //! buffer is full, further responses are *withheld*: they are queued without being encoded, and share their
@@ -744,13 +744,11 @@ fn is_read_response(response: &Response) -> bool {
 /// small.
 fn held_bytes(response: &Response) -> usize {
     let bytes = match &response.body {
-        // These three error messages may quote a long key, so their length counts. Other errors count as 0:
+        // These two error messages may quote a long key, so their length counts. Other errors count as 0:
         // they are short, and `MAX_UNANSWERED` limits their number.
-        ResponseBody::Error(
-            RequestError::Forbidden(message)
-            | RequestError::Malformed(message)
-            | RequestError::TooLarge(message),
-        ) => message.len(),
+        ResponseBody::Error(RequestError::Malformed(message) | RequestError::TooLarge(message)) => {
+            message.len()
+        }
         ResponseBody::Error(_) => 0,
         ResponseBody::Written { outcome: Outcome::Mismatch { current: Some(value), .. }, .. } => {
             response.body.payload_bytes() + value.len()

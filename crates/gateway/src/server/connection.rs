@@ -6,9 +6,8 @@ use std::os::fd::AsFd;
 use std::rc::Rc;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::types::account::{Account, Caller, Certified};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::hello::{Reject, RejectReason};
 use kvstore_net::tls::{Credential, FIRST_BYTE, Tls};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 
@@ -16,7 +15,6 @@ use super::hand_over::{self, HandOvers};
 use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
 use super::metrics::Traffic;
 use super::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
-use super::tls::{self, Authentication};
 
 /// The bytes after which a connection stops writing until the next turn.
 const WRITE_BYTES_PER_TURN: usize = 512 << 10;
@@ -163,19 +161,20 @@ impl Connection {
             if self.is_held {
                 return Ok(());
             }
-            let authentication = tls::authenticate(self.stream.tls());
-            self.is_accepted = authentication.is_ok();
-            let account = authentication.as_ref().ok().and_then(|certified| certified.holder());
+            // The handshake has verified the certificate, so this fails only after a revocation since then.
+            let certified = self.stream.tls().map_or(Ok(Certified::default()), Tls::identify);
+            let certified = certified.map_err(io::Error::other)?;
+            self.is_accepted = true;
+            let account = certified.holder();
             let address = self.peer.ok_or(io::ErrorKind::NotConnected)?;
             (self.is_authenticated, self.caller) =
                 (account.is_some(), Caller::new(account, address, self.id));
             if let Some(hand_overs) = &shared.hand_overs
                 && hand_over::is_native(&self.stream.input)
             {
-                return self.on_native_input(now, hand_overs, authentication);
+                return self.on_native_input(now, hand_overs);
             }
-            let Some(protocol) = protocol::detect(&self.stream.input, shared, self.caller, authentication)
-            else {
+            let Some(protocol) = protocol::detect(&self.stream.input, shared, self.caller, certified) else {
                 return Ok(());
             };
             self.phase = Phase::Open(protocol);
@@ -191,17 +190,11 @@ impl Connection {
     }
 
     /// Once a native client's hello is complete, marks the connection for the node or rejects it.
-    fn on_native_input(
-        &mut self,
-        now: Instant,
-        hand_overs: &HandOvers,
-        authentication: Authentication,
-    ) -> io::Result<()> {
+    fn on_native_input(&mut self, now: Instant, hand_overs: &HandOvers) -> io::Result<()> {
         if !hand_over::has_hello(&self.stream.input).map_err(io::Error::other)? {
             return Ok(());
         }
-        let accepted = authentication.map_err(|error| Reject::new(RejectReason::Certificate, error.message));
-        match accepted.and_then(|_| hand_overs.check(self.account())) {
+        match hand_overs.check(self.account()) {
             Ok(()) => self.phase = Phase::ForNode,
             Err(rejection) => {
                 frame::encode(FrameKind::Reject, self.stream.output(), |out| rejection.encode(out));

@@ -47,7 +47,6 @@ pub use self::metrics::CallMetrics;
 pub use self::pages::Page;
 use self::probes::Probes;
 use self::protocol::{Event, Shared};
-pub use self::tls::Authentication;
 use crate::call::{CallKey, Input, Output};
 use crate::config::Config;
 use crate::service::Service;

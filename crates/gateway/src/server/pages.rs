@@ -37,7 +37,7 @@ impl Page {
         }
     }
 
-    /// Returns whether the page is for health checks, which cannot show a certificate.
+    /// Returns whether the page is for health checks.
     pub(super) fn is_probe(self) -> bool {
         matches!(self, Self::Health | Self::LocalHealth | Self::Live | Self::Ready)
     }

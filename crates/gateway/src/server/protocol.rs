@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
-use kvstore_core::types::account::Caller;
+use kvstore_core::types::account::{Caller, Certified};
 use kvstore_support::http1;
 
 use super::grpc::GrpcProtocol;
@@ -14,7 +14,6 @@ use super::hand_over::HandOvers;
 use super::json::JsonProtocol;
 use super::metrics::CallMetrics;
 use super::pages::Page;
-use super::tls::Authentication;
 use crate::api::{Method, Response, Status};
 use crate::call::{Input, SharedResponse};
 
@@ -140,13 +139,13 @@ pub fn detect(
     first_bytes: &[u8],
     shared: &Rc<Shared>,
     caller: Caller,
-    authentication: Authentication,
+    certified: Certified,
 ) -> Option<Box<dyn Protocol>> {
     if first_bytes.starts_with(HTTP2_PREFACE) {
-        Some(Box::new(GrpcProtocol::new(Rc::clone(shared), caller, authentication)))
+        Some(Box::new(GrpcProtocol::new(Rc::clone(shared), caller, certified)))
     } else if HTTP2_PREFACE.starts_with(first_bytes) {
         None
     } else {
-        Some(Box::new(JsonProtocol::new(Rc::clone(shared), caller, authentication)))
+        Some(Box::new(JsonProtocol::new(Rc::clone(shared), caller, certified)))
     }
 }

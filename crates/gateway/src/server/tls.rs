@@ -1,18 +1,7 @@
-//! The authentication of callers by their certificates.
+//! Explains why a caller's TLS has failed.
 
-use kvstore_core::types::account::Certified;
-use kvstore_net::tls::{Tls, TlsError};
+use kvstore_net::tls::TlsError;
 use rustls::PeerMisbehaved;
-
-use crate::api::{Code, Status};
-
-/// What a caller's certificate has proven, or the error for all its requests except probes.
-pub type Authentication = Result<Certified, Status>;
-
-/// Authenticates the caller of a connection that uses plain text, or has completed its handshake.
-pub(super) fn authenticate(tls: Option<&Tls>) -> Authentication {
-    tls.map_or(Ok(Certified::default()), Tls::identify).map_err(|why| Status::new(Code::UNAUTHENTICATED, why))
-}
 
 /// Explains for the log why a caller's TLS has failed.
 pub(super) fn explain(error: &TlsError) -> String {

@@ -831,8 +831,8 @@ fn withheld_errors_and_mismatches_count_with_their_contents() {
     let bus = &mut world.node(1).bus;
     bus.reply(name, &response(0, 1 << 20));
     let outcome = Outcome::Mismatch { current: Some(vec![7; 1000].into()), truncated: false };
-    let forbidden = ResponseBody::Error(RequestError::Forbidden("x".repeat(1000)));
-    for body in [forbidden, ResponseBody::Written { outcome, cached: false }] {
+    let malformed = ResponseBody::Error(RequestError::Malformed("x".repeat(1000)));
+    for body in [malformed, ResponseBody::Written { outcome, cached: false }] {
         let before = bus.clients.withheld_pool().sum();
         bus.reply(name, &Response { id: 1, revision: Revision(1), index: LogIndex(50), term: Term(3), body });
         assert!(bus.clients.withheld_pool().sum() >= before + 1000);

@@ -31,7 +31,6 @@ use self::pipe::{Buffers, CountedBuffer, Pipe};
 use super::limits::{MAX_HEAD_BYTES, MAX_RESETS_PER_SECOND, MAX_STREAMS};
 use super::protocol::{Event, Protocol, Shared};
 use super::routes;
-use super::tls::Authentication;
 use crate::api::{Method, Response, Status};
 use crate::call::SharedResponse;
 
@@ -53,7 +52,7 @@ enum State {
 pub(super) struct GrpcProtocol {
     shared: Rc<Shared>,
     caller: Caller,
-    authentication: Authentication,
+    certified: Certified,
     buffers: Rc<RefCell<Buffers>>,
     /// `None` after an error, when all further input is discarded.
     filter: Option<AuthorityFilter>,
@@ -66,7 +65,7 @@ pub(super) struct GrpcProtocol {
 }
 
 impl GrpcProtocol {
-    pub(super) fn new(shared: Rc<Shared>, caller: Caller, authentication: Authentication) -> Self {
+    pub(super) fn new(shared: Rc<Shared>, caller: Caller, certified: Certified) -> Self {
         let buffers = Rc::default();
         let handshake = Builder::new()
             .max_concurrent_streams(shared.max_streams.map_or(MAX_STREAMS, |max| max.min(MAX_STREAMS)))
@@ -80,7 +79,7 @@ impl GrpcProtocol {
         Self {
             shared,
             caller,
-            authentication,
+            certified,
             buffers,
             filter: Some(AuthorityFilter::new()),
             ping: DelayedPing::default(),
@@ -132,20 +131,14 @@ impl GrpcProtocol {
         mut responder: SendResponse<CountedBuffer>,
     ) {
         let (request, body) = request.into_parts();
-        let method = || routes::grpc_method(request.uri.path()).ok();
-        let certified = match &self.authentication {
-            Err(_) if method().is_some_and(Method::is_probe) => Ok(Certified::default()),
-            authentication => authentication.clone(),
+        let error = match wire::read_head(now, &request, self.caller, self.certified.clone()) {
+            Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => Status::STOPPED,
+            Ok(mut head) => {
+                head.accepts_progress &= !self.shared.no_unrequested_progress;
+                return self.calls.add(head, body, responder);
+            }
+            Err(error) => error,
         };
-        let error =
-            match certified.and_then(|certified| wire::read_head(now, &request, self.caller, certified)) {
-                Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => Status::STOPPED,
-                Ok(mut head) => {
-                    head.accepts_progress &= !self.shared.no_unrequested_progress;
-                    return self.calls.add(head, body, responder);
-                }
-                Err(error) => error,
-            };
         let status =
             if wire::is_grpc(&request) { StatusCode::OK } else { StatusCode::UNSUPPORTED_MEDIA_TYPE };
         _ = responder.send_response(wire::response_head(status, wire::trailers(Some(&error))), true);

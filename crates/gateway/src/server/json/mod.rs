@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
-use kvstore_core::types::account::Caller;
+use kvstore_core::types::account::{Caller, Certified};
 use kvstore_core::wire::client::users::Secret;
 use kvstore_support::http1::{self, Body, Head, Responder};
 
@@ -22,7 +22,6 @@ use super::pages::Page;
 use super::pieces::Pieces;
 use super::protocol::{Event, Protocol, Shared};
 use super::routes;
-use super::tls::Authentication;
 use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallHead, Encoding, Input, SharedResponse};
 
@@ -67,7 +66,7 @@ struct Exchange {
 pub(super) struct JsonProtocol {
     shared: Rc<Shared>,
     caller: Caller,
-    authentication: Authentication,
+    certified: Certified,
     input: BytesMut,
     /// The output up to the end of a large revision, which precedes `output`.
     revision: Option<Box<Pieces>>,
@@ -89,11 +88,11 @@ pub(super) struct JsonProtocol {
 }
 
 impl JsonProtocol {
-    pub(super) fn new(shared: Rc<Shared>, caller: Caller, authentication: Authentication) -> Self {
+    pub(super) fn new(shared: Rc<Shared>, caller: Caller, certified: Certified) -> Self {
         Self {
             shared,
             caller,
-            authentication,
+            certified,
             input: BytesMut::new(),
             output: Vec::new(),
             rest: None,
@@ -130,12 +129,11 @@ impl JsonProtocol {
             self.rejection = Some(error.message.to_string());
             Target::Rejected(response::failure(&error))
         });
-        // `route` has rejected the call if the caller's certificate is not accepted.
-        let call = match (&target, &self.authentication) {
-            (&Target::Call(method), Ok(certified)) => Some(CallHead {
+        let call = match target {
+            Target::Call(method) => Some(CallHead {
                 method,
                 encoding: Encoding::Json,
-                common_name: certified.user.clone(),
+                common_name: self.certified.user.clone(),
                 address: None,
                 token: token(&head),
                 caller: self.caller,
@@ -172,7 +170,6 @@ impl JsonProtocol {
     fn may_hand_over(&self, head: &Head) -> bool {
         hand_over::is_for_view(head)
             && self.output.is_empty()
-            && self.authentication.is_ok()
             && self.check_host(head).is_ok()
             && self
                 .shared
@@ -199,11 +196,6 @@ impl JsonProtocol {
         }
         self.check_host(head)?;
         let page = Page::at(head);
-        if let Err(error) = &self.authentication
-            && !page.is_some_and(Page::is_probe)
-        {
-            return Err(error.clone());
-        }
         let rejected = |status| Ok(Target::Rejected(http1::Response::plain(status)));
         let method = routes::json_method(&head.path);
         match (head.method.as_str(), page, method) {

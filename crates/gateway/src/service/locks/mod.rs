@@ -1,7 +1,7 @@
 //! The Lock and Election services.
 //!
 //! A call is a sequence of *steps*, which its [`Recipe`] chooses. Each step is an ordinary unary call or watch stream,
-//! with the same [`CallKey`], identity and caller. It therefore has the caller's permissions, takes its turn at the nodes,
+//! with the same [`CallKey`], user and caller. It therefore has the caller's permissions, takes its turn at the nodes,
 //! counts towards the caller's shares, and survives a failover. [`Intercept`] passes its output to the recipe.
 //!
 //! The client library's recipe does not fit here. It renews the lease itself, rejects a lease that is already in the

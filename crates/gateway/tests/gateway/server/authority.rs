@@ -136,7 +136,7 @@ fn any_authority_is_accepted_in_any_request_and_the_other_headers_are_unchanged(
         }
 
         let mut protocol =
-            detect(HTTP2_PREFACE, &Rc::default(), Caller::NONE, Ok(Default::default())).expect("HTTP/2");
+            detect(HTTP2_PREFACE, &Rc::default(), Caller::NONE, Default::default()).expect("HTTP/2");
         bytes.chunks(chunk_bytes).for_each(|chunk| protocol.receive(Instant::ZERO, chunk.into()));
         let opened = iter::from_fn(|| protocol.next_event(Instant::ZERO)).map(|event| match event {
             Event::Call(_, Input::Opened(head)) => (head.method, head.deadline),

@@ -29,7 +29,7 @@ pub(crate) fn gateway_protocols(data: &[u8]) -> usize {
 }
 
 fn run(bytes: &[u8], piece_bytes: usize) -> Vec<Request> {
-    let Some(protocol) = protocol::detect(bytes, &Rc::default(), Caller::NONE, Ok(Default::default())) else {
+    let Some(protocol) = protocol::detect(bytes, &Rc::default(), Caller::NONE, Default::default()) else {
         return Vec::new();
     };
     let mut service =
