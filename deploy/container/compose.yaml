@@ -1,10 +1,11 @@
-# Three nodes and a gateway on one machine, with TLS. The guide is docs/operating/deploy/container.md.
+# Three members and a gateway on one machine, with TLS. The guide is docs/operating/deploy/container.md.
 name: kvstore
 
 x-common: &common
   image: kvstore
   # The `certs` service builds the image. An image of this name in a public registry is not ours.
   pull_policy: never
+  user: "65532:65532"
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -14,104 +15,102 @@ x-server: &server
   restart: unless-stopped
   # Unlike the default driver, this one rotates its files.
   logging: { driver: local }
-  depends_on:
-    certs: { condition: service_completed_successfully }
-
-x-node: &node
-  <<: *server
   healthcheck:
-    test: [CMD, kvstore, probe, "127.0.0.1:9101/readyz"]
+    test: [CMD, kvstore, probe, "127.0.0.1:2381/readyz"]
     interval: 2s
-    # A node is not ready until it has loaded its data and caught up.
+    # A member is not ready until it has loaded its data and caught up.
     start_period: 5m
 
-x-node-environment: &node-environment
-  KVSTORE_NODE_HOST: 0.0.0.0
-  KVSTORE_NODE_PORT: 9001
-  KVSTORE_NODE_HTTP: 0.0.0.0:9101
-  KVSTORE_NODE_PEERS: 1=node-1:9001,2=node-2:9001,3=node-3:9001
-  KVSTORE_NODE_DATA_DIR: /var/lib/kvstore
-  KVSTORE_NODE_TLS: /etc/kvstore/node
+x-member-environment: &member-environment
+  ETCD_DATA_DIR: /var/lib/kvstore
+  ETCD_INITIAL_CLUSTER: m1=https://m1:2380,m2=https://m2:2380,m3=https://m3:2380
+  # Change this to `existing` once the cluster exists. Three lost volumes then cannot start an empty cluster.
+  ETCD_INITIAL_CLUSTER_STATE: new
+  ETCD_LISTEN_CLIENT_URLS: https://0.0.0.0:2379
+  ETCD_LISTEN_PEER_URLS: https://0.0.0.0:2380
+  ETCD_LISTEN_METRICS_URLS: http://0.0.0.0:2381
+  ETCD_CERT_FILE: /etc/kvstore/member.crt
+  ETCD_KEY_FILE: /etc/kvstore/member.key
+  ETCD_TRUSTED_CA_FILE: /etc/kvstore/ca.crt
+  ETCD_CLIENT_CERT_AUTH: "true"
+  ETCD_PEER_CERT_FILE: /etc/kvstore/member.crt
+  ETCD_PEER_KEY_FILE: /etc/kvstore/member.key
+  ETCD_PEER_TRUSTED_CA_FILE: /etc/kvstore/ca.crt
 
-x-endpoints: &endpoints node-1:9001,node-2:9001,node-3:9001
+x-root-environment: &root-environment
+  KVSTORE_ENDPOINTS: &endpoints https://m1:2379,https://m2:2379,https://m3:2379
+  KVSTORE_CACERT: /etc/kvstore/ca.crt
+  KVSTORE_CERT: /etc/kvstore/root.crt
+  KVSTORE_KEY: /etc/kvstore/root.key
 
 services:
-  node-1:
-    <<: *node
+  m1:
+    <<: *server
     environment:
-      <<: *node-environment
-      KVSTORE_NODE_ID: 1
-      KVSTORE_NODE_ADVERTISE: node-1:9001
-    volumes: ["data-1:/var/lib/kvstore", "node-tls:/etc/kvstore/node:ro"]
+      <<: *member-environment
+      ETCD_NAME: m1
+      ETCD_ADVERTISE_CLIENT_URLS: https://m1:2379
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: https://m1:2380
+    volumes: ["data-1:/var/lib/kvstore", "certs:/etc/kvstore:ro"]
 
-  node-2:
-    <<: *node
+  m2:
+    <<: *server
     environment:
-      <<: *node-environment
-      KVSTORE_NODE_ID: 2
-      KVSTORE_NODE_ADVERTISE: node-2:9001
-    volumes: ["data-2:/var/lib/kvstore", "node-tls:/etc/kvstore/node:ro"]
+      <<: *member-environment
+      ETCD_NAME: m2
+      ETCD_ADVERTISE_CLIENT_URLS: https://m2:2379
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: https://m2:2380
+    volumes: ["data-2:/var/lib/kvstore", "certs:/etc/kvstore:ro"]
 
-  node-3:
-    <<: *node
+  m3:
+    <<: *server
     environment:
-      <<: *node-environment
-      KVSTORE_NODE_ID: 3
-      KVSTORE_NODE_ADVERTISE: node-3:9001
-    volumes: ["data-3:/var/lib/kvstore", "node-tls:/etc/kvstore/node:ro"]
+      <<: *member-environment
+      ETCD_NAME: m3
+      ETCD_ADVERTISE_CLIENT_URLS: https://m3:2379
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: https://m3:2380
+    volumes: ["data-3:/var/lib/kvstore", "certs:/etc/kvstore:ro"]
 
+  # Serves the host's loopback, and hides the failure of a member. Containers can also use the members directly.
   gateway:
     <<: *server
-    entrypoint: [kv_gateway]
+    command: [kv_gateway]
     environment:
-      KVSTORE_GATEWAY_ENDPOINTS: *endpoints
-      KVSTORE_GATEWAY_TLS: /etc/kvstore/gateway/gateway.pem
+      <<: *root-environment
       KVSTORE_GATEWAY_LISTEN: 0.0.0.0:2379
-      KVSTORE_GATEWAY_LISTEN_TLS: /etc/kvstore/gateway/gateway.pem
       KVSTORE_GATEWAY_ADVERTISE: https://127.0.0.1:2379
       KVSTORE_GATEWAY_HTTP: 0.0.0.0:2381
-    volumes: ["gateway-tls:/etc/kvstore/gateway:ro"]
+      KVSTORE_GATEWAY_CERT_FILE: /etc/kvstore/member.crt
+      KVSTORE_GATEWAY_KEY_FILE: /etc/kvstore/member.key
+      KVSTORE_GATEWAY_TRUSTED_CA_FILE: /etc/kvstore/ca.crt
+      KVSTORE_GATEWAY_CLIENT_CERT_AUTH: "true"
+    volumes: ["certs:/etc/kvstore:ro"]
     ports: ["127.0.0.1:2379:2379"]
-    healthcheck:
-      test: [CMD, kvstore, probe, "127.0.0.1:2381/readyz"]
-      interval: 2s
-      start_period: 5m
 
-  # `docker compose run --rm certs ARGUMENTS` runs `kvstore certs`. Only this service can read the CA's key. Without
-  # arguments, as on every `up`, it hands the other services their certificates and the revocation list.
+  # `docker compose run --rm certs NAME [HOST...]` writes a certificate. The profile keeps `up` from starting it.
   certs:
     <<: *common
+    profiles: [tools]
     build: { context: ../.., dockerfile: deploy/container/Dockerfile }
     network_mode: none
-    entrypoint: [kvstore, certs, --dir, /etc/kvstore/ca]
-    command:
-      - export
-      - node-1=/etc/kvstore/node
-      - node-2=/etc/kvstore/node
-      - node-3=/etc/kvstore/node
-      - gateway=/etc/kvstore/gateway
-      - admin=/etc/kvstore/client
-    volumes:
-      - ca:/etc/kvstore/ca
-      - node-tls:/etc/kvstore/node
-      - gateway-tls:/etc/kvstore/gateway
-      - client-tls:/etc/kvstore/client
+    entrypoint: [kvstore, certs, /etc/kvstore]
+    volumes: ["certs:/etc/kvstore"]
 
-  # `docker compose run --rm client ARGUMENTS` runs `kv_client` as the admin. The profile keeps `up` from starting it.
+  # `docker compose run --rm client COMMAND` runs etcdctl or kv_client as the user root.
   client:
     <<: *common
     profiles: [tools]
-    entrypoint: [kv_client]
+    command: [kv_client, status]
     environment:
-      KVSTORE_ENDPOINTS: *endpoints
-      KVSTORE_TLS: /etc/kvstore/client/admin.pem
-    volumes: ["client-tls:/etc/kvstore/client:ro"]
+      <<: *root-environment
+      ETCDCTL_ENDPOINTS: *endpoints
+      ETCDCTL_CACERT: /etc/kvstore/ca.crt
+      ETCDCTL_CERT: /etc/kvstore/root.crt
+      ETCDCTL_KEY: /etc/kvstore/root.key
+    volumes: ["certs:/etc/kvstore:ro"]
 
 volumes:
   data-1:
   data-2:
   data-3:
-  ca:
-  node-tls:
-  gateway-tls:
-  client-tls:
+  certs:

@@ -1,7 +1,7 @@
-# A three-node kvstore cluster with TLS, for any namespace. It needs the Secret kv-tls; see docs/operating/deploy/kubernetes.md.
+# Three members with TLS, for any namespace. They need the Secrets kv-tls and kv-root; see docs/operating/deploy/kubernetes.md.
 
 # Gives each pod a DNS name, such as kv-0.kv.NAMESPACE.svc, that follows it to every new address. There is no virtual
-# address, because clients find the leader themselves.
+# address, because clients choose among the members themselves.
 apiVersion: v1
 kind: Service
 metadata:
@@ -10,15 +10,17 @@ metadata:
     app.kubernetes.io/name: kvstore
 spec:
   clusterIP: None
-  # A node is ready only when there is a leader, and the nodes need each other's names to elect one.
+  # A member is ready only when there is a leader, and the members need each other's names to elect one.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: kvstore
   ports:
-    - name: kvstore
-      port: 9001
+    - name: client
+      port: 2379
+    - name: peer
+      port: 2380
 ---
-# Makes `kubectl drain` evict one node at a time, and only while all the others are ready.
+# Makes `kubectl drain` evict one member at a time, and only while all the others are ready.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -56,16 +58,16 @@ spec:
       labels:
         app.kubernetes.io/name: kvstore
     spec:
-      # A node never calls the Kubernetes API, and finds its peers through DNS.
+      # A member never calls the Kubernetes API, and finds its peers through DNS.
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
         runAsGroup: 65532
-        # Lets the node write to its volume and read the Secret.
+        # Lets the member write to its volume and read the Secrets.
         fsGroup: 65532
-        # The default, Always, would make the node's private files accessible to the group at every start.
+        # The default, Always, would make the member's private files accessible to the group at every start.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
@@ -91,49 +93,57 @@ spec:
         - name: kvstore
           image: kvstore
           imagePullPolicy: IfNotPresent
+          envFrom:
+            # Sets ETCD_INITIAL_CLUSTER_STATE=existing once the cluster exists. Creating it restarts no pod.
+            - configMapRef:
+                name: kv-state
+                optional: true
           env:
             - name: NAMESPACE
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-            # The pod kv-0 is node 1, kv-1 is node 2, and so on.
-            - name: KVSTORE_NODE_ID
+            - name: ETCD_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            - name: KVSTORE_NODE_HOST
-              value: 0.0.0.0
-            - name: KVSTORE_NODE_PORT
-              value: "9001"
-            # Clients are redirected to this name, so it must resolve in every namespace. The pods' DNS search list
-            # supplies the cluster's domain, which is not always cluster.local.
-            - name: KVSTORE_NODE_ADVERTISE
-              value: $(KVSTORE_NODE_ID).kv.$(NAMESPACE).svc:9001
-            # A cluster is bootstrapped only if all three of these nodes have empty volumes. Leave the list as it is
+            # These names resolve in every namespace. The pods' DNS search list supplies the cluster's domain, which is
+            # not always cluster.local.
+            - name: ETCD_ADVERTISE_CLIENT_URLS
+              value: https://$(ETCD_NAME).kv.$(NAMESPACE).svc:2379
+            - name: ETCD_INITIAL_ADVERTISE_PEER_URLS
+              value: https://$(ETCD_NAME).kv.$(NAMESPACE).svc:2380
+            # A cluster is bootstrapped only if all three of these members have empty volumes. Leave the list as it is
             # when you scale: further pods join through it.
-            - name: KVSTORE_NODE_PEERS
-              value: 1=kv-0.kv.$(NAMESPACE).svc:9001,2=kv-1.kv.$(NAMESPACE).svc:9001,3=kv-2.kv.$(NAMESPACE).svc:9001
+            - name: ETCD_INITIAL_CLUSTER
+              value: kv-0=https://kv-0.kv.$(NAMESPACE).svc:2380,kv-1=https://kv-1.kv.$(NAMESPACE).svc:2380,kv-2=https://kv-2.kv.$(NAMESPACE).svc:2380
             # A subdirectory, because the volume's root belongs to root and may contain lost+found.
-            - name: KVSTORE_NODE_DATA_DIR
-              value: /var/lib/kvstore/data
-            # The node picks node-ID.pem from this directory.
-            - name: KVSTORE_NODE_TLS
-              value: /etc/kvstore/tls
+            - { name: ETCD_DATA_DIR, value: /var/lib/kvstore/data }
+            - { name: ETCD_LISTEN_CLIENT_URLS, value: "https://0.0.0.0:2379" }
+            - { name: ETCD_LISTEN_PEER_URLS, value: "https://0.0.0.0:2380" }
             # Probes and metrics, without a client certificate.
-            - name: KVSTORE_NODE_HTTP
-              value: 0.0.0.0:9101
-            # For `kubectl exec kv-0 -- kv_client status`. The node ignores these two.
-            - name: KVSTORE_ENDPOINTS
-              value: kv-0.kv.$(NAMESPACE).svc:9001,kv-1.kv.$(NAMESPACE).svc:9001,kv-2.kv.$(NAMESPACE).svc:9001
-            - name: KVSTORE_TLS
-              value: /etc/kvstore/tls/admin.pem
+            - { name: ETCD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381" }
+            - { name: ETCD_CERT_FILE, value: /etc/kvstore/tls/tls.crt }
+            - { name: ETCD_KEY_FILE, value: /etc/kvstore/tls/tls.key }
+            - { name: ETCD_TRUSTED_CA_FILE, value: /etc/kvstore/tls/ca.crt }
+            - { name: ETCD_CLIENT_CERT_AUTH, value: "true" }
+            - { name: ETCD_PEER_CERT_FILE, value: /etc/kvstore/tls/tls.crt }
+            - { name: ETCD_PEER_KEY_FILE, value: /etc/kvstore/tls/tls.key }
+            - { name: ETCD_PEER_TRUSTED_CA_FILE, value: /etc/kvstore/tls/ca.crt }
+            # For `kubectl exec kv-0 -- etcdctl`. The member ignores these.
+            - { name: ETCDCTL_ENDPOINTS, value: "https://127.0.0.1:2379" }
+            - { name: ETCDCTL_CACERT, value: /etc/kvstore/root/ca.crt }
+            - { name: ETCDCTL_CERT, value: /etc/kvstore/root/tls.crt }
+            - { name: ETCDCTL_KEY, value: /etc/kvstore/root/tls.key }
           ports:
-            - name: kvstore
-              containerPort: 9001
+            - name: client
+              containerPort: 2379
+            - name: peer
+              containerPort: 2380
             - name: kvstore-http
-              containerPort: 9101
-          # /livez needs no leader, and succeeds while the node loads its data, so there is no startup probe. A restart
-          # does not speed up a slow disk, so the node may be unresponsive for a minute.
+              containerPort: 2381
+          # /livez needs no leader, and succeeds while the member loads its data, so there is no startup probe. A restart
+          # does not speed up a slow disk, so the member may be unresponsive for a minute.
           livenessProbe:
             httpGet:
               path: /livez
@@ -141,19 +151,19 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          # /readyz succeeds when the node has a leader and has caught up.
+          # /readyz succeeds when the member has a leader and has caught up.
           readinessProbe:
             httpGet:
               path: /readyz
               port: kvstore-http
             # Each DNS cache may serve a replaced pod's old address, or no address, for 30 seconds. The leader may find
             # the new pod long before other peers and clients do, and the next pod must not stop until they have. The
-            # node serves requests during this delay.
+            # member serves requests during this delay.
             # minReadySeconds is no substitute: drains ignore it, and so do many releases under the Parallel policy.
             initialDelaySeconds: 40
             periodSeconds: 5
             timeoutSeconds: 5
-          # The nodes derive their quota from the memory limit: 1Gi stores 288 MiB. Raise the request and the limit together.
+          # The members derive their quota from the memory limit. Raise the request and the limit together.
           # There is no CPU limit, because throttling would pause the event loop and with it the heartbeats.
           resources:
             requests:
@@ -171,14 +181,21 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/kvstore
-            # Without subPath, so that renewed certificates and the revocation list reach running pods.
+            # Without subPath, so that renewed certificates reach running pods.
             - name: tls
               mountPath: /etc/kvstore/tls
+              readOnly: true
+            - name: root
+              mountPath: /etc/kvstore/root
               readOnly: true
       volumes:
         - name: tls
           secret:
             secretName: kv-tls
+            defaultMode: 0440
+        - name: root
+          secret:
+            secretName: kv-root
             defaultMode: 0440
   volumeClaimTemplates:
     - metadata:

@@ -6,23 +6,21 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tempfile::TempDir;
 use testkit::require_program;
 use testkit::setup::{eventually, program};
 
+use crate::guide::blocks;
 use crate::sandbox::{self, output_of, repository_path};
 
 const GUIDE: &str = include_str!("../../docs/operating/deploy/debian.md");
-const NODE_PORT: u16 = 9001;
-const GATEWAY_PORT: u16 = 2379;
 const UNITS: &str = "kvstore.service kv-gateway.service kvstore-backup.service kvstore-backup.timer";
-/// Prints the environment of the running node.
-const NODE_ENVIRONMENT: &str = "tr '\\0' ' ' </proc/$(systemctl show -P MainPID kvstore)/environ";
-/// Runs before each script on the workstation. A slow machine must not make a request time out.
-const WORKSTATION: &str = r#"cd /mnt
-    export KVSTORE_ENDPOINTS=10.0.0.1:9001 KVSTORE_TLS=certs/admin.pem ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
-    build/kv_client() { kv_client --timeout-ms 60000 "$@"; }"#;
+/// Runs before each script. A slow machine must not make a request time out, and the machines have no `ssh`, so
+/// `scp` puts the files in a shared directory that is named after its destination.
+const PRELUDE: &str = r#"cd /root
+    export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s
+    scp() { mkdir -p "/mnt/${!#}"; cp "${@:1:$#-1}" "/mnt/${!#}"; }"#;
 
 /// Returns the directory with the package of the test build, which all tests share.
 fn package() -> Result<PathBuf> {
@@ -33,12 +31,6 @@ fn package() -> Result<PathBuf> {
         output_of(build.env("DPKG_DEB_COMPRESSOR_TYPE", "none")).map(drop)
     })?;
     Ok(directory)
-}
-
-/// Returns the guide's first shell block that contains `marker`.
-fn guide(marker: &str) -> Result<&'static str> {
-    let mut blocks = GUIDE.split("```").filter_map(|block| block.strip_prefix("sh\n"));
-    blocks.find(|block| block.contains(marker)).with_context(|| format!("the guide has no {marker:?}"))
 }
 
 /// Machines, numbered from 1, that the script `tests/deploy/machines` runs. They share the directory `/mnt`, which
@@ -53,14 +45,14 @@ impl Machines {
     /// Boots `count` machines, each with the package file in `/root`.
     fn boot(count: usize) -> Result<Self> {
         // The machines see only the system's programs.
-        let tools = ["systemd-nspawn", "dh", "openssl", "/usr/bin/etcdctl"];
+        let tools = ["systemd-nspawn", "dh", "openssl", "curl", "/usr/bin/etcdctl"];
         sandbox::require();
         tools.into_iter().for_each(require_program);
         let package = package()?;
         let shared = TempDir::new()?;
         let mut copy = Command::new("sh");
-        copy.args(["-c", r#"mkdir build && cp "$0"/*.deb "$1" build && cp -R "$2" ."#]);
-        copy.arg(package).arg(program()).arg(repository_path("deploy"));
+        copy.args(["-c", r#"mkdir build && cp "$0"/*.deb "$1" build"#]);
+        copy.arg(package).arg(program());
         output_of(copy.current_dir(&shared))?;
 
         let mut command = Command::new(repository_path("tests/deploy/machines"));
@@ -74,7 +66,7 @@ impl Machines {
             // The host itself may have the package installed.
             machines.run(
                 machine,
-                "[ ! -e /usr/sbin/kvstore-setup ] || dpkg --purge kvstore; cp /mnt/build/*.deb .",
+                "[ ! -e /usr/libexec/kvstore ] || dpkg --purge kvstore; cp /mnt/build/*.deb .",
             )?;
         }
         Ok(machines)
@@ -108,7 +100,7 @@ impl Machines {
     fn attempt(&self, machine: usize, script: &str) -> Result<Output> {
         let mut command = Command::new("timeout");
         command.args(["300", "nsenter", "--all", "--target", &self.init(machine)?]);
-        command.args(["bash", "-e", "-o", "pipefail", "-c", &format!("cd /root\n{script}")]);
+        command.args(["bash", "-e", "-o", "pipefail", "-c", &format!("{PRELUDE}\n{script}")]);
         Ok(command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").stdin(Stdio::null()).output()?)
     }
 
@@ -116,7 +108,7 @@ impl Machines {
     fn run(&self, machine: usize, script: &str) -> Result<String> {
         let output = self.attempt(machine, script)?;
         let (stdout, stderr) = (String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?);
-        println!("[{machine}] {}\n{stdout}{stderr}", script.trim_start_matches(WORKSTATION).trim());
+        println!("[{machine}] {}\n{stdout}{stderr}", script.trim());
         ensure!(output.status.success(), "{script}\n{stderr}{}", self.journal(machine));
         Ok(stdout)
     }
@@ -130,7 +122,8 @@ impl Machines {
 
     /// Runs `script` on the workstation, which borrows the network of machine 1.
     fn workstation(&self, script: &str) -> Result<String> {
-        self.run(1, &format!("{WORKSTATION}\n{script}"))
+        let [exports, _] = blocks(GUIDE, "Checking the cluster");
+        self.run(1, &format!("cd /mnt\n{exports}{script}"))
     }
 
     fn wait_until(&self, machine: usize, script: &str) -> Result<()> {
@@ -167,105 +160,148 @@ impl Drop for Machines {
     }
 }
 
-/// Boots one machine, installs the package, and creates certificates in `/root/certs`.
-fn installed() -> Result<Machines> {
-    let machines = Machines::boot(1)?;
-    machines.run(
-        1,
-        "dpkg -i kvstore_*.deb; kvstore certs init prod 10.0.0.1 10.0.0.2; kvstore certs gateway 10.0.0.1",
-    )?;
+/// Boots `count` machines, and installs a member on each, but starts none.
+fn installed(count: usize) -> Result<Machines> {
+    let machines = Machines::boot(count)?;
+    let [distribute, _, _] = blocks(GUIDE, "Starting a cluster");
+    machines.workstation(distribute.strip_prefix("make deb\n").context("no `make deb`")?)?;
+    for machine in 1..=count {
+        install_member(&machines, machine)?;
+    }
     Ok(machines)
+}
+
+fn install_member(machines: &Machines, machine: usize) -> Result<()> {
+    let [_, install, _] = blocks(GUIDE, "Starting a cluster");
+    machines.run(machine, &format!("N={machine}; cp /mnt/root@10.0.0.$N:/* .\n{install}")).map(drop)
+}
+
+/// Boots one machine, and installs the only member of a cluster.
+fn installed_alone() -> Result<Machines> {
+    let machines = installed(1)?;
+    machines.run(1, "sed -i 's/,m2=.*//' /etc/kvstore/member.env")?;
+    Ok(machines)
+}
+
+/// Waits until all three members are ready.
+fn wait_until_ready(machines: &Machines) -> Result<()> {
+    let probe = "systemctl is-active kvstore; kvstore probe 127.0.0.1:2381/readyz";
+    (1..=3).try_for_each(|machine| machines.wait_until(machine, probe))
+}
+
+/// Checks the greeting through each member.
+fn check_greeting(machines: &Machines, expected: &str) -> Result<()> {
+    wait_until_ready(machines)?;
+    let read = "for N in 1 2 3; do ETCDCTL_ENDPOINTS=https://10.0.0.$N:2379 etcdctl get /app/greeting; done";
+    let printed = machines.workstation(read)?;
+    ensure!(printed == format!("/app/greeting\n{expected}\n").repeat(3), printed);
+    Ok(())
 }
 
 #[test]
 fn guide_leads_from_an_installation_through_backup_and_restore_to_a_purge_that_keeps_the_data() -> Result<()>
 {
-    let machines = Machines::boot(3)?;
+    let machines = installed(3)?;
     start_cluster(&machines)?;
-    check_gateway(&machines)?;
+    add_gateway(&machines)?;
     upgrade_and_renew(&machines)?;
-    back_up_and_drill(&machines)?;
+    replace_lost_disk(&machines)?;
+    back_up(&machines)?;
     restore_cluster(&machines)?;
-    remove_node(&machines)?;
     remove_and_purge(&machines)
 }
 
-#[test]
-fn three_machines_with_tls_gateways_and_backups_take_at_most_ten_commands() -> Result<()> {
-    let commands = guide("certs init")?;
-    ensure!(commands.lines().count() <= 10);
-    ensure!(!commands.contains([';', '&', '|', '$', '`', '\'', '"']), "a line hides further commands");
-    ensure!(commands.matches("--gateway").count() == 3 && commands.matches("--backups").count() == 3);
-    Ok(())
-}
-
-/// Runs the guide's `remote-setup` for `machine`. These machines have no ssh, so each acts as its own workstation.
-fn set_up(machines: &Machines, machine: usize) -> Result<()> {
-    let destination = format!("root@10.0.0.{machine}");
-    let command = guide("certs init")?.lines().find(|line| line.contains(&destination));
-    let ssh = r#"ssh() { sh -c "$2"; }; export -f ssh"#;
-    machines.run(machine, &format!("cd /mnt; {ssh}; {}", command.context("no such command")?)).map(drop)
-}
-
 fn start_cluster(machines: &Machines) -> Result<()> {
-    let commands = guide("certs init")?.strip_prefix("make deb\n").context("no `make deb`")?;
-    let (certificates, _) = commands.split_once("deploy/").context("no `remote-setup`")?;
-    machines.workstation(certificates)?;
-    // Each start returns although the later nodes are not running yet.
-    (1..=3).try_for_each(|machine| set_up(machines, machine))?;
-    wait_until_ready(machines, NODE_PORT)?;
-    // `status` fails during an election, which a pause of the machine can cause at any time.
-    machines.wait_until(1, &format!("{WORKSTATION}\n{}", guide("put greeting")?))?;
+    let [_, _, start] = blocks(GUIDE, "Starting a cluster");
+    for machine in 1..=3 {
+        machines.run(machine, start)?;
+    }
+    wait_until_ready(machines)?;
+    let [_, check] = blocks(GUIDE, "Checking the cluster");
+    let [add_users] = blocks(GUIDE, "Adding users");
+    machines.workstation(&format!("{check}{add_users}"))?;
 
     let status = machines
         .run(1, "cat /proc/$(systemctl show -P MainPID kvstore)/status | grep -E '^(Name|Sec|CapB)'")?;
-    for line in ["Name:\tkvstore", "Seccomp:\t2", "CapBnd:\t0000000000000000"] {
+    for line in ["Name:\tkv_etcd", "Seccomp:\t2", "CapBnd:\t0000000000000000"] {
         ensure!(status.contains(line), "{status}");
     }
-    machines.check(1, "stat -c %U:%a /var/lib/kvstore/data", "kvstore:700")
+    machines.check(1, "test ! -e /run/kvstore-bootstrap; stat -c %U:%a /var/lib/kvstore/data", "kvstore:700")
 }
 
-/// Waits until the service on `port` is ready on all three machines.
-fn wait_until_ready(machines: &Machines, port: u16) -> Result<()> {
-    let request = "printf 'GET /readyz HTTP/1.0\\r\\n\\r\\n'";
-    let probe = format!("grep '200 OK' <({request} | openssl s_client -quiet -connect 127.0.0.1:{port})");
-    (1..=3).try_for_each(|machine| machines.wait_until(machine, &probe))
-}
+/// Adds a gateway beside the second member, at the port that the guide gives for that case.
+fn add_gateway(machines: &Machines) -> Result<()> {
+    let [distribute, install, read] = blocks(GUIDE, "Adding a gateway");
+    machines.workstation(distribute)?;
+    let install = install
+        .replace("systemctl", "echo KVSTORE_GATEWAY_LISTEN=23790 >>/etc/kvstore/gateway.env; systemctl");
+    machines.run(2, &format!("cp /mnt/root@10.0.0.5:/* .\n{install}"))?;
+    let read = read.trim().replace("2379", "23790");
+    machines.check(2, &read, "hello")?;
+    machines.check(2, &format!("! {} 2>&1", read.replace("/app/", "/other/")), "permission denied")?;
+    // With a password, only the missing certificate keeps this caller out.
+    machines.workstation("etcdctl user add guest:secret")?;
+    let login = r#"-d '{"name": "guest", "password": "secret"}'"#;
+    for address in ["127.0.0.1:23790", "10.0.0.2:2379"] {
+        let request = format!("curl -fsS --cacert ca.crt https://{address}/v3/auth/authenticate {login}");
+        machines.check(2, &format!("{request} --cert app.crt --key app.key"), "token")?;
+        ensure!(!machines.attempt(2, &request)?.status.success(), "{address} needs no certificate");
+    }
 
-fn check_gateway(machines: &Machines) -> Result<()> {
-    wait_until_ready(machines, GATEWAY_PORT)?;
-    let printed = machines.workstation(guide("etcdctl")?)?;
-    ensure!(printed.starts_with("greeting\nhello\n") && printed.contains("Snapshot saved"), "{printed}");
-
-    let user = machines.run(1, "stat -c %U /proc/$(systemctl show -P MainPID kv-gateway)")?;
-    let secrets = "/etc/kvstore/*.pem /var/lib/kvstore /var/backups/kvstore";
+    let user = machines.run(2, "stat -c %U /proc/$(systemctl show -P MainPID kv-gateway)")?;
+    let secrets = "/etc/kvstore/*.key /var/lib/kvstore /var/backups/kvstore";
     let readable =
-        |user: &str| machines.run(1, &format!("cd /; runuser -u {user} -- find {secrets} -prune -readable"));
-    ensure!(readable(user.trim())? == "/etc/kvstore/gateway.pem\n");
+        |user: &str| machines.run(2, &format!("cd /; runuser -u {user} -- find {secrets} -prune -readable"));
+    ensure!(readable(user.trim())? == "/etc/kvstore/gateway.key\n");
     ensure!(readable("nobody")?.is_empty());
     Ok(())
 }
 
 fn upgrade_and_renew(machines: &Machines) -> Result<()> {
-    let processes = || machines.run(1, "systemctl show -P MainPID kvstore kv-gateway");
+    let processes = || machines.run(2, "systemctl show -P MainPID kvstore kv-gateway");
     let before = processes()?;
-    // A repeated setup must neither restart the node nor permit another bootstrap.
-    set_up(machines, 1)?;
-    let (install, restart) = guide("--reinstall")?.split_once('\n').context("no second command")?;
-    machines.check(1, install, "kvstore.service still runs the previous binary")?;
-    machines.workstation("build/kvstore certs renew node-1; cp certs/node-1.pem /etc/kvstore/node.pem")?;
-    machines.wait_for_log(1, "kvstore", "reloaded the certificate")?;
+    let [upgrade] = blocks(GUIDE, "Upgrading");
+    let (install, restart) = upgrade.split_once('\n').context("no second command")?;
+    machines.check(2, install, "kvstore.service still runs the previous binary")?;
+    machines.workstation("build/kvstore certs certs m2 10.0.0.2")?;
+    machines.run(2, "for type in crt key; do cp /mnt/certs/m2.$type /etc/kvstore/member.$type; done")?;
+    for port in [2379, 2380] {
+        let served = format!("<(openssl s_client -connect 10.0.0.2:{port} | openssl x509)");
+        machines.wait_until(2, &format!("cmp {served} <(openssl x509 -in /mnt/certs/m2.crt)"))?;
+    }
     ensure!(processes()? == before, "a service was restarted");
-    machines.run(1, restart)?;
+    machines.run(2, restart)?;
     ensure!(processes()? != before);
-    machines.check(1, NODE_ENVIRONMENT, "JOIN=true")?;
-    wait_until_ready(machines, NODE_PORT)
+    check_greeting(machines, "hello")
 }
 
-fn back_up_and_drill(machines: &Machines) -> Result<()> {
-    machines.run(1, guide("kvstore-backup.timer")?)?;
-    machines.run(1, "sed -i s/KEEP=7/KEEP=2/ /etc/kvstore/backup.env; systemctl start kvstore-backup")?;
-    machines.workstation("build/kv_client put greeting backed-up")?;
+fn replace_lost_disk(machines: &Machines) -> Result<()> {
+    machines.run(3, "systemctl stop kvstore; rm -r /var/lib/kvstore/data")?;
+    machines.check_start_fails(
+        3,
+        "kvstore",
+        "has none of its data and has not been added",
+        "auto-restart",
+    )?;
+    let [add_again, start] = blocks(GUIDE, "Replacing a machine");
+    machines.workstation(add_again)?;
+    machines.run(3, start)?;
+    check_greeting(machines, "hello")
+}
+
+fn back_up(machines: &Machines) -> Result<()> {
+    let [back_up] = blocks(GUIDE, "Taking backups");
+    machines.run(1, &format!("sed -i s/KEEP=7/KEEP=2/ /etc/kvstore/backup.env\n{back_up}{back_up}"))?;
+    let list = || machines.run(1, "ls -A /var/backups/kvstore");
+    let before = list()?;
+    let [oldest, newest] = Vec::from_iter(before.lines())[..] else { bail!("not two backups: {before}") };
+
+    machines.run(1, "mv /etc/kvstore/root.key .")?;
+    machines.check_start_fails(1, "kvstore-backup", "root.key", "failed")?;
+    machines.run(1, "mv root.key /etc/kvstore")?;
+    ensure!(list()? == before, "a failed backup has changed the files");
+
+    machines.workstation("etcdctl put /app/greeting backed-up")?;
     // Make the timer itself take the third backup, as one that was due while the machine was off.
     machines.run(
         1,
@@ -276,41 +312,29 @@ fn back_up_and_drill(machines: &Machines) -> Result<()> {
          systemctl daemon-reload
          systemctl start kvstore-backup.timer",
     )?;
-    machines.wait_until(1, "cd /var/backups/kvstore; ls *3.backup; test $(ls -A | wc -l) = 2")?;
-    let seen_by_node =
+    machines.wait_until(1, &format!("test ! -e /var/backups/kvstore/{oldest}"))?;
+    let after = list()?;
+    ensure!(after.starts_with(newest) && after.lines().count() == 2, after);
+    let seen_by_member =
         "nsenter --mount --target $(systemctl show -P MainPID kvstore) ls /var/backups/kvstore";
-    ensure!(machines.run(1, seen_by_node)?.is_empty(), "the node can reach the backups");
-
-    machines.workstation("build/kv_client put greeting live")?;
-    let leftovers =
-        "ls /var/tmp | grep -v systemd-private || true; grep -lx kvstore /proc/[0-9]*/comm || true";
-    let before = machines.run(1, leftovers)?;
-    machines.check(1, guide("drill=")?, "\n1\nbacked-up\n")?;
-    ensure!(machines.run(1, leftovers)? == before, "the drill left something behind");
-    ensure!(machines.workstation("build/kv_client get greeting")? == "live\n");
-    Ok(())
+    ensure!(machines.run(1, seen_by_member)?.is_empty(), "the member can reach the backups");
+    machines.workstation("etcdctl put /app/greeting live").map(drop)
 }
 
 fn restore_cluster(machines: &Machines) -> Result<()> {
+    let [stop, choose, restore, add_others, start] = blocks(GUIDE, "Restoring the cluster");
     for machine in 1..=3 {
-        machines.run(machine, guide("systemctl stop")?)?;
+        machines.run(machine, stop)?;
     }
-    machines.run(1, guide("runuser")?)?;
-    for machine in (1..=3).rev() {
-        machines.run(machine, guide("systemctl start kvstore\n")?)?;
+    machines.run(1, &format!("{choose}{restore}"))?;
+    machines.workstation(add_others)?;
+    for machine in 2..=3 {
+        machines.run(machine, start)?;
     }
-    machines.workstation(guide("member add")?)?;
-    wait_until_ready(machines, NODE_PORT)?;
-    let from_node_3 =
-        "kv_client --endpoints 10.0.0.3:9001 --tls /etc/kvstore/node.pem --timeout-ms 60000 get greeting";
-    machines.check(3, from_node_3, "backed-up")
-}
-
-fn remove_node(machines: &Machines) -> Result<()> {
-    machines.workstation("build/kv_client member remove 3 --force --wait")?;
-    machines.wait_until(3, "systemctl show -P SubState kvstore | grep -x dead")?;
-    machines.check(3, "systemctl show -P Result kvstore", "success")?;
-    machines.check_start_fails(3, "kvstore", "node 3 was removed .* its data remains", "auto-restart")
+    check_greeting(machines, "backed-up")?;
+    let as_app = "! ETCDCTL_CERT=certs/app.crt ETCDCTL_KEY=certs/app.key etcdctl get other 2>&1";
+    ensure!(machines.workstation(as_app)?.contains("permission denied"), "the restore has lost the users");
+    Ok(())
 }
 
 fn remove_and_purge(machines: &Machines) -> Result<()> {
@@ -318,127 +342,87 @@ fn remove_and_purge(machines: &Machines) -> Result<()> {
     let active = machines.run(1, &format!("systemctl list-units --no-legend --state=active {UNITS}"))?;
     ensure!(active.is_empty(), "{active}");
 
-    let kept = "find /var/lib/kvstore /var/backups/kvstore /etc/kvstore/*.pem -type f -printf '%u:%g %m ' -exec cksum {} ';'";
+    let kept = "find /var/lib/kvstore /var/backups/kvstore /etc/kvstore/*.key -type f -printf '%u:%g %m ' -exec cksum {} ';'";
     let before = machines.run(1, kept)?;
-    ensure!(
-        ["/data/", ".backup", "node.pem", "gateway.pem"].iter().all(|name| before.contains(name)),
-        "{before}"
-    );
-    machines.check(1, "dpkg --purge kvstore", "Keeping /etc/kvstore/node.pem")?;
+    ensure!(["/data/", ".db", "member.key"].iter().all(|name| before.contains(name)), "{before}");
+    machines.check(1, "dpkg --purge kvstore", "Keeping /etc/kvstore/member.key")?;
     ensure!(machines.run(1, kept)? == before);
     let settings =
         machines.run(1, "find /etc/kvstore -name '*.env'; find /etc/systemd -type l -name 'kv*'")?;
     ensure!(settings.is_empty(), "{settings}");
 
-    // Node 2 has no majority without node 1, so this read needs the data that was kept.
-    set_up(machines, 1)?;
-    ensure!(machines.workstation("build/kv_client get greeting")? == "backed-up\n");
-    Ok(())
+    // The cluster would reject this member without the data that was kept.
+    install_member(machines, 1)?;
+    machines.run(1, "systemctl start kvstore")?;
+    check_greeting(machines, "backed-up")
 }
 
 #[test]
-fn installing_starts_nothing_and_setup_rejects_bad_input_without_writing() -> Result<()> {
-    let machines = installed()?;
+fn installing_starts_nothing_and_the_services_need_their_settings() -> Result<()> {
+    let machines = Machines::boot(1)?;
+    machines.run(1, "dpkg -i kvstore_*.deb")?;
     let states = machines.run(1, &format!("systemctl show -p ActiveState -p UnitFileState {UNITS}"))?;
     ensure!(states.matches("=inactive").count() == 4 && !states.contains("=enabled"), "{states}");
     // This also checks that the man pages in `Documentation=` exist.
-    let warnings =
-        machines.run(1, &format!("systemd-analyze verify {UNITS} kv-gateway-certificates.service 2>&1"))?;
+    let warnings = machines.run(1, &format!("systemd-analyze verify {UNITS} 2>&1"))?;
     ensure!(warnings.is_empty(), "{warnings}");
     for unit in ["kvstore", "kv-gateway", "kvstore-backup"] {
         machines.run(1, &format!("systemd-analyze security --threshold=15 {unit}.service | tail -n 1"))?;
-        machines.check_start_fails(1, unit, "is not set: configure this .* with kvstore-setup", "failed")?;
+        machines.check_start_fails(
+            1,
+            unit,
+            "is not set: write .* /usr/share/doc/kvstore/debian.md",
+            "failed",
+        )?;
     }
     for binary in ["kvstore", "kv_client", "kv_gateway"] {
         let completions =
             format!("bash-completion/completions/{binary} zsh/*/_{binary} fish/*/{binary}.fish");
         machines.run(1, &format!("cd /usr/share; ls man/man1/{binary}.1.gz {completions}"))?;
     }
-    machines.check(1, "zcat /usr/share/doc/kvstore/crate-licences.gz | grep '^==== ring'", "LICENSE")?;
-
-    machines
-        .run(1, "cd certs; kvstore-setup node node-1.pem a b; openssl x509 -in node-1.pem -out public.pem")?;
-    machines.run(1, "cp certs/node-1.pem /tmp; runuser -u nobody touch /tmp/revoked")?;
-    let files = "cksum /etc/kvstore/*";
-    let before = machines.run(1, files)?;
-    for (arguments, status, words) in [
-        ("node node-1.pem", 2, "--help"),
-        ("node --forse node-1.pem a", 2, "unknown option"),
-        ("node --force node-1.pem a,b", 2, "invalid address"),
-        ("node --force node-1.pem $'a\\nB=c'", 2, "invalid address"),
-        ("node --force node-1.pem 9001 9002", 2, "IPv4 address"),
-        ("node --force node-1.pem a 10.0.0.256", 2, "IPv4 address"),
-        ("node --force node-1.pem a:70000", 2, "65535"),
-        ("node --force node-1.pem 0.0.0.0", 2, "wildcard"),
-        ("node --force node-1.pem a a:9001", 2, "a:9001 is listed twice"),
-        ("node --force node-1.pem a 1=b", 2, "node 1 is listed twice"),
-        ("node --force node-2.pem a", 2, "node 2, which is not listed"),
-        ("node --force missing.pem a", 1, "cannot read missing.pem"),
-        ("node --force public.pem a", 1, "with its key"),
-        ("node --force authority.pem a", 1, "not a node's"),
-        ("node --force /tmp/node-1.pem a", 1, "different owners"),
-        ("gateway admin.pem a b", 1, "not a gateway's"),
-        ("gateway gateway.pem a", 2, "addresses of the nodes"),
-        ("gateway gateway.pem 10.0.0.2 a", 1, "not valid for 10.0.0.2"),
-        ("gateway gateway.pem 10.0.0.1 a --backups", 2, "only to a node"),
-        ("gateway gateway.pem 10.0.0.1 a --key-file /k", 2, "both --cert-file and"),
-        ("gateway gateway.pem a b --cert-file $PWD/admin.pem --key-file $PWD/admin.pem", 2, "every client"),
-        ("node --force node-1.pem a --gateway", 2, "needs a value"),
-        ("node --force node-1.pem c --gateway gateway.pem", 1, "not valid for c"),
-        ("node node-2.pem a b", 1, "node.pem exists"),
-        ("node node-1.pem a c", 1, "node-setup.env exists"),
-    ] {
-        let output = machines.attempt(1, &format!("cd certs; kvstore-setup {arguments}"))?;
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let is_expected = output.status.code() == Some(status) && stderr.lines().count() == 1;
-        ensure!(is_expected && stderr.contains(words), "{arguments}: {output:?}");
-    }
-    ensure!(machines.run(1, files)? == before);
-
-    let replace =
-        "kvstore certs revoke admin; kvstore-setup node --join --force certs/node-2.pem 7=a 2=[::1]:9002";
-    machines
-        .run(1, &format!("{replace}; cmp certs/revoked /etc/kvstore/revoked; systemctl start kvstore"))?;
-    machines.wait_for_log(1, "kvstore", r"node 2 listening on \[::\]:9002")?;
-    machines.check(1, NODE_ENVIRONMENT, "JOIN=true")
+    machines.run(1, "ls /usr/share/doc/kvstore/debian.md")?;
+    machines.check(1, "zcat /usr/share/doc/kvstore/crate-licences.gz | grep '^==== ring'", "LICENSE")
 }
 
+/// `tests/machines` runs the whole upgrade with the real package of 0.1.0, which takes minutes to build.
 #[test]
-fn gateway_that_had_an_access_file_stays_closed_through_an_upgrade() -> Result<()> {
-    let machines = installed()?;
-    machines.run(
-        1,
-        "cd certs; kvstore-setup node node-1.pem 10.0.0.1 --gateway gateway.pem --passwords \
-             --cert-file $PWD/gateway.pem --key-file $PWD/gateway.pem",
-    )?;
-    // dpkg leaves this file if the operator accepts the settings of the new package.
-    machines
-        .run(1, "echo KVSTORE_GATEWAY_ACCESS=/etc/kvstore/access.toml >/etc/kvstore/gateway.env.dpkg-old")?;
-    machines.check(1, "/var/lib/dpkg/info/kvstore.postinst configure 0.1.0", "will not start again")?;
-    machines.check_start_fails(1, "kv-gateway", "KVSTORE_GATEWAY_ACCESS were removed", "failed")?;
+fn settings_or_data_of_release_0_1_never_lead_to_a_new_or_open_cluster() -> Result<()> {
+    let machines = installed_alone()?;
+    let upgrade = "/var/lib/dpkg/info/kvstore.preinst upgrade 0.1.0";
+    machines.run(1, &format!("{upgrade}; systemctl enable kvstore"))?;
+    machines.check(1, &format!("! {upgrade} 2>&1"), "Upgrading from 0.1")?;
 
+    machines.run(1, "touch /run/kvstore-bootstrap /etc/kvstore/node.env")?;
+    for unit in ["kvstore", "kv-gateway"] {
+        machines.check_start_fails(1, unit, "has the settings of kvstore 0.1", "failed")?;
+    }
+
+    // Like the node of 0.1, this one keeps its files at the top of the data directory.
     machines.run(
         1,
-        "cd /etc/kvstore; install -g kvstore -m 640 <(echo secret) root-password
-         sed -i '/ROOT_PASSWORD_FILE/s/#//' node.env; sed -i /_ACCESS/d gateway.env
-         systemctl start kvstore kv-gateway",
+        "rm /etc/kvstore/node.env
+         systemd-run --unit old --uid kvstore kvstore --id 1 --port 9001 --data-dir /var/lib/kvstore/data
+         kv_client --port 9001 --timeout-ms 60000 put key old
+         systemctl stop old",
     )?;
-    let put = "etcdctl --endpoints https://10.0.0.1:2379 --cacert certs/ca.crt put key value";
-    machines.wait_until(1, &format!("{put} --user root:secret"))?;
-    machines.check(1, &format!("! {put} --command-timeout 60s 2>&1"), "user name is empty")?;
-    // The node's certificate counts as root, so backups need no password.
-    machines.run(1, "systemctl start kvstore-backup").map(drop)
+    machines.check_start_fails(1, "kvstore", "has the files of a kvstore node", "auto-restart")?;
+
+    let [_, _, restore, _, _] = blocks(GUIDE, "Restoring the cluster");
+    machines
+        .run(1, &format!("backup=/var/lib/kvstore/data-0.1; mv /var/lib/kvstore/data $backup\n{restore}"))?;
+    ensure!(machines.workstation("ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl get key")? == "key\nold\n");
+    Ok(())
 }
 
 #[test]
 fn setting_that_systemd_would_drop_or_that_would_lose_data_prevents_the_start() -> Result<()> {
-    let machines = installed()?;
-    machines.run(1, "kvstore-setup node certs/node-1.pem 10.0.0.1")?;
+    let machines = installed_alone()?;
     for (unit, file, line, pattern, state) in [
-        ("kvstore", "node", "export KVSTORE_NODE_JOIN=true", "node.env, line .* ignores .export", "failed"),
-        ("kvstore", "node", "KVSTORE_NODE_JOIN: true", "node.env, line .* ignores .*JOIN: true", "failed"),
-        ("kvstore", "node", r"# A comment \", "node.env, line .* backslash", "failed"),
-        ("kvstore", "node", "KVSTORE_NODE_DATA_DIR=/var/tmp/kv", "/var/tmp/kv: Read-only", "auto-restart"),
+        ("kvstore", "member", "export ETCD_ROOT_PASSWORD=a", "member.env, line .* ignores .export", "failed"),
+        ("kvstore", "member", "ETCD_NAME: m1", "member.env, line .* ignores .*NAME: m1", "failed"),
+        ("kvstore", "member", r"# A comment \", "member.env, line .* backslash", "failed"),
+        ("kvstore", "member", "ETCD_ELECTION_TIMEOUT=soon", "kv_etcd: .*ETCD_ELECTION_TIMEOUT", "failed"),
+        ("kvstore", "member", "ETCD_DATA_DIR=/var/tmp/kv", "/var/tmp/kv.*Read-only", "auto-restart"),
         ("kv-gateway", "gateway", "export RUST_LOG=debug", "gateway.env, line .* ignores", "failed"),
         ("kvstore-backup", "backup", "KVSTORE_BACKUP_KEPP=30", "KEPP is not a setting", "failed"),
         ("kvstore-backup", "backup", "KVSTORE_BACKUP_KEEP=0", "KVSTORE_BACKUP_KEEP=.0. is not", "failed"),
@@ -449,55 +433,39 @@ fn setting_that_systemd_would_drop_or_that_would_lose_data_prevents_the_start() 
     }
 
     machines.run(1, "mv /var/lib/kvstore /var/lib/moved")?;
-    machines.check_start_fails(1, "kvstore", "/var/lib/kvstore is missing: create it", "failed")?;
-    machines.run(1, "mv /var/lib/moved /var/lib/kvstore")?;
-
-    // The timer finds the node's certificate in a directory, as the node does.
-    machines.run(
-        1,
-        "cd /etc/kvstore; mv node.pem node-1.pem; echo KVSTORE_NODE_TLS=/etc/kvstore >>node.env
-         systemctl start kvstore
-         kv_client --port 9001 --tls node-1.pem --timeout-ms 60000 put key value
-         systemctl start kvstore-backup",
-    )?;
-    Ok(())
+    machines.check_start_fails(1, "kvstore", "/var/lib/kvstore is missing: create it", "failed")
 }
 
 #[test]
-fn node_fails_clearly_on_a_bad_setting_or_disk_and_never_creates_a_second_cluster() -> Result<()> {
-    let machines = installed()?;
-    machines.run(1, "kvstore-setup node certs/node-1.pem 10.0.0.1")?;
-
-    machines.run(1, "echo KVSTORE_NODE_PEER=10.0.0.2:9001 >>/etc/kvstore/node.env")?;
-    machines.check_start_fails(1, "kvstore", "KVSTORE_NODE_PEER .*KVSTORE_NODE_PEERS", "failed")?;
-    machines.run(1, "sed -i '$d' /etc/kvstore/node.env; chown root /var/lib/kvstore")?;
-    machines.check_start_fails(1, "kvstore", "/var/lib/kvstore.*chown", "auto-restart")?;
+fn member_fails_clearly_on_a_bad_disk_or_key_and_never_creates_a_second_cluster() -> Result<()> {
+    let machines = installed_alone()?;
+    machines.run(1, "chown root /var/lib/kvstore")?;
+    machines.check_start_fails(1, "kvstore", "/var/lib/kvstore.*Permission denied", "auto-restart")?;
     machines.check(1, "stat -c %U /var/lib/kvstore; chown kvstore /var/lib/kvstore", "root")?;
-    machines.run(1, "mv /etc/kvstore/node.pem .")?;
-    machines.check_start_fails(
-        1,
-        "kvstore",
-        "KVSTORE_NODE_TLS.*/etc/kvstore/node.pem|node.pem.*KVSTORE_NODE_TLS",
-        "auto-restart",
-    )?;
-    machines.run(1, "mv node.pem /etc/kvstore")?;
+    machines.run(1, "mv /etc/kvstore/member.key .")?;
+    machines.check_start_fails(1, "kvstore", "/etc/kvstore/member.key", "auto-restart")?;
+    machines.run(1, "mv member.key /etc/kvstore")?;
 
     machines.run(1, "echo '/srv/disk /var/lib/kvstore none bind,nofail' >/etc/fstab; mkdir /srv/disk")?;
-    machines.run(1, guide("mount /var/lib/kvstore")?)?;
-    let client = "kv_client --port 9001 --tls certs/admin.pem --timeout-ms 60000";
-    machines.run(1, &format!("systemctl enable --now kvstore; {client} put key value"))?;
+    let [mount] = blocks(GUIDE, "Using a separate disk");
+    let [_, _, start] = blocks(GUIDE, "Starting a cluster");
+    let etcdctl = "ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl";
+    machines.run(1, &format!("{mount}{start}systemctl start kvstore"))?;
+    machines.workstation(&format!("{etcdctl} put key value"))?;
     machines.reboot(1)?;
-    machines.check(1, &format!("{client} get key"), "value")?;
+    machines.wait_until(1, "systemctl is-active kvstore")?;
+    ensure!(machines.workstation(&format!("{etcdctl} get key"))? == "key\nvalue\n");
 
     // The disk cannot be mounted.
     machines.run(1, "systemctl stop var-lib-kvstore.mount; sed -i 's/none bind,/ext4 /' /etc/fstab; systemctl daemon-reload")?;
     machines.check_start_fails(1, "kvstore", "Dependency failed", "dead")?;
 
-    // The disk is missing from /etc/fstab, so the node sees an empty directory.
-    machines.run(1, "rm /etc/fstab; systemctl daemon-reload; systemctl start kvstore")?;
-    machines.wait_for_log(1, "kvstore", "--join forbids a bootstrap")?;
+    // The disk is missing from /etc/fstab, so the member sees an empty directory.
+    machines.run(1, "rm /etc/fstab; systemctl daemon-reload")?;
+    machines.check_start_fails(1, "kvstore", "the data directory is empty", "auto-restart")?;
 
-    // Only the operator can permit a new cluster. A host name also checks that the sandboxes allow lookups.
-    machines.run(1, "kvstore-setup node --force certs/node-1.pem localhost; systemctl restart kvstore")?;
-    machines.run(1, &format!("{client} cas --absent key new; systemctl start kvstore-backup")).map(drop)
+    // A member that waits for others does not hold up its machine's boot.
+    machines.run(1, "sed -i '/INITIAL_CLUSTER/s|$|,m2=https://10.0.0.2:2380|' /etc/kvstore/member.env")?;
+    machines.reboot(1)?;
+    machines.wait_for_log(1, "kvstore", "waiting for a member of the existing cluster")
 }

@@ -5,14 +5,13 @@ pub(crate) const CLIENT_TIMEOUT: &str = "--timeout-ms=50000";
 /// The same for `etcdctl`.
 pub(crate) const ETCDCTL_TIMEOUTS: [&str; 2] = ["--dial-timeout=50s", "--command-timeout=50s"];
 
-/// Returns the lines of one section of `guide` that start with `prompt`, without the prompt.
+/// Returns the `N` shell blocks between `heading` and the next heading of `guide`.
 ///
 /// # Panics
-/// If there are none, so that a test cannot pass without running anything.
-pub(crate) fn commands(guide: &'static str, heading: &str, prompt: &str) -> Vec<&'static str> {
-    let section = guide.split("\n## ").find(|section| section.lines().next() == Some(heading));
-    let commands: Vec<_> =
-        section.unwrap_or_default().lines().filter_map(|line| line.strip_prefix(prompt)).collect();
-    assert!(!commands.is_empty(), "the guide has no commands under {heading:?}");
-    commands
+/// If their number differs, so that a test cannot leave out a block unnoticed.
+pub(crate) fn blocks<const N: usize>(guide: &'static str, heading: &str) -> [&'static str; N] {
+    let mut sections = guide.split("\n##").map(|section| section.trim_start_matches(['#', ' ']));
+    let section = sections.find(|section| section.lines().next() == Some(heading)).unwrap_or_default();
+    let found: Vec<_> = section.split("```").filter_map(|block| block.strip_prefix("sh\n")).collect();
+    found.try_into().unwrap_or_else(|found| panic!("expected {N} blocks under {heading:?}, not {found:?}"))
 }

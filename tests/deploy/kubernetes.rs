@@ -43,10 +43,10 @@ fn kube_apiserver_accepts_the_manifests_at_the_restricted_pod_security_level() -
     Ok(())
 }
 
-/// A kube-apiserver that stores its objects in a node behind a gateway.
+/// A kube-apiserver that stores its objects in `kv_etcd`.
 struct ApiServer {
     processes: Vec<ChildGuard>,
-    /// The ports of the API server, the gateway and the node.
+    /// The ports of the API server, and of the member for clients and for peers.
     ports: Vec<Port>,
     /// The working directory of all programs.
     directory: TempDir,
@@ -55,17 +55,14 @@ struct ApiServer {
 impl ApiServer {
     fn start() -> Result<Self> {
         let mut server = Self { processes: Vec::new(), ports: free_ports(3)?, directory: TempDir::new()? };
-        let [port, gateway_port, node_port] = [0, 1, 2].map(|index| server.ports[index].number());
+        let [port, client_port, peer_port] = [0, 1, 2].map(|index| server.ports[index].number());
 
-        let mut node = Command::new(program());
-        node.args(["--id=1", "--unsafe-no-fsync"]).arg(format!("--port={node_port}"));
-        server.spawn(node, "elected leader")?;
+        let url = format!("http://127.0.0.1:{client_port}");
+        let mut member = Command::new(program().with_file_name("kv_etcd"));
+        member.args(["--unsafe-no-fsync", "--listen-client-urls", &url, "--advertise-client-urls", &url]);
+        member.arg(format!("--listen-peer-urls=http://127.0.0.1:{peer_port}"));
+        server.spawn(member, "ready to serve client requests")?;
 
-        let mut gateway = Command::new(program().with_file_name("kv_gateway"));
-        gateway.args([format!("--port={node_port}"), format!("--listen={gateway_port}")]);
-        server.spawn(gateway, "listening on")?;
-
-        let url = format!("http://127.0.0.1:{gateway_port}");
         let apiserver = apiserver_command(server.directory.path(), port, &url)?;
         server.spawn(apiserver, "Serving securely on")?;
         eventually("a ready API server", || output_of(server.kubectl().args(["get", "--raw=/readyz"])).ok())?;

@@ -1,6 +1,6 @@
 //! Tests of the files in `deploy/`, and of the features of the programs that those files rely on.
 //!
-//! These tests also run `kv_gateway`, which is in another package. `make test-all` builds it. To run only
+//! These tests also run `kv_etcd` and `kv_gateway`, which are in other packages. `make test-all` builds them. To run only
 //! this suite, use `cargo build && cargo test --test deploy`.
 
 mod compose;

@@ -3,7 +3,7 @@
 //! - An [`Image`] is the file system that the Dockerfile produces, but with the test build's binaries.
 //! - A [`Network`] is a private network with a DNS server whose records the test sets.
 //! - A [`Host`] has an address and a host name on a network.
-//! - A [`Container`] runs on a host as PID 1, on a read-only copy of the image and as the image's user.
+//! - A [`Container`] runs on a host as PID 1, on a read-only copy of the image and as its user.
 //!
 //! Everything lives in private namespaces, so tests can run in parallel and the machine is not changed. Each
 //! namespace is held by a process that reads a pipe from the test, so it disappears even if the test is killed.
@@ -78,57 +78,37 @@ pub(crate) fn output_of(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// The file system and settings of one of the Dockerfile's images.
+/// The file system and settings of the Dockerfile's image.
 pub(crate) struct Image {
     directory: TempDir,
-    user: (u32, u32),
     working_directory: String,
-    entrypoint: Vec<String>,
-    /// The arguments of a container that sets neither an entrypoint nor arguments.
-    default_arguments: Vec<String>,
+    /// The command of a container that sets none.
+    default_command: Vec<String>,
 }
 
 impl Image {
-    /// Assembles the default image.
+    /// Assembles the image with the script that the Dockerfile runs, and with etcd's tools from the `PATH`. Fails on
+    /// an instruction that the sandbox does not implement.
     pub(crate) fn build() -> Result<Image> {
-        Image::build_stage("kvstore", None)
-    }
-
-    /// Assembles the image that replaces etcd's, with etcd's tools from the `PATH`.
-    pub(crate) fn build_etcd() -> Result<Image> {
-        let etcdutl = testkit::find_program("etcdutl").context("etcdutl is not in PATH")?;
-        Image::build_stage("etcd", etcdutl.parent())
-    }
-
-    /// Assembles the stage `name` with the script that the Dockerfile runs. Fails on an instruction that the
-    /// sandbox does not implement.
-    fn build_stage(name: &str, etcd_tools: Option<&Path>) -> Result<Image> {
         let mut image = Image {
             directory: TempDir::new()?,
-            user: (0, 0),
             working_directory: "/".to_owned(),
-            entrypoint: Vec::new(),
-            default_arguments: Vec::new(),
+            default_command: Vec::new(),
         };
         let dockerfile = fs::read_to_string(repository_path("deploy/container/Dockerfile"))?;
-        let (_, stage) =
-            dockerfile.split_once(&format!("\nFROM scratch AS {name}\n")).context("no such stage")?;
-        for line in stage.lines().take_while(|line| !line.is_empty()).filter(|line| !line.starts_with('#')) {
+        let (_, stage) = dockerfile.split_once("\nFROM scratch\n").context("no last stage")?;
+        for line in stage.lines() {
             match line.split_once(' ') {
-                Some(("USER", ids)) => image.user = parse_user(ids)?,
                 Some(("WORKDIR", path)) => image.working_directory = path.to_owned(),
-                Some(("ENTRYPOINT", words)) => image.entrypoint = serde_json::from_str(words)?,
-                Some(("CMD", words)) => image.default_arguments = serde_json::from_str(words)?,
-                Some(
-                    ("COPY", "--from=build /image /" | "--from=build-etcd /etcd-image /")
-                    | ("EXPOSE" | "LABEL", _),
-                ) => {}
+                Some(("CMD", words)) => image.default_command = serde_json::from_str(words)?,
+                Some(("COPY", "--from=build /image /") | ("EXPOSE", _)) => {}
                 _ => bail!("the sandbox does not implement `{line}`"),
             }
         }
-        let binaries = setup::program().with_file_name("");
-        let script = repository_path("deploy/container/assemble-root");
-        output_of(Command::new(script).arg(binaries).arg(image.root()).args(etcd_tools))?;
+        let etcdutl = testkit::find_program("etcdutl").context("etcdutl is not in PATH")?;
+        let mut assemble = Command::new(repository_path("deploy/container/assemble-root"));
+        assemble.args([setup::program().with_file_name(""), etcdutl.with_file_name(""), image.root()]);
+        output_of(&mut assemble)?;
         Ok(image)
     }
 
@@ -136,12 +116,6 @@ impl Image {
     pub(crate) fn root(&self) -> PathBuf {
         self.directory.path().join("root")
     }
-}
-
-/// Parses `UID:GID`.
-fn parse_user(ids: &str) -> Result<(u32, u32)> {
-    let (user, group) = ids.split_once(':').with_context(|| format!("{ids} is not UID:GID"))?;
-    Ok((user.parse()?, group.parse()?))
 }
 
 /// A set of namespaces with its own network devices, host name, `/etc/hosts` and `/etc/resolv.conf`.
@@ -352,7 +326,7 @@ impl Host {
         let defaults = [("PATH", DEFAULT_PATH), ("HOSTNAME", &self.name)];
         let mut environment = BTreeMap::from(defaults.map(|(name, value)| (name.into(), value.into())));
         environment.extend(spec.environment.clone());
-        let user = image.user;
+        let user = spec.user;
 
         let mut command = Command::new("nsenter");
         command.args([self.namespaces.option("net", "net"), self.namespaces.option("uts", "uts")]);
@@ -366,13 +340,10 @@ impl Host {
         command.args(["--", "setpriv", "--no-new-privs", "env", "--ignore-environment"]);
         command.args(environment.iter().map(|(name, value)| format!("{name}={value}")));
         // Changing to a user other than root drops all capabilities.
-        command.args(["unshare", &format!("--setuid={}", user.0), &format!("--setgid={}", user.1)]);
+        command.args(["unshare", &format!("--setuid={user}"), &format!("--setgid={user}")]);
         command.arg("--root").arg(&root);
         command.arg("--wd").arg(&image.working_directory);
-        command.args(spec.entrypoint.as_ref().unwrap_or(&image.entrypoint)).args(&spec.arguments);
-        if spec.entrypoint.is_none() && spec.arguments.is_empty() {
-            command.args(&image.default_arguments);
-        }
+        command.args(if spec.command.is_empty() { &image.default_command } else { &spec.command });
 
         let log = File::create(directory.path().join("log"))?;
         command.stdin(stdin.map_or_else(Stdio::null, Stdio::from));
@@ -407,10 +378,7 @@ impl Drop for Host {
 fn executed_pid(directory: &Path) -> Option<Pid> {
     let pid = fs::read_to_string(directory.join("pid")).ok()?.strip_suffix('\n')?.parse().ok()?;
     let running = fs::metadata(format!("/proc/{pid}/exe")).ok()?;
-    let mut programs = ["root/usr/bin", "root/usr/local/bin"]
-        .iter()
-        .find_map(|path| fs::read_dir(directory.join(path)).ok())?
-        .flatten();
+    let mut programs = fs::read_dir(directory.join("root/usr/local/bin")).ok()?.flatten();
     let is_running = |file: fs::Metadata| (file.dev(), file.ino()) == (running.dev(), running.ino());
     programs.any(|program| program.metadata().is_ok_and(is_running)).then(|| Pid::from_raw(pid))?
 }
@@ -438,10 +406,10 @@ impl Mount {
 /// The settings of a container.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ContainerSpec {
-    /// Replaces the image's entrypoint.
-    pub entrypoint: Option<Vec<String>>,
-    /// `command` in Compose.
-    pub arguments: Vec<String>,
+    /// The id of its user and group.
+    pub user: u32,
+    /// The program and its arguments. If this is empty, the image's command runs.
+    pub command: Vec<String>,
     /// All variables except `PATH` and `HOSTNAME`.
     pub environment: BTreeMap<String, String>,
     /// Mounted in this order.
@@ -457,7 +425,7 @@ pub(crate) struct Container {
     /// PID 1 as the machine sees it, or `None` if it exited before `start` returned.
     pid: Option<Pid>,
     directory: TempDir,
-    user: (u32, u32),
+    user: u32,
     environment: BTreeMap<String, String>,
 }
 
@@ -508,7 +476,7 @@ impl Container {
         command.env_clear().envs(&self.environment);
         command.arg(format!("--target={}", Pid::as_raw(self.pid)));
         command.args(["--net", "--uts", "--mount", "--pid", "--root", "--wd"]);
-        command.args([format!("--setuid={}", self.user.0), format!("--setgid={}", self.user.1)]).args(words);
+        command.args([format!("--setuid={}", self.user), format!("--setgid={}", self.user)]).args(words);
         setup::run(command, b"")
     }
 }

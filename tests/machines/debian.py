@@ -6,10 +6,11 @@ from contextlib import contextmanager
 from guide import adapted, blocks
 from lab import TIMEOUT_SECONDS, fetched, in_parallel, step, wait_until
 
-NODES = 1, 2, 3
+MEMBERS = 1, 2, 3
 CLIENT = 5
 MEMORY_LIMIT_BYTES = 256 << 20
-UNITS = "kvstore kv-gateway kvstore-backup.timer"
+ETCDCTL_TIMEOUTS = "ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s"
+KV_CLIENT = "build/kv_client --endpoints $ETCDCTL_ENDPOINTS --cacert $ETCDCTL_CACERT --cert $ETCDCTL_CERT --key $ETCDCTL_KEY"
 
 
 def commands(heading):
@@ -17,53 +18,54 @@ def commands(heading):
     return blocks("deploy/debian.md", heading)
 
 
-def install_cluster(lab, gateways=True):
-    """Installs a cluster on the running machines 1 to 3, and waits until it serves. It has no keys.
+def members(lab):
+    """Returns the machines of the three members."""
+    return [lab.machines[number] for number in MEMBERS]
 
-    The workstation's `certs` has `gateway-1.pem` to `gateway-3.pem`, even if `gateways` is false.
-    """
-    step("installing three nodes")
-    script = adapted(commands("Starting a cluster")[0], "make deb\n", "")
-    if not gateways:
-        for number in NODES:
-            script = adapted(script, f" --gateway certs/gateway-{number}.pem", "")
-    lab.workstation.run(script)
-    wait_for_nodes(lab)
-    if gateways:
-        in_parallel(wait_for_gateway, nodes(lab))
+
+def install_members(lab, machines):
+    """Issues certificates and installs a member on each of `machines`, but starts none."""
+    distribute, install, _start = commands("Starting a cluster")
+    numbers = " ".join(str(machine.number) for machine in machines)
+    lab.workstation.run(adapted(adapted(distribute, "make deb\n", ""), "1 2 3", numbers))
+    in_parallel(lambda machine: machine.run(f"N={machine.number}\n{install}"), machines)
+
+
+def install_cluster(lab):
+    """Installs a cluster with users on the running machines 1 to 3, and writes the guide's greeting."""
+    step("installing three members")
+    install_members(lab, members(lab))
+    for machine in members(lab):
+        machine.run(commands("Starting a cluster")[2])
+    wait_for_members(lab)
+    operate(lab, commands("Checking the cluster")[1] + commands("Adding users")[0])
 
 
 def install_local_gateway(lab, machine):
-    """Starts a gateway on the loopback of `machine`, and leaves a client's `ca.crt` and `app.pem` in /root."""
+    """Starts a gateway on the loopback of `machine`, and leaves `ca.crt`, `app.crt` and `app.key` in /root."""
     step(f"installing a gateway on {machine.name}")
-    script = "".join(commands("Adding a gateway")[:2])
-    for prefix in "gateway-", "app-", "root@10.0.0.":
-        script = adapted(script, f"{prefix}{CLIENT}", f"{prefix}{machine.number}")
-    lab.workstation.run(script)
-    machine.run(f"cp app-{machine.number}.pem app.pem")
+    distribute, install, _use = commands("Adding a gateway")
+    lab.workstation.run(adapted(distribute, f"root@10.0.0.{CLIENT}", f"root@{machine.address}"))
+    machine.run(install)
     wait_for_gateway(machine)
-
-
-def nodes(lab):
-    return [lab.machines[number] for number in NODES]
 
 
 def wait_for_success(machine, script):
     wait_until(f"`{script}` to succeed on {machine.name}", lambda: machine.run(script) is not None)
 
 
-def wait_for_nodes(lab):
-    for machine in nodes(lab):
-        wait_for_success(machine, "curl -fsSk https://127.0.0.1:9001/readyz")
+def wait_for_members(lab):
+    for machine in members(lab):
+        wait_for_success(machine, "systemctl is-active kvstore; curl -fsS 127.0.0.1:2381/readyz")
 
 
 def wait_for_gateway(machine):
-    wait_for_success(machine, "curl -fsSk https://127.0.0.1:2379/readyz")
+    wait_for_success(machine, "curl -fsS --cacert ca.crt --cert app.crt --key app.key https://127.0.0.1:2379/readyz")
 
 
 def with_exports(script):
     """Returns `script` with the variables that the guide's reader has exported on the workstation."""
-    return "\n".join([*(block.splitlines()[0] for block in commands("Checking the cluster")), script])
+    return f"{commands('Checking the cluster')[0]}export {ETCDCTL_TIMEOUTS}\n{script}"
 
 
 def operate(lab, script):
@@ -73,22 +75,23 @@ def operate(lab, script):
 
 def etcdctl(arguments):
     """Returns the command with which the application calls its machine's gateway."""
-    command = adapted(commands("Adding a gateway")[2].strip(), "get greeting", arguments)
-    return f"{command} --dial-timeout 60s --command-timeout 60s"
+    return f"{ETCDCTL_TIMEOUTS} " + adapted(commands("Adding a gateway")[2].strip(), "get /app/greeting", arguments)
 
 
-def leader(lab):
+def statuses(lab, settings=""):
+    """Returns the status of each member, by its machine. The commands in `settings` can select other endpoints."""
+    responses = json.loads(operate(lab, f"{settings}\netcdctl endpoint status -w json"))
+    return {machine: response["Status"] for machine, response in zip(members(lab), responses, strict=True)}
+
+
+def leader(lab, settings=""):
+    """Returns the leader's machine. All members must be running."""
+
     def find():
-        probe = "curl -fsSk 'https://127.0.0.1:9001/readyz?leader'"
-        return next((machine for machine in nodes(lab) if machine.attempt(probe).returncode == 0), None)
+        found = statuses(lab, settings).items()
+        return next((machine for machine, status in found if status.get("leader") == status["header"]["member_id"]), None)
 
     return wait_until("a leader", find)
-
-
-def process_of(machine, unit):
-    pid = int(machine.run(f"systemctl show -P MainPID {unit}"))
-    assert pid, f"{unit} is not running on {machine.name}"
-    return pid
 
 
 @contextmanager
@@ -118,167 +121,145 @@ def application(lab, key):
     assert json.loads(client.run(etcdctl(f"get {key} -w json")))["kvs"][0]["version"] == count()
 
 
-def check_gateways(lab):
-    """Checks that etcd's tools find the three public gateways, and not the one on the client's loopback."""
-
-    def healthy():
-        reports = json.loads(operate(lab, "etcdctl endpoint health --cluster -w json"))
-        return sorted(report["endpoint"] for report in reports if report["health"])
-
-    expected = [f"https://{machine.address}:2379" for machine in nodes(lab)]
-    wait_until("three healthy gateways", lambda: healthy() == expected)
-
-
-def check_installation(lab):
-    step("checking the installation")
+def check_access(lab):
+    """Checks that the application can read its key through the gateway, and that it can do no more."""
     client = lab.machines[CLIENT]
-    check_gateways(lab)
-    operate(lab, "".join(commands("Checking the cluster")) + "etcdutl snapshot status snapshot.db")
-    assert client.run(commands("Adding a gateway")[2]) == "greeting\nhello\n"
+    assert client.run(etcdctl("get /app/greeting")) == "/app/greeting\nhello\n"
+    assert "permission denied" in client.attempt(etcdctl("put /other value")).stderr
     assert client.run("ss -Hltn 'sport = :2379' | awk '{ print $4 }'") == "127.0.0.1:2379\n"
-    anonymous = client.run("""curl -sSk https://127.0.0.1:2379/v3/kv/range -d '{"key": "Z3JlZXRpbmc="}'""")
-    assert "certificate" in anonymous and "kvs" not in anonymous, anonymous
-    for machine in lab.machines.values():
-        assert not machine.run("find /tmp /run -name '*.pem' -o -name bootstrap.env")
 
 
 def reboot_and_cut_power(lab):
-    with application(lab, "failures") as wait_for_write:
+    with application(lab, "/app/failures") as wait_for_write:
         step("rebooting the leader's machine")
         leader(lab).reboot()
-        wait_for_nodes(lab)
+        wait_for_members(lab)
         step("cutting the power of the leader's machine")
         machine = leader(lab)
         machine.power_off()
         wait_for_write()
         machine.power_on()
-        wait_for_nodes(lab)
+        wait_for_members(lab)
 
     step("cutting the power of all machines")
     client = lab.machines[CLIENT]
-    client.run(etcdctl("put last write"))
-    in_parallel(lambda machine: machine.power_off(), [client, *nodes(lab)])
-    # The client's gateway must start although no node is running yet.
+    client.run(etcdctl("put /app/last write"))
+    in_parallel(lambda machine: machine.power_off(), [client, *members(lab)])
+    # The client's gateway must start although no member is running yet.
     client.power_on()
-    in_parallel(lambda machine: machine.power_on(), nodes(lab))
-    wait_for_nodes(lab)
+    in_parallel(lambda machine: machine.power_on(), members(lab))
+    wait_for_members(lab)
     wait_for_gateway(client)
-    assert client.run(etcdctl("get last")) == "last\nwrite\n"
-    for machine in nodes(lab):
-        assert machine.run(f"systemctl is-active {UNITS}") == "active\n" * 3
+    assert client.run(etcdctl("get /app/last")) == "/app/last\nwrite\n"
+    for machine in members(lab):
+        machine.run("systemctl is-active kvstore-backup.timer")
 
 
 def replace_machine(lab):
     step("replacing a machine")
-    with application(lab, "replacement") as wait_for_write:
-        lab.machines[3].replace()
-        operate(lab, "".join(commands("Replacing a machine")))
-        # Without node 1, a write needs the new node's vote.
-        lab.machines[1].run("systemctl stop kvstore")
+    first, _, third = members(lab)
+    readd, start = commands("Replacing a machine")
+    with application(lab, "/app/replacement") as wait_for_write:
+        third.replace()
+        operate(lab, readd)
+        install_members(lab, [third])
+        third.run(start)
+        # Without the first member, a write needs the new member's vote.
+        first.run("systemctl stop kvstore")
         wait_for_write()
-        lab.machines[1].run("systemctl start kvstore")
-    wait_for_nodes(lab)
-    check_gateways(lab)
+        first.run("systemctl start kvstore")
+
+
+def restart_members(lab):
+    """Upgrades to the same package, one machine at a time."""
+    step("upgrading the members")
+    with application(lab, "/app/upgrade"):
+        for machine in members(lab):
+            before = machine.run("systemctl show -P MainPID kvstore")
+            machine.run(commands("Upgrading")[0])
+            assert machine.run("systemctl show -P MainPID kvstore") != before
+
+
+def restore_from(lab, choose_backup):
+    """Restores the stopped cluster from the backup that the command `choose_backup` chooses."""
+    first, *others = members(lab)
+    _stop, _choose, restore_first, add_others, start_others = commands("Restoring the cluster")
+    first.run(f"{choose_backup}\n{restore_first}")
+    operate(lab, add_others)
+    in_parallel(lambda machine: machine.run(start_others), others)
+    wait_for_members(lab)
 
 
 def restore(lab):
-    step("restoring a backup while the gateways run")
+    step("restoring a backup")
     first, client = lab.machines[1], lab.machines[CLIENT]
-    gateways = {machine: process_of(machine, "kv-gateway") for machine in [client, *nodes(lab)]}
-    first.run(commands("Taking backups")[0])
-    client.run(etcdctl("put greeting undone"))
-    stop, restore_first, start, add_others = commands("Restoring the cluster")
-    in_parallel(lambda machine: machine.run(stop), nodes(lab))
-    first.run(restore_first)
-    in_parallel(lambda machine: machine.run(start), nodes(lab))
-    operate(lab, add_others)
-    wait_for_nodes(lab)
-    in_parallel(wait_for_gateway, gateways)
-    assert client.run(etcdctl("get greeting")) == "greeting\nhello\n"
-    client.run(etcdctl("put greeting restored"))
-    check_gateways(lab)
-    assert all(process_of(machine, "kv-gateway") == pid for machine, pid in gateways.items())
+    first.run(commands("Taking backups")[0] + "etcdutl snapshot status /var/backups/kvstore/*.db")
+    client.run(etcdctl("put /app/greeting undone"))
+    stop, choose_backup, *_ = commands("Restoring the cluster")
+    in_parallel(lambda machine: machine.run(stop), members(lab))
+    restore_from(lab, choose_backup)
+    client.run("systemctl restart kv-gateway")
+    wait_for_gateway(client)
+    check_access(lab)
 
 
 def limit_memory(lab):
     step("writing without a pause under a memory limit")
-    for machine in nodes(lab):
+    for machine in members(lab):
         machine.run(adapted(commands("Limiting memory")[0], "4G", str(MEMORY_LIMIT_BYTES)))
-        wait_for_nodes(lab)
         limit = machine.run("cat /sys/fs/cgroup/memory/system.slice/kvstore.service/memory.limit_in_bytes")
         assert int(limit) == MEMORY_LIMIT_BYTES
-    # This node falls behind, so that a snapshot is sent and received under the limit too.
+    # This member falls behind, so that a snapshot is sent and received under the limit too.
     lab.machines[3].run("systemctl stop kvstore")
 
     # Each run sends twice the limit, and does not slow down when writes are rejected.
     value_bytes = 64 << 10
     count = 2 * MEMORY_LIMIT_BYTES // value_bytes
-    bench = f"build/kv_client bench --clients 4 --pipeline 8 --value-bytes {value_bytes} --count {count}"
+    bench = f"{KV_CLIENT} bench --clients 4 --pipeline 8 --value-bytes {value_bytes} --count {count}"
     # Overwriting a few keys grows only the history and the log, so every write must succeed.
     operate(lab, f"{bench} --keys 100")
-    lab.machines[3].run("systemctl start kvstore")
+    lab.machines[3].run("systemctl start --no-block kvstore")
     filling = lab.workstation.attempt(with_exports(f"{bench} --keys 1000000"))
     assert filling.returncode == 1 and "quota" in filling.stdout + filling.stderr, filling
 
     # The full cluster must stay ready, and serve reads and deletes, although the writer keeps trying.
     writer = lab.workstation.start(with_exports(f"until [ -e stop ]; do {bench} --keys 1000000 &>/dev/null || true; done"))
     wait_for_success(lab.workstation, "pgrep -x kv_client")
-    wait_for_nodes(lab)
+    wait_for_members(lab)
     client = lab.machines[CLIENT]
-    assert client.run(etcdctl("get last")) == "last\nwrite\n"
-    client.run(etcdctl("del --prefix bench/"))
+    assert client.run(etcdctl("get /app/last")) == "/app/last\nwrite\n"
+    operate(lab, "etcdctl del --prefix bench/")
     lab.workstation.write("stop", "")
     writer.wait(TIMEOUT_SECONDS)
 
-    client.run(etcdctl("del --prefix bench/"))
-    wait_for_success(client, etcdctl(f"put large $(printf %{value_bytes}s | tr ' ' x)"))
-    for machine in nodes(lab):
-        process_of(machine, "kvstore")
-        assert machine.run("systemctl show -P NRestarts kvstore") == "0\n", f"the node on {machine.name} was killed"
-
-
-def keep_etcds_certificates(lab):
-    step("serving and renewing certificates that only root can read")
-    machine, pki = lab.machines[1], "/etc/kubernetes/pki/etcd"
-    for name in "ca", "server", "healthcheck-client":
-        machine.run(f"kubeadm init phase certs etcd-{name} --kubernetes-version $(kubeadm version -o short)")
-    operate(lab, f"scp certs/gateway-1.pem {machine.address}:")
-    machine.run(adapted(commands("Keeping etcd's certificates")[0], "--now", "--now --force"))
-    machine.reboot()
-    gateway = process_of(machine, "kv-gateway")
-    login = f"--cert {pki}/healthcheck-client.crt --key {pki}/healthcheck-client.key"
-    wait_for_success(machine, f"etcdctl --endpoints https://127.0.0.1:2379 --cacert {pki}/ca.crt {login} get last")
-
-    machine.run("kubeadm certs renew etcd-server")
-    served = f"openssl s_client -connect 127.0.0.1:2379 {login} | openssl x509"
-    wait_for_success(machine, f"{served} | cmp - {pki}/server.crt")
-    assert process_of(machine, "kv-gateway") == gateway
-    assert machine.run(f"stat -c %U:%G:%a {pki}/server.key") == "root:root:600\n"
-    assert machine.run("stat -c %U:%G:%a /run/kv-gateway-certificates/KEY_FILE") == "root:kvstore-gateway:640\n"
+    operate(lab, "etcdctl del --prefix bench/")
+    wait_for_success(client, etcdctl(f"put /app/large $(printf %{value_bytes}s | tr ' ' x)"))
+    for machine in members(lab):
+        restarts = machine.run("systemctl is-active --quiet kvstore; systemctl show -P NRestarts kvstore")
+        assert restarts == "0\n", f"the member on {machine.name} was killed"
 
 
 def debian(lab):
     """Installs the package, and survives reboots, power failures, a lost machine, a restore and a memory limit."""
-    in_parallel(lab.boot, [*NODES, CLIENT])
+    in_parallel(lab.boot, [*MEMBERS, CLIENT])
     install_cluster(lab)
     install_local_gateway(lab, lab.machines[CLIENT])
-    check_installation(lab)
+    check_access(lab)
     reboot_and_cut_power(lab)
     replace_machine(lab)
+    restart_members(lab)
     restore(lab)
     limit_memory(lab)
-    keep_etcds_certificates(lab)
 
 
 def install_previous_release(lab):
-    """Installs nodes and gateways as the guide of 0.1.0 did, and edits their settings."""
+    """Installs nodes and gateways as the guide of 0.1.0 did, with the guide's greeting."""
     step("installing 0.1.0")
     [package] = fetched("previous-package").glob("kvstore_0.1.0_*.deb")
-    addresses = " ".join(machine.address for machine in nodes(lab))
+    addresses = " ".join(machine.address for machine in members(lab))
     lab.workstation.copy_in(package)
     lab.workstation.run(f"dpkg --extract {package.name} old; old/usr/bin/kvstore certs init prod {addresses}")
-
-    def install(machine):
+    for machine in members(lab):
         number, address = machine.number, machine.address
         lab.workstation.run(f"""
             old/usr/bin/kvstore certs gateway {address} --name gateway-{number}
@@ -288,39 +269,38 @@ def install_previous_release(lab):
             rm {package.name}
             kvstore-setup node node-{number}.pem {addresses}
             kvstore-setup gateway gateway-{number}.pem {address} {addresses}
-            echo KVSTORE_NODE_HTTP=127.0.0.1:9101 >>/etc/kvstore/node.env
-            echo KVSTORE_NODE_UPGRADE_AFTER_SECS=1 >>/etc/kvstore/node.env
-            systemctl enable --now {UNITS}""")
-
-    in_parallel(install, nodes(lab))
-    wait_for_nodes(lab)
+            systemctl enable --now kvstore kv-gateway kvstore-backup.timer""")
+    client = "old/usr/bin/kv_client --endpoints 10.0.0.1:9001 --tls certs/admin.pem"
+    lab.workstation.run(f"{client} --timeout-ms 60000 put /app/greeting hello")
+    same_last = f"{client} status | awk '$1 ~ /^[123]$/ {{ print $8 }}' | uniq -c | grep -w 3"
+    wait_for_success(lab.workstation, same_last)
 
 
 def debian_upgrade(lab):
-    """Upgrades from the package of 0.1.0, one machine at a time, while an application writes."""
-    in_parallel(lab.boot, [*NODES, CLIENT])
+    """Upgrades from the package of 0.1.0, which neither an unattended upgrade nor a skipped step may harm."""
+    in_parallel(lab.boot, [*MEMBERS, CLIENT])
     install_previous_release(lab)
+    stop, install, *move_aside = commands("Upgrading from 0.1")[0].splitlines()
+    for machine in members(lab):
+        step(f"upgrading {machine.name}")
+        lab.workstation.run(f"scp build/kvstore_*.deb {machine.address}:")
+        assert "Upgrading from 0.1" in machine.run(f"! {install} 2>&1")
+        machine.run("systemctl is-active kvstore; dpkg-query --show kvstore | grep -F 0.1.0")
+        machine.run(f"{stop}\n{install}")
+        for unit in "kvstore", "kv-gateway":
+            assert machine.attempt(f"systemctl start {unit}").returncode != 0, f"{unit} runs on the old settings"
+        machine.run("\n".join(move_aside))
+
+    step("restoring the data of 0.1.0")
+    lab.workstation.run("mv certs certs-0.1")
+    install_members(lab, members(lab))
+    restore_from(lab, "backup=/var/lib/kvstore/data-0.1")
+    old_login = "--cacert certs/ca.crt --cert certs-0.1/admin.pem --key certs-0.1/admin.pem"
+    old_client = lab.workstation.attempt(f"etcdctl --endpoints https://10.0.0.1:2379 {old_login} get /app/greeting")
+    assert old_client.returncode != 0, "a certificate of 0.1.0 still gives access"
+    operate(lab, commands("Adding users")[0])
     install_local_gateway(lab, lab.machines[CLIENT])
-    version = operate(lab, "build/kvstore --version").split()[1]
-
-    def members():
-        return json.loads(operate(lab, "build/kv_client --json member list"))
-
-    assert [member["version"] for member in members()["members"]] == ["0.1.0"] * 3
-    with application(lab, "upgrade") as wait_for_write:
-        lab.machines[1].run(commands("Taking backups")[0])
-        first_leader = leader(lab)
-        for machine in sorted(nodes(lab), key=lambda machine: machine is first_leader):
-            step(f"upgrading {machine.name}")
-            operate(lab, f"scp build/kvstore_*.deb {machine.address}:")
-            machine.run(commands("Upgrading")[0])
-            wait_for_nodes(lab)
-            in_parallel(wait_for_gateway, nodes(lab))
-            wait_for_write()
-            # The edited setting still applies, and the file that the operator forgot is gone.
-            machine.run("kvstore probe 127.0.0.1:9101/livez; test ! -e /run/kvstore/bootstrap.env")
-        wait_until("the new cluster version", lambda: version.startswith(members()["level"]))
-    check_gateways(lab)
+    check_access(lab)
 
 
 PARTS = [debian, debian_upgrade]

@@ -22,11 +22,6 @@ def blocks(page, heading, language="sh"):
     return found
 
 
-def prompted(page, heading):
-    """Returns the commands that follow a `$` in the section's console blocks."""
-    return re.findall(r"^\$ (.*)", "".join(blocks(page, heading, "console")), re.MULTILINE)
-
-
 def adapted(commands, old, new):
     """Replaces `old` by `new`, where the guide asks its reader to do so. Fails if `commands` no longer contain `old`."""
     assert old in commands, f"{old!r} is not in the guide's commands:\n{commands}"

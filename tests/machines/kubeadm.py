@@ -113,7 +113,7 @@ def check_undisturbed(clients):
 
 def fail_power(machines, victim, role):
     """Cuts the power of `victim` until its leases have expired and the survivors have taken over."""
-    step(f"cutting the power of {victim.name}, whose node is {role}")
+    step(f"cutting the power of {victim.name}, whose member is {role}")
     survivors = [machine for machine in machines if machine is not victim]
     witness = survivors[0]
     wait_until("every API server's lease", lambda: len(api_server_leases(witness)) == len(machines), interval=1)
@@ -133,8 +133,9 @@ def fail_power(machines, victim, role):
 
 def kubeadm_init(lab):
     """Creates a Kubernetes cluster on an external kvstore, with a gateway on each control plane's loopback."""
-    *_, first, second = in_parallel(lab.boot, [*debian.NODES, 5, 6])
-    debian.install_cluster(lab, gateways=False)
+    *_, first, second = in_parallel(lab.boot, [*debian.MEMBERS, 5, 6])
+    debian.install_cluster(lab)
+    debian.operate(lab, "etcdctl user grant-role app root")
     for machine in first, second:
         debian.install_local_gateway(lab, machine)
     kubernetes.prepare(first)

@@ -14,6 +14,8 @@ from lab import ROOT, fetched, shell, step, wait_until
 BUSYBOX = "docker.io/library/busybox:lab"
 # The repository to which the guide pushes the image that replaces etcd's.
 OUR_REPOSITORY = "registry.example/kvstore"
+# A tag of that image which kubeadm takes for a later release of etcd.
+NEXT_TAG = "3.6.99-0"
 KUBEADM_API = "kubeadm.k8s.io/v1beta4"
 # The checks of the kernel and the CPUs would examine the host, and pods must be able to run on a control plane.
 REGISTRATION = {"imagePullPolicy": "Never", "taints": [], "ignorePreflightErrors": ["SystemVerification", "NumCPU"]}
@@ -83,13 +85,14 @@ def image_names():
     return names | {"etcd": re.sub(":.*", f":{etcd_version}-0", names["etcd"])}
 
 
-def import_stage(machine, name, stage, *arguments):
-    """Creates the image `name` as the Dockerfile's `stage` does. `arguments` are further ones for `assemble-root`."""
-    root = machine.lab.directory / f"{stage}-root"
-    shell(shlex.join(map(str, [ROOT / "deploy/container/assemble-root", machine.lab.build, root, *arguments])))
+def _import_our_image(machine, name):
+    """Creates the image `name` as the Dockerfile's last stage does."""
+    root = machine.lab.directory / "image-root"
+    assemble = [ROOT / "deploy/container/assemble-root", machine.lab.build, fetched("etcd") / "bin", root]
+    shell(shlex.join(map(str, assemble)))
     machine.copy_in(root)
-    text = (ROOT / "deploy/container/Dockerfile").read_text().split(f"\nFROM scratch AS {stage}\n")[1].split("\n\n")[0]
-    fields = {"USER": "User", "WORKDIR": "WorkingDir", "ENTRYPOINT": "Entrypoint", "CMD": "Cmd"}
+    text = (ROOT / "deploy/container/Dockerfile").read_text().split("\nFROM scratch\n")[1]
+    fields = {"WORKDIR": "WorkingDir", "CMD": "Cmd"}
     config = {
         fields[instruction]: json.loads(value) if value.startswith("[") else value
         for instruction, value in re.findall(r"^([A-Z]+) (.*)", text, re.MULTILINE)
@@ -141,8 +144,9 @@ def _build_images(builder):
         builder.run(f"rm /usr/local/bin/{program}")
     import_programs(builder, names["etcd"], ["etcd"])
     new, converted = (re.sub(".*(?=/)", OUR_REPOSITORY, tags["etcd"], count=1) for tags in (default_image_names(), names))
-    import_stage(builder, new, "etcd", fetched("etcd") / "bin")
-    builder.run(f"ctr --namespace k8s.io images tag {new} {converted}")
+    _import_our_image(builder, new)
+    others = f"{converted} {OUR_REPOSITORY}/etcd:{NEXT_TAG} docker.io/library/kvstore:{{latest,new}}"
+    builder.run(f"ctr --namespace k8s.io images tag {new} {others}")
     import_programs(builder, BUSYBOX, ["busybox"], Entrypoint=["busybox"])
     # `kubeadm upgrade` checks the cluster with a job that runs `pause -v`, which must exit.
     pause = ["busybox", "sh", "-c", '[ "$1" = -v ] || exec busybox sleep 365d', "pause"]

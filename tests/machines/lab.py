@@ -189,13 +189,13 @@ class Machine:
         bash = ["/usr/bin/env", "-i", "-C", "/root", *ENVIRONMENT, "bash", "-eo", "pipefail", "-c", script]
         return subprocess.Popen(enter + bash, **{"text": True, "stdin": subprocess.DEVNULL} | options)
 
-    def attempt(self, script):
-        """Runs `script` until its first failing command, and returns its `CompletedProcess`."""
+    def attempt(self, script, timeout=TIMEOUT_SECONDS):
+        """Runs `script` until its first failing command, and returns its `CompletedProcess`. `timeout` is in seconds."""
         # With pipes, a command that the script leaves in the background would delay the result.
         with TemporaryFile("w+", errors="replace") as stdout, TemporaryFile("w+", errors="replace") as stderr:
             process = self.start(script, stdout=stdout, stderr=stderr)
             with suppress(subprocess.TimeoutExpired):
-                process.wait(TIMEOUT_SECONDS)
+                process.wait(timeout)
             stdout.seek(0)
             stderr.seek(0)
             result = subprocess.CompletedProcess(script, process.returncode, stdout.read(), stderr.read())
@@ -205,9 +205,9 @@ class Machine:
         assert result.returncode is not None, f"on {self.name}, `{script}` did not finish:\n{output}"
         return result
 
-    def run(self, script):
+    def run(self, script, timeout=TIMEOUT_SECONDS):
         """Runs `script`, and returns its stdout. Raises `CommandError` if one of its commands fails."""
-        result = self.attempt(script)
+        result = self.attempt(script, timeout)
         if result.returncode != 0:
             output = result.stdout + result.stderr
             raise CommandError(f"on {self.name}, `{script}` exited with {result.returncode}:\n{output}")
@@ -231,7 +231,7 @@ class Lab:
     """A switch at 10.0.0.254 and the machines on it. The process must have its own network and mount namespaces.
 
     `directory` is scratch space, and `logs` is kept. `build` is like the checkout's `build` after `make deb`. The
-    `workstation` has a copy of it and of `deploy` in /root. Every machine can `ssh` to every other as root.
+    `workstation` has a copy of it in /root. Every machine can `ssh` to every other as root.
     """
 
     def __init__(self, directory, logs, build):
@@ -247,7 +247,6 @@ class Lab:
         self.layers = f"{self._create_settings_layer()}:{fetched('machine')}/root"
         self.workstation = self.boot(WORKSTATION)
         self.workstation.copy_in(build, "build")
-        self.workstation.copy_in(ROOT / "deploy")
 
     def _create_settings_layer(self):
         layer = self.directory / "settings"
@@ -267,12 +266,14 @@ class Lab:
             cd {layer}
             ssh-keygen -q -t ed25519 -N '' -f root/.ssh/id_ed25519
             cp root/.ssh/id_ed25519.pub root/.ssh/authorized_keys
-            mkdir -p usr/local/bin etc/systemd/system/multi-user.target.wants
+            mkdir -p usr/local/bin etc/systemd/system/{{multi-user,sockets}}.target.wants
             cp {fetched("etcd")}/bin/* {fetched("tools")}/bin/kube{{adm,let,ctl}} usr/local/bin
             cd etc/systemd/system
             for unit in {" ".join(MASKED_UNITS)}; do ln -s /dev/null $unit; done
-            # This device hides the link in the layer below, which disables containerd until a test needs it.
-            mknod multi-user.target.wants/containerd.service c 0 0""")
+            # These devices hide the links in the layer below, which disables the engines until a test needs them.
+            for link in multi-user.target.wants/{{containerd,docker}}.service sockets.target.wants/docker.socket; do
+                mknod $link c 0 0
+            done""")
         return layer
 
     def boot(self, number):

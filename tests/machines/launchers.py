@@ -59,6 +59,33 @@ def fail_all_power(machines):
     machines[-1].run("kubectl get configmap before-power-failure")
 
 
+def upgrade(machines):
+    """Runs `kubeadm upgrade` on each control plane, which restarts its member with a later tag of the image."""
+    first = machines[0]
+    first.run(f"""
+        kubectl create configmap before-upgrade
+        kubectl -n kube-system get configmap kubeadm-config -o yaml |
+            sed 's|^\\( *\\)imageRepository: {kubernetes.OUR_REPOSITORY}$|&\\n\\1imageTag: {kubernetes.NEXT_TAG}|' |
+            kubectl replace -f -""")
+    # The lab's CoreDNS cannot run kubeadm's configuration.
+    common = {name: kubernetes.REGISTRATION[name] for name in ("imagePullPolicy", "ignorePreflightErrors")}
+    common["skipPhases"] = ["addon/coredns"]
+    apply = common | {"kubernetesVersion": kubernetes.version(), "forceUpgrade": True}
+    settings = {"apiVersion": kubernetes.KUBEADM_API, "kind": "UpgradeConfiguration", "apply": apply, "node": common}
+    for machine in machines:
+        step(f"kubeadm upgrade on {machine.name}")
+        member = machine.run("pgrep -x etcd")
+        machine.write("upgrade.yaml", json.dumps(settings))
+        machine.run(f"kubeadm upgrade {'apply' if machine is first else 'node'} --config upgrade.yaml")
+        assert machine.run("pgrep -x etcd") != member, "kubeadm has not restarted the member"
+        kubeadm.wait_for_control_plane(machine)
+    images = first.run("kubectl -n kube-system get pods -l component=etcd -o jsonpath={..spec.containers[0].image}")
+    assert images.split() == [f"{kubernetes.OUR_REPOSITORY}/etcd:{kubernetes.NEXT_TAG}"] * len(machines), images
+    check_program(machines, is_kvstore=True)
+    check_members(machines)
+    machines[-1].run("kubectl get configmap before-upgrade")
+
+
 def reset_and_rejoin(machines):
     *remaining, last = machines
     step(f"kubeadm reset on {last.name}")
@@ -92,8 +119,8 @@ def restore(machines):
 
 
 def kubeadm_image(lab):
-    """Runs kubeadm's default layout on our image: init, join, power failures, reset, and a restore."""
-    first, *others = machines = in_parallel(lab.boot, debian.NODES)
+    """Runs kubeadm's default layout on our image: init, join, upgrade, power failures, reset, and a restore."""
+    first, *others = machines = in_parallel(lab.boot, debian.MEMBERS)
     kubernetes.init(first, etcd=kubeadm.commands("Changing only the image", "yaml")[0])
     kubernetes.join(first, others)
     check_program(machines, is_kvstore=True)
@@ -102,6 +129,7 @@ def kubeadm_image(lab):
     in_parallel(kubeadm.wait_for_control_plane, machines)
     restarts = first.run("kubectl -n kube-system get pods -l component=etcd -o jsonpath={..restartCount}")
     assert restarts == "0 0 0", f"the members have restarted {restarts} times"
+    upgrade(machines)
     print_table([kubeadm.fail_power(machines, leader(machines), "the leader")])
     fail_all_power(machines)
     reset_and_rejoin(machines)
@@ -138,7 +166,7 @@ def change_store(machines, event, script, is_kvstore):
 
 def kubeadm_convert(lab):
     """Converts the etcd of three control planes and goes back, while the API servers, their clients and pods run."""
-    first, *others = machines = in_parallel(lab.boot, debian.NODES)
+    first, *others = machines = in_parallel(lab.boot, debian.MEMBERS)
     kubernetes.init(first)
     kubernetes.join(first, others)
     kubeadm.deploy("on-etcd", machines)
@@ -212,7 +240,7 @@ def convert(machines):
 
 def etcd_service(lab):
     """Runs Debian's etcd.service on kv_etcd: with a new directory, and with the data of one and of three members."""
-    *cluster, new, single = in_parallel(lab.boot, [*debian.NODES, 4, 5])
+    *cluster, new, single = in_parallel(lab.boot, [*debian.MEMBERS, 4, 5])
     serve_new_directory(new)
     convert([single])
     peer_urls = {machine.name: f"http://{machine.name}:2380" for machine in cluster}

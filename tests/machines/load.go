@@ -32,8 +32,9 @@ var (
 	key         = flag.String("key", "load", "the key to write and watch")
 	ttl         = flag.Int("ttl", 60, "the TTL of the sessions, in seconds")
 	keepalive   = flag.Bool("keepalive", false, "ping after 10 s, which is gRPC's minimum, and disconnect 2 s later")
-	ca          = flag.String("cacert", "", "the CA's certificate, for TLS")
-	certificate = flag.String("cert", "", "the client's certificate with its key, for TLS")
+	ca          = flag.String("cacert", "", "the CA's certificate")
+	certificate = flag.String("cert", "", "the client's certificate")
+	privateKey  = flag.String("private-key", "", "the key of that certificate")
 )
 
 // Times are in seconds. A stall is the time between two events of one watch.
@@ -89,10 +90,8 @@ func connect() *clientv3.Client {
 	logging.Level.SetLevel(zap.ErrorLevel)
 	config := clientv3.Config{Endpoints: flag.Args(), LogConfig: &logging}
 	var err error
-	if *ca != "" {
-		config.TLS, err = transport.TLSInfo{TrustedCAFile: *ca, CertFile: *certificate, KeyFile: *certificate}.ClientConfig()
-		check(err)
-	}
+	config.TLS, err = transport.TLSInfo{TrustedCAFile: *ca, CertFile: *certificate, KeyFile: *privateKey}.ClientConfig()
+	check(err)
 	if *keepalive {
 		config.DialKeepAliveTime, config.DialKeepAliveTimeout, config.PermitWithoutStream = 10*time.Second, 2*time.Second, true
 	}

@@ -23,12 +23,12 @@ CLIENT_DIRECTORY = "/srv/client"
 # No volume is used twice, so this must cover all claims of all scenarios.
 VOLUMES = 40
 DNS_CACHE_SECONDS = 30
-MISSPELL_A_VARIABLE = "kubectl set env statefulset/kv KVSTORE_NODE_PEER=kv-0.kv:9001"
+BREAK_THE_TEMPLATE = "kubectl set env statefulset/kv ETCD_ELECTION_TIMEOUT=soon"
 
 
-def commands(heading):
-    """Returns the commands in a section of the guide."""
-    return guide.prompted("deploy/kubernetes.md", heading)
+def blocks(heading):
+    """Returns the shell blocks in a section of the guide."""
+    return guide.blocks("deploy/kubernetes.md", heading)
 
 
 class Operator:
@@ -36,7 +36,7 @@ class Operator:
 
     def __init__(self, machine, namespace):
         self.machine, self.namespace = machine, namespace
-        self.prelude = f"cd {namespace}; export KUBECONFIG=$PWD/kubeconfig\n"
+        self.prelude = f"cd {namespace}; export KUBECONFIG=$PWD/kubeconfig NAMESPACE={namespace}\n"
         machine.run(f"mkdir {namespace}; ln -s ../deploy {namespace}; cp .kube/config {namespace}/kubeconfig")
         self.run(f"""
             kubectl create namespace {namespace}
@@ -55,11 +55,6 @@ class Operator:
         """Starts `script`, and returns its `Popen`, with a pipe for stdout."""
         return self.machine.start(self.prelude + script, stdout=subprocess.PIPE)
 
-    def fails_with(self, script, text):
-        """Returns whether `script` fails with an error that contains `text`."""
-        result = self.machine.attempt(self.prelude + script)
-        return result.returncode != 0 and text in result.stderr
-
     def step(self, description):
         """Prints a line of progress."""
         step(f"{self.namespace}: {description}")
@@ -67,7 +62,7 @@ class Operator:
     def follow(self, heading):
         """Runs all commands in a section of the guide, and returns the stdout of the last."""
         self.step(heading)
-        return self.run(*commands(heading))
+        return self.run(*blocks(heading))
 
     def wait_until(self, description, condition):
         """Like `lab.wait_until`, but polls less often, because starting kubectl is expensive."""
@@ -97,13 +92,17 @@ class Operator:
         ports = {port["name"]: port["containerPort"] for container in containers for port in container.get("ports", [])}
         return self.run(f"curl --silent --show-error {pod['status']['podIP']}:{ports[port_name]}{path}")
 
-    def remote_client(self, user):
-        """Copies the certificate of `user` to the pod `client`, and returns a `kv_client` command for that pod."""
-        # A volume carries the file, because `kubectl exec` occasionally loses its input.
-        file = f"{CLIENT_DIRECTORY}/{self.namespace}-{user}.pem"
-        self.run(f"cp certs/{user}.pem {file}")
-        endpoints = ",".join(f"kv-{ordinal}.kv.{self.namespace}.svc:9001" for ordinal in range(3))
-        return f"kv_client --endpoints {endpoints} --tls {file}"
+    def remote_client(self):
+        """Copies root's certificate to the pod `client`, and returns a `kv_client` command for that pod."""
+        # A volume carries the files, because `kubectl exec` occasionally loses its input.
+        files = f"{CLIENT_DIRECTORY}/{self.namespace}"
+        self.run(f"install -D -t {files} certs/ca.crt certs/root.*")
+        endpoints = ",".join(f"https://kv-{ordinal}.kv.{self.namespace}.svc:2379" for ordinal in range(3))
+        return f"kv_client --endpoints {endpoints} --cacert {files}/ca.crt --cert {files}/root.crt --key {files}/root.key"
+
+    def query(self, arguments, pod="kv-0"):
+        """Runs etcdctl in a member's pod, and returns the parsed output."""
+        return json.loads(self.run(f"kubectl exec {pod} -- etcdctl --command-timeout 60s -w json {arguments}"))
 
     def save_logs(self):
         """Writes the pods' states and logs to the lab's logs."""
@@ -115,30 +114,19 @@ class Operator:
 # Checks
 
 
-def check_voters(operator, count):
-    """Checks that exactly the nodes 1 to `count` are members, and that all of them are voters."""
-    members = json.loads(operator.run("kubectl exec kv-0 -- kv_client --json member list"))["members"]
-    expected = [(number, "voter", None) for number in range(1, count + 1)]
-    assert [(member["id"], member["role"], member.get("goal")) for member in members] == expected, members
+def check_cluster(operator, count=3):
+    """Checks that exactly the first `count` pods are voters, and that the store has the guide's first value."""
+    members = operator.query("member list")["members"]
+    found = sorted((member.get("name"), member.get("isLearner", False)) for member in members)
+    assert found == [(f"kv-{ordinal}", False) for ordinal in range(count)], members
+    value = operator.run("kubectl exec kv-0 -- etcdctl --command-timeout 60s get colour")
+    assert value == "colour\nblue\n", value
 
 
-def check_data(operator):
-    """Checks that the store has the value that the guide writes after the first start."""
-    value = operator.run("kubectl exec kv-0 -- kv_client get colour")
-    assert value == "blue\n", value
-
-
-def check_error(operator, pod, *words):
-    """Checks that the container of `pod` fails with a single line that contains all of `words`."""
-    line = operator.wait_for_log(pod, words[0])
-    assert line.startswith("kvstore: ") and all(word in line for word in words), line
-
-
-def check_not_bootstrapped(operator, pod, reason):
-    """Checks that `pod` logs `reason`, and belongs to no cluster."""
+def check_waiting(operator, pod, reason):
+    """Checks that `pod` logs `reason`, and has never served."""
     operator.wait_for_log(pod, reason)
-    response = operator.http_get(pod, "kvstore-http", "/readyz")
-    assert response.strip() == "not bootstrapped", response
+    assert "ready to serve" not in operator.run(f"kubectl logs {pod}")
 
 
 def allowed_evictions(operator, healthy):
@@ -165,7 +153,7 @@ def writer(operator, pod, client, prefix):
     others, _ = process.communicate(timeout=TIMEOUT_SECONDS)
     acknowledged = (first + others).count("OK\n")
     assert process.returncode == 0, f"a write to {prefix} failed after {acknowledged} writes"
-    stored = int(operator.run(f"kubectl exec kv-0 -- kv_client scan {prefix} --count"))
+    stored = operator.query(f"get --prefix {prefix} --limit 1")["count"]
     assert stored == acknowledged, f"{prefix} has {stored} keys after {acknowledged} writes"
     operator.step(f"none of {acknowledged} writes to {prefix} failed or was lost")
 
@@ -174,36 +162,21 @@ def writer(operator, pod, client, prefix):
 
 
 def start(operator):
-    operator.step("Start a cluster")
-    # `import_images` has done the work of the first two commands.
-    _build, _load, create_certificates, *apply = commands("Start a cluster")
-    operator.run(re.sub("^docker run .* kvstore ", "kvstore ", create_certificates), *apply)
-    await_cluster(operator)
-
-
-def await_cluster(operator):
-    operator.step("Check the cluster")
-    wait, _status, write = commands("Check the cluster")
-    operator.run(wait)
-    await_leader(operator)
-    operator.run(write)
-
-
-def await_leader(operator):
-    """Waits until the guide's `status` command reports a leader, and returns the name of its pod."""
-    # Unlike other commands, `status` waits neither for an election nor for a node that takes more than a second.
-    _wait, status, _write = commands("Check the cluster")
-    found = operator.wait_until("a leader", lambda: re.search(r"node (\d) leads", operator.run(status)))
-    return f"kv-{int(found[1]) - 1}"
-
-
-def check_new_cluster(operator):
-    check_voters(operator, 3)
+    operator.follow("Start a cluster")
+    check_cluster(operator)
     assert allowed_evictions(operator, 3) == 1
-    files = sorted(json.loads(operator.run("kubectl get secret kv-tls --output=jsonpath={.data}")))
-    assert files == ["admin.pem", "node-1.pem", "node-2.pem", "node-3.pem"], files
     # This delay matters most when several DNS caches expire at different times, but the lab has only one.
     assert operator.pod("kv-0")["spec"]["containers"][0]["readinessProbe"]["initialDelaySeconds"] > DNS_CACHE_SECONDS
+
+
+def leader(operator):
+    """Returns the name of the leader's pod."""
+
+    def leads(pod):
+        status = operator.query("endpoint status", pod)[0]["Status"]
+        return status.get("leader") == status["header"]["member_id"]
+
+    return operator.wait_until("a leader", lambda: next(filter(leads, ["kv-0", "kv-1", "kv-2"]), None))
 
 
 def connect_application(operator):
@@ -213,8 +186,8 @@ def connect_application(operator):
 
 def check_metrics(operator):
     """Checks that the ports that prometheus.yml selects serve the metrics of the right program."""
-    node, gateway = re.findall("regex: (.*)", (ROOT / "deploy/kubernetes/examples/prometheus.yml").read_text())
-    assert "\nkvstore_" in operator.http_get("kv-0", node, "/metrics")
+    member, gateway = re.findall("regex: (.*)", (ROOT / "deploy/kubernetes/examples/prometheus.yml").read_text())
+    assert "\nkvstore_" in operator.http_get("kv-0", member, "/metrics")
     assert "\nkv_gateway_" in operator.http_get("application", gateway, "/metrics")
 
 
@@ -226,7 +199,7 @@ def upgrade_under_writers(operator):
     # The watch exits by itself, so the check below cannot miss its last event.
     watch = operator.start(f"sed -E '/^kv-0 +kvstore:new +true/q' <({changes})")
     with (
-        writer(operator, "-n default client", operator.remote_client("admin"), "upgrade/kv_client/"),
+        writer(operator, "-n default client", operator.remote_client(), "upgrade/kv_client/"),
         writer(operator, APPLICATION, "etcdctl", "upgrade/etcdctl/"),
     ):
         operator.follow("Upgrade")
@@ -244,7 +217,7 @@ def upgrade_under_writers(operator):
 def disconnect_leader(operator):
     """Drops all packets of the leader's pod, as a power failure would. The sidecar must hide that."""
     operator.step("disconnecting the leader")
-    address = operator.pod(await_leader(operator))["status"]["podIP"]
+    address = operator.pod(leader(operator))["status"]["podIP"]
     chain = f"type filter hook forward priority 0; ip saddr {address} drop; ip daddr {address} drop;"
     with writer(operator, APPLICATION, "etcdctl", "disconnect/"):
         operator.run(f"nft 'table ip disconnect {{ chain forward {{ {chain} }}; }}'")
@@ -252,197 +225,96 @@ def disconnect_leader(operator):
         operator.run("nft delete table ip disconnect")
 
 
+def stop(operator):
+    operator.step("stopping all members")
+    operator.run(blocks("Restore a backup")[0])
+
+
 def stop_and_start(operator):
-    operator.follow("Stop all nodes")
-    operator.follow("Start all nodes again")
-    check_data(operator)
+    stop(operator)
+    operator.run(f"kubectl apply -f {MANIFEST}", "kubectl rollout status statefulset/kv")
+    check_cluster(operator)
 
 
 def replace_volume(operator):
-    operator.step("Replace a lost volume")
-    delete_claim, delete_pod, *replace = commands("Replace a lost volume")
-    operator.run(delete_claim, delete_pod)
-    operator.wait_for_log("kv-1", "id 2 belongs to another data directory")
-    operator.run(*replace)
-    check_voters(operator, 3)
-    check_data(operator)
+    operator.follow("Replace a lost volume")
+    check_cluster(operator)
 
 
-def scale_up(operator):
-    operator.step("Scale up")
-    *start_pods, add_fourth, add_fifth, wait = commands("Scale up")
-    # The first member is added without a pause, as by a script, and the second after its node has asked to join.
-    operator.run(*start_pods, add_fourth)
-    operator.wait_for_log("kv-4", "node 5 is not invited")
-    operator.run(add_fifth, wait)
-    check_voters(operator, 5)
+def scale_up_and_down(operator):
+    operator.follow("Scale up")
+    check_cluster(operator, 5)
+    operator.follow("Scale down")
+    check_cluster(operator)
 
 
-def scale_down(operator):
-    operator.step("Scale down")
-    remove, *stop_pods = commands("Scale down")
-    operator.run(remove)
-    # Only the restarted container prints this.
-    operator.wait_for_log("kv-4", "kvstore: node 5 was removed")
-    assert allowed_evictions(operator, 3) == 0
-    operator.run(*stop_pods)
-    check_voters(operator, 3)
-
-
-def renew_and_revoke(operator):
-    containers = operator.containers("kv-0", "application")
-    operator.run("kvstore certs user alice --can read")
-    read_as_alice = f"kubectl exec -n default client -- {operator.remote_client('alice')} get colour"
-    operator.run(read_as_alice, "kvstore certs revoke alice")
+def renew(operator):
+    containers = operator.containers("kv-0")
     operator.follow("Renew a certificate")
-    for file in "gateway.pem", "revoked":
-        decode = f"""jq -r '.data."{file}"' | base64 -d"""
-        operator.run(f"kubectl get secret kv-gateway-tls --output=json | {decode} | cmp - certs/{file}")
-
-    renewed = operator.run("openssl x509 -in certs/node-1.pem")
-    handshake = f"openssl s_client -connect {operator.pod('kv-0')['status']['podIP']}:9001"
-    operator.wait_until("the new certificate of kv-0", lambda: renewed in operator.machine.attempt(handshake).stdout)
-    operator.wait_until("the nodes to reject Alice", lambda: operator.fails_with(read_as_alice, "revoked"))
-    assert operator.containers("kv-0", "application") == containers, "a container has restarted"
-
-
-def check_apply_secret(operator):
-    """Checks that `apply-secret` overrides other edits, keeps the revocation list, and rejects the CA's key."""
-    operator.run("""
-        kvstore certs user bob --can read
-        kubectl create secret generic kv-bob-tls --from-literal=bob.pem=outdated
-        deploy/kubernetes/apply-secret certs bob
-        install -D -t incomplete certs/bob.pem""")
-    assert operator.fails_with("deploy/kubernetes/apply-secret incomplete bob", "restore that file")
-    assert operator.fails_with("deploy/kubernetes/apply-secret certs authority", "CA's key")
+    renewed = operator.run("openssl x509 -in certs/member.crt")
+    for port in 2379, 2380:
+        handshake = f"openssl s_client -connect {operator.pod('kv-0')['status']['podIP']}:{port}"
+        operator.wait_until("the new certificate", lambda: renewed in operator.machine.attempt(handshake).stdout)
+    assert operator.containers("kv-0") == containers, "the member has restarted"
 
 
 def back_up_and_restore(operator):
-    containers = operator.containers("application")
-    backup = re.search(r"file=/backups/(\S+)", operator.follow("Take backups"))[1]
-    operator.run(f"kubectl exec {APPLICATION} -- etcdctl put colour green")
-    operator.follow("Stop all nodes")
-    operator.step("Restore a backup")
-    operator.run(*(f"BACKUP={backup}; {command}" for command in commands("Restore a backup")))
-    check_voters(operator, 3)
-    check_data(operator)
-
-    read = f"kubectl exec {APPLICATION} -- etcdctl get colour"
-    output = operator.wait_until("the sidecar to serve the restored cluster", lambda: operator.run(read))
-    assert output == "colour\nblue\n", output
-    operator.run(f"kubectl exec {APPLICATION} -- etcdctl put colour red")
-    assert operator.containers("application") == containers, "the sidecar has restarted"
+    operator.follow("Take backups")
+    operator.query("put colour green")
+    operator.follow("Restore a backup")
+    check_cluster(operator)
 
 
 # Mistakes and disasters
 
 
-def start_in_order(operator):
-    """Shows the deadlock of the default `podManagementPolicy`, with a pod that is created before its Secret."""
-    operator.step("starting without the Secret, and with the default podManagementPolicy")
-    operator.run(f"sed /podManagementPolicy/d {MANIFEST} | kubectl apply -f -")
-    operator.wait_until("a failed mount", lambda: operator.run("""kubectl events | grep '"kv-tls" not found'"""))
-    operator.run("kvstore certs init prod kv-0.kv kv-1.kv", "deploy/kubernetes/apply-secret certs")
-    check_not_bootstrapped(operator, "kv-0", "no cluster yet: no link yet to kv-1.kv")
-    assert operator.run("kubectl get pods --output=name") == "pod/kv-0\n"
-    operator.run("kubectl delete statefulset/kv --cascade=foreground")
-
-
-def start_with_a_missing_certificate_and_a_wrong_owner(operator):
-    operator.step("starting with a missing certificate, and with a volume that ignores fsGroup")
-    kind, size = {"storageClassName": "host-path", "accessModes": ["ReadWriteOnce"]}, {"storage": "8Gi"}
-    directory = {"path": "/srv/host-path", "type": "DirectoryOrCreate"}
-    volume = api_object("PersistentVolume", "host-path", kind | {"capacity": size, "hostPath": directory})
-    claim = api_object("PersistentVolumeClaim", "data-kv-1", kind | {"resources": {"requests": size}})
-    operator.run(create_command(volume, claim), f"kubectl apply -f {MANIFEST}")
-    check_error(operator, "kv-2", "node-3.pem", "KVSTORE_NODE_TLS")
-    operator.run("kvstore certs node 3 kv-2.kv", "deploy/kubernetes/apply-secret certs")
-    check_error(operator, "kv-1", "Permission denied", "/var/lib/kvstore/data", "KVSTORE_NODE_DATA_DIR")
-    operator.run("kubectl delete pvc data-kv-1 --wait=false", "kubectl delete pod kv-1")
-    await_cluster(operator)
-    check_voters(operator, 3)
-
-
 def undo_failed_update(operator):
     containers = operator.containers("kv-0", "kv-1")
-    operator.run(MISSPELL_A_VARIABLE)
-    check_error(operator, "kv-2", "KVSTORE_NODE_PEER ", "KVSTORE_NODE_PEERS")
+    operator.run(BREAK_THE_TEMPLATE)
+    operator.wait_for_log("kv-2", "ETCD_ELECTION_TIMEOUT")
     assert allowed_evictions(operator, 2) == 0
-    check_data(operator)
-    operator.follow("Undo a failed update")
+    check_cluster(operator)
+    operator.run("kubectl rollout undo statefulset/kv", "kubectl rollout status statefulset/kv")
     assert operator.containers("kv-0", "kv-1") == containers, "the update has gone beyond kv-2"
 
 
-def resume_stalled_update(operator):
-    """Gives all pods a template with which they cannot start, and then corrects it."""
-    operator.run(MISSPELL_A_VARIABLE)
-    operator.wait_for_log("kv-2", "KVSTORE_NODE_PEER ")
-    operator.run("kubectl delete pod kv-0 kv-1")
-    for pod in "kv-0", "kv-1":
-        operator.wait_for_log(pod, "KVSTORE_NODE_PEER ")
-    operator.run("kubectl rollout undo statefulset/kv")
-    operator.wait_for_log("kv-2", "listening on")
-    operator.follow("Resume a stalled update")
-    check_data(operator)
-
-
 def lose_two_volumes(operator):
-    """Loses a majority of the volumes while the third node is down, so that it cannot warn the empty nodes."""
-    operator.follow("Stop all nodes")
+    """Loses a majority of the volumes while the third member is down, and without the protection of the ConfigMap."""
+    stop(operator)
     operator.step("losing two volumes")
-    operator.run("kubectl delete pvc data-kv-0 data-kv-1", "kubectl scale statefulset/kv --replicas=2")
+    operator.run("""
+        kubectl delete configmap kv-state
+        kubectl delete pvc data-kv-0 data-kv-1
+        kubectl scale statefulset/kv --replicas=2""")
     for pod in "kv-0", "kv-1":
-        # The line lists the missing nodes in order, so these two have reached each other.
-        check_not_bootstrapped(operator, pod, "no cluster yet: no link yet to kv-2.kv")
-    operator.run("kubectl scale statefulset/kv --replicas=3")
-    for pod in "kv-0", "kv-1":
-        check_not_bootstrapped(operator, pod, "belongs to another data directory")
-
-
-def forbid_bootstrap_while_pods_are_not_ready(operator):
-    """Confirms the guide's warning that an update stops the last pod even if the others are not ready."""
-    forbid, _wait = commands("Forbid a second bootstrap")
-    operator.run(forbid)
-    operator.wait_until("a new kv-2", lambda: operator.run("kubectl get pod kv-2 -o yaml | grep KVSTORE_NODE_JOIN"))
+        # The line lists the missing members, so these two have reached each other.
+        check_waiting(operator, pod, "a first start needs all members; waiting for kv-2.kv")
+    operator.run(next(line for line in blocks("Start a cluster")[1].splitlines() if "kv-state" in line))
 
 
 def restore_from_the_third_volume(operator):
-    operator.follow("Stop all nodes")
     operator.step("Recover from the loss of most volumes")
-    [replacement] = commands("Recover from the loss of most volumes")
-    operator.run(*(replacement if command.startswith("sed ") else command for command in commands("Restore a backup")))
-    check_voters(operator, 3)
-    check_data(operator)
+    [replacement] = blocks("Recover from the loss of most volumes")
+    stop_all, restore, grow = blocks("Restore a backup")
+    restore = guide.adapted(restore, "kubectl create -f deploy/kubernetes/examples/restore.yaml\n", replacement)
+    operator.run(stop_all, restore, grow)
+    check_cluster(operator)
 
 
 def lose_all_volumes(operator):
-    operator.follow("Stop all nodes")
+    stop(operator)
     operator.step("losing all volumes")
-    # Applying the manifest starts three pods again, and must keep KVSTORE_NODE_JOIN.
     operator.run("kubectl delete pvc --all", f"kubectl apply -f {MANIFEST}")
-    check_not_bootstrapped(operator, "kv-0", "--join forbids a bootstrap")
+    for pod in "kv-0", "kv-1", "kv-2":
+        check_waiting(operator, pod, "waiting for a member of the existing cluster")
 
 
 # The steps for each namespace. They are distributed so that all scenarios take about equally long.
 SCENARIOS = {
-    "upgrade": [start, check_new_cluster, connect_application, check_metrics, upgrade_under_writers, disconnect_leader],
-    "members": [start, replace_volume, scale_up, scale_down, stop_and_start],
-    "restore": [
-        start,
-        connect_application,
-        renew_and_revoke,
-        check_apply_secret,
-        undo_failed_update,
-        back_up_and_restore,
-    ],
-    "mistakes": [start_in_order, start_with_a_missing_certificate_and_a_wrong_owner, resume_stalled_update],
-    "disaster": [
-        start,
-        lose_two_volumes,
-        forbid_bootstrap_while_pods_are_not_ready,
-        restore_from_the_third_volume,
-        lose_all_volumes,
-    ],
+    "upgrade": [start, connect_application, check_metrics, upgrade_under_writers, disconnect_leader],
+    "members": [start, replace_volume, scale_up_and_down, stop_and_start],
+    "restore": [start, renew, undo_failed_update, back_up_and_restore],
+    "disaster": [start, lose_two_volumes, restore_from_the_third_volume, lose_all_volumes],
 }
 
 
@@ -459,10 +331,8 @@ def create_command(*objects):
     return f"kubectl create -f - <<<{shlex.quote(json.dumps({'apiVersion': 'v1', 'kind': 'List', 'items': objects}))}"
 
 
-def import_images(machine):
-    """Builds our image, and an application's image with both clients."""
-    kubernetes.import_stage(machine, "docker.io/library/kvstore:latest", "kvstore")
-    machine.run("ctr --namespace k8s.io images tag docker.io/library/kvstore:{latest,new}")
+def import_application(machine):
+    """Builds an application's image with both clients."""
     programs = ["busybox", "etcdctl", "kv_client"]
     kubernetes.import_programs(machine, APPLICATION_IMAGE, programs, Entrypoint=["busybox", "sleep", "365d"])
 
@@ -497,7 +367,7 @@ def copy_manifests(machine):
 
 
 def start_client(machine):
-    """Starts the pod `client`, which shows that the names in the nodes' redirects also work in another namespace."""
+    """Starts the pod `client`, which shows that the names in the members' redirects also work in another namespace."""
     # Without a request, a busy machine would give the pod almost no CPU time.
     container = {"name": "client", "image": APPLICATION_IMAGE, "resources": {"requests": {"cpu": "40m"}}}
     container["volumeMounts"] = [{"name": "shared", "mountPath": CLIENT_DIRECTORY}]
@@ -527,7 +397,7 @@ def manifests(lab):
     kubernetes.init(machine, kubelet={"syncFrequency": "15s"})
     for program in "kvstore", "kv_client":
         machine.copy_in(lab.build / program, "/usr/local/bin")
-    import_images(machine)
+    import_application(machine)
     create_storage(machine)
     copy_manifests(machine)
     start_client(machine)

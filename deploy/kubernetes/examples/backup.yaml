@@ -1,5 +1,5 @@
-# Takes and verifies a backup every six hours, and keeps those of the last week. Backups are not encrypted. Copy them
-# out of the Kubernetes cluster too, for example with volume snapshots.
+# Replaces /backups/latest.db with a new snapshot every six hours. To keep older ones, copy that file elsewhere, for example
+# with volume snapshots. It is not encrypted.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -8,7 +8,7 @@ spec:
   accessModes: [ReadWriteOnce]
   resources:
     requests:
-      storage: 32Gi
+      storage: 8Gi
 ---
 apiVersion: batch/v1
 kind: CronJob
@@ -44,22 +44,21 @@ spec:
             - name: backup
               image: kvstore
               imagePullPolicy: IfNotPresent
-              command: [kv_client, backup, --keep, "28", /backups]
+              command: [kv_client, backup, --force, /backups/latest.db]
               env:
                 - name: NAMESPACE
                   valueFrom:
                     fieldRef:
                       fieldPath: metadata.namespace
                 - name: KVSTORE_ENDPOINTS
-                  value: kv-0.kv.$(NAMESPACE).svc:9001,kv-1.kv.$(NAMESPACE).svc:9001,kv-2.kv.$(NAMESPACE).svc:9001
-                - name: KVSTORE_TLS
-                  value: /etc/kvstore/tls/admin.pem
-              # The verification loads all data, so request as much memory as a node has. There is no limit, so that
-              # backups continue if you raise only the nodes' request.
+                  value: https://kv-0.kv.$(NAMESPACE).svc:2379,https://kv-1.kv.$(NAMESPACE).svc:2379,https://kv-2.kv.$(NAMESPACE).svc:2379
+                - { name: KVSTORE_CACERT, value: /etc/kvstore/tls/ca.crt }
+                - { name: KVSTORE_CERT, value: /etc/kvstore/tls/tls.crt }
+                - { name: KVSTORE_KEY, value: /etc/kvstore/tls/tls.key }
               resources:
                 requests:
                   cpu: 100m
-                  memory: 1Gi
+                  memory: 128Mi
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
@@ -78,9 +77,5 @@ spec:
                 claimName: kv-backups
             - name: tls
               secret:
-                secretName: kv-tls
+                secretName: kv-root
                 defaultMode: 0440
-                # This pod has no use for the nodes' keys.
-                items:
-                  - key: admin.pem
-                    path: admin.pem

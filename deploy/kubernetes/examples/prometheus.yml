@@ -1,4 +1,4 @@
-# Part of Prometheus's configuration, not a manifest. It finds nodes and gateways by the names of their ports, so
+# Part of Prometheus's configuration, not a manifest. It finds members and gateways by the names of their ports, so
 # Prometheus needs permission to list and watch pods. The alerts and the dashboard expect these job names.
 scrape_configs:
   - job_name: kvstore

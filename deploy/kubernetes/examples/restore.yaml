@@ -1,5 +1,5 @@
-# Restores a backup from the volume of backup.yaml into a new volume for kv-0. This is one step of a procedure, which
-# also fills in BACKUP_FILE; see docs/operating/deploy/kubernetes.md.
+# Restores the snapshot from the volume of backup.yaml into a new volume for kv-0. This is one step of a procedure; see
+# docs/operating/deploy/kubernetes.md.
 
 # The StatefulSet uses an existing claim with this name. Keep it equal to the volumeClaimTemplate.
 apiVersion: v1
@@ -38,19 +38,20 @@ spec:
         - name: restore
           image: kvstore
           imagePullPolicy: IfNotPresent
-          args:
+          command:
+            - kvstore
             - restore
-            - /backups/BACKUP_FILE
+            - /backups/latest.db
             - --id=1
-            - --port=9001
-            - --advertise=kv-0.kv.$(NAMESPACE).svc:9001
-            - --data-dir=/var/lib/kvstore/data
+            - --port=2380
+            - --advertise=kv-0.kv.$(NAMESPACE).svc:2380
+            - --data-dir=/var/lib/kvstore/data/member/kvstore
           env:
             - name: NAMESPACE
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
-          # The restore loads all data, so request as much memory as a node has.
+          # The restore loads all data, so request as much memory as a member has.
           resources:
             requests:
               cpu: 100m

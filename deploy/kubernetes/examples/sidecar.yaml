@@ -1,6 +1,6 @@
-# An application that uses etcd's API, with kv_gateway beside it on the pod's loopback interface. This is the normal way to
-# connect, because the gateway then hides the failure of any node's machine. The application needs no certificate. The
-# gateway needs the Secret kv-gateway-tls; see docs/operating/deploy/kubernetes.md.
+# An application that uses etcd's API, with kv_gateway beside it on the pod's loopback interface. The gateway hides the
+# failure of any member's machine. It needs the Secret kv-gateway, and the application needs no certificate; see
+# docs/operating/deploy/kubernetes.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -39,9 +39,10 @@ spec:
                 fieldRef:
                   fieldPath: metadata.namespace
             - name: KVSTORE_GATEWAY_ENDPOINTS
-              value: kv-0.kv.$(NAMESPACE).svc:9001,kv-1.kv.$(NAMESPACE).svc:9001,kv-2.kv.$(NAMESPACE).svc:9001
-            - name: KVSTORE_GATEWAY_TLS
-              value: /etc/kvstore/tls/gateway.pem
+              value: https://kv-0.kv.$(NAMESPACE).svc:2379,https://kv-1.kv.$(NAMESPACE).svc:2379,https://kv-2.kv.$(NAMESPACE).svc:2379
+            - { name: KVSTORE_GATEWAY_CACERT, value: /etc/kvstore/tls/ca.crt }
+            - { name: KVSTORE_GATEWAY_CERT, value: /etc/kvstore/tls/tls.crt }
+            - { name: KVSTORE_GATEWAY_KEY, value: /etc/kvstore/tls/tls.key }
             - name: KVSTORE_GATEWAY_LISTEN
               value: 127.0.0.1:2379
             # The kubelet and Prometheus cannot reach loopback. This listener gives no access to keys.
@@ -91,5 +92,5 @@ spec:
       volumes:
         - name: gateway-tls
           secret:
-            secretName: kv-gateway-tls
+            secretName: kv-gateway
             defaultMode: 0440

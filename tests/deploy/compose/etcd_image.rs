@@ -1,4 +1,4 @@
-//! Tests the image that replaces etcd's.
+//! Tests the image in place of etcd's.
 
 use std::fs;
 use std::process::Command;
@@ -6,7 +6,6 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, from_value};
 use tempfile::TempDir;
-use testkit::require_etcd;
 use testkit::setup::eventually;
 
 use super::{GUIDE, require_tools};
@@ -17,7 +16,6 @@ use crate::sandbox::{ContainerSpec, Image, Mount, Network, output_of};
 #[test]
 fn etcd_image_runs_the_guides_service_and_its_default_command() -> Result<()> {
     require_tools();
-    require_etcd();
     let directory = TempDir::new()?;
     let file =
         GUIDE.split("```").find_map(|block| block.strip_prefix("yaml\n")).context("no Compose file")?;
@@ -28,13 +26,13 @@ fn etcd_image_runs_the_guides_service_and_its_default_command() -> Result<()> {
     let service = &config["services"]["etcd"];
     let health_check: Vec<String> = from_value(service["healthcheck"]["test"].clone())?;
     let spec = ContainerSpec {
-        entrypoint: None,
-        arguments: from_value(service["command"].clone())?,
+        user: 0,
+        command: from_value(service["command"].clone())?,
         environment: from_value(service["environment"].clone())?,
         mounts: vec![Mount::writable(directory.path(), text(&service["volumes"][0]["target"]))],
     };
 
-    let (image, network) = (Image::build_etcd()?, Network::new()?);
+    let (image, network) = (Image::build()?, Network::new()?);
     let run = |spec: &ContainerSpec, arguments: &[&str]| {
         // As in Docker, each new container has another address.
         let host = network.add_host("etcd")?;

@@ -10,7 +10,6 @@ use std::os::unix::fs::chown;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 
@@ -18,29 +17,27 @@ use anyhow::{Context, Result, ensure};
 use project::Project;
 use rustix::process::Signal;
 use serde_json::Value;
-use testkit::require_program;
 use testkit::setup::eventually;
+use testkit::{require_etcd, require_program};
 
-use crate::guide::{self, CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
+use crate::guide::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS, blocks};
 use crate::sandbox::{self, ContainerSpec, Mount, output_of, repository_path};
 
 const GUIDE: &str = include_str!("../../../docs/operating/deploy/container.md");
-const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
+const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
+/// The volume with the certificates.
+const CERTS: &str = "kvstore_certs";
 
 fn require_tools() {
     sandbox::require();
     require_program("docker-compose");
-    require_program("etcdctl");
+    require_etcd();
 }
 
-/// Returns the commands in a section of the guide. They are indented, whereas output is fenced.
-fn commands(heading: &str) -> Vec<&'static str> {
-    guide::commands(GUIDE, heading, "    ")
-}
-
-/// Runs the commands in a section of the guide.
-fn follow(project: &mut Project, heading: &str) -> Result<()> {
-    commands(heading).into_iter().try_for_each(|line| project.execute(line).context(line).map(drop))
+/// Runs the commands in a section of the guide, and returns their output.
+fn follow(project: &mut Project, heading: &str) -> Result<String> {
+    let [script] = blocks(GUIDE, heading);
+    project.shell(script)
 }
 
 /// Returns a running cluster in which `colour` is `blue`.
@@ -50,73 +47,56 @@ fn started() -> Result<Project> {
     Ok(project)
 }
 
-fn client(project: &mut Project, words: &str) -> Result<String> {
-    project.execute(&format!("docker compose run --rm client {words}"))
+fn client(project: &mut Project, command: &str) -> Result<String> {
+    project.shell(&format!("docker compose run --rm client {command}"))
 }
 
-/// Checks that the cluster has three voters, and that each node has the value from the first start.
+/// Checks that the cluster has three voters, and that each member has the value from the first start.
 fn check_whole(project: &mut Project) -> Result<()> {
-    let list: Value = serde_json::from_str(&client(project, "--json member list")?)?;
+    let list: Value = serde_json::from_str(&client(project, "kv_client --json member list")?)?;
     let members = list["members"].as_array().context("no members")?;
     ensure!(members.len() == 3 && members.iter().all(|member| member["role"] == "voter"), "{list}");
-    for node in NODES {
-        eventually(&format!("the value on {node}"), || {
-            let read = client(project, &format!("--endpoints {node}:9001 --json get --stale colour")).ok()?;
-            let read: Value = serde_json::from_str(&read).ok()?;
-            (format!("node-{}", read["node"]) == node && read["value"] == "blue").then_some(())
+    for member in MEMBERS {
+        let read = output_of(&mut etcdctl(
+            project.network.command("env"),
+            &project.path(CERTS),
+            member,
+            "get colour",
+        ))?;
+        ensure!(read == "colour\nblue\n", "{member} has {read:?}");
+    }
+    Ok(())
+}
+
+/// Makes `command`, which is `env`, call `host` as `root`, with the certificates in the directory `certs`.
+fn etcdctl(mut command: Command, certs: &Path, host: &str, arguments: &str) -> Command {
+    command.arg("--chdir").arg(certs).args(["etcdctl", &format!("--endpoints=https://{host}:2379")]);
+    command.args(["--cacert=ca.crt", "--cert=root.crt", "--key=root.key"]);
+    command.args(ETCDCTL_TIMEOUTS).args(arguments.split(' '));
+    command
+}
+
+#[test]
+fn clients_need_a_certificate_and_a_renewal_reaches_the_running_containers() -> Result<()> {
+    require_tools();
+    let mut project = started()?;
+    ensure!(follow(&mut project, "Connecting a client")?.ends_with("colour\nblue\n"));
+    follow(&mut project, "Renewing certificates")?;
+    let renewed = fs::read_to_string(project.path(CERTS).join("member.crt"))?;
+    for (service, instance) in &project.instances {
+        let mut handshake = instance.host.command("openssl");
+        handshake.args(["s_client", "-connect", "127.0.0.1:2379"]);
+        eventually(&format!("the new certificate of {service}"), || {
+            String::from_utf8_lossy(&handshake.output().ok()?.stdout).contains(&renewed).then_some(())
         })?;
+
+        let mut read = instance.host.command("curl");
+        read.args(["-fsSk", "https://127.0.0.1:2379/v3/kv/range", "-d", r#"{"key": "Y29sb3Vy"}"#]);
+        ensure!(output_of(&mut read).is_err(), "{service} needs no certificate");
+        output_of(
+            read.arg("--cert").arg(project.path("alice.crt")).arg("--key").arg(project.path("alice.key")),
+        )?;
     }
-    Ok(())
-}
-
-#[test]
-fn five_commands_start_a_cluster_and_a_second_up_changes_nothing() -> Result<()> {
-    require_tools();
-    ensure!(commands("Starting a cluster").len() <= 5);
-    let mut project = started()?;
-    project.execute("docker compose up --wait")?;
-    check_whole(&mut project)?;
-
-    // Each service can read only the keys that it needs.
-    let ca = project.spec("certs")?.mounts.remove(0).source;
-    let owners = ["authority", "admin", "gateway", "node-1", "node-2", "node-3"];
-    for (service, expected) in [("gateway", &["gateway"][..]), ("client", &["admin"])]
-        .into_iter()
-        .chain(NODES.map(|node| (node, &NODES[..])))
-    {
-        let mut visible = String::new();
-        for mount in project.spec(service)?.mounts.iter().filter(|mount| mount.target != "/var/lib/kvstore") {
-            ensure!(mount.read_only, "{service} can write to {}", mount.target);
-            for file in fs::read_dir(&mount.source)? {
-                visible += &fs::read_to_string(file?.path())?;
-            }
-        }
-        for owner in owners {
-            let credential = fs::read_to_string(ca.join(format!("{owner}.pem")))?;
-            let (key, _) = credential.split_once("-----END PRIVATE KEY").context("no key")?;
-            ensure!(visible.contains(key) == expected.contains(&owner), "{service} and the key of {owner}");
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn renewal_and_revocation_reach_the_running_containers() -> Result<()> {
-    require_tools();
-    let mut project = started()?;
-    follow(&mut project, "Connecting etcd's clients")?;
-    ensure!(client(&mut project, "get app/colour")? == "green\n");
-
-    let exported = project.path("kvstore_node-tls/node-1.pem");
-    let before = fs::read(&exported)?;
-    follow(&mut project, "Renewing and revoking certificates")?;
-    ensure!(fs::read(&exported)? != before);
-    for instance in project.instances.values() {
-        instance.container.wait_for_log("reloaded")?;
-    }
-    let put = commands("Connecting etcd's clients").pop().context("no command")?;
-    let error = project.execute(put).err().context("the gateway accepts a revoked certificate")?;
-    ensure!(error.to_string().contains("of alice was revoked"), error);
     check_whole(&mut project)
 }
 
@@ -124,37 +104,34 @@ fn renewal_and_revocation_reach_the_running_containers() -> Result<()> {
 fn upgrade_under_load_fails_no_request() -> Result<()> {
     require_tools();
     let mut project = started()?;
-    let arguments = "--json bench --op mixed --clients 3 --rate 100 --seconds 3600";
-    let arguments = arguments.split(' ').chain([CLIENT_TIMEOUT]).map(str::to_owned).collect();
-    let mut bench = project.start("client", &ContainerSpec { arguments, ..project.spec("client")? })?;
+    let command = "kv_client --json bench --op mixed --clients 3 --rate 100 --seconds 3600";
+    let command: Vec<_> = command.split(' ').chain([CLIENT_TIMEOUT]).collect();
+    let mut bench = project.start("client", &project.spec("client", &command)?)?;
     eventually("a write of the benchmark", || {
-        client(&mut project, "scan bench/").ok().filter(|keys| keys.contains("bench/"))
+        client(&mut project, "kv_client scan bench/").ok().filter(|keys| keys.contains("bench/"))
     })?;
 
-    // There is only one gateway, so its callers are served only until the last command replaces it.
-    let mut steps = commands("Upgrading");
-    let last_step = steps.pop().context("no command")?;
-    let (network, ca) = (Arc::clone(&project.network), project.path("kvstore_ca"));
+    let certs = project.path(CERTS);
+    let mut put =
+        etcdctl(project.instances["gateway"].host.command("env"), &certs, "127.0.0.1", "put load 1");
     let (running, stopped) = mpsc::channel::<()>();
     let etcd_load = thread::spawn(move || -> Result<()> {
-        let put = "etcdctl --endpoints https://gateway:2379 --cacert ca.crt --cert admin.pem --key admin.pem \
-                   put load 1";
         loop {
-            output_of(
-                network.command("env").arg("--chdir").arg(&ca).args(put.split(' ')).args(ETCDCTL_TIMEOUTS),
-            )?;
+            output_of(&mut put)?;
             if stopped.try_recv() == Err(TryRecvError::Disconnected) {
                 return Ok(());
             }
         }
     });
-    let addresses = |project: &Project| NODES.map(|node| project.instances[node].host.address());
+    let addresses = |project: &Project| MEMBERS.map(|member| project.instances[member].host.address());
     let old_addresses = addresses(&project);
-    steps.into_iter().try_for_each(|line| project.execute(line).map(drop))?;
-    ensure!(addresses(&project).iter().all(|new| !old_addresses.contains(new)), "a node was not replaced");
+    // There is only one gateway, so its callers are served only until it is replaced.
+    let [upgrade] = blocks(GUIDE, "Upgrading");
+    project.shell(&upgrade.replace(" gateway;", ";"))?;
+    ensure!(addresses(&project).iter().all(|new| !old_addresses.contains(new)), "a member was not replaced");
     drop(running);
     etcd_load.join().expect("the load does not panic")?;
-    project.execute(last_step)?;
+    project.shell("docker compose up --wait gateway")?;
 
     bench.container.signal(Signal::INT);
     ensure!(bench.container.wait()? == 0, "a request failed");
@@ -177,8 +154,8 @@ fn cluster_returns_after_a_full_stop_with_new_or_exchanged_addresses() -> Result
     addresses.rotate_left(1);
     project.next_addresses = project.servers().into_iter().zip(addresses).collect();
     project.instances.clear();
-    project.execute("docker compose up --wait")?;
-    client(&mut project, "put size large")?;
+    project.shell("docker compose up --wait")?;
+    client(&mut project, "etcdctl put size large")?;
     check_whole(&mut project)
 }
 
@@ -186,23 +163,26 @@ fn cluster_returns_after_a_full_stop_with_new_or_exchanged_addresses() -> Result
 fn health_checks_fail_without_a_majority() -> Result<()> {
     require_tools();
     let mut project = started()?;
-    project.execute("docker compose rm --stop --force node-2")?;
-    project.execute("docker compose rm --stop --force node-3")?;
-    project.wait_for_health("node-1", false)?;
+    project.shell("for member in m2 m3; do docker compose rm --stop --force $member; done")?;
+    project.wait_for_health("m1", false)?;
     project.wait_for_health("gateway", false)?;
-    project.execute("docker compose up --wait").map(drop)
+    project.shell("docker compose up --wait").map(drop)
+}
+
+/// Starts a service, and checks that it fails with a message that contains `expected`.
+fn check_failure(project: &mut Project, service: &str, expected: &str) -> Result<()> {
+    let mut instance = project.start(service, &project.spec(service, &[])?)?;
+    ensure!(instance.container.wait()? != 0, "{service} exited without an error");
+    ensure!(instance.container.log().contains(expected), "{service} did not log {expected:?}");
+    Ok(())
 }
 
 #[test]
-fn node_that_lost_its_volume_waits_until_it_is_replaced() -> Result<()> {
+fn member_that_lost_its_volume_exits_until_it_is_added_again() -> Result<()> {
     require_tools();
     let mut project = started()?;
-    project.execute("docker compose rm --stop --force node-3")?;
-    project.execute("docker volume rm kvstore_data-3")?;
-    project.execute("docker compose up --detach")?;
-    project.instances["node-3"].container.wait_for_log("member replace 3")?;
-    project.wait_for_health("node-3", false)?;
-
+    project.shell("docker compose rm --stop --force m3; docker volume rm kvstore_data-3")?;
+    check_failure(&mut project, "m3", "has none of its data and has not been added")?;
     follow(&mut project, "Replacing a lost volume")?;
     check_whole(&mut project)
 }
@@ -212,36 +192,28 @@ fn backup_restores_the_cluster() -> Result<()> {
     require_tools();
     let mut project = started()?;
     follow(&mut project, "Taking a backup")?;
-    client(&mut project, "put colour red")?;
+    client(&mut project, "etcdctl put colour red")?;
     follow(&mut project, "Restoring a backup")?;
     check_whole(&mut project)
 }
 
-/// Starts a service, and returns the one line with which it fails, apart from its timestamped log.
-fn failure(project: &mut Project, service: &str) -> Result<String> {
-    let mut instance = project.start(service, &project.spec(service)?)?;
-    ensure!(instance.container.wait()? != 0);
-    let log = instance.container.log();
-    let errors: Vec<_> = log.lines().filter(|line| !line.starts_with('[')).collect();
-    ensure!(errors.len() == 1, "{log}");
-    Ok(errors[0].to_owned())
-}
-
 #[test]
-fn missing_certificate_or_wrong_volume_owner_gives_one_line_that_names_the_setting() -> Result<()> {
+fn missing_certificate_or_unusable_volume_stops_the_start() -> Result<()> {
     require_tools();
     let mut project = Project::new()?;
-    ensure!(failure(&mut project, "certs")?.contains("certs init"));
-    ensure!(failure(&mut project, "node-1")?.contains("KVSTORE_NODE_TLS"));
-    ensure!(failure(&mut project, "gateway")?.contains("KVSTORE_GATEWAY_TLS"));
+    check_failure(&mut project, "m1", "/etc/kvstore/")?;
+    check_failure(&mut project, "gateway", "/etc/kvstore/")?;
 
-    project.execute("docker compose run --rm certs init local node-1 node-2 node-3")?;
-    ensure!(failure(&mut project, "certs")?.contains("\"gateway\" has no valid certificate"));
-
+    project.shell("docker compose run --rm certs member m1")?;
     chown(project.path("kvstore_data-1"), Some(0), Some(0))?;
-    let line = failure(&mut project, "node-1")?;
-    ensure!(line.contains("KVSTORE_NODE_DATA_DIR") && line.contains("chown"), "{line}");
-    Ok(())
+    check_failure(&mut project, "m1", "Permission denied")?;
+
+    // The volumes of release 0.1 have the same names, and a node's files at their top.
+    let node = ["kvstore", "--id=2", "--port=9001", "--data-dir=/var/lib/kvstore"];
+    let mut old = project.start("m2", &project.spec("m2", &node)?)?;
+    old.container.wait_for_log("elected leader")?;
+    old.container.stop()?;
+    check_failure(&mut project, "m2", "has the files of a kvstore node")
 }
 
 /// A node that waits indefinitely, because no host has its address.
@@ -249,7 +221,7 @@ const WAITING_NODE: &str = "kvstore --id 1 --port 9001 --host 192.0.2.1 --insecu
 
 /// Returns `spec` with the command `line`.
 fn with_command(spec: ContainerSpec, line: &str) -> ContainerSpec {
-    ContainerSpec { entrypoint: Some(line.split(' ').map(str::to_owned).collect()), ..spec }
+    ContainerSpec { command: line.split(' ').map(str::to_owned).collect(), ..spec }
 }
 
 /// Checks that SIGTERM and SIGINT each terminate a container after it has logged `log`. Its stdout is full, so a
@@ -268,7 +240,7 @@ fn check_terminated_by_signals(project: &mut Project, spec: &ContainerSpec, log:
             instance.container.signal(signal);
             instance.container.exit_code()
         })?;
-        ensure!(code == 128 + signal.as_raw(), "{:?} exited with code {code}", spec.entrypoint);
+        ensure!(code == 128 + signal.as_raw(), "{:?} exited with code {code}", spec.command);
     }
     Ok(())
 }
@@ -287,14 +259,17 @@ fn signal_terminates_a_server_as_pid_1_before_its_event_loop_runs() -> Result<()
     output_of(Command::new("mkfifo").arg(project.path("fifo")))?;
     let mounts = vec![Mount::read_only(project.path("fifo"), "/fifo")];
     let spec = ContainerSpec { mounts, ..ContainerSpec::default() };
-    check_terminated_by_signals(&mut project, &with_command(spec, "kv_gateway --port 9001 --tls /fifo"), "")
+    for command in ["kv_gateway --port 9001 --cacert /fifo", "etcd --config-file /fifo"] {
+        check_terminated_by_signals(&mut project, &with_command(spec.clone(), command), "")?;
+    }
+    Ok(())
 }
 
 #[test]
 fn signal_terminates_a_client_as_pid_1_and_releases_its_lock() -> Result<()> {
     require_tools();
     let mut project = started()?;
-    let spec = project.spec("client")?;
+    let spec = project.spec("client", &[])?;
     let command = |words: &str| with_command(spec.clone(), &format!("kv_client {CLIENT_TIMEOUT} {words}"));
     check_terminated_by_signals(&mut project, &command("watch colour"), "")?;
 

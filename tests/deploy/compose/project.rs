@@ -2,26 +2,38 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::PathBuf;
-use std::process::Command;
-use std::sync::Arc;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, from_value, json};
 use tempfile::TempDir;
-use testkit::setup::eventually;
+use testkit::setup::{ChildGuard, eventually};
 
 use crate::guide::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
 use crate::json::{entries, list, text};
 use crate::sandbox::{Container, ContainerSpec, Host, Image, Mount, Network, output_of, repository_path};
 
 /// The settings of a service that `Project` applies.
-const APPLIED: [&str; 8] =
-    ["command", "depends_on", "entrypoint", "environment", "healthcheck", "ports", "profiles", "volumes"];
+const APPLIED: [&str; 7] =
+    ["command", "entrypoint", "environment", "healthcheck", "ports", "profiles", "volumes"];
 /// The settings that have no effect in the sandbox.
 const IGNORED: [&str; 5] = ["build", "logging", "network_mode", "networks", "restart"];
+
+/// The user and group of every service.
+const USER: u32 = 65532;
+/// Makes bash pass each command of a guide to [`Project::execute`], as a line with the path of its stdin and its
+/// words. After the response, which is an empty line, bash takes the command's stdout from the file `output`.
+const SHELL_PRELUDE: &str = r#"
+    exec 3<&0 4>&1 </dev/null >printed
+    request() { local input=$(readlink /proc/self/fd/0); echo "$input $*" >&4; read -r <&3; cat output; }
+    docker() { request docker "$@"; }
+    etcdctl() { request etcdctl "$@"; }
+    cd() { :; }
+"#;
 
 /// A service's container with its network endpoint.
 pub(super) struct Instance {
@@ -36,7 +48,7 @@ pub(super) struct Project {
     pub instances: BTreeMap<String, Instance>,
     /// The address of a service's next container. Without an entry, it gets an address that was never used.
     pub next_addresses: BTreeMap<String, Ipv4Addr>,
-    pub network: Arc<Network>,
+    pub network: Network,
     config: Value,
     image: Image,
     /// The user's working directory, which also holds the volumes.
@@ -53,6 +65,7 @@ impl Project {
         let required = json!({
             "image": "kvstore",
             "pull_policy": "never",
+            "user": format!("{USER}:{USER}"),
             "read_only": true,
             "cap_drop": ["ALL"],
             "security_opt": ["no-new-privileges:true"],
@@ -69,36 +82,52 @@ impl Project {
         Ok(Project {
             instances: BTreeMap::new(),
             next_addresses: BTreeMap::new(),
-            network: Arc::new(Network::new()?),
+            network: Network::new()?,
             config,
             image: Image::build()?,
             directory: TempDir::new()?,
         })
     }
 
-    /// Runs one command line from the guide, and returns its output. Fails if the command fails.
-    pub(super) fn execute(&mut self, line: &str) -> Result<String> {
+    /// Runs a shell script from the guide, and returns its stdout. Fails if one of its commands fails.
+    pub(super) fn shell(&mut self, script: &str) -> Result<String> {
+        let mut command = Command::new("bash");
+        command
+            .args(["-eo", "pipefail", "-c", &format!("{SHELL_PRELUDE}{script}")])
+            .current_dir(&self.directory);
+        let mut shell = ChildGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+        let mut responses = shell.0.stdin.take().context("no stdin")?;
+        for request in BufReader::new(shell.0.stdout.take().context("no stdout")?).lines() {
+            let request = request?;
+            let (stdin, line) = request.split_once(' ').context("no command")?;
+            self.execute(line, File::open(stdin)?).with_context(|| format!("`{line}` failed"))?;
+            writeln!(responses)?;
+        }
+        ensure!(shell.0.wait()?.success(), "`{script}` failed");
+        Ok(fs::read_to_string(self.path("printed"))?)
+    }
+
+    /// Runs one `docker` or `etcdctl` command, and writes its stdout to the file `output`.
+    fn execute(&mut self, line: &str, stdin: File) -> Result<()> {
+        let mut stdout = File::create(self.path("output"))?;
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
             ["docker", "compose", "run", "--rm", "-T", service, ref arguments @ ..]
             | ["docker", "compose", "run", "--rm", service, ref arguments @ ..] => {
-                return self.run(service, arguments);
+                self.run(service, arguments, stdin, stdout)?;
             }
             ["etcdctl", "--endpoints", url, ..] => {
                 let mut command = self.publisher(url)?.command("env");
-                return output_of(
-                    command.arg("--chdir").arg(self.directory.path()).args(&words).args(ETCDCTL_TIMEOUTS),
-                );
+                command.arg("--chdir").arg(self.directory.path()).args(&words).args(ETCDCTL_TIMEOUTS);
+                stdout.write_all(output_of(&mut command)?.as_bytes())?;
             }
-            ["cd", "deploy/container"] => {}
-            ["docker", "compose", "build"] => {
-                self.instances.values_mut().for_each(|instance| instance.is_outdated = true)
+            ["docker", "compose", "build", "certs"] => {
+                for instance in self.instances.values_mut() {
+                    instance.is_outdated = true;
+                }
             }
-            ["docker", "compose", "up", mode @ ("--wait" | "--detach")] => self.up(mode == "--wait")?,
-            ["docker", "compose", "up", "--wait", "--no-deps", service] => {
-                self.update(service)?;
-                self.wait_for_health(service, true)?;
-            }
+            ["docker", "compose", "up", "--wait"] => self.up(&self.servers())?,
+            ["docker", "compose", "up", "--wait", service] => self.up(&[service.to_owned()])?,
             ["docker", "compose", "down"] => {
                 self.servers().iter().try_for_each(|service| self.remove(service))?
             }
@@ -109,7 +138,7 @@ impl Project {
             }
             _ => bail!("the sandbox does not implement `{line}`"),
         }
-        Ok(String::new())
+        Ok(())
     }
 
     /// Returns the services that keep running after `docker compose up`.
@@ -119,13 +148,16 @@ impl Project {
     }
 
     /// Returns the settings of a service's container, and creates its volumes if they do not exist.
-    pub(super) fn spec(&self, service: &str) -> Result<ContainerSpec> {
+    /// Unless `arguments` is empty, it replaces the service's command.
+    pub(super) fn spec(&self, service: &str, arguments: &[&str]) -> Result<ContainerSpec> {
         let settings =
             self.config["services"].get(service).with_context(|| format!("no service {service}"))?;
         let volumes = list(&settings["volumes"]).iter();
+        let words = |key: &str| list(&settings[key]).iter().map(text).collect::<Vec<_>>();
+        let arguments = if arguments.is_empty() { words("command") } else { arguments.to_vec() };
         Ok(ContainerSpec {
-            entrypoint: from_value(settings["entrypoint"].clone())?,
-            arguments: from_value::<Option<_>>(settings["command"].clone())?.unwrap_or_default(),
+            user: USER,
+            command: words("entrypoint").into_iter().chain(arguments).map(str::to_owned).collect(),
             environment: from_value::<Option<_>>(settings["environment"].clone())?.unwrap_or_default(),
             mounts: volumes.map(|volume| self.mount(volume)).collect::<Result<_>>()?,
         })
@@ -178,48 +210,31 @@ impl Project {
         Ok(Mount { source, target: target.to_owned(), read_only: volume["read_only"] == true })
     }
 
-    /// Runs a service to completion, after its dependencies. `words` may end with `< FILE` or `> FILE`.
-    fn run(&self, service: &str, words: &[&str]) -> Result<String> {
-        self.run_dependencies(service)?;
-        let (arguments, stdin, stdout) = match words {
-            [arguments @ .., "<", file] => (arguments, Some(File::open(self.path(file))?), None),
-            [arguments @ .., ">", file] => (arguments, None, Some(File::create(self.path(file))?)),
-            _ => (words, None, None),
-        };
-        let mut spec = self.spec(service)?;
-        if !arguments.is_empty() {
-            spec.arguments = arguments.iter().map(|&word| word.to_owned()).collect();
-        }
-        if service == "client" {
-            spec.arguments.push(CLIENT_TIMEOUT.to_owned());
+    /// Runs a service to completion.
+    fn run(&self, service: &str, arguments: &[&str], stdin: File, stdout: File) -> Result<()> {
+        let mut spec = self.spec(service, arguments)?;
+        match arguments.first() {
+            Some(&"kv_client") => spec.command.push(CLIENT_TIMEOUT.to_owned()),
+            Some(&"etcdctl") => spec.command.extend(ETCDCTL_TIMEOUTS.map(str::to_owned)),
+            _ => {}
         }
         let host = self.network.add_host(service)?;
-        let mut container = host.start(&self.image, &spec, stdin, stdout)?;
+        let mut container = host.start(&self.image, &spec, Some(stdin), Some(stdout))?;
         let code = container.wait()?;
-        ensure!(code == 0, "{service} {words:?} exited with code {code}: {}", container.log());
-        Ok(container.log())
-    }
-
-    fn run_dependencies(&self, service: &str) -> Result<()> {
-        for (name, dependency) in entries(&self.config["services"][service]["depends_on"]) {
-            ensure!(dependency["condition"] == "service_completed_successfully", "{dependency}");
-            self.run(name, &[])?;
-        }
+        ensure!(code == 0, "{service} exited with code {code}: {}", container.log());
         Ok(())
     }
 
-    fn up(&mut self, waits: bool) -> Result<()> {
-        let servers = self.servers();
-        servers.iter().try_for_each(|service| self.run_dependencies(service))?;
-        servers.iter().try_for_each(|service| self.update(service))?;
-        servers.iter().filter(|_| waits).try_for_each(|service| self.wait_for_health(service, true))
+    fn up(&mut self, services: &[String]) -> Result<()> {
+        services.iter().try_for_each(|service| self.update(service))?;
+        services.iter().try_for_each(|service| self.wait_for_health(service, true))
     }
 
     /// Creates a service's container, unless it has one from the current image.
     fn update(&mut self, service: &str) -> Result<()> {
         if self.instances.get(service).is_none_or(|instance| instance.is_outdated) {
             self.remove(service)?;
-            let instance = self.start(service, &self.spec(service)?)?;
+            let instance = self.start(service, &self.spec(service, &[])?)?;
             self.network.set_dns(service, &[instance.host.address()])?;
             self.instances.insert(service.to_owned(), instance);
         }
@@ -240,7 +255,7 @@ impl Project {
     fn copy_out(&self, source: &str) -> Result<()> {
         let (service, path) = source.split_once(':').context("no service")?;
         let (directory, name) = path.rsplit_once('/').context("no directory")?;
-        let mount = self.spec(service)?.mounts.into_iter().find(|mount| mount.target == directory);
+        let mount = self.spec(service, &[])?.mounts.into_iter().find(|mount| mount.target == directory);
         fs::copy(mount.context("no such volume")?.source.join(name), self.path(name))?;
         Ok(())
     }
