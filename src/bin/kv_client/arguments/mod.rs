@@ -202,7 +202,6 @@ pub(crate) enum ClientCommand {
     /// Transfer leadership to another node. Prints `OK` once that node is the leader
     Transfer {
         /// The id of the new leader
-        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
         id: NodeId,
     },
     /// List or close named sessions
