@@ -60,7 +60,7 @@ fn removed_member_is_advised_to_use_etcdctl() -> Result<()> {
 }
 
 #[test]
-fn ids_in_the_log_and_the_metrics_are_those_of_etcdctl() -> Result<()> {
+fn ids_in_the_log_the_metrics_and_commands_are_those_of_etcdctl() -> Result<()> {
     let members = running(2)?;
     let list = members[0].etcdctl(&["member", "list"])?;
     let (other, _) =
@@ -72,6 +72,9 @@ fn ids_in_the_log_and_the_metrics_are_those_of_etcdctl() -> Result<()> {
     })?;
     members[0].wait_for_log(other)?;
     assert!(!members[0].log().contains(&members[1].id()?.to_string()));
+
+    let port = members[0].client_port.number().to_string();
+    output_of(Command::new(testkit::binary("kv_client")).args(["--port", &port, "transfer", other]))?;
     Ok(())
 }
 

@@ -216,7 +216,7 @@ impl Service {
             Input::Opened(head) if head.method.changes_members() && self.config.member.is_none() => {
                 let path = head.method.grpc_path();
                 let message =
-                    format!("kv_gateway does not serve {path}: change the members with `kv_client member`");
+                    format!("kvstore: a gateway does not serve {path}; change the members at a node");
                 return out.finish(call, Err(Status::new(Code::UNIMPLEMENTED, message)));
             }
             Input::Opened(head) => Part::of(head.method),

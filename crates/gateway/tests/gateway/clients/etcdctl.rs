@@ -326,7 +326,7 @@ fn etcdctl_shows_the_replacement_for_an_unsupported_command() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let etcdctl = Etcdctl::new(&cluster)?;
     etcdctl.expect_error("member remove 1", "Unimplemented")?;
-    etcdctl.expect_error("member remove 1", "kv_client member")?;
+    etcdctl.expect_error("member remove 1", "change the members at a node")?;
     assert_eq!(etcdctl.output("user list")? + &etcdctl.output("role list")?, "");
     assert_eq!(etcdctl.output("auth disable")?, "Authentication Disabled");
     // A client that is configured with a password continues without authentication.

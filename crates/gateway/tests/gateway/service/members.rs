@@ -91,7 +91,7 @@ fn standalone_gateway_does_not_change_the_members() -> Result<()> {
         client.call(&MemberRemoveRequest::default()).unwrap_err(),
     ] {
         assert!(
-            status.code == Code::UNIMPLEMENTED && status.message.contains("kv_client member"),
+            status.code == Code::UNIMPLEMENTED && status.message.contains("change the members at a node"),
             "{status}"
         );
     }
