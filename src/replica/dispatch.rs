@@ -109,7 +109,6 @@ impl<D: Disk> Replica<D> {
 
     /// Executes a request that has waited as its [`Timing`] requires, and adds the work of a read to
     /// `work_bytes`. Every timing leads to this one match, so a new request cannot compile without a handler.
-    #[expect(clippy::too_many_lines, reason = "the match has one short arm for each request")]
     fn execute(
         &mut self,
         now: Instant,
