@@ -55,16 +55,17 @@ const USAGE: &str = "kv_client --port P[,P...] [OPTIONS] COMMAND";
 /// The help heading that separates the global options from those of a subcommand.
 const COMMON: &str = "Global options";
 
-/// Makes an option available after the subcommand too.
-fn global(option: Arg) -> Arg {
-    option.global(true).help_heading(COMMON)
+/// Makes the options for TLS available after the subcommand too.
+fn make_tls_global(option: Arg) -> Arg {
+    let is_for_tls = matches!(option.get_id().as_str(), "cacert" | "cert" | "key_of_cert");
+    if is_for_tls { option.global(true).help_heading(COMMON) } else { option }
 }
 
 /// Sends one request to a kvstore cluster.
 #[derive(Debug, Parser)]
 #[command(name = "kv_client", version, after_help = AFTER_HELP, override_usage = USAGE)]
 #[command(arg_required_else_help = false)]
-#[command(mut_arg("cacert", global), mut_arg("cert", global), mut_arg("key_of_cert", global))]
+#[command(mut_args = make_tls_global)]
 pub(crate) struct Arguments {
     /// Ports of nodes on --host. One live node is enough; list more to tolerate failures. Reads go to the
     /// first reachable node

@@ -143,7 +143,7 @@ impl GrpcProtocol {
             if wire::is_grpc(&request) { StatusCode::OK } else { StatusCode::UNSUPPORTED_MEDIA_TYPE };
         _ = responder.send_response(wire::response_head(status, wire::trailers(Some(&error))), true);
         self.calls.unsent_trailers += 1;
-        self.shared.metrics.reject(method(), error.code);
+        self.shared.metrics.reject(routes::grpc_method(request.uri.path()).ok(), error.code);
         self.rejection = Some(error.message.into_owned());
     }
 
